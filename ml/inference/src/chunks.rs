@@ -12,7 +12,7 @@ use rayon::prelude::*;
 use crate::{Error, Model};
 
 /// The approximate number of input and output values computed at once.
-const VALUES_AT_ONCE: usize = 1 << 18;
+const VALUES_PER_BATCH: usize = 1 << 18;
 
 /// A run of consecutive samples.
 pub(crate) struct Chunk {
@@ -25,12 +25,15 @@ pub(crate) struct Chunk {
 }
 
 /// Returns the chunks of a job's validation set.
-pub(crate) fn held_out(dataset: &Dataset) -> impl Iterator<Item = Result<Chunk, DataError>> {
-    let all = dataset
+pub(crate) fn validation_chunks(
+    dataset: &Dataset,
+) -> impl Iterator<Item = Result<Chunk, DataError>> {
+    let row_chunks = dataset
         .samples()
         .held_out()
         .chunks(SAMPLES_PER_EVAL_CHUNK as usize);
-    all.zip((0..).step_by(SAMPLES_PER_EVAL_CHUNK as usize))
+    row_chunks
+        .zip((0..).step_by(SAMPLES_PER_EVAL_CHUNK as usize))
         .map(|(rows, start)| {
             Ok(Chunk {
                 batch: dataset.validation_batch(start..start + rows.len() as u64),
@@ -65,7 +68,7 @@ pub(crate) fn table_chunks(
             }
             match read {
                 Ok(Some(_)) => next += 1,
-                over => end = Some(over.err()),
+                last => end = Some(last.err()),
             }
         }
         if next == first {
@@ -84,19 +87,19 @@ pub(crate) fn table_chunks(
     })
 }
 
-/// Runs `work` on the chunks in parallel, and passes the results to `take` in chunk order.
+/// Runs `work` on the chunks in parallel, and passes the results to `on_result` in chunk order.
 pub(crate) fn compute<T: Send>(
     model: &Model,
     mut chunks: impl Iterator<Item = Result<Chunk, DataError>>,
     work: impl Fn(&Chunk) -> Result<T, Error> + Sync,
-    mut take: impl FnMut(T) -> Result<(), Error>,
+    mut on_result: impl FnMut(T) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let values_per_chunk = (model.samples().num_features() + model.samples().num_classes)
         * SAMPLES_PER_EVAL_CHUNK as usize;
-    let at_once = (VALUES_AT_ONCE / values_per_chunk)
+    let chunks_per_batch = (VALUES_PER_BATCH / values_per_chunk)
         .max(1)
         .next_multiple_of(rayon::current_num_threads());
-    let mut read = || chunks.by_ref().take(at_once).collect::<Vec<_>>();
+    let mut read = || chunks.by_ref().take(chunks_per_batch).collect::<Vec<_>>();
     let mut current = read();
     while !current.is_empty() {
         let mut results = Vec::new();
@@ -104,7 +107,9 @@ pub(crate) fn compute<T: Send>(
             scope.spawn(|_| results = current.into_par_iter().map(|chunk| work(&chunk?)).collect());
             read()
         });
-        results.into_iter().try_for_each(|result| take(result?))?;
+        results
+            .into_iter()
+            .try_for_each(|result| on_result(result?))?;
     }
     Ok(())
 }

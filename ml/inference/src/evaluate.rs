@@ -85,7 +85,7 @@ pub fn evaluate(
     num_worst: usize,
 ) -> Result<Evaluation, Error> {
     let (dataset, mut table);
-    let all: Box<dyn Iterator<Item = Result<Chunk, DataError>>> = match samples {
+    let all_chunks: Box<dyn Iterator<Item = Result<Chunk, DataError>>> = match samples {
         Samples::All(path) if model.card().vocabulary.is_none() => {
             table = model.rows(path)?;
             table.expect_labels()?;
@@ -94,18 +94,18 @@ pub fn evaluate(
             }))
         }
         _ => {
-            dataset = Dataset::load(&spec_of(model, samples)?)?;
-            Box::new(chunks::held_out(&dataset))
+            dataset = Dataset::load(&data_spec(model, samples)?)?;
+            Box::new(chunks::validation_chunks(&dataset))
         }
     };
     let mut sum = Evaluation::default();
-    let own = all.skip(share.rank).step_by(share.num_ranks);
+    let rank_chunks = all_chunks.skip(share.rank).step_by(share.num_ranks);
     chunks::compute(
         model,
-        own,
+        rank_chunks,
         |chunk| evaluate_chunk(model, chunk),
-        |one| {
-            sum.add(one, num_worst);
+        |result| {
+            sum.add(result, num_worst);
             Ok(())
         },
     )?;
@@ -113,7 +113,7 @@ pub fn evaluate(
 }
 
 /// Returns a data spec whose validation set is the requested samples.
-fn spec_of(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
+fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
     let (Samples::HeldOut(path) | Samples::All(path)) = samples;
     let mut card = model.card().clone();
     card.settings
@@ -148,7 +148,7 @@ fn spec_of(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
 }
 
 fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
-    let mut found = Evaluation {
+    let mut result = Evaluation {
         num_samples: chunk.batch.labels.len() as u64,
         num_left_out: (chunk.read.end - chunk.read.start).saturating_sub(chunk.rows.len() as u64),
         ..Evaluation::default()
@@ -158,7 +158,7 @@ fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
         return Ok(Evaluation {
             losses: vec![sums["loss"]],
             num_right: sums["accuracy"] as u64,
-            ..found
+            ..result
         });
     }
     let (scores, mut sum) = (model.scores(&chunk.batch, &chunk.rows)?, 0.0);
@@ -167,10 +167,10 @@ fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
     {
         let (class, loss) = (*label as usize, -log_probs[*label as usize]);
         sum += f64::from(loss);
-        found.count(class, predicted, 1);
+        result.count(class, predicted, 1);
         match predicted == class {
-            true => found.num_right += 1,
-            false => found.worst.push(Mistake {
+            true => result.num_right += 1,
+            false => result.worst.push(Mistake {
                 row: *row,
                 class,
                 predicted,
@@ -181,7 +181,7 @@ fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
     }
     Ok(Evaluation {
         losses: vec![sum],
-        ..found
+        ..result
     })
 }
 
@@ -189,17 +189,17 @@ impl Evaluation {
     /// Merges the results of all ranks, which must be in rank order.
     #[must_use]
     pub fn merge(shares: Vec<Self>, num_worst: usize) -> Self {
-        let turns = 0..shares.first().map_or(0, |first| first.losses.len());
-        let losses = turns.flat_map(|turn| {
+        let rounds = 0..shares.first().map_or(0, |first| first.losses.len());
+        let losses = rounds.flat_map(|round| {
             shares
                 .iter()
-                .filter_map(move |share| share.losses.get(turn))
+                .filter_map(move |share| share.losses.get(round))
         });
         let (losses, mut sum) = (losses.copied().collect(), Self::default());
         shares
             .into_iter()
             .for_each(|share| sum.add(share, num_worst));
-        sum.keep_worst(num_worst);
+        sum.truncate_worst(num_worst);
         Self { losses, ..sum }
     }
 
@@ -234,14 +234,14 @@ impl Evaluation {
             counts[predicted][1] += count;
             counts[class][2] += if class == predicted { count } else { 0 };
         }
-        let share = |part: u64, whole: u64| (whole > 0).then(|| part as f64 / whole as f64);
-        let of_class = |[num_rows, got, right]: [u64; 3]| ClassMetrics {
+        let ratio = |part: u64, total: u64| (total > 0).then(|| part as f64 / total as f64);
+        let class_metrics = |[num_rows, num_predicted, num_correct]: [u64; 3]| ClassMetrics {
             num_rows,
-            precision: share(right, got),
-            recall: share(right, num_rows),
-            f1: share(2 * right, got + num_rows),
+            precision: ratio(num_correct, num_predicted),
+            recall: ratio(num_correct, num_rows),
+            f1: ratio(2 * num_correct, num_predicted + num_rows),
         };
-        counts.into_iter().map(of_class).collect()
+        counts.into_iter().map(class_metrics).collect()
     }
 
     fn count(&mut self, class: usize, predicted: usize, count: u64) {
@@ -263,17 +263,13 @@ impl Evaluation {
         self.losses.extend(other.losses);
         self.worst.extend(other.worst);
         if self.worst.len() / 2 > num_worst {
-            self.keep_worst(num_worst);
+            self.truncate_worst(num_worst);
         }
     }
 
-    fn keep_worst(&mut self, number: usize) {
-        self.worst.sort_by(|one, other| {
-            other
-                .loss
-                .total_cmp(&one.loss)
-                .then(one.row.cmp(&other.row))
-        });
-        self.worst.truncate(number);
+    fn truncate_worst(&mut self, limit: usize) {
+        self.worst
+            .sort_by(|a, b| b.loss.total_cmp(&a.loss).then(a.row.cmp(&b.row)));
+        self.worst.truncate(limit);
     }
 }

@@ -44,12 +44,15 @@ impl Scores {
     /// Returns each sample's highest-scoring class (the first one on a tie) and its
     /// log-probabilities.
     pub(crate) fn rows(&self) -> impl Iterator<Item = (usize, &[f32])> {
-        let highest = |row: &[f32]| {
-            (0..row.len()).fold(0, |best, at| if row[at] > row[best] { at } else { best })
+        let argmax = |row: &[f32]| {
+            (0..row.len()).fold(
+                0,
+                |best, index| if row[index] > row[best] { index } else { best },
+            )
         };
         self.logits
             .chunks_exact(self.num_classes)
-            .map(highest)
+            .map(argmax)
             .zip(self.log_probabilities.chunks_exact(self.num_classes))
     }
 }
@@ -77,8 +80,8 @@ impl Model {
         let table = card.table();
         let family = family_of(&table).map_err(|error| saved.fault(error))?;
         // The options come from a file, so validate them like a job's options.
-        let own = family.options().iter();
-        let own: Vec<String> = own
+        let assignments = family.options().iter();
+        let assignments: Vec<String> = assignments
             .filter_map(|key| {
                 Some(format!(
                     "{}={}",
@@ -87,8 +90,8 @@ impl Model {
                 ))
             })
             .collect();
-        let own: Vec<&str> = own.iter().map(String::as_str).collect();
-        let options = options(family.name(), &own).map_err(|error| saved.fault(error))?;
+        let assignments: Vec<&str> = assignments.iter().map(String::as_str).collect();
+        let options = options(family.name(), &assignments).map_err(|error| saved.fault(error))?;
         let samples = SampleShape {
             shape: card.shape.clone(),
             num_classes: card
@@ -103,12 +106,13 @@ impl Model {
                 .fault("the model card is inconsistent; copy or export the model again")
                 .into());
         }
-        let mut on = Computing::on(Device::Host);
+        let mut computing = Computing::on(Device::Host);
         if table.get("train.precision") == Some("bf16") {
-            on.precision = Precision::Bf16;
+            computing.precision = Precision::Bf16;
         }
-        let learner = build_model(&options, &samples, &on).map_err(|error| saved.fault(error))?;
-        let chain = chain_of(&*learner);
+        let learner =
+            build_model(&options, &samples, &computing).map_err(|error| saved.fault(error))?;
+        let chain = as_chain(&*learner);
         let matched = Matched::whole(&saved, family, chain.layout())?;
         let values = chain
             .layout()
@@ -141,10 +145,10 @@ impl Model {
     /// Returns an error if the file cannot be written.
     pub fn export(&self, path: &Path, pytorch: bool) -> Result<(), Error> {
         let mut tensors = Vec::new();
-        for (number, entry) in self.learner.layout().entries().iter().enumerate() {
+        for (index, entry) in self.learner.layout().entries().iter().enumerate() {
             let values = self
                 .parameters
-                .get(number)
+                .get(index)
                 .into_vec()
                 .map_err(LearnerError::from)?;
             match pytorch {
@@ -186,7 +190,7 @@ impl Model {
 
     /// Computes the scores of a batch. `rows` holds the samples' row numbers for error messages.
     pub(crate) fn scores(&self, batch: &Batch, rows: &[u64]) -> Result<Scores, LearnerError> {
-        let (chain, num_classes) = (chain_of(&*self.learner), self.samples.num_classes);
+        let (chain, num_classes) = (as_chain(&*self.learner), self.samples.num_classes);
         let mut scores = Scores {
             logits: Vec::new(),
             log_probabilities: Vec::new(),
@@ -203,17 +207,17 @@ impl Model {
             .iter()
             .position(|value| !value.is_finite())
         {
-            Some(at) => Err(LearnerError(format!(
+            Some(index) => Err(LearnerError(format!(
                 "the model output is NaN or infinite for row {}; expected input values on \
                  the same scale as the training data",
-                rows[at / num_classes]
+                rows[index / num_classes]
             ))),
             None => Ok(scores),
         }
     }
 
     pub(crate) fn measure(&self, batch: &Batch) -> Result<Metrics, LearnerError> {
-        chain_of(&*self.learner).measure(0, &self.parameters, batch, None)
+        as_chain(&*self.learner).measure(0, &self.parameters, batch, None)
     }
 
     /// Creates a decoder with an empty context.
@@ -221,12 +225,12 @@ impl Model {
         let decoder = self
             .family
             .decoder(&self.options, &self.samples, &self.parameters);
-        let fault = format!(
+        let message = format!(
             "this model belongs to the family {:?}, which classifies samples and does not \
              generate text; use muster predict",
             self.family.name()
         );
-        Ok(decoder.ok_or_else(|| self.saved.fault(fault))?)
+        Ok(decoder.ok_or_else(|| self.saved.fault(message))?)
     }
 
     pub(crate) fn samples(&self) -> &SampleShape {
@@ -234,6 +238,6 @@ impl Model {
     }
 }
 
-fn chain_of(learner: &dyn Learner) -> &dyn Chain {
+fn as_chain(learner: &dyn Learner) -> &dyn Chain {
     learner.chain().expect("invariant: every family is a chain")
 }

@@ -27,18 +27,18 @@ pub fn predict(
     out: &mut dyn Write,
 ) -> Result<Vec<String>, Error> {
     let (mut table, classes) = (model.rows(path)?, &model.card().classes);
-    let names: Vec<String> = classes.iter().map(|name| form.text(name)).collect();
+    let names: Vec<String> = classes.iter().map(|name| form.quote(name)).collect();
     if !form.is_json {
-        let all = classes.iter().filter(|_| form.has_all);
-        let all: Vec<String> = all
-            .map(|name| format!(",{}", form.text(&format!("p({name})"))))
+        let columns = classes.iter().filter(|_| form.has_all);
+        let columns: Vec<String> = columns
+            .map(|name| format!(",{}", form.quote(&format!("p({name})"))))
             .collect();
-        writeln!(out, "row,class,probability{}", all.concat())?;
+        writeln!(out, "row,class,probability{}", columns.concat())?;
     }
-    let (mut unseen, mut all_left_out) = (None, 0);
+    let (mut label_error, mut total_dropped) = (None, 0);
     let chunks = chunks::table_chunks(model, &mut table, |table| {
-        if unseen.is_none() {
-            unseen = table.label().err();
+        if label_error.is_none() {
+            label_error = table.label().err();
         }
         // A batch needs labels, but they do not affect the scores.
         Ok(Some(0))
@@ -47,33 +47,38 @@ pub fn predict(
         let (scores, mut lines) = (model.scores(&chunk.batch, &chunk.rows)?, Vec::new());
         let mut scores = chunk.rows.iter().zip(scores.rows()).peekable();
         for row in chunk.read.clone() {
-            let own = scores.next_if(|(of, _)| **of == row);
-            form.line(&mut lines, row, own.map(|(_, scores)| scores), &names)?;
+            let row_scores = scores.next_if(|(scored_row, _)| **scored_row == row);
+            form.write_line(
+                &mut lines,
+                row,
+                row_scores.map(|(_, scores)| scores),
+                &names,
+            )?;
         }
         Ok((
             lines,
             chunk.read.end - chunk.read.start - chunk.rows.len() as u64,
         ))
     };
-    chunks::compute(model, chunks, work, |(lines, num_left_out)| {
-        all_left_out += num_left_out;
+    chunks::compute(model, chunks, work, |(lines, num_dropped)| {
+        total_dropped += num_dropped;
         Ok(out.write_all(&lines)?)
     })?;
-    let left_out = (all_left_out > 0).then(|| {
+    let dropped_warning = (total_dropped > 0).then(|| {
         format!(
             "rows with a missing value get no prediction, because data.missing was \"drop\": \
-             {all_left_out}"
+             {total_dropped}"
         )
     });
     Ok(table
         .remarks()
-        .chain(left_out)
-        .chain(unseen.map(|fault| fault.to_string()))
+        .chain(dropped_warning)
+        .chain(label_error.map(|error| error.to_string()))
         .collect())
 }
 
 impl Form {
-    fn text(self, text: &str) -> String {
+    fn quote(self, text: &str) -> String {
         if self.is_json {
             serde_json::Value::from(text).to_string()
         } else {
@@ -81,7 +86,7 @@ impl Form {
         }
     }
 
-    fn line(
+    fn write_line(
         self,
         out: &mut Vec<u8>,
         row: u64,
@@ -99,13 +104,13 @@ impl Form {
             };
         };
         let (name, probability) = (&names[class], log_probs[class].exp());
-        let mut all = names
+        let mut probabilities = names
             .iter()
-            .zip(log_probs.iter().map(|one| one.exp()))
+            .zip(log_probs.iter().map(|probability| probability.exp()))
             .take(num_shown);
         if !self.is_json {
             write!(out, "{row},{name},{probability:?}")?;
-            all.try_for_each(|(_, one)| write!(out, ",{one:?}"))?;
+            probabilities.try_for_each(|(_, probability)| write!(out, ",{probability:?}"))?;
             return writeln!(out);
         }
         write!(
@@ -113,8 +118,14 @@ impl Form {
             r#"{{"row": {row}, "class": {name}, "probability": {probability:?}"#
         )?;
         if self.has_all {
-            let all: Vec<String> = all.map(|(name, one)| format!("{name}: {one:?}")).collect();
-            write!(out, r#", "probabilities": {{{}}}"#, all.join(", "))?;
+            let probabilities: Vec<String> = probabilities
+                .map(|(name, probability)| format!("{name}: {probability:?}"))
+                .collect();
+            write!(
+                out,
+                r#", "probabilities": {{{}}}"#,
+                probabilities.join(", ")
+            )?;
         }
         writeln!(out, "}}")
     }
@@ -134,10 +145,10 @@ mod tests {
                 },
                 Vec::new(),
             );
-            let names = ["a, \"b\"", "c"].map(|name| form.text(name));
-            form.line(&mut out, 1, Some((0, &[0.0, -200.0])), &names)
+            let names = ["a, \"b\"", "c"].map(|name| form.quote(name));
+            form.write_line(&mut out, 1, Some((0, &[0.0, -200.0])), &names)
                 .unwrap();
-            form.line(&mut out, 2, None, &names).unwrap();
+            form.write_line(&mut out, 2, None, &names).unwrap();
             String::from_utf8(out).unwrap()
         };
         assert_eq!(lines(false), "1,\"a, \"\"b\"\"\",1.0,1.0,0.0\n2,,,,\n");

@@ -24,7 +24,7 @@ pub struct SamplingOptions {
 /// A generator that extends a prompt one token at a time.
 pub struct Writer<'a> {
     model: &'a Model,
-    drawing: SamplingOptions,
+    sampling: SamplingOptions,
     decoder: Box<dyn Decoder>,
     /// The most recent tokens, of which the decoder has read the first `num_read`.
     window: Vec<u32>,
@@ -55,17 +55,17 @@ impl<'a> Writer<'a> {
     /// # Errors
     /// Returns an error if the model does not generate text, or if the prompt is empty or has a
     /// token outside the vocabulary.
-    pub fn new(model: &'a Model, prompt: &[u32], drawing: SamplingOptions) -> Result<Self, Error> {
+    pub fn new(model: &'a Model, prompt: &[u32], sampling: SamplingOptions) -> Result<Self, Error> {
         let (decoder, samples) = (model.decoder()?, model.samples());
-        if let Some(at) = prompt
+        if let Some(index) = prompt
             .iter()
             .position(|token| *token as usize >= samples.num_classes)
         {
             return Err(Error::Unsuitable(format!(
                 "the prompt has {} at position {}, which is outside the model's vocabulary; \
                  expected 0 to {}",
-                prompt[at],
-                at + 1,
+                prompt[index],
+                index + 1,
                 samples.num_classes - 1
             )));
         }
@@ -77,7 +77,7 @@ impl<'a> Writer<'a> {
         let window = prompt[prompt.len().saturating_sub(samples.num_features())..].to_vec();
         Ok(Self {
             model,
-            drawing,
+            sampling,
             decoder,
             window,
             num_read: 0,
@@ -110,10 +110,10 @@ impl<'a> Writer<'a> {
             logits.truncate(256);
         }
         let mut random = [0.0];
-        ShardRng::new(self.drawing.seed, self.num_written, 0)
+        ShardRng::new(self.sampling.seed, self.num_written, 0)
             .site("sample")
             .uniform(&mut random);
-        let token = self.drawing.draw(&logits, random[0].into());
+        let token = self.sampling.sample(&logits, random[0].into());
         (self.num_read, self.num_written) = (self.window.len(), self.num_written + 1);
         self.window.push(token as u32);
         let normalizer: f64 = logits
@@ -126,13 +126,11 @@ impl<'a> Writer<'a> {
 
 impl SamplingOptions {
     /// Picks a token, given a uniform random number in `[0, 1)`.
-    fn draw(&self, logits: &[f32], random: f64) -> usize {
-        let order = |one: &usize, other: &usize| {
-            logits[*other].total_cmp(&logits[*one]).then(one.cmp(other))
-        };
-        let likeliest = (0..logits.len()).min_by(order).unwrap_or_default();
+    fn sample(&self, logits: &[f32], random: f64) -> usize {
+        let order = |a: &usize, b: &usize| logits[*b].total_cmp(&logits[*a]).then(a.cmp(b));
+        let most_likely = (0..logits.len()).min_by(order).unwrap_or_default();
         if self.temperature == 0.0 {
-            return likeliest;
+            return most_likely;
         }
         let mut tokens: Vec<usize> = (0..logits.len()).collect();
         if self.top_k < tokens.len() {
@@ -143,13 +141,13 @@ impl SamplingOptions {
             tokens.sort_unstable_by(order);
         }
         let mut total = 0.0;
-        let sums = tokens.iter().map(|token| {
-            total += (f64::from(logits[*token] - logits[likeliest]) / self.temperature).exp();
+        let cumulative = tokens.iter().map(|token| {
+            total += (f64::from(logits[*token] - logits[most_likely]) / self.temperature).exp();
             total
         });
-        let sums: Vec<f64> = sums.collect();
-        let last = sums.partition_point(|sum| *sum < self.top_p * total);
-        tokens[sums[..last].partition_point(|sum| *sum <= random * sums[last])]
+        let cumulative: Vec<f64> = cumulative.collect();
+        let last = cumulative.partition_point(|sum| *sum < self.top_p * total);
+        tokens[cumulative[..last].partition_point(|sum| *sum <= random * cumulative[last])]
     }
 }
 
@@ -169,7 +167,7 @@ mod tests {
             (1.0, 9, 0.75, [0, 280, 140, 210]),
             (1.0, 3, 0.75, [0, 360, 0, 270]),
         ] {
-            let (drawing, mut counts) = (
+            let (sampling, mut counts) = (
                 SamplingOptions {
                     temperature,
                     top_k,
@@ -178,9 +176,10 @@ mod tests {
                 },
                 [0; 4],
             );
-            (0..630)
-                .for_each(|at| counts[drawing.draw(&logits, (f64::from(at) + 0.5) / 630.0)] += 1);
-            assert_eq!(counts, expected, "{drawing:?}");
+            (0..630).for_each(|index| {
+                counts[sampling.sample(&logits, (f64::from(index) + 0.5) / 630.0)] += 1;
+            });
+            assert_eq!(counts, expected, "{sampling:?}");
         }
     }
 }

@@ -94,7 +94,7 @@ impl CheckedJob {
         let mut job = PreparedJob::new(file, inspected.digest, inspected.remarks)?;
         let (draft, spec, remarks) = (&job.file.draft, &job.spec, &mut job.remarks);
         remarks.extend(validate::validate(spec)?);
-        remarks.extend(muster_models::start::remarks(spec).map_err(Error::of)?);
+        remarks.extend(muster_models::start::remarks(spec).map_err(Error::with_causes)?);
         remarks.extend(describe_defaults(draft, spec));
         let is_unset = |key| draft.value(key).is_none();
         if draft.text("model.family") == Some("gpt")
@@ -111,7 +111,8 @@ impl CheckedJob {
     }
 }
 
-/// Lists the defaults in effect, one line per section, if the job leaves a main hyperparameter unset.
+/// Lists the defaults in effect, one line per section, if the job leaves a main hyperparameter
+/// unset.
 fn describe_defaults(draft: &JobDraft, spec: &JobSpec) -> Option<String> {
     const MAIN_KEYS: [&str; 5] = [
         "train.global_batch_size",

@@ -37,7 +37,7 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
             Some(Value::Wholes(channels)) => 1 << channels.len().min(12),
             _ => 4,
         };
-        let shape = if takes(draft) == Takes::Images {
+        let shape = if input_kind(draft) == Takes::Images {
             &format!("[1, {side}, {side}]")
         } else {
             "[1]"
@@ -51,7 +51,7 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
 }
 
 /// Returns the kind of input that the job's model takes. An unknown family is reported elsewhere.
-fn takes(draft: &JobDraft) -> Takes {
+fn input_kind(draft: &JobDraft) -> Takes {
     let family = FAMILIES
         .iter()
         .find(|family| Some(family.name()) == draft.text("model.family"));
@@ -60,8 +60,8 @@ fn takes(draft: &JobDraft) -> Takes {
 
 /// Detects the data format for a language model whose job specifies none.
 pub(crate) fn format(draft: &JobDraft, base_dir: &Path) -> Option<Override> {
-    let is_open = takes(draft) == Takes::Tokens && draft.value("data.format").is_none();
-    let source = base_dir.join(draft.text("data.source").filter(|_| is_open)?);
+    let should_detect = input_kind(draft) == Takes::Tokens && draft.value("data.format").is_none();
+    let source = base_dir.join(draft.text("data.source").filter(|_| should_detect)?);
     // An unreadable file is reported later.
     let name = format_of(&source).map_or("text", |format| format.name);
     (name != "csv").then(|| Override::found("data.format", name))
@@ -74,12 +74,12 @@ pub(crate) fn inspect(
     hints: &DataHints,
     saved: Option<&Card>,
 ) -> Result<InspectedData, Error> {
-    let place = draft.place("data.source");
-    let about_file = |error: muster_data::DataError| {
+    let location = draft.place("data.source");
+    let file_error = |error: muster_data::DataError| {
         let reason = muster_cluster::error_chain(&error);
-        Error(format!("{place}: {reason}"))
+        Error(format!("{location}: {reason}"))
     };
-    let digest = muster_data::digest_file(source).map_err(about_file)?;
+    let digest = muster_data::digest_file(source).map_err(file_error)?;
     // An error inside the data file is reported at its line in that file, not in the job file.
     let mut found = look(source, &digest, hints)?;
     if let Some(Card {
@@ -133,20 +133,20 @@ fn overrides(
 
 /// Infers the sample shape for a job that does not specify it.
 fn shape(draft: &JobDraft, num_features: usize, saved: Option<&Card>) -> Result<Vec<usize>, Error> {
-    let fits = |card: &&Card| {
+    let matches_model = |card: &&Card| {
         card.inputs
             .as_ref()
             .is_some_and(|inputs| inputs.num_features() == num_features)
     };
-    match (saved.filter(fits), takes(draft)) {
+    match (saved.filter(matches_model), input_kind(draft)) {
         (Some(card), _) => Ok(card.shape.clone()),
         (None, Takes::Images) => image_shape(num_features).map(Vec::from).ok_or_else(|| {
-            let (place, missing) = (
+            let (location, missing) = (
                 draft.place("data.shape"),
                 draft.missing("data.shape", "shape = [1, 8, 16]"),
             );
             Error(format!(
-                "{place}: {num_features} features do not form a square image, and {missing}"
+                "{location}: {num_features} features do not form a square image, and {missing}"
             ))
         }),
         (None, _) => Ok(vec![num_features]),

@@ -20,18 +20,20 @@ use muster_trainer::checkpoint::{self, Description};
 pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1::Found> {
     let folder = spec.checkpoint.folder.as_ref()?;
     let settings = spec.work.table.settings();
-    let is_own = |description: &Description| {
+    let is_compatible = |description: &Description| {
         description.job == spec.name && description.settings.can_resume_with(&settings)
     };
-    let own = checkpoint::newest(folder, Some(&spec.name), is_own);
+    let by_name = checkpoint::newest(folder, Some(&spec.name), is_compatible);
     let is_named_after =
         project.file_name().and_then(|name| name.to_str()) == Some(spec.name.as_str());
-    let found = own.or_else(|| {
+    let found = by_name.or_else(|| {
         if !is_named_after || !folder.starts_with(project) {
             return None;
         }
         let identity = &spec.work.identity;
-        checkpoint::newest(folder, None, |one| one.manifest.identity == *identity)
+        checkpoint::newest(folder, None, |description| {
+            description.manifest.identity == *identity
+        })
     })?;
     Some((&found).into())
 }
@@ -40,7 +42,7 @@ pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1
 /// there is no checkpoint.
 #[must_use]
 pub fn checkpoint_settings(folder: &Path, job: &JobName) -> BTreeMap<String, String> {
-    let newest = checkpoint::newest(folder, Some(job), |one| one.job == *job);
+    let newest = checkpoint::newest(folder, Some(job), |description| description.job == *job);
     let settings = newest
         .map(|description| description.settings)
         .unwrap_or_default();
@@ -62,10 +64,10 @@ mod tests {
 
     const JOB: &str = include_str!("../../../examples/digits/job.toml");
 
-    fn spec(folder: &Path, set: &str) -> JobSpec {
+    fn spec(folder: &Path, setting: &str) -> JobSpec {
         let folder = format!("checkpoint.folder={}", folder.display());
-        let set = [folder.as_str(), set].map(|one| Override::parse(one).unwrap());
-        let draft = JobDraft::parse(muster_models::schema(), JOB, "job.toml", "digits", &set);
+        let setting = [folder.as_str(), setting].map(|text| Override::parse(text).unwrap());
+        let draft = JobDraft::parse(muster_models::schema(), JOB, "job.toml", "digits", &setting);
         muster_models::check(&draft.unwrap(), Path::new("/"), "d1be57").unwrap()
     }
 
@@ -101,18 +103,18 @@ mod tests {
     #[test]
     fn job_resumes_from_its_own_checkpoint_despite_newer_ones_of_another_seed() {
         let folder = tempfile::tempdir().unwrap();
-        let of = |set: &str| spec(folder.path(), set);
-        write(&of("train.seed=1"), "0a", 300, 1_000);
-        write(&of("train.seed=9"), "0b", 500, 2_000);
-        let step = |set: &str| {
-            let found = resumable_checkpoints(&of(set), Path::new("/project"))?;
+        let spec_with = |setting: &str| spec(folder.path(), setting);
+        write(&spec_with("train.seed=1"), "0a", 300, 1_000);
+        write(&spec_with("train.seed=9"), "0b", 500, 2_000);
+        let step = |setting: &str| {
+            let found = resumable_checkpoints(&spec_with(setting), Path::new("/project"))?;
             found.manifests.last().map(|newest| newest.step)
         };
         assert_eq!(step("train.seed=1"), Some(300));
         assert_eq!(step("train.seed=9"), Some(500));
         assert_eq!(step("train.seed=2"), None);
         // A different learning rate does not prevent resuming.
-        write(&of("optimizer.learning_rate=0.1"), "0c", 700, 3_000);
+        write(&spec_with("optimizer.learning_rate=0.1"), "0c", 700, 3_000);
         assert_eq!(step("optimizer.learning_rate=0.2"), Some(700));
     }
 }

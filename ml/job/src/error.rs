@@ -11,19 +11,19 @@ pub struct Error(pub(crate) String);
 
 impl Error {
     /// Wraps an error together with its causes.
-    pub(crate) fn of(error: impl std::error::Error) -> Self {
+    pub(crate) fn with_causes(error: impl std::error::Error) -> Self {
         Self(error_chain(&error))
     }
 }
 
 impl From<job::Error> for Error {
     fn from(error: job::Error) -> Self {
-        Self::of(error)
+        Self::with_causes(error)
     }
 }
 
 impl From<DataError> for Error {
     fn from(error: DataError) -> Self {
-        Self::of(error)
+        Self::with_causes(error)
     }
 }

@@ -24,7 +24,7 @@ impl JobFile {
     /// # Errors
     /// Returns an error if the file cannot be read, and the errors of [`JobFile::parse`].
     pub fn read(path: &Path, default_name: &str, overrides: &[Override]) -> Result<Self, Error> {
-        let absolute = std::path::absolute(path).map_err(Error::of)?;
+        let absolute = std::path::absolute(path).map_err(Error::with_causes)?;
         let base_dir = absolute.parent().unwrap_or(Path::new("/"));
         let origin = path.display().to_string();
         Self::parse(
@@ -49,7 +49,7 @@ impl JobFile {
     ) -> Result<Self, Error> {
         let mut kind = Kind::Model;
         let schema_for = |keys: &[&str]| {
-            kind = Kind::of(keys);
+            kind = Kind::from_keys(keys);
             kind.schema()
         };
         let draft = JobDraft::parse_with(schema_for, text, origin, default_name, overrides)?;
@@ -83,18 +83,17 @@ impl JobFile {
 /// # Errors
 /// Returns an error if the file cannot be read or is not text.
 pub fn read_text(path: &Path) -> Result<String, Error> {
-    let unreadable = |error: std::io::Error| {
+    let read_error = |error: std::io::Error| {
         Error(format!(
             "{}: {error}; expected a job file, such as examples/digits/job.toml",
             path.display()
         ))
     };
-    let opened = std::fs::File::open(path).map_err(unreadable)?;
+    let file = std::fs::File::open(path).map_err(read_error)?;
     let mut bytes = Vec::new();
-    opened
-        .take(JobDraft::MAX_BYTES as u64 + 1)
+    file.take(JobDraft::MAX_BYTES as u64 + 1)
         .read_to_end(&mut bytes)
-        .map_err(unreadable)?;
+        .map_err(read_error)?;
     let text = muster_data::decode_text(&bytes);
     text.map_err(|problem| Error(format!("{}: {problem}; expected TOML", path.display())))
 }

@@ -15,7 +15,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// Returns the kind of a job file with these top-level keys and sections.
-    pub(crate) fn of(top_level_keys: &[&str]) -> Self {
+    pub(crate) fn from_keys(top_level_keys: &[&str]) -> Self {
         match top_level_keys.contains(&"program") {
             true => Self::Program,
             false => Self::Model,
@@ -48,9 +48,9 @@ impl Kind {
 #[must_use]
 pub fn resolver() -> ResolveJob {
     Arc::new(
-        |submission, known| match programs::is_program(&submission.draft) {
+        |submission, existing| match programs::is_program(&submission.draft) {
             true => programs::resolve_job(submission),
-            false => muster_models::resolve_job(submission, known),
+            false => muster_models::resolve_job(submission, existing),
         },
     )
 }

@@ -87,8 +87,9 @@ mod tests {
     #[test]
     fn limiting_processes_changes_both_the_spec_and_the_submission() {
         let text = include_str!("../../../examples/digits/job.toml");
-        let set = ["workers.spares=2", "train.seed=7"].map(|one| Override::parse(one).unwrap());
-        let mut prepared = job(text, &set);
+        let overrides =
+            ["workers.spares=2", "train.seed=7"].map(|text| Override::parse(text).unwrap());
+        let mut prepared = job(text, &overrides);
         let spec = prepared.spec.clone();
         for (processes, ranks, spares) in [(6, 4, 2), (5, 4, 1), (3, 3, 0), (1, 1, 0)] {
             prepared.limit_processes(processes).unwrap();

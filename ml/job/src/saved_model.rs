@@ -43,36 +43,36 @@ const INHERITED_DATA_KEYS: [&str; 7] = [
     "holdout",
 ];
 
-/// Adds the inherited settings to `set`, and returns the saved model's card.
+/// Adds the inherited settings to `overrides`, and returns the saved model's card.
 pub(crate) fn inherit(
     draft: &JobDraft,
     base_dir: &Path,
     locate: impl FnOnce(&str, &Path) -> Result<ModelLocation, String>,
-    set: &mut Vec<Override>,
+    overrides: &mut Vec<Override>,
 ) -> Result<Option<Card>, Error> {
     let Some(from) = draft.text("model.from") else {
         return Ok(None);
     };
-    let refused = |why: String| Error(format!("{}: {why}", draft.place("model.from")));
+    let invalid = |reason: String| Error(format!("{}: {reason}", draft.place("model.from")));
     if from == draft.name() {
-        return Err(refused(format!(
+        return Err(invalid(format!(
             "job {from:?} cannot start from itself; give this one another name"
         )));
     }
-    let located = locate(from, &base_dir.join(from)).map_err(refused)?;
-    if located.is_running {
-        return Err(refused(format!(
+    let location = locate(from, &base_dir.join(from)).map_err(invalid)?;
+    if location.is_running {
+        return Err(invalid(format!(
             "job {from} is still running, so its checkpoints may be deleted; start from a \
              file written by `muster export {from} FILE`"
         )));
     }
-    let saved =
-        SavedModel::open(&located.path, Which::Best).map_err(|error| refused(error.to_string()))?;
-    set.push(Override::inherited(
+    let saved = SavedModel::open(&location.path, Which::Best)
+        .map_err(|error| invalid(error.to_string()))?;
+    overrides.push(Override::inherited(
         "model.from",
-        &located.path.display().to_string(),
+        &location.path.display().to_string(),
     ));
-    set.push(Override::inherited("model.from_digest", &saved.digest()));
+    overrides.push(Override::inherited("model.from_digest", &saved.digest()));
     let Some(card) = saved.card else {
         return Ok(None);
     };
@@ -80,7 +80,7 @@ pub(crate) fn inherit(
         .text("model.family")
         .filter(|family| *family != card.family)
     {
-        return Err(refused(format!(
+        return Err(invalid(format!(
             "{from:?} belongs to the model family {:?}, but model.family is {family:?}; \
              change one of the two keys",
             card.family
@@ -92,7 +92,7 @@ pub(crate) fn inherit(
         .zip(card.settings.get("model.heads"))
         && heads.describe() != *saved
     {
-        return Err(refused(format!(
+        return Err(invalid(format!(
             "{from:?} has model.heads = {saved}; remove that key from the job"
         )));
     }
@@ -100,18 +100,19 @@ pub(crate) fn inherit(
         .iter()
         .filter(|family| family.name() == card.family)
         .flat_map(|family| family.options());
-    let of_model = options
+    let model_keys = options
         .map(|key| key.name)
         .chain(["family"])
         .map(|name| format!("model.{name}"));
-    let mut keys: Vec<String> = of_model
+    let mut keys: Vec<String> = model_keys
         .chain(INHERITED_DATA_KEYS.map(|name| format!("data.{name}")))
         .collect();
     if has_label(draft, base_dir, &card) {
         keys.push("data.label".to_owned());
     }
-    let open = keys.iter().filter(|key| draft.value(key).is_none());
-    set.extend(open.filter_map(|key| Some(Override::inherited(key, card.settings.get(key)?))));
+    let unset = keys.iter().filter(|key| draft.value(key).is_none());
+    overrides
+        .extend(unset.filter_map(|key| Some(Override::inherited(key, card.settings.get(key)?))));
     Ok(Some(card))
 }
 

@@ -15,35 +15,35 @@ use crate::error::Error;
 
 /// Loads the job's data, builds its model, and checks that they fit. Returns warnings.
 pub(crate) fn validate(spec: &JobSpec) -> Result<Vec<String>, Error> {
-    let recipe = Recipe::of(spec).map_err(Error::of)?;
-    let dataset = Dataset::load(&recipe.data).map_err(Error::of)?;
+    let recipe = Recipe::of(spec).map_err(Error::with_causes)?;
+    let dataset = Dataset::load(&recipe.data).map_err(Error::with_causes)?;
     if let Some(problem) = length_error(&recipe, &dataset) {
         return Err(Error(problem));
     }
     let warnings = warnings(&recipe, &dataset);
-    let trainer = without_state(&recipe, dataset)?;
+    let trainer = unallocated_trainer(&recipe, dataset)?;
     if spec.workers.partition.is_partitioned() {
-        let model = trainer.sizes().map_err(Error::of)?;
+        let model = trainer.sizes().map_err(Error::with_causes)?;
         check_stages(spec.workers.partition, &model)?;
     }
     Ok(warnings)
 }
 
 /// Builds a trainer without allocating parameters, which may not fit in this machine's memory.
-fn without_state(recipe: &Recipe, dataset: Dataset) -> Result<Trainer, Error> {
+fn unallocated_trainer(recipe: &Recipe, dataset: Dataset) -> Result<Trainer, Error> {
     // The check gives the same result on every device, and this machine may have only a CPU.
-    let learner = muster_models::build(recipe, Device::Cpu).map_err(Error::of)?;
-    Trainer::partitioned(recipe, learner, dataset).map_err(Error::of)
+    let learner = muster_models::build(recipe, Device::Cpu).map_err(Error::with_causes)?;
+    Trainer::partitioned(recipe, learner, dataset).map_err(Error::with_causes)
 }
 
 /// Checks that there are no more pipeline stages than the model has sections.
 fn check_stages(partition: Partition, model: &Model) -> Result<(), Error> {
-    let number = model.sections.len();
+    let num_sections = model.sections.len();
     match partition.stages() {
-        Some(stages) if stages as usize > number => Err(Error(format!(
-            "workers.stages = {stages} exceeds the {number} sections that this model can be \
-             split into ({}); set stages = {number} or fewer, or remove the key",
-            model.names(&(0..number))
+        Some(stages) if stages as usize > num_sections => Err(Error(format!(
+            "workers.stages = {stages} exceeds the {num_sections} sections that this model can be \
+             split into ({}); set stages = {num_sections} or fewer, or remove the key",
+            model.names(&(0..num_sections))
         ))),
         _ => Ok(()),
     }
@@ -60,13 +60,13 @@ pub fn costs(
     is_timed: impl FnOnce(&Model) -> bool,
 ) -> Result<(Model, Option<Timings>), Error> {
     muster_trainer::use_threads(num_threads);
-    let recipe = Recipe::of(spec).map_err(Error::of)?;
-    let dataset = Dataset::load(&recipe.data).map_err(Error::of)?;
-    let mut trainer = without_state(&recipe, dataset)?;
-    let (model, begun) = (trainer.sizes().map_err(Error::of)?, Instant::now());
-    let trial = is_timed(&model).then(|| trainer.profile_sections(&|| begun.elapsed()));
-    let trial = trial.transpose().map_err(Error::of)?;
-    Ok((model, trial.map(|trial| trial.timings)))
+    let recipe = Recipe::of(spec).map_err(Error::with_causes)?;
+    let dataset = Dataset::load(&recipe.data).map_err(Error::with_causes)?;
+    let mut trainer = unallocated_trainer(&recipe, dataset)?;
+    let (model, start) = (trainer.sizes().map_err(Error::with_causes)?, Instant::now());
+    let profile = is_timed(&model).then(|| trainer.profile_sections(&|| start.elapsed()));
+    let profile = profile.transpose().map_err(Error::with_causes)?;
+    Ok((model, profile.map(|profile| profile.timings)))
 }
 
 /// Returns an error message if a text is shorter than two windows, one for training and one for
@@ -98,23 +98,30 @@ fn warnings(recipe: &Recipe, dataset: &Dataset) -> Vec<String> {
              samples ({samples}), so samples repeat within a step; use a smaller batch"
         ));
     }
-    const MOST: usize = 5;
-    let absent = dataset.samples().absent_classes();
-    if !absent.is_empty() {
+    const MAX_LISTED_CLASSES: usize = 5;
+    let missing = dataset.samples().absent_classes();
+    if !missing.is_empty() {
         let names = &dataset.facts().classes;
         let name = |class: &u32| {
             names
                 .get(*class as usize)
                 .map_or_else(|| class.to_string(), |name| format!("{name:?}"))
         };
-        let (is, rest) = if absent.len() == 1 {
+        let (noun, ellipsis) = if missing.len() == 1 {
             ("class", "")
         } else {
-            ("classes", if absent.len() > MOST { ", ..." } else { "" })
+            (
+                "classes",
+                if missing.len() > MAX_LISTED_CLASSES {
+                    ", ..."
+                } else {
+                    ""
+                },
+            )
         };
-        let list: Vec<String> = absent.iter().take(MOST).map(name).collect();
+        let list: Vec<String> = missing.iter().take(MAX_LISTED_CLASSES).map(name).collect();
         warnings.push(format!(
-            "warning: the training set has no samples of {is} {}{rest}, so the model cannot \
+            "warning: the training set has no samples of {noun} {}{ellipsis}, so the model cannot \
              learn them; use more rows, or a smaller data.holdout",
             list.join(", ")
         ));
@@ -127,5 +134,5 @@ fn warnings(recipe: &Recipe, dataset: &Dataset) -> Vec<String> {
 /// # Errors
 /// Returns an error if the directory is not writable.
 pub fn check_checkpoint_folder(folder: &Path) -> Result<(), Error> {
-    checkpoint::check_writable(folder).map_err(Error::of)
+    checkpoint::check_writable(folder).map_err(Error::with_causes)
 }

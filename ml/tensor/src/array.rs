@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::layout::{Dims, Layout, Runs, common_shape};
+use crate::layout::{Dims, Layout, StridedRuns, common_shape};
 
 /// A strided view into a shared buffer.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ impl Array {
         }
     }
 
-    pub(crate) fn filled(value: f32, shape: impl Into<Dims>) -> Self {
+    pub(crate) fn full(value: f32, shape: impl Into<Dims>) -> Self {
         let shape = shape.into();
         Self::new(vec![value; shape.iter().product()], shape)
     }
@@ -68,12 +68,12 @@ impl Array {
     }
 
     /// Returns the whole underlying buffer, which must be indexed through the layout.
-    pub(crate) fn memory(&self) -> &[f32] {
+    pub(crate) fn buffer(&self) -> &[f32] {
         &self.values
     }
 
     /// Returns the elements in row-major order, or `None` if the array is not contiguous.
-    pub(crate) fn rows(&self) -> Option<&[f32]> {
+    pub(crate) fn as_slice(&self) -> Option<&[f32]> {
         let range = self.layout.start..self.layout.start + self.len();
         self.layout.is_contiguous().then(|| &self.values[range])
     }
@@ -83,14 +83,14 @@ impl Array {
         if self.layout.is_contiguous() {
             return self;
         }
-        self.with_shape(self.copied(), self.shape())
+        self.with_shape(self.to_vec(), self.shape())
     }
 
-    fn copied(&self) -> Vec<f32> {
+    fn to_vec(&self) -> Vec<f32> {
         let mut copy = Vec::with_capacity(self.len());
-        Runs::new([&self.layout]).each(|[start], len, [stride]| match stride {
+        StridedRuns::new([&self.layout]).for_each(|[start], len, [stride]| match stride {
             1 => copy.extend_from_slice(&self.values[start..start + len]),
-            _ => copy.extend((0..len).map(|at| self.values[start + at * stride])),
+            _ => copy.extend((0..len).map(|index| self.values[start + index * stride])),
         });
         copy
     }
@@ -100,7 +100,7 @@ impl Array {
         if self.layout.is_contiguous() && self.len() == self.values.len() {
             return Arc::try_unwrap(self.values).unwrap_or_else(|shared| shared.to_vec());
         }
-        self.copied()
+        self.to_vec()
     }
 
     /// Returns the elements for in-place updates, if they are contiguous and fill an unshared
@@ -127,8 +127,8 @@ impl Array {
         Self { layout, ..array }
     }
 
-    pub(crate) fn swap_dims(mut self, one: usize, other: usize) -> Self {
-        self.layout = self.layout.swap_dims(one, other);
+    pub(crate) fn swap_dims(mut self, dim0: usize, dim1: usize) -> Self {
+        self.layout = self.layout.swap_dims(dim0, dim1);
         self
     }
 
@@ -149,14 +149,14 @@ impl Array {
                     }
                 },
             );
-            return self.rounded();
+            return self.round_to_precision();
         }
         let mut results = Vec::with_capacity(self.len());
         let values = &self.values[..];
         vectorized(
             #[inline(always)]
             || {
-                Runs::new([&self.layout]).each(
+                StridedRuns::new([&self.layout]).for_each(
                     #[inline(always)]
                     |[start], len, [stride]| match stride {
                         1 => {
@@ -164,14 +164,15 @@ impl Array {
                             results.extend(run.iter().map(|x| function(*x)));
                         }
                         _ => {
-                            results
-                                .extend((0..len).map(|at| function(values[start + at * stride])));
+                            results.extend(
+                                (0..len).map(|index| function(values[start + index * stride])),
+                            );
                         }
                     },
                 );
             },
         );
-        self.with_shape(results, self.shape()).rounded()
+        self.with_shape(results, self.shape()).round_to_precision()
     }
 
     /// Applies `function` to each pair of elements, broadcasting dimensions of size 1.
@@ -179,24 +180,24 @@ impl Array {
     pub(crate) fn zip(mut self, mut other: Self, function: impl Fn(f32, f32) -> f32) -> Self {
         let shape = common_shape(self.shape(), other.shape());
         let layouts = [&self, &other].map(|array| array.layout.broadcast(shape));
-        let runs = Runs::new([&layouts[0], &layouts[1]]);
+        let runs = StridedRuns::new([&layouts[0], &layouts[1]]);
         if self.shape() == shape
             && let Some(values) = self.unique_mut()
         {
             vectorized(
                 #[inline(always)]
-                || into_left(values, &other.values, &runs, &function),
+                || zip_in_place(values, &other.values, &runs, &function),
             );
-            return self.rounded();
+            return self.round_to_precision();
         }
         if other.shape() == shape
             && let Some(values) = other.unique_mut()
         {
-            let runs = Runs::new([&layouts[1], &layouts[0]]);
+            let runs = StridedRuns::new([&layouts[1], &layouts[0]]);
             vectorized(
                 #[inline(always)]
                 || {
-                    into_left(
+                    zip_in_place(
                         values,
                         &self.values,
                         &runs,
@@ -205,14 +206,14 @@ impl Array {
                     );
                 },
             );
-            return other.rounded();
+            return other.round_to_precision();
         }
         let mut results = Vec::with_capacity(shape.iter().product());
         let (left, right) = (&self.values[..], &other.values[..]);
         vectorized(
             #[inline(always)]
             || {
-                runs.each(
+                runs.for_each(
                     #[inline(always)]
                     |[l, r], len, strides| match strides {
                         [1, 1] => {
@@ -228,15 +229,18 @@ impl Array {
                             results.extend(right[r..r + len].iter().map(|r| function(left, *r)));
                         }
                         [left_stride, right_stride] => {
-                            results.extend((0..len).map(|at| {
-                                function(left[l + at * left_stride], right[r + at * right_stride])
+                            results.extend((0..len).map(|index| {
+                                function(
+                                    left[l + index * left_stride],
+                                    right[r + index * right_stride],
+                                )
                             }));
                         }
                     },
                 );
             },
         );
-        self.with_shape(results, shape).rounded()
+        self.with_shape(results, shape).round_to_precision()
     }
 
     /// Creates an array with the given values and shape, and the precision of `self`.
@@ -248,22 +252,22 @@ impl Array {
     }
 
     /// Rounds the result of an operation to the array's precision.
-    pub(crate) fn rounded(self) -> Self {
+    pub(crate) fn round_to_precision(self) -> Self {
         if !self.is_bf16 {
             return self;
         }
-        let wide = Self {
+        let unrounded = Self {
             is_bf16: false,
             ..self
         };
-        wide.into_bf16()
+        unrounded.into_bf16()
     }
 
     /// Rounds to bf16 and marks the array so that later results are rounded too.
     pub(crate) fn into_bf16(self) -> Self {
         Self {
             is_bf16: true,
-            ..self.map(nearest_bf16)
+            ..self.map(round_to_bf16)
         }
     }
 
@@ -286,13 +290,13 @@ impl Array {
         }
         let mut shape = first.shape();
         shape[dim] += rest.iter().map(|array| array.shape()[dim]).sum::<usize>();
-        let all = || std::iter::once(&first).chain(&rest);
+        let inputs = || std::iter::once(&first).chain(&rest);
         let num_outer: usize = shape[..dim].iter().product();
         let mut values = Vec::with_capacity(shape.iter().product());
         for outer in 0..num_outer {
-            for array in all() {
+            for array in inputs() {
                 let len = array.len() / num_outer;
-                let rows = array.rows().unwrap_or_default();
+                let rows = array.as_slice().unwrap_or_default();
                 values.extend_from_slice(&rows[outer * len..(outer + 1) * len]);
             }
         }
@@ -313,15 +317,15 @@ impl Array {
         let region = start..start + self.shape()[dim];
         let layout = Layout::contiguous(shape).slice_dim(dim, &region);
         let array = self.contiguous();
-        let mut rest = array.rows().unwrap_or_default();
-        Runs::new([&layout]).each(|[start], len, [stride]| {
-            let (here, remaining) = rest.split_at(len);
+        let mut rest = array.as_slice().unwrap_or_default();
+        StridedRuns::new([&layout]).for_each(|[start], len, [stride]| {
+            let (chunk, remaining) = rest.split_at(len);
             rest = remaining;
             match stride {
-                1 => values[start..start + len].copy_from_slice(here),
+                1 => values[start..start + len].copy_from_slice(chunk),
                 _ => {
-                    for (at, value) in here.iter().enumerate() {
-                        values[start + at * stride] = *value;
+                    for (index, value) in chunk.iter().enumerate() {
+                        values[start + index * stride] = *value;
                     }
                 }
             }
@@ -332,8 +336,13 @@ impl Array {
 
 /// Applies `function` to each pair and writes the result in place to `left`, which is contiguous.
 #[inline(always)]
-fn into_left(left: &mut [f32], right: &[f32], runs: &Runs<2>, function: impl Fn(f32, f32) -> f32) {
-    runs.each(
+fn zip_in_place(
+    left: &mut [f32],
+    right: &[f32],
+    runs: &StridedRuns<2>,
+    function: impl Fn(f32, f32) -> f32,
+) {
+    runs.for_each(
         #[inline(always)]
         |[l, r], len, [left_stride, right_stride]| match (left_stride, right_stride) {
             (1, 1) => {
@@ -348,9 +357,9 @@ fn into_left(left: &mut [f32], right: &[f32], runs: &Runs<2>, function: impl Fn(
                 }
             }
             _ => {
-                for at in 0..len {
-                    let left = &mut left[l + at * left_stride];
-                    *left = function(*left, right[r + at * right_stride]);
+                for index in 0..len {
+                    let left = &mut left[l + index * left_stride];
+                    *left = function(*left, right[r + index * right_stride]);
                 }
             }
         },
@@ -358,7 +367,7 @@ fn into_left(left: &mut [f32], right: &[f32], runs: &Runs<2>, function: impl Fn(
 }
 
 /// Rounds to the nearest bf16 value, with ties to even.
-fn nearest_bf16(value: f32) -> f32 {
+fn round_to_bf16(value: f32) -> f32 {
     let bits = value.to_bits();
     let rounded = if value.is_nan() {
         // Set the quiet bit, so that truncating the mantissa cannot turn a NaN into an infinity.

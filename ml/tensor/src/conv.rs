@@ -6,17 +6,17 @@
 
 mod tile;
 
-use self::tile::{Sizes, Tile};
+use self::tile::{ConvSizes, Tile};
 use crate::array::Array;
 use crate::layout::Dims;
-use crate::product::{Matrix, multiply, multiply_onto};
+use crate::product::{Matrix, multiply, multiply_accumulate};
 use crate::threads;
 use crate::var::Convolution;
 
 impl Array {
     /// Convolves the images in `self` with `kernels` of shape `[outputs, channels, height, width]`.
     pub(crate) fn conv2d(self, kernels: Self, conv: Convolution) -> Self {
-        let sizes = Sizes::of(self.shape(), kernels.shape(), conv);
+        let sizes = ConvSizes::new(self.shape(), kernels.shape(), conv);
         let shape = [
             self.shape()[0],
             sizes.outputs,
@@ -24,9 +24,10 @@ impl Array {
             sizes.result[1],
         ];
         let [images, kernels] = [self, kernels].map(Self::contiguous);
-        let [images, kernels] = [&images, &kernels].map(|array| array.rows().unwrap_or_default());
+        let [images, kernels] =
+            [&images, &kernels].map(|array| array.as_slice().unwrap_or_default());
         let mut results = vec![0.0; shape.iter().product()];
-        each_tile(
+        for_each_tile(
             &sizes,
             &mut results,
             sizes.result_len(),
@@ -35,7 +36,7 @@ impl Array {
                     scratch_slice(patches, sizes.patch_len() * tile.len),
                     scratch_slice(product, sizes.outputs * tile.len),
                 );
-                tile.take_patches(&images[first * sizes.image_len()..], patches);
+                tile.im2col(&images[first * sizes.image_len()..], patches);
                 let size = [sizes.outputs, sizes.patch_len(), tile.len];
                 multiply(
                     product,
@@ -43,7 +44,7 @@ impl Array {
                     Matrix::rows(kernels, size[1]),
                     Matrix::rows(patches, tile.len),
                 );
-                tile.each_result(|in_tile, in_output| {
+                tile.for_each_output(|in_tile, in_output| {
                     results[in_output].copy_from_slice(&product[in_tile]);
                 });
             },
@@ -53,26 +54,32 @@ impl Array {
 
     /// Returns the gradient of [`Self::conv2d`] with respect to the kernels. `self` holds the
     /// images.
-    pub(crate) fn conv2d_kernels(self, gradient: Self, kernels: Dims, conv: Convolution) -> Self {
-        let (sizes, num_images) = (Sizes::of(self.shape(), kernels, conv), self.shape()[0]);
+    pub(crate) fn conv2d_backward_weight(
+        self,
+        gradient: Self,
+        kernels: Dims,
+        conv: Convolution,
+    ) -> Self {
+        let (sizes, num_images) = (ConvSizes::new(self.shape(), kernels, conv), self.shape()[0]);
         let [images, gradient] = [self, gradient].map(Self::contiguous);
-        let [images, gradient] = [&images, &gradient].map(|array| array.rows().unwrap_or_default());
+        let [images, gradient] =
+            [&images, &gradient].map(|array| array.as_slice().unwrap_or_default());
         // Compute the transposed product, so that `gemm` repacks the gradient instead of the larger
         // patch matrix.
         let (mut sums, [mut patches, mut product]) =
             (vec![0.0; kernels.iter().product()], Scratch::default());
-        sizes.each_tile(num_images, |tile, first| {
+        sizes.for_each_tile(num_images, |tile, first| {
             let (patches, product) = (
                 scratch_slice(&mut patches, sizes.patch_len() * tile.len),
                 scratch_slice(&mut product, sizes.outputs * tile.len),
             );
-            tile.take_patches(&images[first * sizes.image_len()..], patches);
-            tile.each_result(|in_tile, in_output| {
+            tile.im2col(&images[first * sizes.image_len()..], patches);
+            tile.for_each_output(|in_tile, in_output| {
                 product[in_tile]
                     .copy_from_slice(&gradient[first * sizes.result_len()..][in_output]);
             });
             let size = [sizes.patch_len(), tile.len, sizes.outputs];
-            multiply_onto(
+            multiply_accumulate(
                 &mut sums,
                 size,
                 Matrix::rows(patches, tile.len),
@@ -86,13 +93,18 @@ impl Array {
 
     /// Returns the gradient of [`Self::conv2d`] with respect to the images, whose shape is
     /// `images`. `self` holds the kernels.
-    pub(crate) fn conv2d_images(self, gradient: Self, images: Dims, conv: Convolution) -> Self {
-        let sizes = Sizes::of(images, self.shape(), conv);
+    pub(crate) fn conv2d_backward_input(
+        self,
+        gradient: Self,
+        images: Dims,
+        conv: Convolution,
+    ) -> Self {
+        let sizes = ConvSizes::new(images, self.shape(), conv);
         let [kernels, gradient] = [self, gradient].map(Self::contiguous);
         let [kernels, gradient] =
-            [&kernels, &gradient].map(|array| array.rows().unwrap_or_default());
+            [&kernels, &gradient].map(|array| array.as_slice().unwrap_or_default());
         let mut results = vec![0.0; images.iter().product()];
-        each_tile(
+        for_each_tile(
             &sizes,
             &mut results,
             sizes.image_len(),
@@ -101,7 +113,7 @@ impl Array {
                     scratch_slice(patches, sizes.patch_len() * tile.len),
                     scratch_slice(product, sizes.outputs * tile.len),
                 );
-                tile.each_result(|in_tile, in_output| {
+                tile.for_each_output(|in_tile, in_output| {
                     product[in_tile]
                         .copy_from_slice(&gradient[first * sizes.result_len()..][in_output]);
                 });
@@ -112,7 +124,7 @@ impl Array {
                     Matrix::columns(kernels, size[0]),
                     Matrix::rows(product, tile.len),
                 );
-                tile.add_patches(patches, results);
+                tile.col2im(patches, results);
             },
         );
         Self::new(results, images)
@@ -130,25 +142,25 @@ fn scratch_slice(scratch: &mut Vec<f32>, len: usize) -> &mut [f32] {
 /// Calls `work` with each tile, the index of its first image, and the part of `out` that starts at
 /// that image. `out` has `len` values per image. A tile is never split across threads, and all
 /// tiles of an image run on the same thread.
-fn each_tile(
-    sizes: &Sizes,
+fn for_each_tile(
+    sizes: &ConvSizes,
     out: &mut [f32],
     len: usize,
     work: impl Fn(&Tile<'_>, usize, &mut [f32], &mut Scratch) + Sync,
 ) {
-    let share = (out.len() / len.max(1))
+    let images_per_thread = (out.len() / len.max(1))
         .div_ceil(threads::num_threads())
-        .next_multiple_of(sizes.images_at_once());
-    threads::each_part(
+        .next_multiple_of(sizes.images_per_tile());
+    threads::for_each_chunk(
         out,
-        share * len,
-        share * sizes.result_len() * sizes.patch_len(),
-        |number, out| {
+        images_per_thread * len,
+        images_per_thread * sizes.result_len() * sizes.patch_len(),
+        |chunk_index, out| {
             let mut scratch = Scratch::default();
-            sizes.each_tile(out.len() / len, |tile, first| {
+            sizes.for_each_tile(out.len() / len, |tile, first| {
                 work(
                     tile,
-                    number * share + first,
+                    chunk_index * images_per_thread + first,
                     &mut out[first * len..],
                     &mut scratch,
                 );

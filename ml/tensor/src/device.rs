@@ -34,7 +34,7 @@ pub struct Unreadable(String);
 
 #[cfg(feature = "cube")]
 impl Unreadable {
-    pub(crate) fn because(error: impl std::fmt::Display) -> Self {
+    pub(crate) fn from_cause(error: impl std::fmt::Display) -> Self {
         Self(error.to_string())
     }
 }

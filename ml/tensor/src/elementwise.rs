@@ -4,11 +4,11 @@ use crate::array::Array;
 use crate::exponential::{exp, sigmoid};
 
 impl Array {
-    pub(crate) fn plus_scalar(self, value: f32) -> Self {
+    pub(crate) fn add_scalar(self, value: f32) -> Self {
         self.map(|x| x + value)
     }
 
-    pub(crate) fn times_scalar(self, value: f32) -> Self {
+    pub(crate) fn mul_scalar(self, value: f32) -> Self {
         self.map(|x| x * value)
     }
 
@@ -45,19 +45,19 @@ impl Array {
         })
     }
 
-    pub(crate) fn plus(self, other: Self) -> Self {
-        self.zip(other, |one, other| one + other)
+    pub(crate) fn add(self, right: Self) -> Self {
+        self.zip(right, |left, right| left + right)
     }
 
-    pub(crate) fn minus(self, other: Self) -> Self {
-        self.zip(other, |one, other| one - other)
+    pub(crate) fn sub(self, right: Self) -> Self {
+        self.zip(right, |left, right| left - right)
     }
 
-    pub(crate) fn times(self, other: Self) -> Self {
-        self.zip(other, |one, other| one * other)
+    pub(crate) fn mul(self, right: Self) -> Self {
+        self.zip(right, |left, right| left * right)
     }
 
-    pub(crate) fn over(self, other: Self) -> Self {
-        self.zip(other, |one, other| one / other)
+    pub(crate) fn div(self, right: Self) -> Self {
+        self.zip(right, |left, right| left / right)
     }
 }

@@ -8,7 +8,7 @@
 
 use crate::array::{Array, vectorized};
 use crate::exponential::sigmoid;
-use crate::tensor::{Kind, Tensor};
+use crate::tensor::{Storage, Tensor};
 
 const SLOPE: f64 = 1.595_769_121_605_731;
 const CURVE: f64 = SLOPE * 0.044_715;
@@ -17,7 +17,7 @@ impl Tensor<2> {
     /// Returns the GELU gate of each element.
     #[must_use]
     pub fn gelu_gate(self) -> Self {
-        let Some(arguments) = self.host_rows() else {
+        let Some(arguments) = self.host_slice() else {
             return gate_by_operations(self);
         };
         let inner = |x: f32| x * (x * x * CURVE as f32 + SLOPE as f32);
@@ -30,15 +30,15 @@ impl Tensor<2> {
                 }
             },
         );
-        Self(Kind::Host(Array::new(gates, self.dims())))
+        Self(Storage::Host(Array::new(gates, self.dims())))
     }
 
     /// Returns the input gradient of GELU, where `self` is the gradient of the output
     /// `argument * gate`.
     #[must_use]
     pub fn gelu_gradient(self, argument: Self, gate: Self) -> Self {
-        match (self.0, argument.host_rows().zip(gate.host_rows())) {
-            (Kind::Host(gradient), Some((arguments, gates))) => {
+        match (self.0, argument.host_slice().zip(gate.host_slice())) {
+            (Storage::Host(gradient), Some((arguments, gates))) => {
                 let mut values = gradient.into_vec();
                 vectorized(
                     #[inline(always)]
@@ -51,17 +51,17 @@ impl Tensor<2> {
                         }
                     },
                 );
-                Self(Kind::Host(Array::new(values, argument.dims())))
+                Self(Storage::Host(Array::new(values, argument.dims())))
             }
             (gradient, _) => gradient_by_operations(Self(gradient), argument, gate),
         }
     }
 
-    fn host_rows(&self) -> Option<&[f32]> {
+    fn host_slice(&self) -> Option<&[f32]> {
         match &self.0 {
-            Kind::Host(array) => array.rows(),
+            Storage::Host(array) => array.as_slice(),
             #[cfg(feature = "cube")]
-            Kind::Device(_) => None,
+            Storage::Device(_) => None,
         }
     }
 }
@@ -77,8 +77,8 @@ fn gradient_by_operations(gradient: Tensor<2>, argument: Tensor<2>, gate: Tensor
     let slope = (argument.clone() * argument)
         .mul_scalar(3.0 * CURVE)
         .add_scalar(SLOPE);
-    let rest = gate.clone().mul_scalar(-1.0).add_scalar(1.0);
-    gradient * (gate + result * rest * slope)
+    let one_minus_gate = gate.clone().mul_scalar(-1.0).add_scalar(1.0);
+    gradient * (gate + result * one_minus_gate * slope)
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn fused_loops_match_tensor_operations_bitwise() {
         let values = (-2500..2496)
-            .map(|at| at as f32 / 173.0)
+            .map(|index| index as f32 / 173.0)
             .chain([-0.0, -1e-45, 1e12, -1e12]);
         let argument = Tensor::new(values.collect(), [2, 2500], &Device::Host);
         let bits = |tensor: Tensor<2>| -> Vec<u32> {
@@ -108,11 +108,11 @@ mod tests {
             bits(gate.clone()),
             bits(gate_by_operations(argument.clone()))
         );
-        let found = gradient
+        let actual = gradient
             .clone()
             .gelu_gradient(argument.clone(), gate.clone());
         assert_eq!(
-            bits(found),
+            bits(actual),
             bits(gradient_by_operations(gradient, argument, gate))
         );
     }

@@ -32,7 +32,7 @@ impl KvCache {
                 .chunks_exact(3 * width)
                 .zip(outputs.chunks_exact_mut(width))
             {
-                let part = |number: usize| &token[number * width + head * size..][..size];
+                let part = |index: usize| &token[index * width + head * size..][..size];
                 keys.extend_from_slice(part(1));
                 values.extend_from_slice(part(2));
                 let len = keys.len() / size;
@@ -43,10 +43,10 @@ impl KvCache {
                     Matrix::rows(part(0), size),
                     Matrix::columns(keys, size),
                 );
-                let highest = weights.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+                let max = weights.iter().copied().fold(f32::NEG_INFINITY, f32::max);
                 weights
                     .iter_mut()
-                    .for_each(|weight| *weight = ((*weight - highest) * scale).exp());
+                    .for_each(|weight| *weight = ((*weight - max) * scale).exp());
                 let (output, sum) = (
                     &mut output[head * size..][..size],
                     weights.iter().sum::<f32>(),

@@ -9,15 +9,15 @@ pub(crate) const MAX_RANK: usize = 4;
 /// One number per dimension: a shape or a set of strides.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Dims {
-    numbers: [usize; MAX_RANK],
+    values: [usize; MAX_RANK],
     rank: usize,
 }
 
 impl<const D: usize> From<[usize; D]> for Dims {
     fn from(dims: [usize; D]) -> Self {
-        let mut numbers = [0; MAX_RANK];
-        numbers[..D].copy_from_slice(&dims);
-        Self { numbers, rank: D }
+        let mut values = [0; MAX_RANK];
+        values[..D].copy_from_slice(&dims);
+        Self { values, rank: D }
     }
 }
 
@@ -25,13 +25,13 @@ impl Deref for Dims {
     type Target = [usize];
 
     fn deref(&self) -> &[usize] {
-        &self.numbers[..self.rank]
+        &self.values[..self.rank]
     }
 }
 
 impl DerefMut for Dims {
     fn deref_mut(&mut self) -> &mut [usize] {
-        &mut self.numbers[..self.rank]
+        &mut self.values[..self.rank]
     }
 }
 
@@ -81,9 +81,9 @@ impl Layout {
         }) || self.len() == 0
     }
 
-    pub(crate) fn swap_dims(mut self, one: usize, other: usize) -> Self {
-        self.shape.swap(one, other);
-        self.strides.swap(one, other);
+    pub(crate) fn swap_dims(mut self, dim0: usize, dim1: usize) -> Self {
+        self.shape.swap(dim0, dim1);
+        self.strides.swap(dim0, dim1);
         self
     }
 
@@ -122,11 +122,11 @@ impl Layout {
 }
 
 /// Returns the shape that two shapes broadcast to.
-pub(crate) fn common_shape(one: Dims, other: Dims) -> Dims {
-    let mut shape = one;
-    for (size, &other) in shape.iter_mut().zip(other.iter()) {
+pub(crate) fn common_shape(left: Dims, right: Dims) -> Dims {
+    let mut shape = left;
+    for (size, &right) in shape.iter_mut().zip(right.iter()) {
         if *size == 1 {
-            *size = other;
+            *size = right;
         }
     }
     shape
@@ -135,14 +135,14 @@ pub(crate) fn common_shape(one: Dims, other: Dims) -> Dims {
 /// A joint row-major traversal of `N` arrays with the same shape, in the longest possible
 /// constant-stride runs.
 #[derive(Debug)]
-pub(crate) struct Runs<const N: usize> {
+pub(crate) struct StridedRuns<const N: usize> {
     /// The size of each dimension and its stride in each array, innermost first.
     dims: [(usize, [usize; N]); MAX_RANK],
     rank: usize,
     starts: [usize; N],
 }
 
-impl<const N: usize> Runs<N> {
+impl<const N: usize> StridedRuns<N> {
     pub(crate) fn new(layouts: [&Layout; N]) -> Self {
         let mut runs = Self {
             dims: [(1, [0; N]); MAX_RANK],
@@ -160,7 +160,7 @@ impl<const N: usize> Runs<N> {
                 let continues = strides
                     .iter()
                     .zip(&*inner)
-                    .all(|(one, dim_stride)| *one == dim_stride * *len);
+                    .all(|(stride, dim_stride)| *stride == dim_stride * *len);
                 if continues {
                     *len *= size;
                     continue;
@@ -174,7 +174,7 @@ impl<const N: usize> Runs<N> {
 
     /// Calls `run` with each run's start offsets, length and strides.
     #[inline(always)]
-    pub(crate) fn each(&self, mut run: impl FnMut([usize; N], usize, [usize; N])) {
+    pub(crate) fn for_each(&self, mut run: impl FnMut([usize; N], usize, [usize; N])) {
         let (len, strides) = self.dims[0];
         let outer = &self.dims[1..self.rank.max(1)];
         let num_runs: usize = outer.iter().map(|(size, _)| size).product();

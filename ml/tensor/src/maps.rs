@@ -23,7 +23,7 @@ impl Array {
         shape[3] /= 2;
         let images = self.contiguous();
         let images = images
-            .rows()
+            .as_slice()
             .unwrap_or_default()
             .chunks_exact((height * width).max(1));
         let len = shape.iter().product();
@@ -38,8 +38,8 @@ impl Array {
                 .zip(indices.chunks_exact_mut(size)),
         ) {
             halves.iter_mut().for_each(Vec::clear);
-            for (number, row) in image.chunks_exact(width).enumerate() {
-                halves[number % 2].extend_from_slice(row.as_chunks().0);
+            for (row_index, row) in image.chunks_exact(width).enumerate() {
+                halves[row_index % 2].extend_from_slice(row.as_chunks().0);
             }
             vectorized(
                 #[inline(always)]
@@ -49,14 +49,14 @@ impl Array {
                         .zip(&halves[1])
                         .zip(results.iter_mut().zip(indices))
                     {
-                        let (mut highest, mut at) = (upper[0], 0_u32);
+                        let (mut max, mut best_index) = (upper[0], 0_u32);
                         for (value, index) in [(upper[1], 1), (lower[0], 2), (lower[1], 3)] {
                             // NaN counts as greater than any number.
-                            let is_higher = (value > highest) | value.is_nan();
-                            highest = if is_higher { value } else { highest };
-                            at = if is_higher { index } else { at };
+                            let is_greater = (value > max) | value.is_nan();
+                            max = if is_greater { value } else { max };
+                            best_index = if is_greater { index } else { best_index };
                         }
-                        (*result, *index) = (highest, at as u8);
+                        (*result, *index) = (max, best_index as u8);
                     }
                 },
             );
@@ -68,7 +68,7 @@ impl Array {
     }
 
     /// Returns the input gradient of [`Self::max_pool`], where `self` is the output gradient.
-    pub(crate) fn max_pool_images(self, indices: &[u8], images: Dims) -> Self {
+    pub(crate) fn max_pool_backward(self, indices: &[u8], images: Dims) -> Self {
         let [height, width] = [images[2], images[3]];
         let columns = (width / 2).max(1);
         let mut results = vec![0.0; images.iter().product()];
@@ -97,7 +97,7 @@ pub(crate) struct Statistics {
 }
 
 /// Calls `work` with each channel's index and its pixels, concatenated across all images.
-fn each_channel(images: &[f32], shape: Dims, mut work: impl FnMut(usize, &mut Vec<f32>)) {
+fn for_each_channel(images: &[f32], shape: Dims, mut work: impl FnMut(usize, &mut Vec<f32>)) {
     let (channels, pixels) = (shape[1], shape[2] * shape[3]);
     let mut values = Vec::with_capacity(shape[0] * pixels);
     for channel in 0..channels {
@@ -117,11 +117,11 @@ fn mean(values: &[f32]) -> f32 {
 }
 
 impl Statistics {
-    pub(crate) fn of(images: &Array) -> Self {
+    pub(crate) fn from_images(images: &Array) -> Self {
         let shape = images.shape();
         let images = images.clone().contiguous();
         let (mut means, mut variances) = (Vec::new(), Vec::new());
-        each_channel(images.rows().unwrap_or_default(), shape, |_, values| {
+        for_each_channel(images.as_slice().unwrap_or_default(), shape, |_, values| {
             let mean_value = mean(values);
             for value in values.iter_mut() {
                 let centred = *value - mean_value;
@@ -176,11 +176,12 @@ impl Statistics {
         let shape = images.shape();
         let (num_channels, num_pixels) = (shape[1], shape[2] * shape[3]);
         let [images, gradient] = [images, gradient].map(|array| array.clone().contiguous());
-        let [images, gradient] = [&images, &gradient].map(|array| array.rows().unwrap_or_default());
+        let [images, gradient] =
+            [&images, &gradient].map(|array| array.as_slice().unwrap_or_default());
         let mut results = vec![0.0; images.len()];
         let (mut weight_gradients, mut bias_gradients) = (Vec::new(), Vec::new());
         let mut products = Vec::new();
-        each_channel(gradient, shape, |channel, values| {
+        for_each_channel(gradient, shape, |channel, values| {
             let (mean_value, scale) = (
                 self.means[channel],
                 1.0 / (self.variances[channel] + epsilon).sqrt(),
@@ -194,7 +195,12 @@ impl Statistics {
                 let normed = images[plane(image)]
                     .iter()
                     .map(|value| (value - mean_value) * scale);
-                products.extend(gradient.iter().zip(normed).map(|(one, other)| one * other));
+                products.extend(
+                    gradient
+                        .iter()
+                        .zip(normed)
+                        .map(|(gradient, normed)| gradient * normed),
+                );
             }
             let sums = vectorized(
                 #[inline(always)]

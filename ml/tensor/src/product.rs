@@ -39,7 +39,7 @@ impl<'a> Matrix<'a> {
     }
 
     /// Whether every element of a `rows` by `columns` matrix is within the slice.
-    fn has(&self, rows: usize, columns: usize) -> bool {
+    fn covers(&self, rows: usize, columns: usize) -> bool {
         rows * columns == 0
             || (rows - 1) * self.row + (columns - 1) * self.column < self.values.len()
     }
@@ -62,7 +62,7 @@ pub(crate) fn multiply(
 }
 
 /// Like [`multiply`], but adds the product to `out`.
-pub(crate) fn multiply_onto(
+pub(crate) fn multiply_accumulate(
     out: &mut [f32],
     sizes: [usize; 3],
     left: Matrix<'_>,
@@ -73,7 +73,7 @@ pub(crate) fn multiply_onto(
 
 fn product(
     out: &mut [impl Element],
-    adds: bool,
+    accumulate: bool,
     [rows, inner, columns]: [usize; 3],
     left: Matrix<'_>,
     right: Matrix<'_>,
@@ -84,7 +84,7 @@ fn product(
         "the output must have the size of the product"
     );
     assert!(
-        left.has(rows, inner) && right.has(inner, columns),
+        left.covers(rows, inner) && right.covers(inner, columns),
         "an operand is too short for its shape"
     );
     let parallelism = match threads::should_parallelize(rows * inner * columns) {
@@ -94,20 +94,20 @@ fn product(
     let stride = |stride: usize| stride as isize;
     // The `gemm` kernels write column by column, so compute the transposed product to get row-major
     // output.
-    let (sizes, strides, [one, other]) = if columns > 1 {
-        let [one, other] = [right, left].map(|factor| Matrix {
+    let (sizes, strides, [lhs, rhs]) = if columns > 1 {
+        let [lhs, rhs] = [right, left].map(|factor| Matrix {
             row: factor.column,
             column: factor.row,
             ..factor
         });
-        ([columns, rows], [columns, 1], [one, other])
+        ([columns, rows], [columns, 1], [lhs, rhs])
     } else {
         ([rows, columns], [1, 1], [left, right])
     };
     let gemm = gemm_f32::gemm::f32::get_gemm_fn();
     // SAFETY: every element that `gemm` reads or writes is within the three slices, as asserted
     // above. `out` is borrowed exclusively and has the layout of f32. It is read before being
-    // written only for `multiply_onto`, whose elements are initialized.
+    // written only for `multiply_accumulate`, whose elements are initialized.
     unsafe {
         gemm(
             sizes[0],
@@ -116,14 +116,14 @@ fn product(
             out.as_mut_ptr().cast(),
             stride(strides[0]),
             stride(strides[1]),
-            adds,
-            one.values.as_ptr(),
-            stride(one.column),
-            stride(one.row),
-            other.values.as_ptr(),
-            stride(other.column),
-            stride(other.row),
-            f32::from(adds),
+            accumulate,
+            lhs.values.as_ptr(),
+            stride(lhs.column),
+            stride(lhs.row),
+            rhs.values.as_ptr(),
+            stride(rhs.column),
+            stride(rhs.row),
+            f32::from(accumulate),
             1.0,
             false,
             false,
@@ -136,10 +136,10 @@ fn product(
 impl Array {
     /// Computes a batched matrix product over the last two dimensions. All other dimensions must
     /// match.
-    pub(crate) fn matmul(self, other: Self) -> Self {
+    pub(crate) fn matmul(self, rhs: Self) -> Self {
         let is_bf16 = self.is_bf16();
         let [left, right] =
-            [self, other].map(|factor| if is_bf16 { factor.contiguous() } else { factor });
+            [self, rhs].map(|factor| if is_bf16 { factor.contiguous() } else { factor });
         let mut shape = left.shape();
         let rank = shape.len();
         let [rows, inner] = [shape[rank - 2], shape[rank - 1]];
@@ -152,27 +152,27 @@ impl Array {
         shape[rank - 1] = columns;
         let len = shape.iter().product();
         let mut products = Vec::with_capacity(len);
-        let matrix = |array: &'_ Self, mut number: usize| {
+        let matrix = |array: &'_ Self, mut batch_index: usize| {
             let layout = array.layout();
             let mut start = layout.start;
             for dim in (0..rank - 2).rev() {
-                start += number % layout.shape[dim] * layout.strides[dim];
-                number /= layout.shape[dim];
+                start += batch_index % layout.shape[dim] * layout.strides[dim];
+                batch_index /= layout.shape[dim];
             }
             (start, layout.strides[rank - 2], layout.strides[rank - 1])
         };
         let size = rows * columns;
         let output = &mut products.spare_capacity_mut()[..len];
-        threads::each_part(output, size, size * inner, |number, product| {
-            let [one, other] = [&left, &right].map(|array| {
-                let (start, row, column) = matrix(array, number);
+        threads::for_each_chunk(output, size, size * inner, |batch_index, product| {
+            let [lhs, rhs] = [&left, &right].map(|array| {
+                let (start, row, column) = matrix(array, batch_index);
                 Matrix {
-                    values: array.memory().get(start..).unwrap_or_default(),
+                    values: array.buffer().get(start..).unwrap_or_default(),
                     row,
                     column,
                 }
             });
-            multiply(product, [rows, inner, columns], one, other);
+            multiply(product, [rows, inner, columns], lhs, rhs);
         });
         // SAFETY: the parts cover all `len` elements, and `multiply` has initialized every part.
         unsafe { products.set_len(len) };

@@ -12,58 +12,58 @@ use crate::var::Convolution;
 
 /// An array, with its tape node if it depends on a parameter.
 #[derive(Clone, Debug)]
-pub(crate) struct Recorded {
+pub(crate) struct TracedArray {
     pub(crate) array: Array,
     pub(crate) node: Option<Node>,
 }
 
-impl From<Array> for Recorded {
+impl From<Array> for TracedArray {
     fn from(array: Array) -> Self {
         Self { array, node: None }
     }
 }
 
 /// Returns the node of the first input that depends on a parameter.
-fn first(inputs: [&Option<Node>; 3]) -> Option<Node> {
+fn first_recorded(inputs: [&Option<Node>; 3]) -> Option<Node> {
     inputs.into_iter().flatten().next().cloned()
 }
 
-impl Recorded {
+impl TracedArray {
     /// Wraps the output of a unary operation. `backward` maps the output gradient to the input
     /// gradient.
-    fn from_one(
+    fn from_unary(
         array: Array,
         node: Option<Node>,
         backward: impl FnOnce(Array) -> Array + Send + 'static,
     ) -> Self {
         let node = node.map(|node| {
             let input = node.clone();
-            node.then(move |gradient, all| all.add(&input, backward(gradient)))
+            node.record_use(move |gradient, gradients| gradients.add(&input, backward(gradient)))
         });
         Self { array, node }
     }
 
     /// Wraps the output of an operation with several inputs. `first` is the node of an input that
     /// depends on a parameter, if there is one.
-    fn from_some(
+    fn from_inputs(
         array: Array,
         first: Option<Node>,
         backward: impl FnOnce(Array, &mut Gradients) + Send + 'static,
     ) -> Self {
-        let node = first.map(|node| node.then(backward));
+        let node = first.map(|node| node.record_use(backward));
         Self { array, node }
     }
 
     pub(crate) fn reshape(self, shape: Dims) -> Self {
-        let before = self.array.shape();
-        Self::from_one(self.array.reshape(shape), self.node, move |gradient| {
-            gradient.reshape(before)
+        let input_shape = self.array.shape();
+        Self::from_unary(self.array.reshape(shape), self.node, move |gradient| {
+            gradient.reshape(input_shape)
         })
     }
 
     pub(crate) fn slice_dim(self, dim: usize, range: &Range<usize>) -> Self {
         let (shape, start) = (self.array.shape(), range.start);
-        Self::from_one(
+        Self::from_unary(
             self.array.slice_dim(dim, range),
             self.node,
             move |gradient| gradient.pad(shape, dim, start),
@@ -73,7 +73,7 @@ impl Recorded {
     pub(crate) fn relu(self) -> Self {
         let results = self.array.relu();
         let saved = results.clone();
-        Self::from_one(results, self.node, |gradient| {
+        Self::from_unary(results, self.node, |gradient| {
             saved.where_positive(gradient)
         })
     }
@@ -81,7 +81,7 @@ impl Recorded {
     pub(crate) fn sigmoid(self) -> Self {
         let results = self.array.sigmoid();
         let saved = results.clone();
-        Self::from_one(results, self.node, |gradient| {
+        Self::from_unary(results, self.node, |gradient| {
             saved.zip(gradient, |result, gradient| {
                 gradient * result * (1.0 - result)
             })
@@ -91,7 +91,7 @@ impl Recorded {
     pub(crate) fn tanh(self) -> Self {
         let results = self.array.map(f32::tanh);
         let saved = results.clone();
-        Self::from_one(results, self.node, |gradient| {
+        Self::from_unary(results, self.node, |gradient| {
             saved.zip(gradient, |result, gradient| {
                 gradient * (1.0 - result * result)
             })
@@ -99,33 +99,33 @@ impl Recorded {
     }
 
     /// Adds elementwise. The shapes must match if either operand is recorded.
-    pub(crate) fn plus(self, other: Self) -> Self {
+    pub(crate) fn add(self, other: Self) -> Self {
         self.check_shape(&other);
-        let first = first([&self.node, &other.node, &None]);
+        let first = first_recorded([&self.node, &other.node, &None]);
         let (left, right) = (self.node, other.node);
-        Self::from_some(self.array.plus(other.array), first, |gradient, all| {
+        Self::from_inputs(self.array.add(other.array), first, |gradient, gradients| {
             if let Some(left) = left {
-                all.add(&left, gradient.clone());
+                gradients.add(&left, gradient.clone());
             }
             if let Some(right) = right {
-                all.add(&right, gradient);
+                gradients.add(&right, gradient);
             }
         })
     }
 
-    /// Multiplies elementwise, with the same shape rule as [`Self::plus`].
-    pub(crate) fn times(self, other: Self) -> Self {
+    /// Multiplies elementwise, with the same shape rule as [`Self::add`].
+    pub(crate) fn mul(self, other: Self) -> Self {
         self.check_shape(&other);
-        let Some(first) = first([&self.node, &other.node, &None]) else {
-            return self.array.times(other.array).into();
+        let Some(first) = first_recorded([&self.node, &other.node, &None]) else {
+            return self.array.mul(other.array).into();
         };
-        let results = self.array.clone().times(other.array.clone());
-        Self::from_some(results, Some(first), |gradient, all| {
+        let results = self.array.clone().mul(other.array.clone());
+        Self::from_inputs(results, Some(first), |gradient, gradients| {
             if let Some(left) = self.node {
-                all.add(&left, gradient.clone().times(other.array));
+                gradients.add(&left, gradient.clone().mul(other.array));
             }
             if let Some(right) = other.node {
-                all.add(&right, gradient.times(self.array));
+                gradients.add(&right, gradient.mul(self.array));
             }
         })
     }
@@ -145,19 +145,19 @@ impl Recorded {
         let (results, bias_node) = match bias {
             Some(bias) => {
                 let row = [1, bias.array.len()];
-                (product.plus(bias.array.reshape(row)), bias.node)
+                (product.add(bias.array.reshape(row)), bias.node)
             }
             None => (product, None),
         };
-        let first = first([&self.node, &weight.node, &bias_node]);
-        Self::from_some(results, first, |gradient, all| {
+        let first = first_recorded([&self.node, &weight.node, &bias_node]);
+        Self::from_inputs(results, first, |gradient, gradients| {
             if let Some(node) = self.node {
                 let transposed = weight.array.swap_dims(0, 1);
-                all.add(&node, gradient.clone().matmul(transposed));
+                gradients.add(&node, gradient.clone().matmul(transposed));
             }
             if let Some(node) = weight.node {
                 let transposed = self.array.swap_dims(0, 1);
-                all.add(&node, transposed.matmul(gradient.clone()));
+                gradients.add(&node, transposed.matmul(gradient.clone()));
             }
             if let Some(node) = bias_node {
                 let [rows, len] = [gradient.shape()[0], gradient.shape()[1]];
@@ -167,14 +167,14 @@ impl Recorded {
                 } else {
                     gradient.sum_dim(0)
                 };
-                all.add(&node, sum.reshape([len]));
+                gradients.add(&node, sum.reshape([len]));
             }
         })
     }
 
     pub(crate) fn log_softmax(self) -> Self {
         let (results, saved) = self.array.log_softmax();
-        Self::from_one(results, self.node, move |gradient| saved.backward(gradient))
+        Self::from_unary(results, self.node, move |gradient| saved.backward(gradient))
     }
 
     pub(crate) fn conv2d(self, weight: Self, bias: Option<Self>, conv: Convolution) -> Self {
@@ -182,26 +182,32 @@ impl Recorded {
         let (results, bias_node) = match bias {
             Some(bias) => {
                 let channel = [1, bias.array.len(), 1, 1];
-                (maps.plus(bias.array.reshape(channel)), bias.node)
+                (maps.add(bias.array.reshape(channel)), bias.node)
             }
             None => (maps, None),
         };
-        let first = first([&self.node, &weight.node, &bias_node]);
-        Self::from_some(results, first, move |gradient, all| {
+        let first = first_recorded([&self.node, &weight.node, &bias_node]);
+        Self::from_inputs(results, first, move |gradient, gradients| {
             let (images, kernels) = (self.array.shape(), weight.array.shape());
             if let Some(node) = bias_node {
                 let shape = gradient.shape();
                 let maps = gradient
                     .clone()
                     .reshape([shape[0], shape[1], shape[2] * shape[3]]);
-                all.add(&node, maps.sum_dim(2).sum_dim(0).reshape([shape[1]]));
+                gradients.add(&node, maps.sum_dim(2).sum_dim(0).reshape([shape[1]]));
             }
             if let Some(node) = self.node {
-                let image_gradient = weight.array.conv2d_images(gradient.clone(), images, conv);
-                all.add(&node, image_gradient);
+                let image_gradient =
+                    weight
+                        .array
+                        .conv2d_backward_input(gradient.clone(), images, conv);
+                gradients.add(&node, image_gradient);
             }
             if let Some(node) = weight.node {
-                all.add(&node, self.array.conv2d_kernels(gradient, kernels, conv));
+                gradients.add(
+                    &node,
+                    self.array.conv2d_backward_weight(gradient, kernels, conv),
+                );
             }
         })
     }
@@ -210,42 +216,42 @@ impl Recorded {
         let shape = self.array.shape();
         let pooled = self.array.max_pool();
         let indices = pooled.indices;
-        Self::from_one(pooled.results, self.node, move |gradient| {
-            gradient.max_pool_images(&indices, shape)
+        Self::from_unary(pooled.results, self.node, move |gradient| {
+            gradient.max_pool_backward(&indices, shape)
         })
     }
 
     /// Averages a 3D array over its last dimension, which is kept with size 1.
     pub(crate) fn means(self) -> Self {
         let shape = self.array.shape();
-        let share = (1.0 / shape[2] as f64) as f32;
-        Self::from_one(self.array.mean_dim(2), self.node, move |gradient| {
-            let shares = Array::filled(share, shape);
-            shares.zip(gradient, |share, x| share * (0.0 + x))
+        let scale = (1.0 / shape[2] as f64) as f32;
+        Self::from_unary(self.array.mean_dim(2), self.node, move |gradient| {
+            let scales = Array::full(scale, shape);
+            scales.zip(gradient, |scale, x| scale * (0.0 + x))
         })
     }
 
     /// Applies batch normalization using the statistics of this batch, and also returns them.
     pub(crate) fn batch_norm(self, [weight, bias]: [Self; 2], epsilon: f32) -> (Self, Statistics) {
-        let first = first([&self.node, &weight.node, &bias.node]);
-        let statistics = Statistics::of(&self.array);
+        let first = first_recorded([&self.node, &weight.node, &bias.node]);
+        let statistics = Statistics::from_images(&self.array);
         let nodes = [weight.node, bias.node];
         let (weight, bias) = (weight.array.into_vec(), bias.array.into_vec());
         let results = statistics.norm(self.array.clone(), &weight, &bias, epsilon);
-        let found = statistics.clone();
-        let normed = Self::from_some(results, first, move |gradient, all| {
+        let batch_statistics = statistics.clone();
+        let normed = Self::from_inputs(results, first, move |gradient, gradients| {
             let (image_gradient, parameter_gradients) =
                 statistics.backward(&self.array, &weight, epsilon, &gradient);
             if let Some(node) = self.node {
-                all.add(&node, image_gradient);
+                gradients.add(&node, image_gradient);
             }
             for (node, gradient) in nodes.into_iter().zip(parameter_gradients) {
                 if let Some(node) = node {
                     let len = gradient.len();
-                    all.add(&node, Array::new(gradient, [len]));
+                    gradients.add(&node, Array::new(gradient, [len]));
                 }
             }
         });
-        (normed, found)
+        (normed, batch_statistics)
     }
 }

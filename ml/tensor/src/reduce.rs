@@ -14,7 +14,7 @@ const LANES: usize = 16;
 type Lanes = [f32; LANES];
 
 #[inline(always)]
-fn plus(mut left: Lanes, right: Lanes) -> Lanes {
+fn add_lanes(mut left: Lanes, right: Lanes) -> Lanes {
     for (left, right) in left.iter_mut().zip(right) {
         *left += right;
     }
@@ -38,20 +38,23 @@ pub(crate) fn sum(values: &[f32]) -> f32 {
         let mut sums = [[0.0; LANES]; 8];
         for block in &mut blocks {
             for (sum, values) in sums.iter_mut().zip(block.chunks_exact(LANES)) {
-                *sum = plus(*sum, lanes(values));
+                *sum = add_lanes(*sum, lanes(values));
             }
         }
         let [a, b, c, d, e, f, g, h] = sums;
-        sum = plus(plus(plus(a, b), plus(c, d)), plus(plus(e, f), plus(g, h)));
+        sum = add_lanes(
+            add_lanes(add_lanes(a, b), add_lanes(c, d)),
+            add_lanes(add_lanes(e, f), add_lanes(g, h)),
+        );
     }
     let mut rest = blocks.remainder().chunks_exact(LANES);
     for values in &mut rest {
-        sum = plus(sum, lanes(values));
+        sum = add_lanes(sum, lanes(values));
     }
     let mut half = LANES / 2;
     while half > 0 {
-        for at in 0..half {
-            sum[at] += sum[at + half];
+        for index in 0..half {
+            sum[index] += sum[index + half];
         }
         half /= 2;
     }
@@ -83,7 +86,7 @@ impl Array {
             ]
         };
         let in_lanes = stride == 1 && (dim + 1 == rank || strides[rank - 1] != 1);
-        let values = array.memory();
+        let values = array.buffer();
         let mut sums = vec![0.0; num_outer * num_inner];
         vectorized(
             #[inline(always)]
@@ -96,16 +99,16 @@ impl Array {
                             *total = sum(&values[start..start + size]);
                         }
                     } else if inner_stride == 1 {
-                        for at in 0..size {
-                            let start = start + at * stride;
+                        for index in 0..size {
+                            let start = start + index * stride;
                             for (sum, value) in sums.iter_mut().zip(&values[start..]) {
                                 *sum += value;
                             }
                         }
                     } else {
                         for (inner, sum) in sums.iter_mut().enumerate() {
-                            for at in 0..size {
-                                *sum += values[start + inner * inner_stride + at * stride];
+                            for index in 0..size {
+                                *sum += values[start + inner * inner_stride + index * stride];
                             }
                         }
                     }
@@ -125,13 +128,16 @@ impl Array {
 
     /// Returns the maximum of each row and its index. Ties go to the first element, and NaN counts
     /// as the maximum.
-    pub(crate) fn highest(self) -> (Self, Vec<u32>) {
+    pub(crate) fn max_with_index(self) -> (Self, Vec<u32>) {
         let mut shape = self.shape();
         let rank = shape.len();
         let size = std::mem::replace(&mut shape[rank - 1], 1);
         let rows = self.contiguous();
-        let rows = rows.rows().unwrap_or_default().chunks_exact(size.max(1));
-        let (values, indices) = rows.map(highest).unzip();
+        let rows = rows
+            .as_slice()
+            .unwrap_or_default()
+            .chunks_exact(size.max(1));
+        let (values, indices) = rows.map(max_with_index).unzip();
         (Self::new(values, shape), indices)
     }
 
@@ -147,9 +153,9 @@ impl Array {
                     for value in row.iter_mut() {
                         *value = exp(*value - max);
                     }
-                    let share = 1.0 / sum(row);
+                    let scale = 1.0 / sum(row);
                     for value in row {
-                        *value *= share;
+                        *value *= scale;
                     }
                 }
             },
@@ -160,17 +166,17 @@ impl Array {
 
 #[inline(always)]
 fn maximum(row: &[f32]) -> f32 {
-    let highest = |max: f32, value: &f32| if *value > max { *value } else { max };
+    let larger = |max: f32, value: &f32| if *value > max { *value } else { max };
     let ((blocks, rest), mut lanes) = (row.as_chunks::<LANES>(), [f32::NEG_INFINITY; LANES]);
     for block in blocks {
         for (lane, value) in lanes.iter_mut().zip(block) {
-            *lane = highest(*lane, value);
+            *lane = larger(*lane, value);
         }
     }
-    lanes.iter().chain(rest).fold(f32::NEG_INFINITY, highest)
+    lanes.iter().chain(rest).fold(f32::NEG_INFINITY, larger)
 }
 
-fn highest(row: &[f32]) -> (f32, u32) {
+fn max_with_index(row: &[f32]) -> (f32, u32) {
     let mut best = (f32::NEG_INFINITY, 0);
     for (index, &value) in row.iter().enumerate() {
         if value.is_nan() {
@@ -202,7 +208,7 @@ impl Array {
             .chunks_exact_mut(size)
             .zip(exps.chunks_exact_mut(size))
         {
-            let (max, _) = highest(row);
+            let (max, _) = max_with_index(row);
             for (value, exp_value) in row.iter_mut().zip(exps.iter_mut()) {
                 *value -= max;
                 *exp_value = value.exp();

@@ -7,12 +7,12 @@ impl Array {
     pub(crate) fn take_rows(self, indices: &[u32]) -> Self {
         let width = self.shape()[1];
         let table = self.contiguous();
-        let rows = table.rows().unwrap_or_default();
-        let mut taken = Vec::with_capacity(indices.len() * width);
+        let rows = table.as_slice().unwrap_or_default();
+        let mut gathered = Vec::with_capacity(indices.len() * width);
         for index in indices {
-            taken.extend_from_slice(&rows[*index as usize * width..][..width]);
+            gathered.extend_from_slice(&rows[*index as usize * width..][..width]);
         }
-        Self::new(taken, [indices.len(), width])
+        Self::new(gathered, [indices.len(), width])
     }
 
     /// Adds each of `rows` to the row at the corresponding index.
@@ -21,7 +21,7 @@ impl Array {
         let width = shape[1].max(1);
         let mut values = self.into_vec();
         let rows = rows.contiguous();
-        let rows = rows.rows().unwrap_or_default().chunks_exact(width);
+        let rows = rows.as_slice().unwrap_or_default().chunks_exact(width);
         for (index, row) in indices.iter().zip(rows) {
             let target = values[*index as usize * width..][..width].iter_mut();
             target.zip(row).for_each(|(target, value)| *target += value);
@@ -33,7 +33,7 @@ impl Array {
     pub(crate) fn pick(self, indices: &[u32]) -> Self {
         let width = self.shape()[1].max(1);
         let rows = self.contiguous();
-        let rows = rows.rows().unwrap_or_default().chunks_exact(width);
+        let rows = rows.as_slice().unwrap_or_default().chunks_exact(width);
         let picked: Vec<f32> = rows
             .zip(indices)
             .map(|(row, index)| row[*index as usize])

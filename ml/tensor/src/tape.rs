@@ -30,10 +30,10 @@ impl fmt::Debug for Tape {
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     tape: Tape,
-    number: usize,
+    index: usize,
 }
 
-/// The gradients accumulated so far, indexed by node number.
+/// The gradients accumulated so far, indexed by node.
 #[derive(Debug)]
 pub(crate) struct Gradients(Vec<Option<Array>>);
 
@@ -43,7 +43,7 @@ impl Tape {
         steps.push(step);
         Node {
             tape: self.clone(),
-            number: steps.len() - 1,
+            index: steps.len() - 1,
         }
     }
 
@@ -54,7 +54,10 @@ impl Tape {
 
 impl Node {
     /// Records an operation that has this node as an input.
-    pub(crate) fn then(&self, step: impl FnOnce(Array, &mut Gradients) + Send + 'static) -> Node {
+    pub(crate) fn record_use(
+        &self,
+        step: impl FnOnce(Array, &mut Gradients) + Send + 'static,
+    ) -> Node {
         self.tape.push(Entry::Step(Box::new(step)))
     }
 
@@ -69,8 +72,8 @@ impl Node {
         let steps = std::mem::take(&mut *steps);
         let mut gradients = Gradients(steps.iter().map(|_| None).collect());
         gradients.add(self, gradient);
-        for (number, step) in steps.into_iter().enumerate().rev() {
-            let Some(gradient) = gradients.0[number].take() else {
+        for (index, step) in steps.into_iter().enumerate().rev() {
+            let Some(gradient) = gradients.0[index].take() else {
                 continue;
             };
             match step {
@@ -80,7 +83,7 @@ impl Node {
                     if let Some(name) = name {
                         on_gradient(name, &gradient);
                     }
-                    gradients.0[number] = Some(gradient);
+                    gradients.0[index] = Some(gradient);
                 }
             }
         }
@@ -91,14 +94,14 @@ impl Node {
 impl Gradients {
     /// Adds `part` to the gradient of `node`.
     pub(crate) fn add(&mut self, node: &Node, part: Array) {
-        let gradient = &mut self.0[node.number];
+        let gradient = &mut self.0[node.index];
         *gradient = Some(match gradient.take() {
             None => part,
-            Some(gradient) => part.plus(gradient),
+            Some(gradient) => part.add(gradient),
         });
     }
 
     pub(crate) fn take(&mut self, node: &Node) -> Option<Array> {
-        self.0[node.number].take()
+        self.0[node.index].take()
     }
 }

@@ -15,10 +15,10 @@ use burn::tensor::{FloatDType, IndexingUpdateOp, Int, TensorData, Transaction, a
 /// # Panics
 /// Operations panic if the shapes are incompatible or the tensors are on different devices.
 #[derive(Clone)]
-pub struct Tensor<const D: usize>(pub(crate) Kind<D>);
+pub struct Tensor<const D: usize>(pub(crate) Storage<D>);
 
 #[derive(Clone)]
-pub(crate) enum Kind<const D: usize> {
+pub(crate) enum Storage<const D: usize> {
     Host(Array),
     #[cfg(feature = "cube")]
     Device(burn::tensor::Tensor<D>),
@@ -58,9 +58,9 @@ impl Indices {
 macro_rules! dispatch {
     ($tensor:expr, $host:ident => $host_op:expr, $device:ident => $device_op:expr) => {
         match $tensor.0 {
-            Kind::Host($host) => Tensor(Kind::Host($host_op)),
+            Storage::Host($host) => Tensor(Storage::Host($host_op)),
             #[cfg(feature = "cube")]
-            Kind::Device($device) => Tensor(Kind::Device($device_op)),
+            Storage::Device($device) => Tensor(Storage::Device($device_op)),
         }
     };
 }
@@ -70,9 +70,9 @@ impl<const D: usize> Tensor<D> {
     #[must_use]
     pub fn new(values: Vec<f32>, shape: [usize; D], device: &Device) -> Self {
         Self(match device {
-            Device::Host => Kind::Host(Array::new(values, shape)),
+            Device::Host => Storage::Host(Array::new(values, shape)),
             #[cfg(feature = "cube")]
-            Device::Burn(device) => Kind::Device(burn::tensor::Tensor::from_data(
+            Device::Burn(device) => Storage::Device(burn::tensor::Tensor::from_data(
                 TensorData::new(values, shape),
                 device,
             )),
@@ -83,9 +83,9 @@ impl<const D: usize> Tensor<D> {
     #[must_use]
     pub fn zeros(shape: [usize; D], device: &Device) -> Self {
         Self(match device {
-            Device::Host => Kind::Host(Array::filled(0.0, shape)),
+            Device::Host => Storage::Host(Array::full(0.0, shape)),
             #[cfg(feature = "cube")]
-            Device::Burn(device) => Kind::Device(burn::tensor::Tensor::zeros(shape, device)),
+            Device::Burn(device) => Storage::Device(burn::tensor::Tensor::zeros(shape, device)),
         })
     }
 
@@ -93,13 +93,13 @@ impl<const D: usize> Tensor<D> {
     #[must_use]
     pub fn dims(&self) -> [usize; D] {
         match &self.0 {
-            Kind::Host(array) => {
+            Storage::Host(array) => {
                 let mut dims = [0; D];
                 dims.copy_from_slice(&array.shape());
                 dims
             }
             #[cfg(feature = "cube")]
-            Kind::Device(tensor) => tensor.dims(),
+            Storage::Device(tensor) => tensor.dims(),
         }
     }
 
@@ -113,9 +113,9 @@ impl<const D: usize> Tensor<D> {
     #[must_use]
     pub fn device(&self) -> Device {
         match &self.0 {
-            Kind::Host(_) => Device::Host,
+            Storage::Host(_) => Device::Host,
             #[cfg(feature = "cube")]
-            Kind::Device(tensor) => Device::Burn(tensor.device()),
+            Storage::Device(tensor) => Device::Burn(tensor.device()),
         }
     }
 
@@ -125,9 +125,9 @@ impl<const D: usize> Tensor<D> {
     /// Returns an error if reading from the device fails.
     pub fn into_vec(self) -> Result<Vec<f32>, Unreadable> {
         match self.0 {
-            Kind::Host(array) => Ok(array.into_vec()),
+            Storage::Host(array) => Ok(array.into_vec()),
             #[cfg(feature = "cube")]
-            Kind::Device(tensor) => tensor.try_into_vec_as().map_err(Unreadable::because),
+            Storage::Device(tensor) => tensor.try_into_vec_as().map_err(Unreadable::from_cause),
         }
     }
 
@@ -135,9 +135,9 @@ impl<const D: usize> Tensor<D> {
     #[must_use]
     pub fn as_slice(&self) -> Option<&[f32]> {
         match &self.0 {
-            Kind::Host(array) => array.rows(),
+            Storage::Host(array) => array.as_slice(),
             #[cfg(feature = "cube")]
-            Kind::Device(_) => None,
+            Storage::Device(_) => None,
         }
     }
 
@@ -156,8 +156,8 @@ impl<const D: usize> Tensor<D> {
 
     /// Swaps two dimensions.
     #[must_use]
-    pub fn swap_dims(self, one: usize, other: usize) -> Self {
-        dispatch!(self, x => x.swap_dims(one, other), x => x.swap_dims(one, other))
+    pub fn swap_dims(self, dim0: usize, dim1: usize) -> Self {
+        dispatch!(self, x => x.swap_dims(dim0, dim1), x => x.swap_dims(dim0, dim1))
     }
 
     /// Swaps the last two dimensions.
@@ -186,17 +186,17 @@ impl<const D: usize> Tensor<D> {
             first,
             x => Array::cat(std::iter::once(x).chain(tensors.map(Self::into_host)).collect(), dim),
             x => {
-                let all = std::iter::once(x).chain(tensors.map(Self::into_burn));
-                burn::tensor::Tensor::cat(all.collect(), dim)
+                let inputs = std::iter::once(x).chain(tensors.map(Self::into_burn));
+                burn::tensor::Tensor::cat(inputs.collect(), dim)
             }
         )
     }
 
     fn into_host(self) -> Array {
         match self.0 {
-            Kind::Host(array) => array,
+            Storage::Host(array) => array,
             #[cfg(feature = "cube")]
-            Kind::Device(_) => panic!("all operands must be on the same device"),
+            Storage::Device(_) => panic!("all operands must be on the same device"),
         }
     }
 
@@ -209,13 +209,13 @@ impl<const D: usize> Tensor<D> {
     /// Adds `value` to each element.
     #[must_use]
     pub fn add_scalar(self, value: f64) -> Self {
-        dispatch!(self, x => x.plus_scalar(value as f32), x => x.add_scalar(value))
+        dispatch!(self, x => x.add_scalar(value as f32), x => x.add_scalar(value))
     }
 
     /// Multiplies each element by `value`.
     #[must_use]
     pub fn mul_scalar(self, value: f64) -> Self {
-        dispatch!(self, x => x.times_scalar(value as f32), x => x.mul_scalar(value))
+        dispatch!(self, x => x.mul_scalar(value as f32), x => x.mul_scalar(value))
     }
 
     /// Computes `1 / x` elementwise.
@@ -306,10 +306,12 @@ impl Tensor<2> {
     #[must_use]
     pub fn take_rows(self, indices: &Indices) -> Self {
         match (self.0, &indices.0) {
-            (Kind::Host(x), IndicesKind::Host(indices)) => Self(Kind::Host(x.take_rows(indices))),
+            (Storage::Host(x), IndicesKind::Host(indices)) => {
+                Self(Storage::Host(x.take_rows(indices)))
+            }
             #[cfg(feature = "cube")]
-            (Kind::Device(x), IndicesKind::Device(indices)) => {
-                Self(Kind::Device(x.select(0, indices.clone())))
+            (Storage::Device(x), IndicesKind::Device(indices)) => {
+                Self(Storage::Device(x.select(0, indices.clone())))
             }
             #[cfg(feature = "cube")]
             _ => panic!("indices must be on the same device as the tensor"),
@@ -321,13 +323,13 @@ impl Tensor<2> {
     #[must_use]
     pub fn add_rows(self, indices: &Indices, rows: Self) -> Self {
         match (self.0, &indices.0, rows.0) {
-            (Kind::Host(x), IndicesKind::Host(indices), Kind::Host(rows)) => {
-                Self(Kind::Host(x.add_rows(indices, rows)))
+            (Storage::Host(x), IndicesKind::Host(indices), Storage::Host(rows)) => {
+                Self(Storage::Host(x.add_rows(indices, rows)))
             }
             #[cfg(feature = "cube")]
-            (Kind::Device(x), IndicesKind::Device(indices), Kind::Device(rows)) => {
+            (Storage::Device(x), IndicesKind::Device(indices), Storage::Device(rows)) => {
                 let added = x.select_assign(0, indices.clone(), rows, IndexingUpdateOp::Add);
-                Self(Kind::Device(added))
+                Self(Storage::Device(added))
             }
             #[cfg(feature = "cube")]
             _ => panic!("indices must be on the same device as the tensor"),
@@ -339,11 +341,11 @@ impl Tensor<2> {
     #[must_use]
     pub fn pick(self, indices: &Indices) -> Self {
         match (self.0, &indices.0) {
-            (Kind::Host(x), IndicesKind::Host(indices)) => Self(Kind::Host(x.pick(indices))),
+            (Storage::Host(x), IndicesKind::Host(indices)) => Self(Storage::Host(x.pick(indices))),
             #[cfg(feature = "cube")]
-            (Kind::Device(x), IndicesKind::Device(indices)) => {
+            (Storage::Device(x), IndicesKind::Device(indices)) => {
                 let indices = indices.clone().reshape([x.dims()[0], 1]);
-                Self(Kind::Device(x.gather(1, indices)))
+                Self(Storage::Device(x.gather(1, indices)))
             }
             #[cfg(feature = "cube")]
             _ => panic!("indices must be on the same device as the tensor"),
@@ -354,15 +356,15 @@ impl Tensor<2> {
     #[must_use]
     pub fn subtract_one_at(self, indices: &Indices) -> Self {
         match (self.0, &indices.0) {
-            (Kind::Host(x), IndicesKind::Host(indices)) => {
-                Self(Kind::Host(x.subtract_one_at(indices)))
+            (Storage::Host(x), IndicesKind::Host(indices)) => {
+                Self(Storage::Host(x.subtract_one_at(indices)))
             }
             #[cfg(feature = "cube")]
-            (Kind::Device(x), IndicesKind::Device(indices)) => {
+            (Storage::Device(x), IndicesKind::Device(indices)) => {
                 let indices = indices.clone().reshape([x.dims()[0], 1]);
                 let ones = burn::tensor::Tensor::ones(indices.dims(), (&x.device(), x.dtype()));
-                let taken = x.scatter(1, indices, ones.neg(), IndexingUpdateOp::Add);
-                Self(Kind::Device(taken))
+                let result = x.scatter(1, indices, ones.neg(), IndexingUpdateOp::Add);
+                Self(Storage::Device(result))
             }
             #[cfg(feature = "cube")]
             _ => panic!("indices must be on the same device as the tensor"),
@@ -374,19 +376,19 @@ impl Tensor<2> {
     #[must_use]
     pub fn highest(self) -> (Self, Indices) {
         match self.0 {
-            Kind::Host(x) => {
-                let (values, indices) = x.highest();
+            Storage::Host(x) => {
+                let (values, indices) = x.max_with_index();
                 (
-                    Self(Kind::Host(values)),
+                    Self(Storage::Host(values)),
                     Indices(IndicesKind::Host(indices)),
                 )
             }
             #[cfg(feature = "cube")]
-            Kind::Device(x) => {
+            Storage::Device(x) => {
                 let (values, indices) = x.max_dim_with_indices(1);
                 let indices = indices.flatten(0, 1);
                 (
-                    Self(Kind::Device(values)),
+                    Self(Storage::Device(values)),
                     Indices(IndicesKind::Device(indices)),
                 )
             }
@@ -403,7 +405,7 @@ pub type Read = (Vec<Vec<f32>>, Vec<Vec<u32>>);
 /// Returns an error if reading from the device fails.
 pub fn read_at_once(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Read, Unreadable> {
     #[cfg(feature = "cube")]
-    if let Some(Kind::Device(_)) = tensors.first().map(|tensor| &tensor.0) {
+    if let Some(Storage::Device(_)) = tensors.first().map(|tensor| &tensor.0) {
         return read_from_device(tensors, indices);
     }
     let tensors: Result<_, _> = tensors.into_iter().map(Tensor::into_vec).collect();
@@ -418,19 +420,19 @@ pub fn read_at_once(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Re
 #[cfg(feature = "cube")]
 fn read_from_device(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Read, Unreadable> {
     let num_tensors = tensors.len();
-    let mut all = Transaction::default();
+    let mut transaction = Transaction::default();
     for tensor in tensors {
-        if let Kind::Device(tensor) = tensor.0 {
-            all = all.register(tensor);
+        if let Storage::Device(tensor) = tensor.0 {
+            transaction = transaction.register(tensor);
         }
     }
     for indices in indices {
         if let IndicesKind::Device(indices) = indices.0 {
-            all = all.register(indices);
+            transaction = transaction.register(indices);
         }
     }
-    let all = all.try_execute().map_err(Unreadable::because)?;
-    let (tensors, indices) = all.split_at(num_tensors);
+    let outputs = transaction.try_execute().map_err(Unreadable::from_cause)?;
+    let (tensors, indices) = outputs.split_at(num_tensors);
     let tensors = tensors.iter().cloned().map(TensorData::try_into_vec_as);
     let tensors: Result<_, _> = tensors.collect();
     let indices = indices.iter().cloned().map(|indices| {
@@ -439,8 +441,8 @@ fn read_from_device(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Re
     });
     let indices: Result<_, burn::tensor::DataError> = indices.collect();
     Ok((
-        tensors.map_err(Unreadable::because)?,
-        indices.map_err(Unreadable::because)?,
+        tensors.map_err(Unreadable::from_cause)?,
+        indices.map_err(Unreadable::from_cause)?,
     ))
 }
 
@@ -460,10 +462,10 @@ macro_rules! operator {
     };
 }
 
-operator!(Add, add, plus);
-operator!(Sub, sub, minus);
-operator!(Mul, mul, times);
-operator!(Div, div, over);
+operator!(Add, add, add);
+operator!(Sub, sub, sub);
+operator!(Mul, mul, mul);
+operator!(Div, div, div);
 
 impl<const D: usize> fmt::Debug for Tensor<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -477,8 +479,8 @@ impl<const D: usize> Tensor<D> {
     #[must_use]
     pub fn burn(&self) -> Option<burn::tensor::Tensor<D>> {
         match &self.0 {
-            Kind::Host(_) => None,
-            Kind::Device(tensor) => Some(tensor.clone()),
+            Storage::Host(_) => None,
+            Storage::Device(tensor) => Some(tensor.clone()),
         }
     }
 }
@@ -486,6 +488,6 @@ impl<const D: usize> Tensor<D> {
 #[cfg(feature = "cube")]
 impl<const D: usize> From<burn::tensor::Tensor<D>> for Tensor<D> {
     fn from(tensor: burn::tensor::Tensor<D>) -> Self {
-        Self(Kind::Device(tensor))
+        Self(Storage::Device(tensor))
     }
 }

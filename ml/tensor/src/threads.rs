@@ -28,7 +28,7 @@ pub(crate) fn should_parallelize(multiplications: usize) -> bool {
 /// Splits `out` into parts of length `len` (the last may be shorter) and calls `work` with each
 /// part's index and elements. `multiplications` is the cost of one part, which determines whether
 /// the parts run in parallel.
-pub(crate) fn each_part<T: Send>(
+pub(crate) fn for_each_chunk<T: Send>(
     out: &mut [T],
     len: usize,
     multiplications: usize,
@@ -38,10 +38,10 @@ pub(crate) fn each_part<T: Send>(
     let num_parts = out.len().div_ceil(len);
     if num_parts > 1 && should_parallelize(num_parts.saturating_mul(multiplications)) {
         let parts = out.par_chunks_mut(len).enumerate();
-        parts.for_each(|(number, part)| work(number, part));
+        parts.for_each(|(index, part)| work(index, part));
     } else {
-        for (number, part) in out.chunks_mut(len).enumerate() {
-            work(number, part);
+        for (index, part) in out.chunks_mut(len).enumerate() {
+            work(index, part);
         }
     }
 }

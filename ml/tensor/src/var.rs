@@ -6,9 +6,9 @@ use std::ops::{Add, Mul, Range};
 use crate::array::Array;
 use crate::device::Device;
 use crate::maps::Statistics;
-use crate::recorded::Recorded;
+use crate::recorded::TracedArray;
 use crate::tape;
-use crate::tensor::{Kind, Tensor};
+use crate::tensor::{Storage, Tensor};
 #[cfg(feature = "cube")]
 use burn::tensor::{activation, module, ops};
 
@@ -22,7 +22,7 @@ pub struct Var<const D: usize>(VarKind<D>);
 
 #[derive(Clone)]
 enum VarKind<const D: usize> {
-    Host(Recorded),
+    Host(TracedArray),
     #[cfg(feature = "cube")]
     Device(burn::tensor::Tensor<D>),
 }
@@ -58,12 +58,12 @@ impl Tape {
 
     fn leaf<const D: usize>(&self, name: Option<usize>, values: Tensor<D>) -> Var<D> {
         Var(match values.0 {
-            Kind::Host(array) => VarKind::Host(Recorded {
+            Storage::Host(array) => VarKind::Host(TracedArray {
                 array,
                 node: Some(self.0.leaf(name)),
             }),
             #[cfg(feature = "cube")]
-            Kind::Device(tensor) => VarKind::Device(tensor.autodiff().require_grad()),
+            Storage::Device(tensor) => VarKind::Device(tensor.autodiff().require_grad()),
         })
     }
 }
@@ -90,11 +90,11 @@ impl Gradients {
         match (&mut self.0, &parameter.0) {
             (GradientsKind::Host(gradients), VarKind::Host(recorded)) => {
                 let gradient = gradients.take(recorded.node.as_ref()?)?;
-                Some(Tensor(Kind::Host(gradient)))
+                Some(Tensor(Storage::Host(gradient)))
             }
             #[cfg(feature = "cube")]
             (GradientsKind::Device(gradients), VarKind::Device(tensor)) => {
-                Some(Tensor(Kind::Device(tensor.grad_remove(gradients)?)))
+                Some(Tensor(Storage::Device(tensor.grad_remove(gradients)?)))
             }
             #[cfg(feature = "cube")]
             _ => None,
@@ -105,9 +105,9 @@ impl Gradients {
 impl<const D: usize> From<Tensor<D>> for Var<D> {
     fn from(values: Tensor<D>) -> Self {
         Self(match values.0 {
-            Kind::Host(array) => VarKind::Host(array.into()),
+            Storage::Host(array) => VarKind::Host(array.into()),
             #[cfg(feature = "cube")]
-            Kind::Device(tensor) => VarKind::Device(tensor),
+            Storage::Device(tensor) => VarKind::Device(tensor),
         })
     }
 }
@@ -132,9 +132,9 @@ impl<const D: usize> Var<D> {
     #[must_use]
     pub fn value(&self) -> Tensor<D> {
         Tensor(match &self.0 {
-            VarKind::Host(recorded) => Kind::Host(recorded.array.clone()),
+            VarKind::Host(recorded) => Storage::Host(recorded.array.clone()),
             #[cfg(feature = "cube")]
-            VarKind::Device(tensor) => Kind::Device(tensor.clone().inner()),
+            VarKind::Device(tensor) => Storage::Device(tensor.clone().inner()),
         })
     }
 
@@ -182,7 +182,7 @@ impl<const D: usize> Var<D> {
         }
     }
 
-    fn into_recorded(self) -> Recorded {
+    fn into_traced(self) -> TracedArray {
         match self.0 {
             VarKind::Host(recorded) => recorded,
             #[cfg(feature = "cube")]
@@ -200,7 +200,7 @@ macro_rules! operator {
             fn $method(self, other: Self) -> Self {
                 dispatch!(
                     self,
-                    x => x.$host_op(other.into_recorded()),
+                    x => x.$host_op(other.into_traced()),
                     x => x.$method(other.into_burn().expect("invariant: both operands are on the same device"))
                 )
             }
@@ -208,8 +208,8 @@ macro_rules! operator {
     };
 }
 
-operator!(Add, add, plus);
-operator!(Mul, mul, times);
+operator!(Add, add, add);
+operator!(Mul, mul, mul);
 
 impl Var<2> {
     /// Applies a linear layer: multiplies by `weight` of shape `[inputs, outputs]` and adds `bias`
@@ -218,7 +218,7 @@ impl Var<2> {
     pub fn linear(self, weight: Var<2>, bias: Option<Var<1>>) -> Self {
         dispatch!(
             self,
-            x => x.linear(weight.into_recorded(), bias.map(Var::into_recorded)),
+            x => x.linear(weight.into_traced(), bias.map(Var::into_traced)),
             x => {
                 let weight = weight.into_burn().expect("invariant: all operands are on the same device");
                 module::linear(x, weight, bias.and_then(Var::into_burn))
@@ -254,17 +254,17 @@ impl Var<2> {
         on_gradient: &mut dyn FnMut(usize, &Tensor<1>),
     ) -> Gradients {
         match (self.0, gradient.0) {
-            (VarKind::Host(recorded), Kind::Host(gradient)) => {
+            (VarKind::Host(recorded), Storage::Host(gradient)) => {
                 let node = recorded
                     .node
                     .expect("invariant: the output depends on a parameter");
-                let on_gradient = |name, complete: &Array| {
-                    on_gradient(name, &Tensor(Kind::Host(complete.clone())));
+                let on_gradient = |name, gradient: &Array| {
+                    on_gradient(name, &Tensor(Storage::Host(gradient.clone())));
                 };
                 Gradients(GradientsKind::Host(node.backward(gradient, on_gradient)))
             }
             #[cfg(feature = "cube")]
-            (VarKind::Device(x), Kind::Device(gradient)) => {
+            (VarKind::Device(x), Storage::Device(gradient)) => {
                 // Sum one dimension at a time, because a whole-tensor sum is not bitwise
                 // reproducible.
                 let sum = (x * gradient).sum_dim(1).sum_dim(0);
@@ -284,7 +284,7 @@ impl Var<4> {
     pub fn conv2d(self, weight: Var<4>, bias: Option<Var<1>>, conv: Convolution) -> Self {
         dispatch!(
             self,
-            x => x.conv2d(weight.into_recorded(), bias.map(Var::into_recorded), conv),
+            x => x.conv2d(weight.into_traced(), bias.map(Var::into_traced), conv),
             x => {
                 let options = ops::ConvOptions::new([conv.stride; 2], [conv.padding; 2], [1, 1], 1);
                 let weight = weight.into_burn().expect("invariant: all operands are on the same device");
@@ -318,13 +318,13 @@ impl Var<4> {
     pub fn batch_norm(self, [weight, bias]: [Var<1>; 2]) -> (Self, [Tensor<1>; 2]) {
         match self.0 {
             VarKind::Host(x) => {
-                let parameters = [weight, bias].map(Var::into_recorded);
-                let (normed, found) = x.batch_norm(parameters, EPSILON as f32);
-                let found = [found.means, found.variances].map(|values| {
+                let parameters = [weight, bias].map(Var::into_traced);
+                let (normed, statistics) = x.batch_norm(parameters, EPSILON as f32);
+                let statistics = [statistics.means, statistics.variances].map(|values| {
                     let len = values.len();
-                    Tensor(Kind::Host(Array::new(values, [len])))
+                    Tensor(Storage::Host(Array::new(values, [len])))
                 });
-                (Self(VarKind::Host(normed)), found)
+                (Self(VarKind::Host(normed)), statistics)
             }
             #[cfg(feature = "cube")]
             VarKind::Device(x) => {
@@ -335,9 +335,12 @@ impl Var<4> {
                         .expect("invariant: all operands are on the same device")
                 });
                 let normed = module::batch_norm_train(x, weight, bias, EPSILON);
-                let found = [normed.mean, normed.variance]
-                    .map(|found| Tensor(Kind::Device(found.detach().inner().reshape([channels]))));
-                (Self(VarKind::Device(normed.output)), found)
+                let statistics = [normed.mean, normed.variance].map(|statistics| {
+                    Tensor(Storage::Device(
+                        statistics.detach().inner().reshape([channels]),
+                    ))
+                });
+                (Self(VarKind::Device(normed.output)), statistics)
             }
         }
     }
@@ -346,18 +349,18 @@ impl Var<4> {
     /// backward pass.
     #[must_use]
     pub fn norm_by(self, [means, variances]: [Var<1>; 2], [weight, bias]: [Var<1>; 2]) -> Self {
-        let all = [means, variances, weight, bias];
+        let parameters = [means, variances, weight, bias];
         dispatch!(
             self,
             x => {
-                let all = all.map(|values| values.into_recorded().array.into_vec());
-                let [means, variances, weight, bias] = all;
+                let parameters = parameters.map(|values| values.into_traced().array.into_vec());
+                let [means, variances, weight, bias] = parameters;
                 let statistics = Statistics { means, variances };
                 statistics.norm(x.array, &weight, &bias, EPSILON as f32).into()
             },
             x => {
                 let [means, variances, weight, bias] =
-                    all.map(|values| values.into_burn().expect("invariant: all operands are on the same device"));
+                    parameters.map(|values| values.into_burn().expect("invariant: all operands are on the same device"));
                 module::batch_norm(x, weight, bias, means, variances, EPSILON)
             }
         )

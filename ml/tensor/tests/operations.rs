@@ -29,11 +29,11 @@ fn values<const D: usize>(tensor: &Tensor<D>) -> Vec<f32> {
 }
 
 /// Returns the element at the given coordinates of a row-major array.
-fn at<const D: usize>(values: &[f32], shape: [usize; D], coords: [usize; D]) -> f32 {
+fn element_at<const D: usize>(values: &[f32], shape: [usize; D], coords: [usize; D]) -> f32 {
     let index = shape
         .iter()
         .zip(coords)
-        .fold(0, |index, (size, at)| index * size + at);
+        .fold(0, |index, (size, position)| index * size + position);
     values[index]
 }
 
@@ -61,28 +61,28 @@ proptest! {
     #[test]
     fn elementwise_operations_broadcast_strided_views(
         shape in [1usize..5, 1usize..5, 1usize..20],
-        repeats in [any::<bool>(), any::<bool>(), any::<bool>()],
+        broadcasts in [any::<bool>(), any::<bool>(), any::<bool>()],
         seed in any::<u64>(),
     ) {
-        let mut smaller = shape;
-        for (size, repeats) in smaller.iter_mut().zip(repeats) {
-            *size = if repeats { 1 } else { *size };
+        let mut reduced_shape = shape;
+        for (size, broadcasts) in reduced_shape.iter_mut().zip(broadcasts) {
+            *size = if broadcasts { 1 } else { *size };
         }
-        let (left, right) = (view(shape, seed), view(smaller, !seed));
+        let (left, right) = (view(shape, seed), view(reduced_shape, !seed));
         let (l, r) = (values(&left), values(&right));
         let pairs = all_coords(shape).map(|coords| {
             let mut other = coords;
-            other.iter_mut().zip(smaller).for_each(|(at, size)| *at %= size);
-            (at(&l, shape, coords), at(&r, smaller, other))
+            other.iter_mut().zip(reduced_shape).for_each(|(position, size)| *position %= size);
+            (element_at(&l, shape, coords), element_at(&r, reduced_shape, other))
         });
         let pairs: Vec<_> = pairs.collect();
-        let of = |function: fn(f32, f32) -> f32| -> Vec<f32> {
+        let apply = |function: fn(f32, f32) -> f32| -> Vec<f32> {
             pairs.iter().map(|(left, right)| function(*left, *right)).collect()
         };
-        prop_assert_eq!(values(&(left.clone() + right.clone())), of(|x, y| x + y));
-        prop_assert_eq!(values(&(left.clone() - right.clone())), of(|x, y| x - y));
-        prop_assert_eq!(values(&(right.clone() - left.clone())), of(|x, y| y - x));
-        prop_assert_eq!(values(&(left * right)), of(|x, y| x * y));
+        prop_assert_eq!(values(&(left.clone() + right.clone())), apply(|x, y| x + y));
+        prop_assert_eq!(values(&(left.clone() - right.clone())), apply(|x, y| x - y));
+        prop_assert_eq!(values(&(right.clone() - left.clone())), apply(|x, y| y - x));
+        prop_assert_eq!(values(&(left * right)), apply(|x, y| x * y));
     }
 
     #[test]
@@ -94,15 +94,15 @@ proptest! {
         let x = if is_view { view(shape, seed) } else { tensor(shape, seed) };
         let elements = values(&x);
         for dim in 0..3 {
-            let mut smaller = shape;
-            smaller[dim] = 1;
-            let sums = all_coords(smaller).map(|coords| {
-                let along = (0..shape[dim]).map(|number| {
+            let mut reduced_shape = shape;
+            reduced_shape[dim] = 1;
+            let sums = all_coords(reduced_shape).map(|coords| {
+                let terms = (0..shape[dim]).map(|index| {
                     let mut coords = coords;
-                    coords[dim] = number;
-                    at(&elements, shape, coords)
+                    coords[dim] = index;
+                    element_at(&elements, shape, coords)
                 });
-                along.sum::<f32>()
+                terms.sum::<f32>()
             });
             prop_assert_eq!(values(&x.clone().sum_dim(dim)), sums.collect::<Vec<_>>());
         }
@@ -121,10 +121,10 @@ proptest! {
         let left = factor([rows, inner], transposed[0], seed);
         let right = factor([inner, columns], transposed[1], !seed);
         let (l, r) = (values(&left), values(&right));
-        let expected = all_coords([batch, rows, columns]).map(|[number, row, column]| {
-            let products = (0..inner).map(|at_inner| {
-                at(&l, [batch, rows, inner], [number, row, at_inner])
-                    * at(&r, [batch, inner, columns], [number, at_inner, column])
+        let expected = all_coords([batch, rows, columns]).map(|[index, row, column]| {
+            let products = (0..inner).map(|k| {
+                element_at(&l, [batch, rows, inner], [index, row, k])
+                    * element_at(&r, [batch, inner, columns], [index, k, column])
             });
             products.sum::<f32>()
         });
@@ -145,21 +145,21 @@ proptest! {
     ) {
         let ([inputs, outputs], [height, width]) = (channels, sides);
         let padding = kernel / 2;
-        let [down, across] = sides.map(|side| (side - 1) / stride + 1);
+        let [out_height, out_width] = sides.map(|side| (side - 1) / stride + 1);
         let tape = Tape::default();
         let x = tape.parameter(tensor([images, inputs, height, width], seed));
         let weight = tape.parameter(tensor([outputs, inputs, kernel, kernel], !seed));
         let bias = tape.parameter(tensor([outputs], seed / 3));
         let maps = x.clone().conv2d(weight.clone(), Some(bias.clone()), Convolution { stride, padding });
-        prop_assert_eq!(maps.dims(), [images, outputs, down, across]);
+        prop_assert_eq!(maps.dims(), [images, outputs, out_height, out_width]);
 
         let (pixels, kernels, biases) = (values(&x.value()), values(&weight.value()), values(&bias.value()));
-        let gradient = numbers(images * outputs * down * across, seed / 7);
+        let gradient = numbers(images * outputs * out_height * out_width, seed / 7);
         let mut expected = Vec::new();
         let mut pixel_gradients = vec![0.0; pixels.len()];
         let mut kernel_gradients = vec![0.0; kernels.len()];
         let mut bias_gradients = vec![0.0; outputs];
-        let results = all_coords([images, outputs, down, across]).zip(&gradient);
+        let results = all_coords([images, outputs, out_height, out_width]).zip(&gradient);
         for ([image, output, y, x], gradient) in results {
             let mut sum = biases[output];
             bias_gradients[output] += gradient;
@@ -177,11 +177,11 @@ proptest! {
             expected.push(sum);
         }
         prop_assert_eq!(values(&maps.value()), expected);
-        let rows = [images, outputs * down * across];
-        let mut all = maps.reshape(rows).backward(Tensor::new(gradient, rows, &Device::Host));
-        prop_assert_eq!(values(&all.take(&x).unwrap()), pixel_gradients);
-        prop_assert_eq!(values(&all.take(&weight).unwrap()), kernel_gradients);
-        prop_assert_eq!(values(&all.take(&bias).unwrap()), bias_gradients);
+        let rows = [images, outputs * out_height * out_width];
+        let mut gradients = maps.reshape(rows).backward(Tensor::new(gradient, rows, &Device::Host));
+        prop_assert_eq!(values(&gradients.take(&x).unwrap()), pixel_gradients);
+        prop_assert_eq!(values(&gradients.take(&weight).unwrap()), kernel_gradients);
+        prop_assert_eq!(values(&gradients.take(&bias).unwrap()), bias_gradients);
     }
 }
 
@@ -209,13 +209,13 @@ fn max_pool_picks_the_first_tie_and_propagates_nan() {
     let x = tape.parameter(Tensor::new(image, [1, 1, 3, 5], &Device::Host));
     let pooled = x.clone().max_pool();
     assert_eq!(pooled.dims(), [1, 1, 1, 2]);
-    let found = values(&pooled.value());
-    assert!(found[0] == 1.0 && found[1].is_nan(), "{found:?}");
+    let actual = values(&pooled.value());
+    assert!(actual[0] == 1.0 && actual[1].is_nan(), "{actual:?}");
     let gradient = Tensor::new(vec![2.0, 3.0], [1, 2], &Device::Host);
-    let mut all = pooled.reshape([1, 2]).backward(gradient);
+    let mut gradients = pooled.reshape([1, 2]).backward(gradient);
     let mut expected = vec![0.0; 15];
     (expected[0], expected[2]) = (2.0, 3.0);
-    assert_eq!(values(&all.take(&x).unwrap()), expected);
+    assert_eq!(values(&gradients.take(&x).unwrap()), expected);
 }
 
 #[test]
@@ -225,7 +225,7 @@ fn gradients_accumulate_when_a_value_is_used_twice() {
     let other = tape.parameter(tensor([2, 3], 2));
     let unused = tape.parameter(tensor([2, 3], 3));
     let sum = x.clone() * other.clone() + x.clone().slice_dim(0, 0..2).relu();
-    let mut all = sum
+    let mut gradients = sum
         .clone()
         .backward(Tensor::new(vec![1.0; 6], [2, 3], &Device::Host));
     let (xs, others) = (values(&x.value()), values(&other.value()));
@@ -233,9 +233,9 @@ fn gradients_accumulate_when_a_value_is_used_twice() {
     let expected: Vec<f32> = expected
         .map(|(x, other)| other + f32::from(u8::from(*x > 0.0)))
         .collect();
-    assert_eq!(values(&all.take(&x).unwrap()), expected);
-    assert_eq!(values(&all.take(&other).unwrap()), xs);
-    assert!(all.take(&unused).is_none() && all.take(&x).is_none());
+    assert_eq!(values(&gradients.take(&x).unwrap()), expected);
+    assert_eq!(values(&gradients.take(&other).unwrap()), xs);
+    assert!(gradients.take(&unused).is_none() && gradients.take(&x).is_none());
 }
 
 #[test]
@@ -245,16 +245,16 @@ fn activation_gradients_match_finite_differences() {
         (Var::sigmoid, |x| 1.0 / (1.0 + (-x).exp())),
         (Var::tanh, f64::tanh),
     ];
-    let points: Vec<f32> = (-40..=40).map(|at| at as f32 / 8.0).collect();
+    let points: Vec<f32> = (-40..=40).map(|position| position as f32 / 8.0).collect();
     let row = [1, points.len()];
     for (function, expected) in functions {
         let tape = Tape::default();
         let x = tape.parameter(Tensor::new(points.clone(), row, &Device::Host));
         let y = function(x.clone());
-        let found = values(&y.value());
-        let mut all = y.backward(Tensor::new(vec![1.0; points.len()], row, &Device::Host));
-        let slopes = values(&all.take(&x).unwrap());
-        for ((x, y), slope) in points.iter().zip(found).zip(slopes) {
+        let actual = values(&y.value());
+        let mut gradients = y.backward(Tensor::new(vec![1.0; points.len()], row, &Device::Host));
+        let slopes = values(&gradients.take(&x).unwrap());
+        for ((x, y), slope) in points.iter().zip(actual).zip(slopes) {
             let x = f64::from(*x);
             let expected_slope = (expected(x + 1e-5) - expected(x - 1e-5)) / 2e-5;
             // The tolerance allows a few rounding errors on values up to 1.
@@ -272,9 +272,9 @@ fn gather_and_scatter_use_the_given_indices() {
     let table = tensor([5, 3], 9);
     let elements = values(&table);
     let indices = |indices: &[u32]| Indices::new(indices.to_vec(), &Device::Host);
-    let taken = table.clone().take_rows(&indices(&[4, 0, 4]));
+    let gathered = table.clone().take_rows(&indices(&[4, 0, 4]));
     assert_eq!(
-        values(&taken),
+        values(&gathered),
         [&elements[12..], &elements[..3], &elements[12..]].concat()
     );
     let added = table.clone().add_rows(&indices(&[1]), tensor([1, 3], 4));
@@ -288,14 +288,14 @@ fn gather_and_scatter_use_the_given_indices() {
     let picked: Vec<f32> = columns
         .iter()
         .enumerate()
-        .map(|(row, at)| elements[3 * row + *at as usize])
+        .map(|(row, position)| elements[3 * row + *position as usize])
         .collect();
     assert_eq!(values(&table.clone().pick(&indices(&columns))), picked);
-    let less = table
+    let decremented = table
         .subtract_one_at(&indices(&columns))
         .pick(&indices(&columns));
     assert_eq!(
-        values(&less),
+        values(&decremented),
         picked.iter().map(|old| old - 1.0).collect::<Vec<_>>()
     );
 }
@@ -314,8 +314,11 @@ fn row_maximum_picks_the_first_tie_and_propagates_nan() {
         5.0,
     ];
     let (highest, indices) = Tensor::new(rows.clone(), [3, 3], &Device::Host).highest();
-    let found = values(&highest);
-    assert!(found[..2] == [3.0, -1.0] && found[2].is_nan(), "{found:?}");
+    let actual = values(&highest);
+    assert!(
+        actual[..2] == [3.0, -1.0] && actual[2].is_nan(),
+        "{actual:?}"
+    );
     let picked = values(&Tensor::new(rows, [3, 3], &Device::Host).pick(&indices));
     assert!(
         picked[..2] == [3.0, -1.0] && picked[2].is_nan(),
@@ -333,11 +336,14 @@ fn bf16_results_round_to_nearest_even() {
         -0.0,
         f32::NAN,
     ];
-    let narrow = Tensor::new(numbers, [1, 5], &Device::Host).into_bf16();
-    let found = values(&narrow);
-    assert_eq!(found[..4], [1.0, 1.0 + 4.0 / 256.0, 1.0 + 2.0 / 256.0, 0.0]);
-    assert!(found[3].is_sign_negative() && found[4].is_nan());
-    let product = narrow.clone() * narrow;
+    let rounded = Tensor::new(numbers, [1, 5], &Device::Host).into_bf16();
+    let actual = values(&rounded);
+    assert_eq!(
+        actual[..4],
+        [1.0, 1.0 + 4.0 / 256.0, 1.0 + 2.0 / 256.0, 0.0]
+    );
+    assert!(actual[3].is_sign_negative() && actual[4].is_nan());
+    let product = rounded.clone() * rounded;
     // (1 + 1/64)^2 is 1 + 1/32 + 1/4096, and the last term is rounded away.
     assert_eq!(values(&product)[1], 1.0 + 1.0 / 32.0);
     assert_eq!(
@@ -355,8 +361,8 @@ fn log_softmax_gradient_rows_sum_to_zero() {
         let sum: f64 = row.iter().map(|value| f64::from(*value).exp()).sum();
         assert!((sum - 1.0).abs() < 1e-5, "{sum}");
     }
-    let mut all = logarithms.backward(tensor([7, 300], 8));
-    for row in values(&all.take(&x).unwrap()).chunks(300) {
+    let mut gradients = logarithms.backward(tensor([7, 300], 8));
+    for row in values(&gradients.take(&x).unwrap()).chunks(300) {
         let sum: f64 = row.iter().copied().map(f64::from).sum();
         assert!(sum.abs() < 1e-3, "{sum}");
     }

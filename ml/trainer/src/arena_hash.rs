@@ -3,6 +3,8 @@
 //! BLAKE3 is a tree hash over 1 KiB chunks, and its tree has the same shape as the reduction tree
 //! over shards. Segments start at chunk boundaries, so each rank can hash the subtrees inside its
 //! own segments.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +15,7 @@ use crate::segments::{self, Cut};
 
 const CHUNK_ELEMENTS: usize = blake3::CHUNK_LEN / size_of::<f32>();
 
-fn chunk_at(element: usize) -> u32 {
+fn chunk_index(element: usize) -> u32 {
     u32::try_from(element.div_ceil(CHUNK_ELEMENTS))
         .expect("invariant: no model has 2^40 parameters")
 }
@@ -21,27 +23,29 @@ fn chunk_at(element: usize) -> u32 {
 fn subtrees(num_elements: usize, segment: u32) -> Vec<Run> {
     let range = Cut::new(num_elements).range(segment);
     tree::subtrees(
-        chunk_at(num_elements),
-        Run::new(chunk_at(range.start), chunk_at(range.end)),
+        chunk_index(num_elements),
+        Run::new(chunk_index(range.start), chunk_index(range.end)),
     )
 }
 
 /// Returns the subtree hashes of one segment's `parameters`, in an arena of `num_elements`.
 #[must_use]
 pub fn of_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -> Vec<u8> {
-    let hashes = subtrees(num_elements, segment).into_iter().flat_map(|run| {
-        let len = parameters
-            .len()
-            .min(run.num_shards() as usize * CHUNK_ELEMENTS);
-        let mut hasher = blake3::Hasher::new();
-        hasher.set_input_offset(u64::from(run.start) * blake3::CHUNK_LEN as u64);
-        hasher.update(bytemuck::cast_slice(&parameters[..len]));
-        parameters = &parameters[len..];
-        match len == num_elements {
-            true => hasher.finalize().into(),
-            false => hasher.finalize_non_root(),
-        }
-    });
+    let hashes = subtrees(num_elements, segment)
+        .into_iter()
+        .flat_map(|subtree| {
+            let len = parameters
+                .len()
+                .min(subtree.num_shards() as usize * CHUNK_ELEMENTS);
+            let mut hasher = blake3::Hasher::new();
+            hasher.set_input_offset(u64::from(subtree.start) * blake3::CHUNK_LEN as u64);
+            hasher.update(bytemuck::cast_slice(&parameters[..len]));
+            parameters = &parameters[len..];
+            match len == num_elements {
+                true => hasher.finalize().into(),
+                false => hasher.finalize_non_root(),
+            }
+        });
     hashes.collect()
 }
 
@@ -50,16 +54,17 @@ pub fn of_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -> 
 pub fn join(num_elements: usize, mut next: impl FnMut(u32) -> Option<[u8; 32]>) -> Option<String> {
     let mut nodes = BTreeMap::new();
     for segment in segments::all() {
-        for run in subtrees(num_elements, segment) {
-            nodes.insert(run, next(segment)?);
+        for subtree in subtrees(num_elements, segment) {
+            nodes.insert(subtree, next(segment)?);
         }
     }
-    let root = Run::new(0, chunk_at(num_elements));
+    let root = Run::new(0, chunk_index(num_elements));
     let hash = match nodes.remove(&root) {
         Some(hash) => blake3::Hash::from(hash),
         None => {
             let mut merge = |left, right| merge_subtrees_non_root(&left, &right, Mode::Hash);
-            let mut fold = |node| tree::fold(node, &mut |run| nodes.remove(&run), &mut merge);
+            let mut fold =
+                |node| tree::fold(node, &mut |subtree| nodes.remove(&subtree), &mut merge);
             let (left, right) = tree::split(root)?;
             merge_subtrees_root(&fold(left)?, &fold(right)?, Mode::Hash)
         }
@@ -76,14 +81,14 @@ mod tests {
         for len in [
             1, 256, 257, 1024, 1025, 3072, 22_602, 32_768, 100_000, 777_777,
         ] {
-            let arena: Vec<f32> = (0..len).map(|at| at as f32).collect();
+            let arena: Vec<f32> = (0..len).map(|index| index as f32).collect();
             let part = |segment| of_segment(len, segment, &arena[Cut::new(len).range(segment)]);
             let subtree_hashes: Vec<u8> = segments::all().flat_map(part).collect();
             let mut hashes = subtree_hashes.as_chunks().0.iter().copied();
-            let whole = blake3::hash(bytemuck::cast_slice(&arena));
+            let expected = blake3::hash(bytemuck::cast_slice(&arena));
             assert_eq!(
                 join(len, |_| hashes.next()),
-                Some(whole.to_string()),
+                Some(expected.to_string()),
                 "{len}"
             );
             assert_eq!(join(len, |_| None), None);

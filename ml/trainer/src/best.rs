@@ -20,7 +20,7 @@ impl Eq for Score {}
 
 impl Score {
     /// Returns `None` if the loss is not finite, so that such parameters are never selected.
-    pub(crate) fn of(step: u64, means: &BTreeMap<String, f64>) -> Option<Self> {
+    pub(crate) fn from_metrics(step: u64, means: &BTreeMap<String, f64>) -> Option<Self> {
         Some(Self {
             step,
             loss: means.get("loss").copied().filter(|loss| loss.is_finite())?,
@@ -38,7 +38,7 @@ pub struct Selection {
 
 impl Selection {
     /// Returns `None` if the job keeps only its latest parameters.
-    pub(crate) fn of(table: &Table) -> Result<Option<Self>, TableError> {
+    pub(crate) fn from_table(table: &Table) -> Result<Option<Self>, TableError> {
         let patience = table.optional("train.patience")?;
         let is_by_accuracy = match table.get("train.best") {
             None if patience.is_none() => return Ok(None),
@@ -54,8 +54,8 @@ impl Selection {
 
     /// Returns the better score. Ties in accuracy go to the lower loss, then to the earlier step.
     pub(crate) fn better(self, earlier: Option<Score>, later: Option<Score>) -> Option<Score> {
-        let rank = |score: Score| (self.is_by_accuracy.then_some(score.accuracy), -score.loss);
-        if later.map(rank) > earlier.map(rank) {
+        let sort_key = |score: Score| (self.is_by_accuracy.then_some(score.accuracy), -score.loss);
+        if later.map(sort_key) > earlier.map(sort_key) {
             later
         } else {
             earlier
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn best_score_is_chosen_by_metric_then_loss_then_earlier_step() {
         let score = |step, loss, accuracy| {
-            Score::of(
+            Score::from_metrics(
                 step,
                 &[("loss".to_owned(), loss), ("accuracy".to_owned(), accuracy)].into(),
             )

@@ -58,7 +58,7 @@ pub trait Chain: Send + Sync {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-    ) -> Result<(Tensor<2>, Box<dyn Kept + 'a>), LearnerError>;
+    ) -> Result<(Tensor<2>, Box<dyn ForwardState + 'a>), LearnerError>;
 
     /// Runs the forward and backward passes from section `first` to the loss, without waiting for
     /// the device.
@@ -153,11 +153,15 @@ pub struct Shard<'a> {
 }
 
 /// State that a run saves in its forward pass for its backward pass. Contains no parameters.
-pub trait Kept {
+pub trait ForwardState {
     /// Computes the run's gradients from the gradient of its output. `parameters` must be the same
     /// as in the forward pass.
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients;
 }
+
+/// The former name of [`ForwardState`].
+#[doc(hidden)]
+pub use self::ForwardState as Kept;
 
 /// The result of a backward pass through a run.
 #[derive(Debug)]
@@ -187,8 +191,8 @@ pub struct Parameters(Vec<Option<Tensor<1>>>);
 
 impl fmt::Debug for Parameters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let present = self.0.iter().flatten().count();
-        write!(f, "Parameters({present} of {})", self.0.len())
+        let num_present = self.0.iter().flatten().count();
+        write!(f, "Parameters({num_present} of {})", self.0.len())
     }
 }
 
@@ -200,18 +204,18 @@ impl Parameters {
     #[must_use]
     pub fn new(layout: &Layout, values: impl IntoIterator<Item = (usize, Tensor<1>)>) -> Self {
         let entries = layout.entries();
-        let mut all = vec![None; entries.len()];
-        for (number, values) in values {
-            let expected = entries[number].len();
+        let mut tensors = vec![None; entries.len()];
+        for (index, values) in values {
+            let expected = entries[index].len();
             assert_eq!(values.num_elements(), expected, "an entry must be complete");
-            all[number] = Some(values);
+            tensors[index] = Some(values);
         }
-        Self(all)
+        Self(tensors)
     }
 
     /// Returns all entries as views of `arena`. A host arena is copied to `device`; an arena on
     /// another device is an error.
-    fn whole(arena: &Arena, layout: &Layout, device: &Device) -> Result<Self, LearnerError> {
+    fn from_arena(arena: &Arena, layout: &Layout, device: &Device) -> Result<Self, LearnerError> {
         let len = arena.len();
         if len != layout.len() {
             return Err(LearnerError(format!(
@@ -258,23 +262,23 @@ impl Contributions {
 
     /// Adds the contributions of one run.
     pub fn add(&mut self, entries: Vec<(usize, Contribution)>) {
-        for (number, contribution) in entries {
-            self.0[number].push(contribution);
+        for (index, contribution) in entries {
+            self.0[index].push(contribution);
         }
     }
 
     /// Removes and returns an entry's contributions, unsummed and in the order added.
-    pub(crate) fn take_parts(&mut self, number: usize) -> Vec<Contribution> {
-        std::mem::take(&mut self.0[number])
+    pub(crate) fn take_parts(&mut self, index: usize) -> Vec<Contribution> {
+        std::mem::take(&mut self.0[index])
     }
 
-    /// Removes and sums the contributions to the entry with index `number`. `None` means all zeros.
-    pub fn take(&mut self, number: usize, entry: &Entry) -> Option<Tensor<1>> {
+    /// Removes and sums the contributions to the entry with index `index`. `None` means all zeros.
+    pub fn take(&mut self, index: usize, entry: &Entry) -> Option<Tensor<1>> {
         let mut rows = Vec::new();
         let mut sum: Option<Tensor<1>> = None;
-        for part in self.take_parts(number) {
+        for part in self.take_parts(index) {
             match part {
-                Contribution::Rows(places, values) => rows.push((places, values)),
+                Contribution::Rows(row_indices, values) => rows.push((row_indices, values)),
                 Contribution::Values(values) => {
                     sum = Some(match sum {
                         Some(sum) => sum + values,
@@ -283,14 +287,14 @@ impl Contributions {
                 }
             }
         }
-        for (places, values) in rows {
+        for (row_indices, values) in rows {
             let [_, width] = values.dims();
             let shape = [entry.len() / width, width];
             let table = match sum {
                 Some(sum) => sum.reshape(shape),
                 None => Tensor::zeros(shape, &values.device()),
             };
-            sum = Some(table.add_rows(&places, values).flat());
+            sum = Some(table.add_rows(&row_indices, values).flat());
         }
         sum
     }
@@ -298,19 +302,19 @@ impl Contributions {
     /// Returns the summed contribution to each entry of `layout`.
     pub fn sums(mut self, layout: &Layout) -> impl Iterator<Item = (&Entry, Option<Tensor<1>>)> {
         let entries = layout.entries().iter().enumerate();
-        entries.map(move |(number, entry)| (entry, self.take(number, entry)))
+        entries.map(move |(index, entry)| (entry, self.take(index, entry)))
     }
 }
 
 /// Computes the contributions of an unpartitioned model for one shard.
-fn whole<'a>(
+fn compute_unpartitioned<'a>(
     chain: &'a dyn Chain,
     arena: &Arena,
     shard: Shard<'a>,
     on_gradient: GradientHook<'_>,
 ) -> Result<(Contributions, LateMetrics<'a>), LearnerError> {
     let layout = Chain::layout(chain);
-    let parameters = Parameters::whole(arena, layout, Chain::device(chain))?;
+    let parameters = Parameters::from_arena(arena, layout, Chain::device(chain))?;
     let (gradients, metrics) = chain.finish(0, &parameters, shard, None, on_gradient)?;
     let mut contributions = Contributions::new(layout);
     contributions.add(gradients.entries);
@@ -342,12 +346,12 @@ pub fn contribute(
             on_gradient(layout.entries()[entry].range().start, values);
         }
     };
-    let (contributions, metrics) = whole(chain, arena, shard, &mut on_gradient)?;
+    let (contributions, metrics) = compute_unpartitioned(chain, arena, shard, &mut on_gradient)?;
     for (entry, values) in contributions.sums(layout) {
-        let own = &mut out[entry.range()];
+        let entry_out = &mut out[entry.range()];
         match values {
-            Some(values) => own.copy_from_slice(&values.into_vec()?),
-            None => own.fill(0.0),
+            Some(values) => entry_out.copy_from_slice(&values.into_vec()?),
+            None => entry_out.fill(0.0),
         }
     }
     metrics()
@@ -393,7 +397,8 @@ impl<C: Chain> Learner for C {
         rng: &ShardRng,
     ) -> Result<(Tensor<1>, Metrics), LearnerError> {
         let (layout, device) = (Chain::layout(self), Chain::device(self));
-        let (contributions, metrics) = whole(self, arena, Shard { batch, rng }, &mut |_, _| {})?;
+        let (contributions, metrics) =
+            compute_unpartitioned(self, arena, Shard { batch, rng }, &mut |_, _| {})?;
         let parts = contributions
             .sums(layout)
             .map(|(entry, values)| values.unwrap_or_else(|| Tensor::zeros([entry.len()], device)));
@@ -403,7 +408,7 @@ impl<C: Chain> Learner for C {
     }
 
     fn evaluate(&mut self, arena: &Arena, batch: &Batch) -> Result<Metrics, LearnerError> {
-        let parameters = Parameters::whole(arena, Chain::layout(self), Chain::device(self))?;
+        let parameters = Parameters::from_arena(arena, Chain::layout(self), Chain::device(self))?;
         self.measure(0, &parameters, batch, None)
     }
 }

@@ -30,8 +30,8 @@ pub fn global_norm(layout: &Layout, sum: &[f32], divisor: f32) -> f64 {
         "the gradient must have the layout's length"
     );
     let blocks = sum.chunks(BLOCK).enumerate();
-    let squares =
-        blocks.map(|(number, block)| block_squares(layout, number * BLOCK, block, divisor));
+    let squares = blocks
+        .map(|(block_index, block)| block_squares(layout, block_index * BLOCK, block, divisor));
     squares.fold(0.0, |sum, squares| sum + squares).sqrt()
 }
 
@@ -39,23 +39,23 @@ pub fn global_norm(layout: &Layout, sum: &[f32], divisor: f32) -> f64 {
 pub(crate) fn block_squares(layout: &Layout, start: usize, block: &[f32], divisor: f32) -> f64 {
     let mut lanes = [0.0_f64; LANES];
     let entries = layout.entries_in(start..start + block.len());
-    for (_, inside) in entries.filter(|(entry, _)| entry.group != Group::Buffer) {
-        let mut at = inside.start - start;
-        let end = inside.end - start;
-        while at < end {
+    for (_, overlap) in entries.filter(|(entry, _)| entry.group != Group::Buffer) {
+        let mut index = overlap.start - start;
+        let end = overlap.end - start;
+        while index < end {
             // Stop at the end of a row of lanes, so that lanes and values line up.
-            let row_end = end.min((at / LANES + 1) * LANES);
-            let lanes = &mut lanes[at % LANES..];
+            let row_end = end.min((index / LANES + 1) * LANES);
+            let lanes = &mut lanes[index % LANES..];
             muster_tensor::vectorized(
                 #[inline(always)]
                 || {
-                    for (lane, &value) in lanes.iter_mut().zip(&block[at..row_end]) {
+                    for (lane, &value) in lanes.iter_mut().zip(&block[index..row_end]) {
                         let value = f64::from(value / divisor);
                         *lane += value * value;
                     }
                 },
             );
-            at = row_end;
+            index = row_end;
         }
     }
     lanes.iter().fold(0.0, |sum, lane| sum + lane)
@@ -86,20 +86,20 @@ pub fn squares(values: &[f32]) -> f64 {
     for rows in rows.chunks(16) {
         let mut sums = [0.0_f32; NUM_ACCUMULATORS];
         for row in rows {
-            for at in 0..NUM_ACCUMULATORS {
-                sums[at] += row[at] * row[at];
+            for index in 0..NUM_ACCUMULATORS {
+                sums[index] += row[index] * row[index];
             }
         }
         total += sums.iter().map(|sum| f64::from(*sum)).sum::<f64>();
     }
-    let in_f64 =
+    let squares_f64 =
         |values: &[f32]| -> f64 { values.iter().map(|value| f64::from(*value).powi(2)).sum() };
-    total += in_f64(rest);
+    total += squares_f64(rest);
     if total.is_normal() && total > f64::from(f32::MIN_POSITIVE) {
         return total;
     }
     // The squares overflowed or underflowed f32.
-    in_f64(values)
+    squares_f64(values)
 }
 
 /// Returns the factor that scales a gradient with `norm` down to `max_norm`, or `None` if no
@@ -110,16 +110,16 @@ pub fn factor(norm: f64, max_norm: f64) -> Option<f32> {
     (factor < 1.0).then_some(factor as f32)
 }
 
-/// Scales `part`, the elements `range` of a gradient. Buffers are left unchanged.
+/// Scales `part`, the elements in `range` of a gradient. Buffers are left unchanged.
 ///
 /// # Panics
 /// Panics if `part` and `range` differ in length.
 pub fn scale(layout: &Layout, part: &mut [f32], range: Range<usize>, factor: f32) {
-    for (_, inside) in layout
+    for (_, overlap) in layout
         .entries_in(range.clone())
         .filter(|(entry, _)| entry.group != Group::Buffer)
     {
-        part[inside.start - range.start..inside.end - range.start]
+        part[overlap.start - range.start..overlap.end - range.start]
             .iter_mut()
             .for_each(|value| *value *= factor);
     }
@@ -144,11 +144,11 @@ mod tests {
             .map(|i| ((i * 37 % 101) as f32 - 50.0) / 7.0)
             .collect();
         let mut expected = 0.0_f64;
-        for (number, block) in gradient.chunks(BLOCK).enumerate() {
+        for (block_index, block) in gradient.chunks(BLOCK).enumerate() {
             let mut sums = vec![0.0_f64; LANES];
             for (i, &value) in block.iter().enumerate() {
-                let at = number * BLOCK + i;
-                sums[i % LANES] += if (120_000..120_007).contains(&at) {
+                let index = block_index * BLOCK + i;
+                sums[i % LANES] += if (120_000..120_007).contains(&index) {
                     0.0
                 } else {
                     f64::from(value).powi(2)
@@ -199,14 +199,17 @@ mod tests {
         assert_eq!(means, expected);
         // The squares of 0..=36 sum to 16206. Each mean, square and sum has a relative error of at
         // most 2^-24.
-        let close = |found: f64, expected: f64| (found / expected - 1.0).abs() < 3e-7;
+        let is_close = |actual: f64, expected: f64| (actual / expected - 1.0).abs() < 3e-7;
         assert!(
-            close(squares_of_means, 16_206.0 / 9.0),
+            is_close(squares_of_means, 16_206.0 / 9.0),
             "{squares_of_means}"
         );
         for size in [1e-30, 1e30] {
-            let found = squares(&[size; 1000]);
-            assert!(close(found, f64::from(size).powi(2) * 1000.0), "{found}");
+            let actual = squares(&[size; 1000]);
+            assert!(
+                is_close(actual, f64::from(size).powi(2) * 1000.0),
+                "{actual}"
+            );
         }
     }
 

@@ -1,6 +1,6 @@
-//! Operations on arena-sized vectors in device memory: sums along the canonical reduction tree,
-//! optimizer updates, norms and hashes. The vectors stay on the device; a step copies only a few
-//! words per block to the host.
+//! GPU operations on the arena (the flat parameter buffer) and on gradients of the same length:
+//! fixed-order tree reductions, optimizer updates, norms and hashes. The vectors stay on the
+//! device. A step copies only a few words per block of [`BLOCK`] elements to the host.
 //!
 //! Each operation is bitwise identical to its host implementation. Model computation and
 //! communication between ranks are implemented elsewhere.
@@ -20,20 +20,21 @@ pub mod store;
 use std::ops::Range;
 
 use burn::backend::Dispatch;
-use burn::tensor::{Int, Tensor as Primitive, TensorData};
+use burn::tensor::{Int, Tensor as BurnTensor, TensorData};
 use muster_tensor::{Device, Tensor};
 
 use self::ops::ArenaOps as _;
 pub(crate) use self::ops::{AdamScalars, Scale, SgdScalars};
 use crate::arena::{Group, Layout};
 use crate::clip::BLOCK;
-use crate::finite::{NonFiniteKind, NotFinite, VectorFacts};
-use crate::rng::Site;
+use crate::finite::{NonFiniteKind, NotFinite, VectorStats};
+use crate::rng::RngStream;
 use crate::vector::{DeviceError, to_host};
 
-/// The parameter group of each layout element, packed as two bits per element in device memory.
+/// The parameter group (weight, bias or buffer) of each arena element, packed as two bits per
+/// element in device memory.
 #[derive(Clone, Debug)]
-pub(crate) struct Groups(Primitive<1, Int>);
+pub(crate) struct Groups(BurnTensor<1, Int>);
 
 impl Groups {
     pub(crate) fn new(layout: &Layout, device: &Device) -> Self {
@@ -44,19 +45,19 @@ impl Groups {
                 Group::Bias => 1,
                 Group::Buffer => kernels::BUFFER,
             };
-            for at in entry.range() {
-                words[at / 16] |= code << (2 * (at % 16));
+            for index in entry.range() {
+                words[index / 16] |= code << (2 * (index % 16));
             }
         }
         let words: Vec<i32> = words.into_iter().map(u32::cast_signed).collect();
         let len = words.len();
         let words = TensorData::new(words, [len]);
-        Groups(Primitive::from_data(words, of_burn(device)))
+        Groups(BurnTensor::from_data(words, as_burn_device(device)))
     }
 
-    /// Returns the groups of the elements `range`. The range must start at a multiple of 16,
-    /// because each word packs 16 groups. All segments satisfy this.
-    pub(crate) fn part(&self, range: &Range<usize>) -> Self {
+    /// Returns the groups of the elements in `range`. The range must start at a multiple of 16,
+    /// because each word packs 16 groups. Optimizer state segments are always aligned this way.
+    pub(crate) fn slice(&self, range: &Range<usize>) -> Self {
         let words = range.start / 16..range.end.div_ceil(16);
         if words == (0..self.0.shape().num_elements()) {
             return self.clone();
@@ -66,7 +67,7 @@ impl Groups {
 }
 
 /// Returns the underlying Burn device. Panics for the host.
-pub(crate) fn of_burn(device: &Device) -> &burn::tensor::Device {
+pub(crate) fn as_burn_device(device: &Device) -> &burn::tensor::Device {
     match device {
         Device::Burn(device) => device,
         Device::Host => panic!("kernels cannot run on the host"),
@@ -74,49 +75,51 @@ pub(crate) fn of_burn(device: &Device) -> &burn::tensor::Device {
 }
 
 /// Returns the underlying Burn tensor, for use as a kernel argument.
-pub(crate) fn primitive(vector: &Tensor<1>) -> Primitive<1> {
+pub(crate) fn to_burn_tensor(vector: &Tensor<1>) -> BurnTensor<1> {
     vector.burn().expect("kernel arguments must be on a device")
 }
 
 /// Computes the norm of `values / divisor` and finds the first non-finite value.
-pub(crate) fn facts(
+pub(crate) fn vector_stats(
     values: &Tensor<1>,
     groups: &Groups,
     divisor: f32,
-) -> Result<VectorFacts, DeviceError> {
-    let facts = Dispatch::arena_facts(
-        primitive(values).into_dispatch(),
+) -> Result<VectorStats, DeviceError> {
+    let stats = Dispatch::arena_stats(
+        to_burn_tensor(values).into_dispatch(),
         groups.0.clone().into_dispatch(),
         divisor,
     );
-    let words = read_words(Primitive::from_dispatch(facts))?;
-    let mut sum = 0.0_f64;
-    let mut fault = None;
+    let words = read_words(BurnTensor::from_dispatch(stats))?;
+    let mut sum_of_squares = 0.0_f64;
+    let mut first_non_finite = None;
     for (block, words) in words.chunks_exact(3).enumerate() {
-        sum += f64::from_bits(u64::from(words[0]) | u64::from(words[1]) << 32);
+        sum_of_squares += f64::from_bits(u64::from(words[0]) | u64::from(words[1]) << 32);
         if words[2] != u32::MAX {
-            fault = fault.or(Some(block * BLOCK + words[2] as usize));
+            first_non_finite = first_non_finite.or(Some(block * BLOCK + words[2] as usize));
         }
     }
-    let not_finite = fault.map(|at| not_finite_at(values, at)).transpose()?;
-    Ok(VectorFacts {
-        norm: sum.sqrt(),
+    let not_finite = first_non_finite
+        .map(|index| not_finite_at(values, index))
+        .transpose()?;
+    Ok(VectorStats {
+        norm: sum_of_squares.sqrt(),
         not_finite,
     })
 }
 
-fn not_finite_at(values: &Tensor<1>, at: usize) -> Result<NotFinite, DeviceError> {
-    let value = to_host(&values.clone().slice_dim(0, at..at + 1))?;
+fn not_finite_at(values: &Tensor<1>, index: usize) -> Result<NotFinite, DeviceError> {
+    let value = to_host(&values.clone().slice_dim(0, index..index + 1))?;
     let value = match value.first() {
         Some(value) if value.is_nan() => NonFiniteKind::Nan,
         Some(value) if *value > 0.0 => NonFiniteKind::Infinity,
         _ => NonFiniteKind::NegativeInfinity,
     };
-    let at = at as u64;
-    Ok(NotFinite { at, value })
+    let index = index as u64;
+    Ok(NotFinite { index, value })
 }
 
-fn read_words(words: Primitive<1, Int>) -> Result<Vec<u32>, DeviceError> {
+fn read_words(words: BurnTensor<1, Int>) -> Result<Vec<u32>, DeviceError> {
     let words = words
         .try_into_vec_as::<i32>()
         .map_err(|error| DeviceError(format!("cannot read device memory: {error}")))?;
@@ -136,13 +139,13 @@ pub fn hash(values: &Tensor<1>) -> Result<::blake3::Hash, DeviceError> {
         // A single chunk is the root of the tree.
         return Ok(::blake3::hash(bytemuck::cast_slice(&to_host(values)?)));
     }
-    let mut nodes = Dispatch::arena_chunks(primitive(values).into_dispatch());
+    let mut nodes = Dispatch::arena_chunks(to_burn_tensor(values).into_dispatch());
     let mut num_nodes = num_bytes.div_ceil(blake3::CHUNK_BYTES);
     while num_nodes > MAX_HOST_NODES {
         nodes = Dispatch::arena_parents(nodes);
         num_nodes = num_nodes.div_ceil(2);
     }
-    let words = read_words(Primitive::from_dispatch(nodes))?;
+    let words = read_words(BurnTensor::from_dispatch(nodes))?;
     let mut nodes: Vec<[u8; 32]> = words
         .chunks_exact(blake3::CV_WORDS)
         .map(|words| {
@@ -172,43 +175,43 @@ pub fn hash(values: &Tensor<1>) -> Result<::blake3::Hash, DeviceError> {
     }
 }
 
-/// Generates an inverted dropout mask of `len` elements on the device. Matches [`Site::mask`].
+/// Generates an inverted dropout mask of `len` elements on the device. Matches [`RngStream::mask`].
 ///
 /// # Panics
-/// Panics if `keep` is not in `(0, 1]`.
+/// Panics if `keep_prob` is not in `(0, 1]`.
 #[must_use]
-pub fn mask(site: &Site, keep: f32, len: usize, device: &Device) -> Tensor<1> {
+pub fn mask(stream: &RngStream, keep_prob: f32, len: usize, device: &Device) -> Tensor<1> {
     if len == 0 {
         return Tensor::zeros([0], device);
     }
-    let (threshold, kept) = site.threshold(keep);
-    let device_tensor: Primitive<1> = Primitive::empty([1], of_burn(device));
-    made(Dispatch::arena_mask(
+    let (threshold, keep_scale) = stream.threshold(keep_prob);
+    let device_tensor: BurnTensor<1> = BurnTensor::empty([1], as_burn_device(device));
+    wrap_output(Dispatch::arena_mask(
         device_tensor.into_dispatch(),
-        site.words(),
+        stream.seed_words(),
         threshold,
-        kept,
+        keep_scale,
         len,
     ))
 }
 
 /// Wraps a kernel's output as a tensor.
-fn made(vector: burn::backend::DispatchTensor) -> Tensor<1> {
-    Primitive::from_dispatch(vector).into()
+fn wrap_output(vector: burn::backend::DispatchTensor) -> Tensor<1> {
+    BurnTensor::from_dispatch(vector).into()
 }
 
 /// Runs one SGD update without momentum and returns the new parameters.
 pub(crate) fn sgd(
-    sums: &Tensor<1>,
+    grad_sums: &Tensor<1>,
     groups: &Groups,
     parameters: &Tensor<1>,
     scale: Scale,
     scalars: SgdScalars,
 ) -> Tensor<1> {
-    made(Dispatch::arena_sgd(
-        primitive(sums).into_dispatch(),
+    wrap_output(Dispatch::arena_sgd(
+        to_burn_tensor(grad_sums).into_dispatch(),
         groups.0.clone().into_dispatch(),
-        primitive(parameters).into_dispatch(),
+        to_burn_tensor(parameters).into_dispatch(),
         scale,
         scalars,
     ))
@@ -216,7 +219,7 @@ pub(crate) fn sgd(
 
 /// Runs one SGD update with momentum and returns the new parameters and velocities.
 pub(crate) fn sgd_momentum(
-    sums: &Tensor<1>,
+    grad_sums: &Tensor<1>,
     groups: &Groups,
     parameters: &Tensor<1>,
     velocities: &Tensor<1>,
@@ -224,35 +227,35 @@ pub(crate) fn sgd_momentum(
     scalars: SgdScalars,
 ) -> [Tensor<1>; 2] {
     let (parameters, velocities) = Dispatch::arena_sgd_momentum(
-        primitive(sums).into_dispatch(),
+        to_burn_tensor(grad_sums).into_dispatch(),
         groups.0.clone().into_dispatch(),
-        primitive(parameters).into_dispatch(),
-        primitive(velocities).into_dispatch(),
+        to_burn_tensor(parameters).into_dispatch(),
+        to_burn_tensor(velocities).into_dispatch(),
         scale,
         scalars,
     );
-    [parameters, velocities].map(made)
+    [parameters, velocities].map(wrap_output)
 }
 
 /// Runs one Adam or AdamW update and returns the new parameters, first moments and second moments.
 pub(crate) fn adam(
-    sums: &Tensor<1>,
+    grad_sums: &Tensor<1>,
     groups: &Groups,
     parameters: &Tensor<1>,
-    [firsts, seconds]: [&Tensor<1>; 2],
+    [exp_avg, exp_avg_sq]: [&Tensor<1>; 2],
     scale: Scale,
     scalars: AdamScalars,
 ) -> [Tensor<1>; 3] {
-    let (parameters, firsts, seconds) = Dispatch::arena_adam(
-        primitive(sums).into_dispatch(),
+    let (parameters, exp_avg, exp_avg_sq) = Dispatch::arena_adam(
+        to_burn_tensor(grad_sums).into_dispatch(),
         groups.0.clone().into_dispatch(),
-        primitive(parameters).into_dispatch(),
-        primitive(firsts).into_dispatch(),
-        primitive(seconds).into_dispatch(),
+        to_burn_tensor(parameters).into_dispatch(),
+        to_burn_tensor(exp_avg).into_dispatch(),
+        to_burn_tensor(exp_avg_sq).into_dispatch(),
         scale,
         scalars,
     );
-    [parameters, firsts, seconds].map(made)
+    [parameters, exp_avg, exp_avg_sq].map(wrap_output)
 }
 
 #[cfg(all(test, feature = "cuda"))]

@@ -8,7 +8,7 @@ use muster_cluster::ShardId;
 use crate::arena::Layout;
 
 /// The number of values that the search checks between early exits.
-const BLOCK: usize = 4096;
+const SCAN_BLOCK_LEN: usize = 4096;
 
 /// The maximum number of data rows listed in a message.
 const MAX_ROWS: usize = 8;
@@ -17,14 +17,14 @@ const MAX_ROWS: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotFinite {
     /// The zero-based element index.
-    pub at: u64,
+    pub index: u64,
     /// The kind of value.
     pub value: NonFiniteKind,
 }
 
 /// The norm and the first non-finite value of a vector. Both are needed before an update.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct VectorFacts {
+pub(crate) struct VectorStats {
     /// The L2 norm excluding buffers, as computed by [`crate::clip::global_norm`].
     pub(crate) norm: f64,
     /// The first non-finite value.
@@ -57,7 +57,7 @@ impl NotFinite {
     #[must_use]
     pub fn find(values: &[f32]) -> Option<Self> {
         // Having no early exit inside a block lets the compiler vectorize the loop.
-        let is_bad = |block: &[f32]| {
+        let has_non_finite = |block: &[f32]| {
             let largest = muster_tensor::vectorized(
                 #[inline(always)]
                 || {
@@ -68,12 +68,12 @@ impl NotFinite {
             );
             largest >= f32::INFINITY.to_bits()
         };
-        let block = values.chunks(BLOCK).position(is_bad)?;
-        let start = block * BLOCK;
-        let at = start + values[start..].iter().position(|x| !x.is_finite())?;
-        let value = values[at];
+        let block = values.chunks(SCAN_BLOCK_LEN).position(has_non_finite)?;
+        let start = block * SCAN_BLOCK_LEN;
+        let index = start + values[start..].iter().position(|x| !x.is_finite())?;
+        let value = values[index];
         Some(Self {
-            at: at as u64,
+            index: index as u64,
             value: if value.is_nan() {
                 NonFiniteKind::Nan
             } else if value > 0.0 {
@@ -85,33 +85,40 @@ impl NotFinite {
     }
 
     /// Searches the part of a vector that starts at `start`. Returns the earlier of the result and
-    /// `known`, the result from other parts.
-    pub(crate) fn find_in_part(known: Option<Self>, start: usize, values: &[f32]) -> Option<Self> {
+    /// `previous`, the result from other parts.
+    pub(crate) fn find_in_part(
+        previous: Option<Self>,
+        start: usize,
+        values: &[f32],
+    ) -> Option<Self> {
         let found = Self::find(values).map(|found| Self {
-            at: found.at + start as u64,
+            index: found.index + start as u64,
             ..found
         });
-        Self::first([known, found])
+        Self::first([previous, found])
     }
 
     /// Returns the value with the lower index.
-    pub(crate) fn first(both: [Option<Self>; 2]) -> Option<Self> {
-        both.into_iter().flatten().min_by_key(|one| one.at)
+    pub(crate) fn first(candidates: [Option<Self>; 2]) -> Option<Self> {
+        candidates
+            .into_iter()
+            .flatten()
+            .min_by_key(|candidate| candidate.index)
     }
 
     /// Describes the value and its entry, for example `NaN in conv1.weight, element 12`.
     pub(crate) fn describe(self, layout: &Layout) -> String {
-        let at = self.at;
+        let index = self.index;
         let entry = layout.entries().iter().find(|entry| {
             let range = entry.range();
-            (range.start as u64..range.end as u64).contains(&at)
+            (range.start as u64..range.end as u64).contains(&index)
         });
         match entry {
             Some(entry) => {
-                let element = at - entry.offset as u64;
+                let element = index - entry.offset as u64;
                 format!("{} in {}, element {element}", self.value, entry.name)
             }
-            None => format!("{} in element {at}", self.value),
+            None => format!("{} in element {index}", self.value),
         }
     }
 }
@@ -124,7 +131,7 @@ pub enum Fault {
         /// The first affected shard.
         shard: ShardId,
         /// A description of the first non-finite value in that shard's contribution.
-        what: String,
+        description: String,
         /// The zero-based data file rows of the shard's samples.
         rows: Vec<u64>,
         /// The number of other affected shards.
@@ -133,7 +140,7 @@ pub enum Fault {
     /// All contributions are finite, but their sum is not.
     Sum {
         /// A description of the first non-finite value.
-        what: String,
+        description: String,
     },
 }
 
@@ -142,16 +149,16 @@ impl fmt::Display for Fault {
         match self {
             Fault::Contribution {
                 shard,
-                what,
+                description,
                 rows,
                 num_others,
             } => {
-                let named = &rows[..rows.len().min(MAX_ROWS)];
-                let named: Vec<String> = named.iter().map(u64::to_string).collect();
+                let listed = &rows[..rows.len().min(MAX_ROWS)];
+                let listed: Vec<String> = listed.iter().map(u64::to_string).collect();
                 write!(
                     f,
-                    "the gradient of shard {shard} is not finite ({what}); its samples are rows {}",
-                    named.join(", ")
+                    "the gradient of shard {shard} is not finite ({description}); its samples are rows {}",
+                    listed.join(", ")
                 )?;
                 match rows.len().saturating_sub(MAX_ROWS) {
                     0 => {}
@@ -164,9 +171,9 @@ impl fmt::Display for Fault {
                     others => write!(f, "; {others} other shards are also affected"),
                 }
             }
-            Fault::Sum { what } => write!(
+            Fault::Sum { description } => write!(
                 f,
-                "the gradient is not finite ({what}): each shard's gradient is finite, but \
+                "the gradient is not finite ({description}): each shard's gradient is finite, but \
                  their sum overflows"
             ),
         }
@@ -180,7 +187,7 @@ mod tests {
 
     #[test]
     fn first_non_finite_value_is_found_at_any_position() {
-        let finite = vec![f32::MAX; 3 * BLOCK + 5];
+        let finite = vec![f32::MAX; 3 * SCAN_BLOCK_LEN + 5];
         assert_eq!(NotFinite::find(&finite), None);
         assert_eq!(NotFinite::find(&[]), None);
         let kinds = [
@@ -189,14 +196,21 @@ mod tests {
             (f32::INFINITY, NonFiniteKind::Infinity),
             (f32::NEG_INFINITY, NonFiniteKind::NegativeInfinity),
         ];
-        for at in [0, 1, BLOCK - 1, BLOCK, 2 * BLOCK + 17, 3 * BLOCK + 4] {
-            for (bad, value) in kinds {
+        for index in [
+            0,
+            1,
+            SCAN_BLOCK_LEN - 1,
+            SCAN_BLOCK_LEN,
+            2 * SCAN_BLOCK_LEN + 17,
+            3 * SCAN_BLOCK_LEN + 4,
+        ] {
+            for (non_finite, value) in kinds {
                 let mut values = finite.clone();
-                values[at] = bad;
+                values[index] = non_finite;
                 // A later non-finite value is not reported.
-                values[3 * BLOCK + 4] = bad;
-                let at = at as u64;
-                assert_eq!(NotFinite::find(&values), Some(NotFinite { at, value }));
+                values[3 * SCAN_BLOCK_LEN + 4] = non_finite;
+                let index = index as u64;
+                assert_eq!(NotFinite::find(&values), Some(NotFinite { index, value }));
             }
         }
     }
@@ -206,18 +220,18 @@ mod tests {
         let mut layout = Layout::default();
         layout.push("weight", [2, 3], Group::Weight);
         layout.push("bias", [3], Group::Bias);
-        let named = |at| {
+        let describe = |index| {
             let value = NonFiniteKind::NegativeInfinity;
-            NotFinite { at, value }.describe(&layout)
+            NotFinite { index, value }.describe(&layout)
         };
-        assert_eq!(named(5), "-inf in weight, element 5");
-        assert_eq!(named(6), "-inf in bias, element 0");
+        assert_eq!(describe(5), "-inf in weight, element 5");
+        assert_eq!(describe(6), "-inf in bias, element 0");
         // An index received from another rank may be out of range.
-        assert_eq!(named(9), "-inf in element 9");
+        assert_eq!(describe(9), "-inf in element 9");
         let fault = |num_rows, num_others| {
             let fault = Fault::Contribution {
                 shard: ShardId(3),
-                what: "NaN in bias, element 0".to_owned(),
+                description: "NaN in bias, element 0".to_owned(),
                 rows: (10..).take(num_rows).collect(),
                 num_others,
             };

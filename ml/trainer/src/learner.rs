@@ -1,4 +1,5 @@
-//! The trait that a model implements to be trained by Muster.
+//! The trait that a model implements to be trained by Muster. Its parameters are passed in as one
+//! flat buffer, the arena.
 
 use std::collections::BTreeMap;
 

@@ -66,7 +66,7 @@ pub use finite::{Fault, NonFiniteKind, NotFinite};
 pub use learner::{Batch, Inputs, Learner, LearnerError, Metrics};
 pub use notes::{NoteError, ShardNote};
 pub use optimizer::Optimizer;
-pub use trace::{ReadTwice, Replay};
+pub use trace::{DuplicateSample, Replay};
 pub use trainer::{Error, Head, Snapshot, StepReport, Trainer, Trial};
 pub use training::{Origin, Training};
 pub use vector::{DeviceError, Vector, View};

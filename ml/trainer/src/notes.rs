@@ -22,7 +22,7 @@ use crate::learner::Metrics;
 const MAX_METRICS: u32 = 1024;
 
 /// The maximum length of a metric name, in bytes.
-const MAX_NAME: usize = 255;
+const MAX_NAME_LEN: usize = 255;
 
 /// The metadata of one logical shard's contribution to a step.
 #[derive(Clone, Debug, PartialEq)]
@@ -41,20 +41,20 @@ pub struct ShardNote {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoteError {
     /// The input is truncated.
-    #[error("shard note is truncated in {what}")]
+    #[error("shard note is truncated in {field}")]
     Truncated {
         /// The truncated field.
-        what: &'static str,
+        field: &'static str,
     },
     /// A count or length exceeds its limit.
-    #[error("shard note declares {found} {what}; at most {most} are allowed")]
+    #[error("shard note declares {found} {field}; at most {limit} are allowed")]
     TooMany {
         /// The items being counted.
-        what: &'static str,
+        field: &'static str,
         /// The declared count.
         found: u64,
         /// The limit.
-        most: u64,
+        limit: u64,
     },
     /// The code for the kind of non-finite value is unknown.
     #[error("shard note has the unknown non-finite value code {found}")]
@@ -79,8 +79,8 @@ impl ShardNote {
             Some(NonFiniteKind::Infinity) => 2,
             Some(NonFiniteKind::NegativeInfinity) => 3,
         });
-        if let Some(NotFinite { at, .. }) = self.not_finite {
-            out.extend(at.to_le_bytes());
+        if let Some(NotFinite { index, .. }) = self.not_finite {
+            out.extend(index.to_le_bytes());
         }
         self.metrics.encode(out);
     }
@@ -90,9 +90,9 @@ impl ShardNote {
     /// # Errors
     /// Returns a [`NoteError`] if the bytes are not valid output of [`ShardNote::encode`].
     pub fn decode(bytes: &mut &[u8]) -> Result<Self, NoteError> {
-        let shard = ShardId(u32::from_le_bytes(take(bytes, "the shard")?));
-        let digest = take(bytes, "the digest")?;
-        let [kind] = take(bytes, "the non-finite value code")?;
+        let shard = ShardId(u32::from_le_bytes(read_array(bytes, "the shard")?));
+        let digest = read_array(bytes, "the digest")?;
+        let [kind] = read_array(bytes, "the non-finite value code")?;
         let value = match kind {
             0 => None,
             1 => Some(NonFiniteKind::Nan),
@@ -103,8 +103,8 @@ impl ShardNote {
         let not_finite = match value {
             None => None,
             Some(value) => {
-                let at = u64::from_le_bytes(take(bytes, "the non-finite value index")?);
-                Some(NotFinite { at, value })
+                let index = u64::from_le_bytes(read_array(bytes, "the non-finite value index")?);
+                Some(NotFinite { index, value })
             }
         };
         Ok(Self {
@@ -132,8 +132,8 @@ impl Metrics {
         out.extend(count.to_le_bytes());
         for (name, sum) in &self.sums {
             assert!(
-                name.len() <= MAX_NAME,
-                "a metric name may have at most {MAX_NAME} bytes"
+                name.len() <= MAX_NAME_LEN,
+                "a metric name may have at most {MAX_NAME_LEN} bytes"
             );
             out.extend((name.len() as u16).to_le_bytes());
             out.extend(name.as_bytes());
@@ -146,15 +146,18 @@ impl Metrics {
     /// # Errors
     /// Returns a [`NoteError`] if the bytes are not valid output of [`Metrics::encode`].
     pub fn decode(bytes: &mut &[u8]) -> Result<Self, NoteError> {
-        let num_samples = u64::from_le_bytes(take(bytes, "the number of samples")?);
-        let count = u32::from_le_bytes(take(bytes, "the number of metrics")?);
-        bounded("metrics", u64::from(count), u64::from(MAX_METRICS))?;
+        let num_samples = u64::from_le_bytes(read_array(bytes, "the number of samples")?);
+        let count = u32::from_le_bytes(read_array(bytes, "the number of metrics")?);
+        check_limit("metrics", u64::from(count), u64::from(MAX_METRICS))?;
         let mut sums = BTreeMap::new();
         for _ in 0..count {
-            let length = usize::from(u16::from_le_bytes(take(bytes, "the length of a name")?));
-            bounded("bytes in a name", length as u64, MAX_NAME as u64)?;
+            let length = usize::from(u16::from_le_bytes(read_array(
+                bytes,
+                "the length of a name",
+            )?));
+            check_limit("bytes in a name", length as u64, MAX_NAME_LEN as u64)?;
             let Some((name, rest)) = bytes.split_at_checked(length) else {
-                return Err(NoteError::Truncated { what: "a name" });
+                return Err(NoteError::Truncated { field: "a name" });
             };
             let name = std::str::from_utf8(name).map_err(|_| NoteError::BadName)?;
             if sums
@@ -164,24 +167,34 @@ impl Metrics {
                 return Err(NoteError::BadName);
             }
             *bytes = rest;
-            sums.insert(name.to_owned(), f64::from_le_bytes(take(bytes, "a sum")?));
+            sums.insert(
+                name.to_owned(),
+                f64::from_le_bytes(read_array(bytes, "a sum")?),
+            );
         }
         Ok(Self { num_samples, sums })
     }
 }
 
-fn bounded(what: &'static str, found: u64, most: u64) -> Result<(), NoteError> {
-    if found > most {
-        Err(NoteError::TooMany { what, found, most })
+fn check_limit(field: &'static str, found: u64, limit: u64) -> Result<(), NoteError> {
+    if found > limit {
+        Err(NoteError::TooMany {
+            field,
+            found,
+            limit,
+        })
     } else {
         Ok(())
     }
 }
 
-fn take<const N: usize>(bytes: &mut &[u8], what: &'static str) -> Result<[u8; N], NoteError> {
+fn read_array<const N: usize>(
+    bytes: &mut &[u8],
+    field: &'static str,
+) -> Result<[u8; N], NoteError> {
     let (first, rest) = bytes
         .split_first_chunk()
-        .ok_or(NoteError::Truncated { what })?;
+        .ok_or(NoteError::Truncated { field })?;
     *bytes = rest;
     Ok(*first)
 }
@@ -200,7 +213,7 @@ mod tests {
             },
             digest: [7; 32],
             not_finite: Some(NotFinite {
-                at: 1 << 40,
+                index: 1 << 40,
                 value: NonFiniteKind::NegativeInfinity,
             }),
         }
@@ -228,10 +241,10 @@ mod tests {
         let mut bytes = Vec::new();
         note().encode(&mut bytes);
         for length in 0..bytes.len() {
-            let rejection = ShardNote::decode(&mut &bytes[..length]);
+            let result = ShardNote::decode(&mut &bytes[..length]);
             assert!(
-                matches!(rejection, Err(NoteError::Truncated { .. })),
-                "{length} bytes: {rejection:?}"
+                matches!(result, Err(NoteError::Truncated { .. })),
+                "{length} bytes: {result:?}"
             );
         }
     }
@@ -242,8 +255,8 @@ mod tests {
         note().encode(&mut bytes);
         for found in [4, 0xff] {
             bytes[36] = found;
-            let rejection = ShardNote::decode(&mut &bytes[..]);
-            assert_eq!(rejection, Err(NoteError::BadValue { found }));
+            let result = ShardNote::decode(&mut &bytes[..]);
+            assert_eq!(result, Err(NoteError::BadValue { found }));
         }
     }
 
@@ -251,29 +264,23 @@ mod tests {
     fn excessive_counts_and_unsorted_names_are_rejected() {
         let mut bytes = Vec::new();
         note().metrics.encode(&mut bytes);
-        let mut absurd = bytes.clone();
-        absurd[8..12].fill(0xff);
-        let rejection = Metrics::decode(&mut &absurd[..]);
+        let mut oversized = bytes.clone();
+        oversized[8..12].fill(0xff);
+        let result = Metrics::decode(&mut &oversized[..]);
         assert!(
             matches!(
-                rejection,
+                result,
                 Err(NoteError::TooMany {
-                    what: "metrics",
+                    field: "metrics",
                     ..
                 })
             ),
-            "{rejection:?}"
+            "{result:?}"
         );
-        let mut disordered = bytes.clone();
-        disordered[14] = b'z';
-        assert_eq!(
-            Metrics::decode(&mut &disordered[..]),
-            Err(NoteError::BadName)
-        );
-        disordered[14] = 0xff;
-        assert_eq!(
-            Metrics::decode(&mut &disordered[..]),
-            Err(NoteError::BadName)
-        );
+        let mut unsorted = bytes.clone();
+        unsorted[14] = b'z';
+        assert_eq!(Metrics::decode(&mut &unsorted[..]), Err(NoteError::BadName));
+        unsorted[14] = 0xff;
+        assert_eq!(Metrics::decode(&mut &unsorted[..]), Err(NoteError::BadName));
     }
 }

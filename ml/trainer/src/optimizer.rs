@@ -1,6 +1,11 @@
-//! An optimizer and its state, stored by segment (a fixed slice of the arena) so that it can be
-//! sharded across ranks. See [`crate::optimizers`] for the update rules, [`crate::clip`] for
-//! gradient clipping and [`crate::schedule`] for learning rate schedules.
+//! An optimizer and its state.
+//!
+//! The model's parameters are stored in one flat buffer, the arena, which is divided into a fixed
+//! number of contiguous segments. Optimizer state is stored per segment, so that it can be sharded
+//! across ranks as in ZeRO-1.
+//!
+//! See [`crate::optimizers`] for the update rules, [`crate::clip`] for gradient clipping and
+//! [`crate::schedule`] for learning rate schedules.
 
 mod any;
 #[cfg(feature = "cube")]
@@ -25,17 +30,18 @@ pub struct Optimizer {
     rule: Arc<dyn Rule>,
     weight_decay: f64,
     layout: Layout,
-    cut: Cut,
+    segment_layout: Cut,
     state: State,
 }
 
 /// The optimizer state, or the segments of it that a rank holds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct State {
-    /// The names of the state vectors ([`Rule::vectors`]). Each has one value per arena element,
-    /// which is zero for buffers.
-    pub vectors: &'static [&'static str],
-    /// The values by segment index: the segment's part of each vector, concatenated.
+    /// The names of the state vectors, such as Adam's `exp_avg` and `exp_avg_sq`. Each vector has
+    /// one value per arena element. The values for buffers (untrained tensors) are zero.
+    pub vector_names: &'static [&'static str],
+    /// The state values, keyed by segment index. Each entry stores that segment's slice of every
+    /// state vector, one after another.
     pub segments: BTreeMap<u32, Vec<f32>>,
 }
 
@@ -44,7 +50,7 @@ impl State {
     /// vector's name and its values in the segment, both prefixed with their length.
     #[must_use]
     pub fn digest(&self, segment: u32) -> Option<[u8; 32]> {
-        Some(digest(self.vectors, self.segments.get(&segment)?))
+        Some(digest(self.vector_names, self.segments.get(&segment)?))
     }
 
     /// Returns the BLAKE3 hash of the entire state in hex, or `None` if any segment is not held.
@@ -56,7 +62,7 @@ impl State {
         Some(optimizer_hash(&digests?))
     }
 
-    /// The number of values held.
+    /// The number of state values that this rank holds.
     #[must_use]
     pub fn num_values(&self) -> usize {
         self.segments.values().map(Vec::len).sum()
@@ -64,14 +70,14 @@ impl State {
 }
 
 /// Hashes the values of a segment as described in [`State::digest`].
-pub(crate) fn digest(vectors: &[&str], values: &[f32]) -> [u8; 32] {
+pub(crate) fn digest(vector_names: &[&str], values: &[f32]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
-    let len = values.len() / vectors.len().max(1);
-    for (name, part) in vectors.iter().zip(values.chunks(len.max(1))) {
+    let len = values.len() / vector_names.len().max(1);
+    for (name, slice) in vector_names.iter().zip(values.chunks(len.max(1))) {
         hasher.update(&(name.len() as u64).to_le_bytes());
         hasher.update(name.as_bytes());
-        hasher.update(&(part.len() as u64).to_le_bytes());
-        hasher.update(bytemuck::cast_slice(part));
+        hasher.update(&(slice.len() as u64).to_le_bytes());
+        hasher.update(bytemuck::cast_slice(slice));
     }
     hasher.finalize().into()
 }
@@ -80,24 +86,28 @@ impl Optimizer {
     /// Creates an optimizer with zeroed state for an arena with `layout`.
     #[must_use]
     pub fn new(spec: &OptimizerSpec, layout: &Layout) -> Self {
-        let mut optimizer = Self::without_values(spec, layout);
+        let mut optimizer = Self::new_unallocated(spec, layout);
         for (segment, values) in &mut optimizer.state.segments {
-            *values = vec![0.0; spec.rule.vectors().len() * optimizer.cut.range(*segment).len()];
+            *values = vec![
+                0.0;
+                spec.rule.vectors().len()
+                    * optimizer.segment_layout.range(*segment).len()
+            ];
         }
         optimizer
     }
 
     /// Creates an optimizer without allocating state, because the full state may not fit in memory.
     /// The values of its segments must be supplied later.
-    pub(crate) fn without_values(spec: &OptimizerSpec, layout: &Layout) -> Self {
-        let (vectors, cut) = (spec.rule.vectors(), Cut::new(layout.len()));
+    pub(crate) fn new_unallocated(spec: &OptimizerSpec, layout: &Layout) -> Self {
+        let (vector_names, segment_layout) = (spec.rule.vectors(), Cut::new(layout.len()));
         Self {
             rule: Arc::clone(&spec.rule),
             weight_decay: spec.weight_decay,
             layout: layout.clone(),
-            cut,
+            segment_layout,
             state: State {
-                vectors,
+                vector_names,
                 segments: segments::all()
                     .map(|segment| (segment, Vec::new()))
                     .collect(),
@@ -105,33 +115,34 @@ impl Optimizer {
         }
     }
 
-    /// Returns the state of the segments held.
+    /// Returns the state of the segments that this rank holds.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Drops the segments that are not in `kept`.
-    pub fn keep(&mut self, kept: &BTreeSet<u32>) {
+    /// Drops the segments that are not in `retained`.
+    pub fn retain_segments(&mut self, retained: &BTreeSet<u32>) {
         self.state
             .segments
-            .retain(|segment, _| kept.contains(segment));
+            .retain(|segment, _| retained.contains(segment));
     }
 
     /// Stores the values of segments, by index. Stores nothing and returns `false` if any has the
     /// wrong length.
-    pub(crate) fn take_all(&mut self, values: Vec<(u32, Vec<f32>)>) -> bool {
-        let fits = values.iter().all(|(segment, values)| {
-            let expected = self.state.vectors.len() * self.cut.range(*segment).len();
+    pub(crate) fn insert_segments(&mut self, values: Vec<(u32, Vec<f32>)>) -> bool {
+        let is_valid = values.iter().all(|(segment, values)| {
+            let expected =
+                self.state.vector_names.len() * self.segment_layout.range(*segment).len();
             values.len() == expected && *segment < NUM_SEGMENTS
         });
-        if fits {
+        if is_valid {
             self.state.segments.extend(values);
         }
-        fits
+        is_valid
     }
 
-    /// Applies update number `t` to all segments held; see [`Self::step_segment`].
+    /// Applies update number `t` to all of this rank's segments; see [`Self::step_segment`].
     ///
     /// # Panics
     /// Panics if a slice's length differs from the layout's, or if `t` is 0.
@@ -140,17 +151,17 @@ impl Optimizer {
             arena.len() == self.layout.len() && gradient.len() == self.layout.len(),
             "parameters and gradient must have the layout's length"
         );
-        let kept: Vec<u32> = self.state.segments.keys().copied().collect();
-        for segment in kept {
-            let range = self.cut.range(segment);
+        let held: Vec<u32> = self.state.segments.keys().copied().collect();
+        for segment in held {
+            let range = self.segment_layout.range(segment);
             let (parameters, gradient) = (&mut arena[range.clone()], &gradient[range]);
             self.step_segment(segment, parameters, gradient, learning_rate, t);
         }
     }
 
     /// Applies update number `t` (starting at 1) to the `parameters` of one segment. Weights and
-    /// biases are updated by the rule. Buffers are set to their "gradient", which is the mean of
-    /// their new values.
+    /// biases are updated by the rule. Buffers, such as batch norm running statistics, have no
+    /// gradient: `gradient` holds their new values, averaged over the shards, and these are copied.
     ///
     /// Weight decay does not apply to biases and buffers.
     ///
@@ -164,7 +175,7 @@ impl Optimizer {
         learning_rate: f64,
         t: u64,
     ) {
-        let range = self.cut.range(segment);
+        let range = self.segment_layout.range(segment);
         assert!(
             parameters.len() == range.len() && gradient.len() == range.len(),
             "parameters and gradient must have the segment's length"
@@ -182,8 +193,8 @@ impl Optimizer {
     }
 }
 
-/// Applies one update to the elements `range`, given their parameters, gradient and concatenated
-/// state vectors. `update.decay` applies only to weights.
+/// Updates the arena elements in `range`. The `parameters` and `gradient` slices cover exactly that
+/// range, and `state` covers it once per state vector. `update.decay` applies only to weights.
 fn update_elements(
     rule: &dyn Rule,
     layout: &Layout,
@@ -191,9 +202,9 @@ fn update_elements(
     update: Update,
     (parameters, gradient, state): (&mut [f32], &[f32], &mut [f32]),
 ) {
-    for (entry, inside) in layout.entries_in(range.clone()) {
-        let inside = inside.start - range.start..inside.end - range.start;
-        let (parameters, gradient) = (&mut parameters[inside.clone()], &gradient[inside.clone()]);
+    for (entry, overlap) in layout.entries_in(range.clone()) {
+        let overlap = overlap.start - range.start..overlap.end - range.start;
+        let (parameters, gradient) = (&mut parameters[overlap.clone()], &gradient[overlap.clone()]);
         let decay = match entry.group {
             Group::Weight => update.decay,
             Group::Bias => 0.0,
@@ -202,15 +213,15 @@ fn update_elements(
                 continue;
             }
         };
-        let mut state = parts(state, range.len(), &inside);
+        let mut state = state_slices(state, range.len(), &overlap);
         rule.update(Update { decay, ..update }, parameters, gradient, &mut state);
     }
 }
 
-/// Returns the range `inside` of each state vector in a segment of `len` elements.
-fn parts<'a>(state: &'a mut [f32], len: usize, inside: &Range<usize>) -> Vec<&'a mut [f32]> {
+/// Splits a segment's `state` into its vectors, each of length `len`, and slices each by `range`.
+fn state_slices<'a>(state: &'a mut [f32], len: usize, range: &Range<usize>) -> Vec<&'a mut [f32]> {
     let vectors = state.chunks_mut(len.max(1));
-    vectors.map(|vector| &mut vector[inside.clone()]).collect()
+    vectors.map(|vector| &mut vector[range.clone()]).collect()
 }
 
 #[cfg(test)]

@@ -33,9 +33,9 @@ pub fn section() -> Section {
     use std::ops::Bound::{Excluded, Included};
     let learning_rate = Key::number("learning_rate", Excluded(0.0), Included(1e6), "0.001");
     let learning_rate = learning_rate.or_example().decides(Decides::Steps);
-    let alternative = |one: &&'static Listed| Alternative {
-        name: one.name,
-        keys: one.keys,
+    let alternative = |entry: &&'static Listed| Alternative {
+        name: entry.name,
+        keys: entry.keys,
     };
     Section {
         name: "optimizer",
@@ -56,9 +56,9 @@ pub fn section() -> Section {
 ///
 /// # Errors
 /// Returns an error if this build does not have the optimizer or a hyperparameter is missing.
-pub fn of(table: &Table) -> Result<OptimizerSpec, TableError> {
+pub fn from_table(table: &Table) -> Result<OptimizerSpec, TableError> {
     let kind = table.text("optimizer.kind")?;
-    let listed = ALL.iter().find(|one| one.name == kind);
+    let listed = ALL.iter().find(|entry| entry.name == kind);
     let listed = listed
         .ok_or_else(|| table.unknown("optimizer.kind", "an optimizer supported by this build"))?;
     Ok(OptimizerSpec {

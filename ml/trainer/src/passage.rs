@@ -14,7 +14,7 @@ use std::ops::Range;
 use muster_cluster::ShardId;
 use muster_tensor::Tensor;
 
-use crate::chain::{Chain, Contributions, Gradients, Kept, Parameters, Shard};
+use crate::chain::{Chain, Contributions, ForwardState, Gradients, Parameters, Shard};
 use crate::finite::NotFinite;
 use crate::learner::{Batch, LearnerError, Metrics};
 use crate::notes::ShardNote;
@@ -44,7 +44,7 @@ pub struct Rows {
 }
 
 impl Rows {
-    fn of(batch: &Batch) -> Self {
+    fn for_batch(batch: &Batch) -> Self {
         Self {
             num_samples: batch.num_samples(),
             values: None,
@@ -84,7 +84,7 @@ pub struct Passage<'a> {
     /// The output of the last pass, or the input of the next.
     pub rows: Rows,
     /// The saved state of the runs that still need their backward pass.
-    kept: Vec<Box<dyn Kept + 'a>>,
+    saved_states: Vec<Box<dyn ForwardState + 'a>>,
     contributions: Contributions,
     metrics: Metrics,
     not_finite: Option<NotFinite>,
@@ -103,8 +103,8 @@ impl<'a> Passage<'a> {
         Self {
             chain,
             samples,
-            rows: Rows::of(&samples.batch),
-            kept: Vec::new(),
+            rows: Rows::for_batch(&samples.batch),
+            saved_states: Vec::new(),
             contributions: Contributions::new(chain.layout()),
             metrics: Metrics::default(),
             not_finite: None,
@@ -133,31 +133,31 @@ impl<'a> Passage<'a> {
         };
         let input = self.rows.values.take();
         if run.end < self.chain.sections().len() {
-            let (next, kept) = self.chain.forward(run, parameters, shard, input)?;
-            self.rows.values = Some(next);
-            self.kept.push(kept);
+            let (output, state) = self.chain.forward(run, parameters, shard, input)?;
+            self.rows.values = Some(output);
+            self.saved_states.push(state);
             return Ok(());
         }
         let (gradients, metrics) =
             self.chain
                 .finish(run.start, parameters, shard, input, &mut |_, _| {})?;
-        self.keep(gradients);
+        self.store_gradients(gradients);
         self.metrics = metrics()?;
         Ok(())
     }
 
     /// Runs the backward pass of the most recent run that still needs one.
     pub fn backward(&mut self, parameters: &Parameters) {
-        let kept = self
-            .kept
+        let state = self
+            .saved_states
             .pop()
             .expect("invariant: a forward pass precedes each backward pass");
         let gradient = self.rows.values.take();
         let gradient = gradient.expect("invariant: the next section has produced a gradient");
-        self.keep(kept.backward(parameters, gradient));
+        self.store_gradients(state.backward(parameters, gradient));
     }
 
-    fn keep(&mut self, gradients: Gradients) {
+    fn store_gradients(&mut self, gradients: Gradients) {
         self.rows.values = gradients.input;
         self.contributions.add(gradients.entries);
     }
@@ -167,9 +167,9 @@ impl<'a> Passage<'a> {
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
-    pub fn take(&mut self, number: usize) -> Result<Vec<f32>, LearnerError> {
-        let entry = &self.chain.layout().entries()[number];
-        let values = match self.contributions.take(number, entry) {
+    pub fn take(&mut self, index: usize) -> Result<Vec<f32>, LearnerError> {
+        let entry = &self.chain.layout().entries()[index];
+        let values = match self.contributions.take(index, entry) {
             Some(values) => values.into_vec()?,
             None => vec![0.0; entry.len()],
         };
@@ -215,7 +215,7 @@ impl InEvaluation {
     #[must_use]
     pub fn new(batch: Batch) -> Self {
         Self {
-            rows: Rows::of(&batch),
+            rows: Rows::for_batch(&batch),
             batch,
         }
     }
@@ -269,9 +269,9 @@ pub fn parameters(
     chain: &dyn Chain,
     values: impl IntoIterator<Item = (usize, Vec<f32>)>,
 ) -> Parameters {
-    let entries = values.into_iter().map(|(number, values)| {
+    let entries = values.into_iter().map(|(index, values)| {
         let len = values.len();
-        (number, Tensor::new(values, [len], chain.device()))
+        (index, Tensor::new(values, [len], chain.device()))
     });
     Parameters::new(chain.layout(), entries)
 }

@@ -115,7 +115,7 @@ const MAX_EPOCHS: u64 = 1_000_000;
 pub fn sections() -> [Section; 4] {
     let train = Section {
         name: "train",
-        keys: TRAIN.to_vec(),
+        keys: TRAIN_KEYS.to_vec(),
         choice: None,
     };
     [
@@ -127,7 +127,7 @@ pub fn sections() -> [Section; 4] {
 }
 
 /// The keys of the `[train]` section.
-const TRAIN: [Key; 14] = [
+const TRAIN_KEYS: [Key; 14] = [
     Key::whole("seed", 0, MAX_SEED, "0")
         .or_example()
         .about("Random seed for everything in the job; the same seed gives reproducible results."),
@@ -257,9 +257,9 @@ impl Recipe {
         let mut recipe = Self {
             identity: String::new(),
             data: DataSpec::of(&table)?,
-            train: TrainSpec::of(&table)?,
-            optimizer: optimizers::of(&table)?,
-            schedule: ScheduleSpec::of(&table)?,
+            train: TrainSpec::from_table(&table)?,
+            optimizer: optimizers::from_table(&table)?,
+            schedule: ScheduleSpec::from_table(&table)?,
             table,
         };
         recipe.identity = recipe.digest();
@@ -268,15 +268,15 @@ impl Recipe {
 
     /// Hashes exactly the settings that affect the job's results.
     fn digest(&self) -> String {
-        let decide = self.table.iter();
-        let decide =
-            decide.filter(|(_, entry)| matches!(entry.decides, Decides::State | Decides::Steps));
-        let mut keys: BTreeMap<_, _> = decide
+        let relevant = self.table.iter();
+        let relevant =
+            relevant.filter(|(_, entry)| matches!(entry.decides, Decides::State | Decides::Steps));
+        let mut keys: BTreeMap<_, _> = relevant
             .map(|(key, entry)| (key, entry.text.as_str()))
             .collect();
         // If the decay spans the whole job, the learning rate depends on the job's length. Only
         // then does the length affect results.
-        let end = schedule::end_of(&self.schedule, self.train.stop);
+        let end = schedule::decay_end(&self.schedule, self.train.stop);
         if let Some(end) = &end {
             keys.insert("schedule.decay_steps", end);
         }
@@ -292,15 +292,15 @@ impl Recipe {
         if !batch.is_multiple_of(shards) {
             let message =
                 format!("logical_shards = {shards} does not divide global_batch_size = {batch}");
-            let near = nearest_divisors(batch, shards);
-            resolved.refuse("train.logical_shards", format!("{message}; {near}"));
+            let suggestion = nearest_divisors(batch, shards);
+            resolved.refuse("train.logical_shards", format!("{message}; {suggestion}"));
         }
         schedule::validate(&self.schedule, self.train.stop, resolved);
     }
 }
 
 impl TrainSpec {
-    fn of(table: &Table) -> Result<Self, TableError> {
+    fn from_table(table: &Table) -> Result<Self, TableError> {
         // Returns whether a key has the second of its two values. Any other value comes from a
         // newer build.
         let is_second = |key: &str, [first, second]: [&str; 2]| -> Result<bool, TableError> {
@@ -321,7 +321,7 @@ impl TrainSpec {
                 false => NotFinitePolicy::Stop,
             },
             evaluate_every_steps: table.optional("train.evaluate_every_steps")?,
-            selection: Selection::of(table)?,
+            selection: Selection::from_table(table)?,
             audit_every: table.optional("train.audit_every")?,
             precision: match is_second("train.precision", ["f32", "bf16"])? {
                 true => Precision::Bf16,
@@ -350,15 +350,15 @@ impl TrainSpec {
 /// settings always keeps its best parameters.
 pub fn resolve_stop(resolved: &mut Resolved<'_>) {
     let draft = resolved.draft();
-    let is_written = |path| draft.value(path).is_some();
-    let own = [
+    let is_set = |path| draft.value(path).is_some();
+    let main_keys = [
         "train.global_batch_size",
         "train.logical_shards",
         "optimizer.kind",
         "optimizer.learning_rate",
     ];
-    let keeps_best = !own.into_iter().all(is_written) && !is_written("train.best");
-    match (is_written("train.steps"), is_written("train.epochs")) {
+    let keeps_best = !main_keys.into_iter().all(is_set) && !is_set("train.best");
+    match (is_set("train.steps"), is_set("train.epochs")) {
         (true, true) => {
             let message = "both epochs and steps are set; remove one of them";
             resolved.refuse("train.steps", message);
@@ -384,7 +384,9 @@ fn nearest_divisors(batch: u32, shards: u32) -> String {
     let above = (shards..=batch.min(MAX_SHARDS)).find(divides);
     match (below, above) {
         (Some(below), Some(above)) => format!("the nearest divisors are {below} and {above}"),
-        (Some(one), None) | (None, Some(one)) => format!("the nearest divisor is {one}"),
+        (Some(divisor), None) | (None, Some(divisor)) => {
+            format!("the nearest divisor is {divisor}")
+        }
         (None, None) => "use 1".to_owned(),
     }
 }
@@ -408,14 +410,11 @@ mod tests {
         ] {
             table.set(key, text, Decides::State);
         }
-        let train = TrainSpec::of(&table).expect("supported values");
+        let train = TrainSpec::from_table(&table).expect("supported values");
         assert_eq!(train.precision, Precision::Bf16);
         table.set("train.precision", "fp8", Decides::State);
-        let rejected = TrainSpec::of(&table).expect_err("unsupported value");
-        let rejected = rejected.to_string();
-        assert!(
-            rejected.contains("\"fp8\" for train.precision"),
-            "{rejected}"
-        );
+        let error = TrainSpec::from_table(&table).expect_err("unsupported value");
+        let error = error.to_string();
+        assert!(error.contains("\"fp8\" for train.precision"), "{error}");
     }
 }

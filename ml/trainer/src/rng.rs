@@ -1,8 +1,8 @@
 //! Counter-based random numbers that depend only on a key and a position: Philox4x32-10 (Salmon et
 //! al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011).
 //!
-//! A stream is identified by its purpose: either a seed, step, shard and site, or a seed and a
-//! parameter name. Element `i` can be computed without the preceding ones. No state is shared, so
+//! A stream is identified by its purpose: either a seed, step, shard and layer name, or a seed and
+//! a parameter name. Element `i` can be computed without the preceding ones. No state is shared, so
 //! drawing from one stream never affects another. Sample shuffling ([`muster_data::permutation`])
 //! uses the same generator with separate keys.
 
@@ -14,12 +14,12 @@ pub(crate) use muster_data::philox::{MULTIPLIERS, ROUNDS, WEYL};
 /// the stream. The key and the second half are 128 bits of a hash of the stream's name, so streams
 /// do not overlap.
 #[derive(Clone, Copy, Debug)]
-struct Stream {
+struct PhiloxStream {
     key: [u32; 2],
     name: [u32; 2],
 }
 
-impl Stream {
+impl PhiloxStream {
     /// Derives a stream from `purpose` and `parts`. All parts except the last must have fixed
     /// lengths.
     fn new(purpose: &str, parts: &[&[u8]]) -> Self {
@@ -47,16 +47,16 @@ impl Stream {
         philox(counter, self.key)
     }
 
-    /// Sets element `i` of `out` to element `i % 4` of `draw(block i / 4)`.
-    fn fill(self, out: &mut [f32], draw: impl Fn([u32; 4]) -> [f32; 4]) {
+    /// Sets element `i` of `out` to element `i % 4` of `sample(block i / 4)`.
+    fn fill(self, out: &mut [f32], sample: impl Fn([u32; 4]) -> [f32; 4]) {
         for (block, out) in (0..).zip(out.chunks_mut(4)) {
-            let values = draw(self.block(block));
+            let values = sample(self.block(block));
             out.copy_from_slice(&values[..out.len()]);
         }
     }
 
     fn uniform(self, out: &mut [f32]) {
-        self.fill(out, |words| words.map(unit));
+        self.fill(out, |words| words.map(to_unit_interval));
     }
 
     /// Applies the Box-Muller transform in f64 with `libm`, which is bitwise identical on every
@@ -79,7 +79,7 @@ impl Stream {
 }
 
 /// Converts the upper 24 bits exactly to a number in `[0, 1)`.
-fn unit(word: u32) -> f32 {
+fn to_unit_interval(word: u32) -> f32 {
     (word >> 8) as f32 / 16_777_216.0
 }
 
@@ -98,53 +98,60 @@ impl ShardRng {
         Self { seed, step, shard }
     }
 
-    /// Returns the stream for the model location `name`. Sites with the same name draw the same
-    /// numbers.
+    /// Returns the stream for the layer or operation called `name`. The same name always gives
+    /// the same numbers.
     #[must_use]
-    pub fn site(&self, name: &str) -> Site {
+    pub fn site(&self, name: &str) -> RngStream {
         let parts = [
             &self.seed.to_le_bytes()[..],
             &self.step.to_le_bytes(),
             &self.shard.to_le_bytes(),
             name.as_bytes(),
         ];
-        Site(Stream::new("muster 1: shard of a step", &parts))
+        RngStream(PhiloxStream::new("muster 1: shard of a step", &parts))
     }
 }
 
 /// The random stream for one location in a model, such as a dropout layer, for one shard in one
 /// step.
 #[derive(Clone, Debug)]
-pub struct Site(Stream);
+pub struct RngStream(PhiloxStream);
 
-impl Site {
-    /// Fills `out` with an inverted dropout mask: `1 / keep` with probability `keep`, otherwise 0.
+impl RngStream {
+    /// Fills `out` with an inverted dropout mask: `1 / keep_prob` with probability `keep_prob`,
+    /// otherwise 0.
     ///
     /// # Panics
-    /// Panics if `keep` is not in `(0, 1]`.
-    pub fn mask(&self, keep: f32, out: &mut [f32]) {
-        let (threshold, kept) = self.threshold(keep);
+    /// Panics if `keep_prob` is not in `(0, 1]`.
+    pub fn mask(&self, keep_prob: f32, out: &mut [f32]) {
+        let (threshold, keep_scale) = self.threshold(keep_prob);
         self.0.fill(out, |words| {
-            words.map(|word| if word >> 8 < threshold { kept } else { 0.0 })
+            words.map(|word| {
+                if word >> 8 < threshold {
+                    keep_scale
+                } else {
+                    0.0
+                }
+            })
         });
     }
 
-    /// Returns the threshold that a word's upper 24 bits fall below with probability `keep`, and
-    /// `1 / keep`.
-    pub(crate) fn threshold(&self, keep: f32) -> (u32, f32) {
+    /// Returns the threshold that a word's upper 24 bits fall below with probability `keep_prob`,
+    /// and `1 / keep_prob`.
+    pub(crate) fn threshold(&self, keep_prob: f32) -> (u32, f32) {
         assert!(
-            keep > 0.0 && keep <= 1.0,
+            keep_prob > 0.0 && keep_prob <= 1.0,
             "the keep probability must be in (0, 1]"
         );
         // The product is exact, so this is equivalent to comparing numbers in [0, 1).
-        let threshold = (f64::from(keep) * 16_777_216.0).ceil() as u32;
-        (threshold, 1.0 / keep)
+        let threshold = (f64::from(keep_prob) * 16_777_216.0).ceil() as u32;
+        (threshold, 1.0 / keep_prob)
     }
 
-    /// Returns the key and name of the site's stream.
+    /// Returns the key and name of the stream.
     #[cfg(feature = "cube")]
-    pub(crate) fn words(&self) -> [u32; 4] {
-        let Stream { key, name } = self.0;
+    pub(crate) fn seed_words(&self) -> [u32; 4] {
+        let PhiloxStream { key, name } = self.0;
         [key[0], key[1], name[0], name[1]]
     }
 
@@ -161,13 +168,13 @@ impl Site {
 
 /// The random stream for initializing one parameter.
 #[derive(Clone, Debug)]
-pub struct ParamRng(Stream);
+pub struct ParamRng(PhiloxStream);
 
 impl ParamRng {
     /// Creates the stream for the parameter `name` in a job with `seed`.
     #[must_use]
     pub fn new(seed: u64, name: &str) -> Self {
-        Self(Stream::new(
+        Self(PhiloxStream::new(
             "muster 1: first values of a parameter",
             &[&seed.to_le_bytes(), name.as_bytes()],
         ))

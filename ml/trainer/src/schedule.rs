@@ -31,7 +31,7 @@ pub enum ScheduleKind {
     },
 }
 
-const COSINE: [Key; 2] = [
+const COSINE_KEYS: [Key; 2] = [
     Key::whole("decay_steps", 1, MAX_STEPS, "600")
         .or_nothing()
         .decides(Decides::Steps)
@@ -58,7 +58,10 @@ pub fn section() -> Section {
         keys: vec![warmup.about("Number of steps of linear learning rate warmup.")],
         choice: Some(Choice {
             key: kind.about("Learning rate schedule after warmup."),
-            alternatives: vec![alternative("constant", &[]), alternative("cosine", &COSINE)],
+            alternatives: vec![
+                alternative("constant", &[]),
+                alternative("cosine", &COSINE_KEYS),
+            ],
         }),
     }
 }
@@ -73,7 +76,7 @@ pub fn add_implied_keys(table: &mut Table) {
 
 /// Returns the end of a whole-job decay as it is hashed into the job's identity, or `None` for
 /// other schedules.
-pub(crate) fn end_of(spec: &ScheduleSpec, stop: StopSpec) -> Option<String> {
+pub(crate) fn decay_end(spec: &ScheduleSpec, stop: StopSpec) -> Option<String> {
     match (spec.kind, stop) {
         (
             ScheduleKind::Cosine {
@@ -114,7 +117,7 @@ impl ScheduleSpec {
     ///
     /// # Errors
     /// Returns an error if a key is missing or invalid.
-    pub fn of(table: &Table) -> Result<Self, TableError> {
+    pub fn from_table(table: &Table) -> Result<Self, TableError> {
         Ok(Self {
             warmup_steps: table.value("schedule.warmup_steps")?,
             kind: match table.text("schedule.kind")? {
@@ -214,10 +217,10 @@ mod tests {
         for warmup in [0, 1, 50, 100, 101, u64::MAX] {
             for decay in [None, Some(1), Some(50), Some(u64::MAX)] {
                 for step in [0, 1, 49, 50, 99, 100, 101, u64::MAX - 1, u64::MAX] {
-                    let found = factor(&cosine(warmup, decay, 0.0), 100, step);
+                    let actual = factor(&cosine(warmup, decay, 0.0), 100, step);
                     assert!(
-                        (0.0..=1.0).contains(&found),
-                        "{warmup} {decay:?} {step}: {found}"
+                        (0.0..=1.0).contains(&actual),
+                        "{warmup} {decay:?} {step}: {actual}"
                     );
                 }
             }

@@ -1,4 +1,6 @@
-//! Splits the arena, and the optimizer state with it, into a fixed number of contiguous segments.
+//! Splits the arena (the flat parameter buffer), and the optimizer state with it, into a fixed
+//! number of contiguous segments.
+//!
 //! The split is independent of the ranks; segments are assigned to ranks elsewhere.
 
 use std::ops::Range;
@@ -6,7 +8,7 @@ use std::ops::Range;
 use muster_cluster::segments::NUM_SEGMENTS;
 
 /// Segments start at a multiple of this many elements (4 KiB).
-const BLOCK: usize = 1024;
+const ALIGNMENT: usize = 1024;
 
 /// The split of an arena of `num_elements` into segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,12 +27,12 @@ impl Cut {
     /// indices past the last segment.
     #[must_use]
     pub fn range(self, segment: u32) -> Range<usize> {
-        let num_blocks = self.num_elements.div_ceil(BLOCK) as u128;
+        let num_blocks = self.num_elements.div_ceil(ALIGNMENT) as u128;
         let bound = |segment: u32| {
             let segment = u128::from(segment.min(NUM_SEGMENTS));
             let block = num_blocks * segment / u128::from(NUM_SEGMENTS);
             let block = usize::try_from(block).expect("a fraction of a usize fits in a usize");
-            block.saturating_mul(BLOCK).min(self.num_elements)
+            block.saturating_mul(ALIGNMENT).min(self.num_elements)
         };
         bound(segment)..bound(segment.saturating_add(1))
     }
@@ -38,9 +40,10 @@ impl Cut {
     /// Returns the segments that overlap `elements`, each with the overlapping range.
     pub fn parts(self, elements: Range<usize>) -> impl Iterator<Item = (u32, Range<usize>)> {
         all().filter_map(move |segment| {
-            let own = self.range(segment);
-            let part = own.start.max(elements.start)..own.end.min(elements.end);
-            (!part.is_empty()).then_some((segment, part))
+            let segment_range = self.range(segment);
+            let overlap =
+                segment_range.start.max(elements.start)..segment_range.end.min(elements.end);
+            (!overlap.is_empty()).then_some((segment, overlap))
         })
     }
 }
@@ -58,17 +61,17 @@ mod tests {
     proptest! {
         #[test]
         fn segments_tile_the_arena_in_order(num_elements in 0usize..300_000) {
-            let cut = Cut::new(num_elements);
+            let segment_layout = Cut::new(num_elements);
             let mut next = 0;
             for segment in all() {
-                let range = cut.range(segment);
+                let range = segment_layout.range(segment);
                 prop_assert_eq!(range.start, next);
                 prop_assert!(range.end >= next);
-                prop_assert!(range.end == num_elements || range.end.is_multiple_of(BLOCK));
+                prop_assert!(range.end == num_elements || range.end.is_multiple_of(ALIGNMENT));
                 next = range.end;
             }
             prop_assert_eq!(next, num_elements);
-            prop_assert!(cut.range(NUM_SEGMENTS).is_empty() && cut.range(u32::MAX).is_empty());
+            prop_assert!(segment_layout.range(NUM_SEGMENTS).is_empty() && segment_layout.range(u32::MAX).is_empty());
         }
     }
 }

@@ -1,4 +1,7 @@
-//! A copy of the training state at a step boundary ([`Snapshot`]), and its position in the run ([`Head`]).
+//! A copy of the training state at a step boundary ([`Snapshot`]), and its position in the run
+//! ([`Head`]).
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +54,7 @@ impl Snapshot {
             partitioned: BTreeMap::new(),
             arena_hash: None,
             optimizer: State {
-                vectors: &[],
+                vector_names: &[],
                 segments: segments.collect(),
             },
             facts: Facts::default(),

@@ -1,6 +1,8 @@
 //! A step's gradient sum on a rank that holds only some segments of the model. The sum arrives in
 //! parts, in any order. The rank stores the parts for its own segments, and computes either the
 //! entire gradient norm or some of its blocks while other ranks compute the rest.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -8,16 +10,16 @@ use std::ops::Range;
 
 use crate::arena::Layout;
 use crate::clip::{BLOCK, block_squares};
-use crate::finite::{NonFiniteKind, NotFinite, VectorFacts};
+use crate::finite::{NonFiniteKind, NotFinite, VectorStats};
 use crate::segments::Cut;
 
 /// Collects the sum over all shards of a step as its parts arrive.
 #[derive(Debug)]
 pub struct IncomingSums {
     layout: Layout,
-    cut: Cut,
+    segment_layout: Cut,
     divisor: f32,
-    kept: BTreeMap<u32, Vec<f32>>,
+    segments: BTreeMap<u32, Vec<f32>>,
     /// The sum of squares of each norm block, by block index.
     squares: BTreeMap<usize, f64>,
     /// Partially received blocks: their values and the number received.
@@ -31,21 +33,21 @@ pub struct SegmentSums {
     /// The sums for the segments held, by segment index.
     pub(crate) segments: BTreeMap<u32, Vec<f32>>,
     /// The norm and first non-finite value of the entire sum.
-    pub(crate) facts: VectorFacts,
+    pub(crate) stats: VectorStats,
 }
 
 impl IncomingSums {
-    /// Creates a collector that stores the segments `kept` and computes the norm of
+    /// Creates a collector that stores the given `segments` and computes the norm of
     /// `sum / num_shards`.
     #[must_use]
-    pub fn new(layout: &Layout, kept: impl IntoIterator<Item = u32>, num_shards: u32) -> Self {
-        let cut = Cut::new(layout.len());
-        let zeros = |segment| (segment, vec![0.0; cut.range(segment).len()]);
+    pub fn new(layout: &Layout, segments: impl IntoIterator<Item = u32>, num_shards: u32) -> Self {
+        let segment_layout = Cut::new(layout.len());
+        let zeros = |segment| (segment, vec![0.0; segment_layout.range(segment).len()]);
         Self {
             layout: layout.clone(),
-            cut,
+            segment_layout,
             divisor: num_shards as f32,
-            kept: kept.into_iter().map(zeros).collect(),
+            segments: segments.into_iter().map(zeros).collect(),
             squares: BTreeMap::new(),
             partial: BTreeMap::new(),
             not_finite: None,
@@ -56,12 +58,12 @@ impl IncomingSums {
     /// segments.
     pub fn keep(&mut self, start: usize, values: &[f32]) {
         let range = start..start + values.len();
-        for (segment, kept) in &mut self.kept {
-            let own = self.cut.range(*segment);
-            let inside = own.start.max(range.start)..own.end.min(range.end);
-            if !inside.is_empty() {
-                kept[inside.start - own.start..inside.end - own.start]
-                    .copy_from_slice(&values[inside.start - start..inside.end - start]);
+        for (segment, stored) in &mut self.segments {
+            let segment_range = self.segment_layout.range(*segment);
+            let overlap = segment_range.start.max(range.start)..segment_range.end.min(range.end);
+            if !overlap.is_empty() {
+                stored[overlap.start - segment_range.start..overlap.end - segment_range.start]
+                    .copy_from_slice(&values[overlap.start - start..overlap.end - start]);
             }
         }
     }
@@ -72,13 +74,13 @@ impl IncomingSums {
         let range = start..start + values.len();
         self.not_finite = NotFinite::find_in_part(self.not_finite, start, values);
         for block in range.start / BLOCK..range.end.div_ceil(BLOCK) {
-            let whole = block * BLOCK..((block + 1) * BLOCK).min(self.layout.len());
-            let inside = whole.start.max(range.start)..whole.end.min(range.end);
+            let block_range = block * BLOCK..((block + 1) * BLOCK).min(self.layout.len());
+            let overlap = block_range.start.max(range.start)..block_range.end.min(range.end);
             self.add_to_block(
                 block,
-                &whole,
-                &inside,
-                &values[inside.start - start..inside.end - start],
+                &block_range,
+                &overlap,
+                &values[overlap.start - start..overlap.end - start],
             );
         }
     }
@@ -88,21 +90,22 @@ impl IncomingSums {
     fn add_to_block(
         &mut self,
         block: usize,
-        whole: &Range<usize>,
-        inside: &Range<usize>,
+        block_range: &Range<usize>,
+        overlap: &Range<usize>,
         values: &[f32],
     ) {
-        if inside == whole {
-            let squares = block_squares(&self.layout, whole.start, values, self.divisor);
+        if overlap == block_range {
+            let squares = block_squares(&self.layout, block_range.start, values, self.divisor);
             self.squares.insert(block, squares);
             return;
         }
         let partial = self.partial.entry(block);
-        let (all, count) = partial.or_insert_with(|| (vec![0.0; whole.len()], 0));
-        all[inside.start - whole.start..inside.end - whole.start].copy_from_slice(values);
+        let (buffer, count) = partial.or_insert_with(|| (vec![0.0; block_range.len()], 0));
+        buffer[overlap.start - block_range.start..overlap.end - block_range.start]
+            .copy_from_slice(values);
         *count += values.len();
-        if *count == whole.len() {
-            let squares = block_squares(&self.layout, whole.start, all, self.divisor);
+        if *count == block_range.len() {
+            let squares = block_squares(&self.layout, block_range.start, buffer, self.divisor);
             self.squares.insert(block, squares);
             self.partial.remove(&block);
         }
@@ -114,7 +117,7 @@ impl IncomingSums {
     pub fn counted(&self) -> Vec<u64> {
         let found = self
             .not_finite
-            .map_or([0, 0], |found| [found.at, found.value as u64 + 1]);
+            .map_or([0, 0], |found| [found.index, found.value as u64 + 1]);
         let blocks = self
             .squares
             .iter()
@@ -122,9 +125,9 @@ impl IncomingSums {
         found.into_iter().chain(blocks).collect()
     }
 
-    /// Merges another rank's partial results from [`Self::counted`].
-    pub fn learn(&mut self, counted: &[u64]) {
-        let Some(([at, kind], blocks)) = counted.as_chunks().0.split_first() else {
+    /// Merges another rank's partial results from [`Self::partial_norm`].
+    pub fn learn(&mut self, words: &[u64]) {
+        let Some(([index, kind], blocks)) = words.as_chunks().0.split_first() else {
             return;
         };
         let mut kinds = [
@@ -136,7 +139,10 @@ impl IncomingSums {
         let value = kinds.find(|value| *value as u64 + 1 == *kind);
         self.not_finite = NotFinite::first([
             self.not_finite,
-            value.map(|value| NotFinite { at: *at, value }),
+            value.map(|value| NotFinite {
+                index: *index,
+                value,
+            }),
         ]);
         self.squares.extend(
             blocks
@@ -154,8 +160,8 @@ impl IncomingSums {
             .copied()
             .eq(0..self.layout.len().div_ceil(BLOCK));
         is_complete.then(|| SegmentSums {
-            segments: self.kept,
-            facts: VectorFacts {
+            segments: self.segments,
+            stats: VectorStats {
                 norm: self
                     .squares
                     .values()
@@ -194,7 +200,7 @@ mod tests {
         layout.push("b", [90_000], Group::Bias);
         let value = |i: usize| ((i * 37 % 101) as f32 - 50.0) / 7.0;
         let mut sum: Vec<f32> = (0..layout.len()).map(value).collect();
-        let cut = Cut::new(layout.len());
+        let segment_layout = Cut::new(layout.len());
         let bounds = [0, 100, 70_000, 120_007, 2 * BLOCK, 150_000, layout.len()];
         for last in [1.0, f32::NAN] {
             sum[149_999] = last;
@@ -213,10 +219,10 @@ mod tests {
             assert!(other.finish().is_none());
             let sums = sums.finish().unwrap();
             let norm = global_norm(&layout, &sum, 8.0);
-            assert_eq!(sums.facts.norm.to_bits(), norm.to_bits());
-            assert_eq!(sums.facts.not_finite, NotFinite::find(&sum));
+            assert_eq!(sums.stats.norm.to_bits(), norm.to_bits());
+            assert_eq!(sums.stats.not_finite, NotFinite::find(&sum));
             for segment in [3, 20] {
-                assert_eq!(sums.segments[&segment], sum[cut.range(segment)]);
+                assert_eq!(sums.segments[&segment], sum[segment_layout.range(segment)]);
             }
         }
     }

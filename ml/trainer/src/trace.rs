@@ -48,7 +48,7 @@ pub(crate) fn after_step(
 /// An error for a sample that is read twice in one epoch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("step {step}, shard {shard} reads data row {row}, which was already read in epoch {epoch}")]
-pub struct ReadTwice {
+pub struct DuplicateSample {
     /// The zero-based step.
     pub step: Step,
     /// The shard that reads the sample again.
@@ -101,12 +101,12 @@ impl<'a> Replay<'a> {
     ///
     /// # Errors
     /// Returns an error if an epoch reads a sample twice. The replay cannot continue after that.
-    pub fn advance(&mut self) -> Result<(), ReadTwice> {
+    pub fn advance(&mut self) -> Result<(), DuplicateSample> {
         let mut shards = Vec::new();
         for shard in (0..self.num_shards).map(ShardId) {
             let ids = self.order.ids(self.step.0, shard);
             for &id in &ids {
-                self.count(shard, id)?;
+                self.record_sample(shard, id)?;
             }
             shards.push(shard_digest(self.dataset, &ids));
         }
@@ -117,9 +117,9 @@ impl<'a> Replay<'a> {
 
     /// Records a sample. An epoch is complete once it has read as many distinct samples as the
     /// dataset has.
-    fn count(&mut self, shard: ShardId, id: u64) -> Result<(), ReadTwice> {
+    fn record_sample(&mut self, shard: ShardId, id: u64) -> Result<(), DuplicateSample> {
         if std::mem::replace(&mut self.seen[id as usize], true) {
-            return Err(ReadTwice {
+            return Err(DuplicateSample {
                 step: self.step,
                 shard,
                 row: self.dataset.row(id),
@@ -194,14 +194,14 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let mut spec = job(folder.path(), ADAMW);
         let dataset = Dataset::load(&spec.data).expect("valid rows");
-        let of = |recipe: &Recipe| {
+        let first_trace = |recipe: &Recipe| {
             let mut replay = Replay::new(recipe, &dataset).expect("samples");
             replay.advance().expect("each sample once");
             replay.trace()
         };
-        let first = of(&spec);
+        let first = first_trace(&spec);
         spec.train.seed += 1;
-        assert_ne!(of(&spec), first);
+        assert_ne!(first_trace(&spec), first);
     }
 
     #[test]
@@ -212,11 +212,11 @@ mod tests {
         let mut replay = Replay::new(&spec, &dataset).expect("samples");
         // Pretend that a sample of shard 1 was already read in the first step.
         let id = replay.order.ids(0, ShardId(1))[0];
-        replay.count(ShardId(3), id).expect("first read");
-        let twice = replay.advance().expect_err("second read");
+        replay.record_sample(ShardId(3), id).expect("first read");
+        let error = replay.advance().expect_err("second read");
         assert_eq!(
-            twice,
-            ReadTwice {
+            error,
+            DuplicateSample {
                 step: Step(0),
                 shard: ShardId(1),
                 row: dataset.row(id),

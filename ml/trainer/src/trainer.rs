@@ -27,13 +27,13 @@ use std::time::Duration;
 use muster_cluster::{ShardId, Step};
 
 pub use self::costs::Trial;
-pub use self::error::{Error, Extreme};
+pub use self::error::{Error, ExtremeInput};
 use self::evaluations::Evaluations;
-use self::parameters::{Storage, place_state};
+use self::parameters::{Storage, init_state};
 use crate::arena::Layout;
 use crate::checkpoint::Card;
 use crate::data::Dataset;
-use crate::finite::{Fault, NotFinite, VectorFacts};
+use crate::finite::{Fault, NotFinite, VectorStats};
 use crate::learner::{Batch, Learner, Metrics};
 use crate::notes::ShardNote;
 use crate::optimizer::{AnyOptimizer, Optimizer};
@@ -55,7 +55,7 @@ pub struct Trainer {
     learner: Box<dyn Learner>,
     dataset: Dataset,
     layout: Layout,
-    cut: Cut,
+    segment_layout: Cut,
     arena: Storage,
     optimizer: AnyOptimizer,
     order: SampleOrder,
@@ -71,7 +71,7 @@ pub struct Trainer {
     step: Step,
     trace: [u8; 32],
     identity: String,
-    reading: Duration,
+    read_time: Duration,
     evaluations: Evaluations,
     /// The model card written to checkpoints.
     card: Option<Card>,
@@ -129,8 +129,8 @@ impl Trainer {
                 not_finite.describe(&layout)
             )));
         }
-        let (arena, optimizer) = place_state(learner.device(), values, &recipe.optimizer, &layout)?;
-        let state = (Storage::Whole(arena), optimizer);
+        let (arena, optimizer) = init_state(learner.device(), values, &recipe.optimizer, &layout)?;
+        let state = (Storage::Full(arena), optimizer);
         Self::with_state(recipe, learner, dataset, layout, state)
     }
 
@@ -147,7 +147,7 @@ impl Trainer {
     ) -> Result<Self, Error> {
         let layout = learner.layout();
         check_names(&layout)?;
-        let optimizer = AnyOptimizer::Host(Optimizer::without_values(&recipe.optimizer, &layout));
+        let optimizer = AnyOptimizer::Host(Optimizer::new_unallocated(&recipe.optimizer, &layout));
         let state = (Storage::Partitioned(BTreeMap::new()), optimizer);
         Self::with_state(recipe, learner, dataset, layout, state)
     }
@@ -182,7 +182,7 @@ impl Trainer {
             )?;
         Ok(Self {
             evaluations: Evaluations::new(train, num_samples),
-            card: Card::of(recipe, &dataset, &layout),
+            card: Card::new(recipe, &dataset, &layout),
             optimizer,
             order: SampleOrder::new(
                 train.seed,
@@ -203,10 +203,10 @@ impl Trainer {
             learner,
             dataset,
             total_steps,
-            cut: Cut::new(layout.len()),
+            segment_layout: Cut::new(layout.len()),
             layout,
             identity: recipe.identity.clone(),
-            reading: Duration::ZERO,
+            read_time: Duration::ZERO,
         })
     }
 
@@ -219,15 +219,15 @@ impl Trainer {
     /// Whether the state is on a device.
     #[must_use]
     pub fn is_on_device(&self) -> bool {
-        matches!(self.arena, Storage::Whole(Vector::Device(_)))
+        matches!(self.arena, Storage::Full(Vector::Device(_)))
     }
 
     /// Returns the device that holds the state, or `None` for the host.
     #[must_use]
     pub fn tensor_device(&self) -> Option<muster_tensor::Device> {
         match &self.arena {
-            Storage::Whole(Vector::Device(tensor)) => Some(tensor.device()),
-            Storage::Whole(Vector::Host(_)) | Storage::Partitioned(_) => None,
+            Storage::Full(Vector::Device(tensor)) => Some(tensor.device()),
+            Storage::Full(Vector::Host(_)) | Storage::Partitioned(_) => None,
         }
     }
 
@@ -256,7 +256,7 @@ impl Trainer {
 
     /// Returns the time spent reading samples since the last call.
     pub fn take_reading_time(&mut self) -> Duration {
-        std::mem::take(&mut self.reading)
+        std::mem::take(&mut self.read_time)
     }
 
     /// Applies the next step, given the sum of all shards' contributions and their notes in shard
@@ -278,36 +278,36 @@ impl Trainer {
         let reduced = reduced.into();
         self.check_len(reduced.len())?;
         // Divide instead of multiplying by a rounded 1/L, so that each mean is rounded once.
-        let facts = self.facts(reduced, self.num_shards as f32)?;
-        self.run_step(facts, notes, |trainer, norm, learning_rate| {
+        let stats = self.vector_stats(reduced, self.num_shards as f32)?;
+        self.run_step(stats, notes, |trainer, norm, learning_rate| {
             trainer.update(reduced, norm, learning_rate)
         })
     }
 
-    /// Advances one step whose gradient sum has the given `facts`. Unless the step is skipped,
+    /// Advances one step whose gradient sum has the given `stats`. Unless the step is skipped,
     /// calls `update` with the norm and the learning rate.
     fn run_step(
         &mut self,
-        facts: VectorFacts,
+        stats: VectorStats,
         notes: &[ShardNote],
         update: impl FnOnce(&mut Self, f64, f64) -> Result<(), Error>,
     ) -> Result<StepReport, Error> {
         self.check_notes(notes)?;
-        let skipped = self.fault(facts.not_finite, notes);
+        let skipped = self.diagnose(stats.not_finite, notes);
         if let (Some(fault), NotFinitePolicy::Stop) = (&skipped, self.not_finite) {
             return Err(Error::NotFinite {
                 step: self.step,
                 fault: fault.clone(),
-                extreme: self.extreme_of(fault),
+                extreme_input: self.find_extreme_input(fault),
             });
         }
-        self.close_evaluation()?;
+        self.save_best_parameters()?;
         let learning_rate = self.optimizer_spec.learning_rate
             * schedule::factor(&self.schedule, self.total_steps, self.step.0);
         let grad_norm = match skipped {
             None => {
-                update(self, facts.norm, learning_rate)?;
-                facts.norm
+                update(self, stats.norm, learning_rate)?;
+                stats.norm
             }
             Some(_) => f64::NAN,
         };
@@ -345,7 +345,7 @@ impl Trainer {
     pub fn evaluate_chunk(&mut self, chunk: u32) -> Result<Metrics, Error> {
         let batch = self.chunk(chunk)?;
         self.learner
-            .evaluate(self.arena.whole()?, &batch)
+            .evaluate(self.arena.full()?, &batch)
             .map_err(|source| Error::Evaluation {
                 step: self.step,
                 chunk,
@@ -368,7 +368,7 @@ impl Trainer {
     /// # Errors
     /// Returns an error if the device cannot be read.
     pub fn arena_hash(&self) -> Result<String, DeviceError> {
-        Ok(self.arena.whole()?.hash()?.to_hex().to_string())
+        Ok(self.arena.full()?.hash()?.to_hex().to_string())
     }
 
     /// Returns the BLAKE3 hash of the optimizer state in hex, or `None` if this rank holds only
@@ -395,7 +395,7 @@ impl Trainer {
     /// The number of values in the arena plus the optimizer state that this rank holds.
     #[must_use]
     pub fn num_state_values(&self) -> usize {
-        let segments = self.optimizer.kept().into_iter();
+        let segments = self.optimizer.segment_indices().into_iter();
         self.layout.len()
             + segments
                 .map(|segment| self.num_segment_values(segment))
@@ -437,11 +437,11 @@ impl Trainer {
 /// files.
 fn check_names(layout: &Layout) -> Result<(), Error> {
     let mut seen = BTreeSet::new();
-    let bad = layout.entries().iter().find(|entry| {
+    let invalid = layout.entries().iter().find(|entry| {
         let name = entry.name.as_str();
         name.is_empty() || name == "__metadata__" || !seen.insert(name)
     });
-    bad.map_or(Ok(()), |entry| {
+    invalid.map_or(Ok(()), |entry| {
         Err(Error::Incompatible(format!(
             "the model's layout has a duplicate or invalid entry name {:?}; each entry \
              needs a unique name",

@@ -1,5 +1,7 @@
 //! The [`Training`] trait: a rank's interface to its training state. It is implemented by built-in
 //! models ([`Trainer`]) and by programs that run in a separate process.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,7 +79,7 @@ pub trait Training: std::fmt::Debug {
     fn snapshot_of(
         &self,
         with_parameters: bool,
-        wanted: &BTreeSet<u32>,
+        requested: &BTreeSet<u32>,
     ) -> Result<Snapshot, DeviceError>;
     fn arena_hash(&self) -> Result<String, DeviceError>;
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError>;
@@ -112,7 +114,7 @@ pub trait Training: std::fmt::Debug {
     fn kept(&self) -> Vec<u32> {
         crate::segments::all().collect()
     }
-    fn keep(&mut self, _kept: &BTreeSet<u32>) {}
+    fn keep(&mut self, _retained: &BTreeSet<u32>) {}
     fn set_head(&mut self, _head: Head) {}
     fn segment(&self, _segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError> {
         Ok(None)
@@ -169,9 +171,9 @@ fn not_partitioned() -> Error {
 
 /// Forwards each trait method to the inherent method of the same name.
 macro_rules! forward_methods {
-    (reads { $(fn $read:ident($($a:ident: $at:ty),*) -> $read_result:ty;)* }
+    (reads { $(fn $read:ident($($a:ident: $index:ty),*) -> $read_result:ty;)* }
      writes { $(fn $move:ident($($b:ident: $bt:ty),*) $(-> $move_result:ty)?;)* }) => {
-        $(fn $read(&self $(, $a: $at)*) -> $read_result {
+        $(fn $read(&self $(, $a: $index)*) -> $read_result {
             Trainer::$read(self $(, $a)*)
         })*
         $(fn $move(&mut self $(, $b: $bt)*) $(-> $move_result)? {
@@ -182,7 +184,7 @@ macro_rules! forward_methods {
 
 impl Training for Trainer {
     fn evaluated(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error> {
-        self.take_evaluation(means);
+        self.record_evaluation(means);
         Ok(())
     }
 
@@ -200,7 +202,7 @@ impl Training for Trainer {
             fn standing() -> Standing;
             fn num_state_values() -> usize;
             fn values(range: Range<usize>) -> Result<Vec<f32>, DeviceError>;
-            fn snapshot_of(with_parameters: bool, wanted: &BTreeSet<u32>) -> Result<Snapshot, DeviceError>;
+            fn snapshot_of(with_parameters: bool, requested: &BTreeSet<u32>) -> Result<Snapshot, DeviceError>;
             fn arena_hash() -> Result<String, DeviceError>;
             fn optimizer_hash() -> Result<Option<String>, DeviceError>;
             fn tensor_device() -> Option<muster_tensor::Device>;
@@ -222,7 +224,7 @@ impl Training for Trainer {
             fn evaluate_chunk(chunk: u32) -> Result<Metrics, Error>;
             fn take_over(head: Head, parts: &[Vec<f32>]) -> Result<(), Error>;
             fn restore(files: &Files, identity: &str) -> Result<(), CheckpointError>;
-            fn keep(kept: &BTreeSet<u32>);
+            fn keep(retained: &BTreeSet<u32>);
             fn set_head(head: Head);
             fn take_segment(segment: u32, values: Vec<f32>) -> Result<(), Error>;
             fn set_parameters(segment: u32, values: &[f32]);

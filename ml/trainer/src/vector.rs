@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use muster_tensor::{Device, Tensor, Unreadable};
 
-/// The values of an arena, or of another vector of the same length.
+/// The values of an arena (the flat parameter buffer), or of another vector of the same length.
 #[derive(Clone, Debug)]
 pub enum Vector {
     /// In host memory.
@@ -135,7 +135,7 @@ impl Vector {
         }
     }
 
-    /// Returns the elements `range` in host memory, copying them from the device if needed.
+    /// Returns the elements in `range` in host memory, copying them from the device if needed.
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
@@ -154,7 +154,7 @@ impl Vector {
     pub fn set(&mut self, values: Vec<f32>) {
         assert_eq!(values.len(), self.len(), "a vector's length cannot change");
         match self {
-            Vector::Host(own) => *own = values,
+            Vector::Host(current) => *current = values,
             Vector::Device(tensor) => *tensor = to_device(values, &tensor.device()),
         }
     }
@@ -166,7 +166,7 @@ impl Vector {
     pub fn set_part(&mut self, start: usize, values: &[f32]) {
         let range = start..start + values.len();
         match self {
-            Vector::Host(own) => own[range].copy_from_slice(values),
+            Vector::Host(current) => current[range].copy_from_slice(values),
             Vector::Device(_) if range.is_empty() => {}
             Vector::Device(tensor) => {
                 let values = to_device(values.to_vec(), &tensor.device());

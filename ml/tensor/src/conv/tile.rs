@@ -11,11 +11,11 @@ use crate::var::Convolution;
 
 /// The target number of positions per tile: enough to amortize the setup of a matrix product, and
 /// few enough to stay in the CPU cache.
-const POSITIONS: usize = 400;
+const POSITIONS_PER_TILE: usize = 400;
 
 /// The sizes of a convolution.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sizes {
+pub(super) struct ConvSizes {
     /// The number of input channels and output channels, respectively.
     inputs: usize,
     pub(super) outputs: usize,
@@ -26,15 +26,15 @@ pub(super) struct Sizes {
     conv: Convolution,
 }
 
-impl Sizes {
-    pub(super) fn of(images: Dims, kernels: Dims, conv: Convolution) -> Self {
+impl ConvSizes {
+    pub(super) fn new(images: Dims, kernels: Dims, conv: Convolution) -> Self {
         let [image, kernel] = [images, kernels].map(|dims| [dims[2], dims[3]]);
         assert_eq!(
             images[1], kernels[1],
             "images and kernels must have the same number of input channels"
         );
         let result =
-            [0, 1].map(|side| (image[side] + 2 * conv.padding - kernel[side]) / conv.stride + 1);
+            [0, 1].map(|axis| (image[axis] + 2 * conv.padding - kernel[axis]) / conv.stride + 1);
         Self {
             inputs: images[1],
             outputs: kernels[0],
@@ -57,22 +57,22 @@ impl Sizes {
         self.outputs * self.result[0] * self.result[1]
     }
 
-    pub(super) fn images_at_once(&self) -> usize {
-        (POSITIONS / (self.result[0] * self.result[1])).max(1)
+    pub(super) fn images_per_tile(&self) -> usize {
+        (POSITIONS_PER_TILE / (self.result[0] * self.result[1])).max(1)
     }
 
     /// Splits `num_images` images into tiles and calls `work` with each tile and the index of its
     /// first image.
-    pub(super) fn each_tile(&self, num_images: usize, mut work: impl FnMut(&Tile<'_>, usize)) {
-        let ([height, width], at_once) = (self.result, self.images_at_once());
-        let num_rows = height.div_ceil((height * width).div_ceil(POSITIONS));
+    pub(super) fn for_each_tile(&self, num_images: usize, mut work: impl FnMut(&Tile<'_>, usize)) {
+        let ([height, width], batch_len) = (self.result, self.images_per_tile());
+        let num_rows = height.div_ceil((height * width).div_ceil(POSITIONS_PER_TILE));
         let mut tiles: Vec<Tile<'_>> = Vec::new();
-        for first in (0..num_images).step_by(at_once) {
-            let number = at_once.min(num_images - first);
-            if tiles.first().is_none_or(|tile| tile.num_images != number) {
+        for first in (0..num_images).step_by(batch_len) {
+            let count = batch_len.min(num_images - first);
+            if tiles.first().is_none_or(|tile| tile.num_images != count) {
                 tiles = (0..height)
                     .step_by(num_rows)
-                    .map(|top| Tile::new(self, number, top..height.min(top + num_rows)))
+                    .map(|top| Tile::new(self, count, top..height.min(top + num_rows)))
                     .collect();
             }
             tiles.iter().for_each(|tile| work(tile, first));
@@ -81,19 +81,19 @@ impl Sizes {
 
     /// Returns the output positions along one axis at which a tap falls on the image rather than on
     /// the zero padding.
-    fn inside(&self, side: usize, tap: usize) -> Range<usize> {
-        let [start, end] = [0, self.image[side]].map(|edge| {
+    fn valid_positions(&self, axis: usize, tap: usize) -> Range<usize> {
+        let [start, end] = [0, self.image[axis]].map(|edge| {
             (edge + self.conv.padding)
                 .saturating_sub(tap)
                 .div_ceil(self.conv.stride)
         });
-        start.min(self.result[side])..end.min(self.result[side])
+        start.min(self.result[axis])..end.min(self.result[axis])
     }
 }
 
 /// A range of output rows in one or more images.
 pub(super) struct Tile<'a> {
-    sizes: &'a Sizes,
+    sizes: &'a ConvSizes,
     num_images: usize,
     rows: Range<usize>,
     /// The number of output positions in the tile.
@@ -106,34 +106,38 @@ pub(super) struct Tile<'a> {
 struct Tap {
     /// Runs of positions, each with the pixel offset of its first position. Successive pixels are
     /// one stride apart. If consecutive rows line up in both the image and the output, one run
-    /// spans them, including the padding positions listed in `outside`.
+    /// spans them, including the padding positions listed in `padding_positions`.
     runs: Vec<(Range<usize>, usize)>,
-    outside: Vec<usize>,
+    padding_positions: Vec<usize>,
 }
 
 impl<'a> Tile<'a> {
-    fn new(sizes: &'a Sizes, num_images: usize, rows: Range<usize>) -> Self {
+    fn new(sizes: &'a ConvSizes, num_images: usize, rows: Range<usize>) -> Self {
         let (Convolution { stride, padding }, width) = (sizes.conv, sizes.result[1]);
-        let tap = |number: usize| {
-            let (down, across, mut tap) = (
-                number / sizes.kernel[1],
-                number % sizes.kernel[1],
+        let tap = |tap_index: usize| {
+            let (kernel_y, kernel_x, mut tap) = (
+                tap_index / sizes.kernel[1],
+                tap_index % sizes.kernel[1],
                 Tap::default(),
             );
-            let (inside, columns) = (sizes.inside(0, down), sizes.inside(1, across));
-            let all = (0..num_images).flat_map(|image| rows.clone().map(move |row| (image, row)));
-            for ((image, row), start) in all.zip((0..).step_by(width)) {
-                if !inside.contains(&row) || columns.is_empty() {
-                    tap.outside.extend(start..start + width);
+            let (valid_rows, columns) = (
+                sizes.valid_positions(0, kernel_y),
+                sizes.valid_positions(1, kernel_x),
+            );
+            let tile_rows =
+                (0..num_images).flat_map(|image| rows.clone().map(move |row| (image, row)));
+            for ((image, row), start) in tile_rows.zip((0..).step_by(width)) {
+                if !valid_rows.contains(&row) || columns.is_empty() {
+                    tap.padding_positions.extend(start..start + width);
                     continue;
                 }
                 let in_tile = start + columns.start..start + columns.end;
-                tap.outside
+                tap.padding_positions
                     .extend((start..in_tile.start).chain(in_tile.end..start + width));
                 let pixel = image * sizes.image_len()
-                    + (row * stride + down - padding) * sizes.image[1]
+                    + (row * stride + kernel_y - padding) * sizes.image[1]
                     + columns.start * stride
-                    + across
+                    + kernel_x
                     - padding;
                 match tap.runs.last_mut() {
                     Some((run, first))
@@ -157,9 +161,9 @@ impl<'a> Tile<'a> {
     }
 
     /// Copies the pixels covered by the kernel into `patches` (im2col).
-    pub(super) fn take_patches(&self, images: &[f32], patches: &mut [f32]) {
+    pub(super) fn im2col(&self, images: &[f32], patches: &mut [f32]) {
         let (
-            Sizes {
+            ConvSizes {
                 image,
                 conv,
                 outputs,
@@ -167,7 +171,7 @@ impl<'a> Tile<'a> {
             },
             len,
         ) = (self.sizes, self.taps.len() * self.len);
-        threads::each_part(patches, len, len * outputs, |channel, patches| {
+        threads::for_each_chunk(patches, len, len * outputs, |channel, patches| {
             let pixels = &images[channel * image[0] * image[1]..];
             for (tap, in_tile) in self.taps.iter().zip(patches.chunks_exact_mut(self.len)) {
                 for (run, first) in &tap.runs {
@@ -177,17 +181,19 @@ impl<'a> Tile<'a> {
                         stride => in_tile
                             .iter_mut()
                             .enumerate()
-                            .for_each(|(at, in_tile)| *in_tile = pixels[at * stride]),
+                            .for_each(|(index, in_tile)| *in_tile = pixels[index * stride]),
                     }
                 }
-                tap.outside.iter().for_each(|at| in_tile[*at] = 0.0);
+                tap.padding_positions
+                    .iter()
+                    .for_each(|index| in_tile[*index] = 0.0);
             }
         });
     }
 
     /// Accumulates `patches` into the pixels that they cover (col2im).
-    pub(super) fn add_patches(&self, patches: &mut [f32], images: &mut [f32]) {
-        let Sizes { image, conv, .. } = self.sizes;
+    pub(super) fn col2im(&self, patches: &mut [f32], images: &mut [f32]) {
+        let ConvSizes { image, conv, .. } = self.sizes;
         vectorized(
             #[inline(always)]
             || {
@@ -197,7 +203,9 @@ impl<'a> Tile<'a> {
                 {
                     let pixels = &mut images[channel * image[0] * image[1]..];
                     for (tap, in_tile) in self.taps.iter().zip(patches.chunks_exact_mut(self.len)) {
-                        tap.outside.iter().for_each(|at| in_tile[*at] = 0.0);
+                        tap.padding_positions
+                            .iter()
+                            .for_each(|index| in_tile[*index] = 0.0);
                         for (run, first) in &tap.runs {
                             let (in_tile, pixels) = (&in_tile[run.clone()], &mut pixels[*first..]);
                             match conv.stride {
@@ -208,7 +216,7 @@ impl<'a> Tile<'a> {
                                 stride => in_tile
                                     .iter()
                                     .enumerate()
-                                    .for_each(|(at, in_tile)| pixels[at * stride] += in_tile),
+                                    .for_each(|(index, in_tile)| pixels[index * stride] += in_tile),
                             }
                         }
                     }
@@ -219,7 +227,7 @@ impl<'a> Tile<'a> {
 
     /// Calls `work` with each contiguous range of the tile's `[outputs, positions]` product and the
     /// matching range of the output array.
-    pub(super) fn each_result(&self, mut work: impl FnMut(Range<usize>, Range<usize>)) {
+    pub(super) fn for_each_output(&self, mut work: impl FnMut(Range<usize>, Range<usize>)) {
         let ([height, width], len) = (self.sizes.result, self.len / self.num_images);
         for image in 0..self.num_images {
             for output in 0..self.sizes.outputs {

@@ -96,11 +96,11 @@ impl Layout {
             .partition_point(|entry| entry.range().end <= range.start);
         let end = range.end;
         let rest = self.entries[first..].iter();
-        let inside = rest.take_while(move |entry| entry.offset < end);
-        inside.filter_map(move |entry| {
-            let own = entry.range();
-            let part = own.start.max(range.start)..own.end.min(range.end);
-            (!part.is_empty()).then_some((entry, part))
+        let overlapping = rest.take_while(move |entry| entry.offset < end);
+        overlapping.filter_map(move |entry| {
+            let entry_range = entry.range();
+            let overlap = entry_range.start.max(range.start)..entry_range.end.min(range.end);
+            (!overlap.is_empty()).then_some((entry, overlap))
         })
     }
 

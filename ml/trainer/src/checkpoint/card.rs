@@ -48,11 +48,11 @@ impl Card {
 
     /// Creates the card of a job before its first step. Returns `None` if the learner has no model
     /// family.
-    pub(crate) fn of(recipe: &Recipe, dataset: &Dataset, layout: &Layout) -> Option<Self> {
+    pub(crate) fn new(recipe: &Recipe, dataset: &Dataset, layout: &Layout) -> Option<Self> {
         let (table, data) = (&recipe.table, &recipe.data);
         let vocabulary = data.format.is_tokens().then_some(data.num_classes);
         // Rows at inference time may have missing values even if the training data had none.
-        let wanted = table.get("data.missing").and_then(|text| match text {
+        let fill = table.get("data.missing").and_then(|text| match text {
             "mean" => Some(Fill::Mean),
             "drop" => Some(Fill::Drop),
             number => number.parse().ok().map(Fill::Value),
@@ -69,7 +69,7 @@ impl Card {
             classes: dataset.classes(data),
             vocabulary,
             inputs: inputs.map(|inputs| Preparation {
-                missing: inputs.missing.or(wanted),
+                missing: inputs.missing.or(fill),
                 ..inputs
             }),
             parameters: layout
@@ -98,12 +98,12 @@ impl Card {
         serde_json::to_string(self).expect("numbers and strings always serialize to JSON")
     }
 
-    pub(super) fn of_json(text: &str) -> Result<Self, String> {
-        let damaged = |what: &dyn std::fmt::Display| {
-            format!("the model card is corrupt ({what}); copy or export the model again")
+    pub(super) fn from_json(text: &str) -> Result<Self, String> {
+        let corrupt = |reason: &dyn std::fmt::Display| {
+            format!("the model card is corrupt ({reason}); copy or export the model again")
         };
         let json: serde_json::Value =
-            serde_json::from_str(text).map_err(|error| damaged(&error))?;
+            serde_json::from_str(text).map_err(|error| corrupt(&error))?;
         if let Some(version) = json["version"]
             .as_u64()
             .filter(|version| *version > Self::VERSION.into())
@@ -113,10 +113,10 @@ impl Card {
                 Self::VERSION
             ));
         }
-        let card: Self = serde_json::from_value(json).map_err(|error| damaged(&error))?;
+        let card: Self = serde_json::from_value(json).map_err(|error| corrupt(&error))?;
         match card.inputs.as_ref().is_none_or(Preparation::is_valid) {
             true => Ok(card),
-            false => Err(damaged(&"its inputs are inconsistent")),
+            false => Err(corrupt(&"its inputs are inconsistent")),
         }
     }
 }

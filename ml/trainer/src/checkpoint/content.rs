@@ -1,4 +1,6 @@
 //! The kinds of files in a checkpoint, and their logical names.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,17 +27,17 @@ pub enum Content {
 }
 
 impl Content {
-    /// Lists the files of a checkpoint. If `is_shared` is set, the optimizer state is sharded
+    /// Lists the files of a checkpoint. If `is_sharded` is set, the optimizer state is sharded
     /// across ranks and each segment has a separate file.
     #[must_use]
-    pub fn all(is_shared: bool) -> Vec<Self> {
-        let mut all = vec![Content::Params];
-        if is_shared {
-            all.extend((0..NUM_SEGMENTS).map(Content::Segment));
+    pub fn all(is_sharded: bool) -> Vec<Self> {
+        let mut files = vec![Content::Params];
+        if is_sharded {
+            files.extend((0..NUM_SEGMENTS).map(Content::Segment));
         } else {
-            all.push(Content::Optimizer);
+            files.push(Content::Optimizer);
         }
-        all
+        files
     }
 
     /// Lists the files of a partitioned model's checkpoint.
@@ -47,7 +49,7 @@ impl Content {
 
     /// Parses a logical file name.
     #[must_use]
-    pub fn of_logical(name: &str) -> Option<Self> {
+    pub fn from_logical_name(name: &str) -> Option<Self> {
         match name {
             "params" => Some(Content::Params),
             "optimizer" => Some(Content::Optimizer),

@@ -22,10 +22,10 @@ use muster_cluster::state::{FileRef, Manifest};
 use serde::{Deserialize, Serialize};
 
 use super::CheckpointError;
-use super::files::{self, named, publish_as};
+use super::files::{self, named_file_ref, publish_as};
 
 const VERSION: u32 = 2;
-const LOGICAL: &str = "manifest";
+const LOGICAL_NAME: &str = "manifest";
 const SUFFIX: &str = ".json";
 
 /// Larger files are ignored, since a description is only a few kilobytes.
@@ -78,8 +78,8 @@ struct SettingsJson {
 }
 
 impl SettingsJson {
-    fn of(settings: &Table) -> Self {
-        let of = |decides: Decides| {
+    fn from_table(settings: &Table) -> Self {
+        let group = |decides: Decides| {
             let entries = settings
                 .iter()
                 .filter(|(_, entry)| entry.decides == decides);
@@ -88,20 +88,20 @@ impl SettingsJson {
                 .collect()
         };
         Self {
-            state: of(Decides::State),
-            steps: of(Decides::Steps),
-            course: of(Decides::Course),
+            state: group(Decides::State),
+            steps: group(Decides::Steps),
+            course: group(Decides::Course),
         }
     }
 
-    fn table(self) -> Table {
-        let of = |decides, texts: BTreeMap<String, String>| {
+    fn into_table(self) -> Table {
+        let group = |decides, texts: BTreeMap<String, String>| {
             let entries = texts.into_iter();
             entries.map(move |(key, text)| (key, Entry { text, decides }))
         };
-        of(Decides::State, self.state)
-            .chain(of(Decides::Steps, self.steps))
-            .chain(of(Decides::Course, self.course))
+        group(Decides::State, self.state)
+            .chain(group(Decides::Steps, self.steps))
+            .chain(group(Decides::Course, self.course))
             .collect()
     }
 }
@@ -114,7 +114,7 @@ impl Description {
             bytes: file.bytes,
             blake3: file.hash.clone(),
         };
-        let text = DescriptionJson {
+        let record = DescriptionJson {
             version: VERSION,
             job: self.job.to_string(),
             step: manifest.step.0,
@@ -122,43 +122,43 @@ impl Description {
             generation: manifest.generation.0,
             stamp_ms: self.stamp_ms,
             identity: manifest.identity.clone(),
-            settings: SettingsJson::of(&self.settings),
+            settings: SettingsJson::from_table(&self.settings),
             files: manifest.files.iter().map(file).collect(),
             arena_hash: manifest.arena_hash.clone(),
             optimizer_hash: manifest.optimizer_hash.clone(),
             trace: manifest.trace.clone(),
         };
-        let mut json =
-            serde_json::to_vec_pretty(&text).expect("numbers and strings always serialize to JSON");
+        let mut json = serde_json::to_vec_pretty(&record)
+            .expect("numbers and strings always serialize to JSON");
         json.push(b'\n');
         json
     }
 
     /// Parses a description stored in `folder`. Returns `None` if `json` is invalid or has another
     /// version.
-    fn of_json(json: &[u8], folder: &Path) -> Option<Self> {
-        let text: DescriptionJson = serde_json::from_slice(json).ok()?;
+    fn from_json(json: &[u8], folder: &Path) -> Option<Self> {
+        let parsed: DescriptionJson = serde_json::from_slice(json).ok()?;
         let file = |file: FileJson| FileRef {
             name: file.name,
             bytes: file.bytes,
             hash: file.blake3,
         };
         let manifest = Manifest {
-            history: History(text.history),
-            generation: Generation(text.generation),
-            step: Step(text.step),
+            history: History(parsed.history),
+            generation: Generation(parsed.generation),
+            step: Step(parsed.step),
             folder: folder.display().to_string(),
-            files: text.files.into_iter().map(file).collect(),
-            arena_hash: text.arena_hash,
-            optimizer_hash: text.optimizer_hash,
-            trace: text.trace,
-            identity: text.identity,
+            files: parsed.files.into_iter().map(file).collect(),
+            arena_hash: parsed.arena_hash,
+            optimizer_hash: parsed.optimizer_hash,
+            trace: parsed.trace,
+            identity: parsed.identity,
         };
-        (text.version == VERSION).then_some(Self {
-            job: JobName::new(&text.job).ok()?,
-            settings: text.settings.table(),
+        (parsed.version == VERSION).then_some(Self {
+            job: JobName::new(&parsed.job).ok()?,
+            settings: parsed.settings.into_table(),
             manifest,
-            stamp_ms: text.stamp_ms,
+            stamp_ms: parsed.stamp_ms,
         })
     }
 
@@ -168,9 +168,10 @@ impl Description {
         let mut files = self.manifest.files.iter();
         !self.manifest.files.is_empty()
             && files.all(|file| {
-                let found = fs::metadata(folder.join(&file.name));
+                let metadata = fs::metadata(folder.join(&file.name));
                 super::Content::of_file(&file.name).is_some()
-                    && found.is_ok_and(|found| found.is_file() && found.len() == file.bytes)
+                    && metadata
+                        .is_ok_and(|metadata| metadata.is_file() && metadata.len() == file.bytes)
             })
     }
 }
@@ -182,27 +183,32 @@ impl Description {
 pub fn describe(folder: &Path, description: &Description) -> Result<(), CheckpointError> {
     let (step, json) = (description.manifest.step, description.to_json());
     let file = json[..].into();
-    publish_as(folder, &named(step, LOGICAL, SUFFIX, &file), &file).map(drop)
+    publish_as(
+        folder,
+        &named_file_ref(step, LOGICAL_NAME, SUFFIX, &file),
+        &file,
+    )
+    .map(drop)
 }
 
 /// Parses the step from a description's file name.
-pub(super) fn step_of(name: &str) -> Option<u64> {
+pub(super) fn parse_step(name: &str) -> Option<u64> {
     let (step, logical) = files::split_name(name, SUFFIX)?;
-    (logical == LOGICAL).then_some(step)
+    (logical == LOGICAL_NAME).then_some(step)
 }
 
 /// Returns the readable descriptions in `folder`, each with its file name.
-pub(super) fn all(folder: &Path) -> Vec<(String, Description)> {
+pub(super) fn read_all(folder: &Path) -> Vec<(String, Description)> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     let descriptions = names.filter_map(|name| {
-        step_of(&name)?;
+        parse_step(&name)?;
         let path = folder.join(&name);
         let length = fs::metadata(&path).ok()?.len();
         let json = (length <= MAX_BYTES).then(|| fs::read(&path).ok())??;
         // Ignore truncated or modified descriptions.
-        let is_own = name.contains(files::short_hash(&blake3::hash(&json).to_hex()));
-        let description = Description::of_json(&json, folder).filter(|_| is_own)?;
+        let is_intact = name.contains(files::short_hash(&blake3::hash(&json).to_hex()));
+        let description = Description::from_json(&json, folder).filter(|_| is_intact)?;
         Some((name, description))
     });
     descriptions.collect()
@@ -223,19 +229,21 @@ pub fn newest(
         let name = entry.file_name();
         name.to_str().is_some_and(|name| name.starts_with(&prefix))
     });
-    let found = folders.flat_map(|entry| all(&entry.path()));
-    let found = found.map(|(_, description)| description);
-    let found: Vec<Description> = found
+    let candidates = folders.flat_map(|entry| read_all(&entry.path()));
+    let candidates = candidates.map(|(_, description)| description);
+    let candidates: Vec<Description> = candidates
         .filter(|description| accept(description) && description.is_complete())
         .collect();
-    let newest = found
+    let newest = candidates
         .iter()
         .max_by_key(|description| (description.stamp_ms, description.manifest.step))?;
     let is_before = |description: &&Description| {
-        let (this, last) = (&description.manifest, &newest.manifest);
-        this.folder == last.folder && this.history <= last.history && this.step < last.step
+        let (candidate, last) = (&description.manifest, &newest.manifest);
+        candidate.folder == last.folder
+            && candidate.history <= last.history
+            && candidate.step < last.step
     };
-    let mut manifests: Vec<Manifest> = found
+    let mut manifests: Vec<Manifest> = candidates
         .iter()
         .filter(is_before)
         .map(|description| description.manifest.clone())
@@ -292,7 +300,11 @@ mod tests {
     }
 
     fn steps(found: &Found) -> Vec<u64> {
-        found.manifests.iter().map(|one| one.step.0).collect()
+        found
+            .manifests
+            .iter()
+            .map(|manifest| manifest.step.0)
+            .collect()
     }
 
     #[test]
@@ -305,39 +317,47 @@ mod tests {
         let second = write(&new, 1, 50, 2_000);
         let third = write(&new, 1, 75, 2_000);
         write(&before.join("other-02"), 1, 80, 3_000);
-        let now = root.path().join("now");
-        fs::rename(&before, &now).expect("moved");
+        let after = root.path().join("now");
+        fs::rename(&before, &after).expect("moved");
 
-        let found = newest(&now, &job()).expect("a checkpoint");
+        let found = newest(&after, &job()).expect("a checkpoint");
         assert_eq!(
             steps(&found),
             [25, 50, 75],
             "the most recent run wins, not the longest"
         );
         assert_eq!(found.settings, third.settings);
-        let folder = now.join("digits-02").display().to_string();
-        assert!(found.manifests.iter().all(|one| one.folder == folder));
+        let folder = after.join("digits-02").display().to_string();
+        assert!(
+            found
+                .manifests
+                .iter()
+                .all(|manifest| manifest.folder == folder)
+        );
         assert_eq!(found.manifests[0].files, first.manifest.files);
 
         // If a data file or description is corrupt, an earlier checkpoint is used.
         let file = |description: &Description| {
             let name = &description.manifest.files[1].name;
-            now.join("digits-02").join(name)
+            after.join("digits-02").join(name)
         };
         fs::write(file(&third), "cut").expect("cut");
         assert_eq!(
-            steps(&newest(&now, &job()).expect("an earlier checkpoint")),
+            steps(&newest(&after, &job()).expect("an earlier checkpoint")),
             [25, 50]
         );
         fs::remove_file(file(&second)).expect("removed");
         assert_eq!(
-            steps(&newest(&now, &job()).expect("an earlier checkpoint")),
+            steps(&newest(&after, &job()).expect("an earlier checkpoint")),
             [25]
         );
-        for (name, _) in all(&now.join("digits-02")) {
-            fs::write(now.join("digits-02").join(name), "{}").expect("changed");
+        for (name, _) in read_all(&after.join("digits-02")) {
+            fs::write(after.join("digits-02").join(name), "{}").expect("changed");
         }
-        assert_eq!(steps(&newest(&now, &job()).expect("the older run")), [900]);
+        assert_eq!(
+            steps(&newest(&after, &job()).expect("the older run")),
+            [900]
+        );
         assert_eq!(newest(&root.path().join("nowhere"), &job()), None);
     }
 
@@ -346,16 +366,16 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let folder = folder.path();
         let replaced = write(folder, 1, 900, 1_000);
-        let kept = write(folder, 2, 25, 2_000);
+        let current = write(folder, 2, 25, 2_000);
         let names = |description: &Description| {
             let files = description.manifest.files.iter();
             files.map(|file| file.name.clone()).collect::<Vec<_>>()
         };
-        let removed = remove_retired(folder, &names(&kept)).expect("removed");
+        let removed = remove_retired(folder, &names(&current)).expect("removed");
         assert_eq!(removed.len(), 3, "{removed:?}");
         assert!(names(&replaced).iter().all(|name| removed.contains(name)));
-        let left = all(folder).into_iter();
-        let left = left.map(|(_, description)| description.manifest.step);
-        assert_eq!(left.collect::<Vec<_>>(), [Step(25)]);
+        let remaining = read_all(folder).into_iter();
+        let remaining = remaining.map(|(_, description)| description.manifest.step);
+        assert_eq!(remaining.collect::<Vec<_>>(), [Step(25)]);
     }
 }

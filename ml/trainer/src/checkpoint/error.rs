@@ -79,14 +79,14 @@ pub enum CheckpointError {
     },
     /// The file belongs to a different job, model, optimizer or step.
     #[error(
-        "the {file} file does not match the state being restored: {what} is {found}, \
+        "the {file} file does not match the state being restored: {property} is {found}, \
          expected {expected}"
     )]
     Mismatch {
         /// The file's logical name.
         file: String,
         /// The property that differs.
-        what: String,
+        property: String,
         /// The property's value in the state being restored.
         expected: String,
         /// The property's value in the file.

@@ -1,7 +1,8 @@
 //! Durable writing, verified reading and cleanup of checkpoint files in a folder.
 //!
 //! ```text
-//! publish:  .NAME.PID-N.tmp --write, fsync--> --link, never replacing--> NAME --fsync folder--> durable
+//! publish:  .NAME.PID-N.tmp --write, fsync--> --link, never replacing--> NAME --fsync folder-->
+//! durable
 //!                                         or --rename, never replacing-->
 //! ```
 //! The rename is the fallback for file systems without hard links (FAT, many FUSE mounts).
@@ -68,11 +69,11 @@ impl<'a> From<&'a [u8]> for File<'a> {
 /// Computes the name, size and hash of a file.
 #[must_use]
 pub fn file_ref(step: Step, content: Content, file: &File<'_>) -> FileRef {
-    named(step, &content.to_string(), SUFFIX, file)
+    named_file_ref(step, &content.to_string(), SUFFIX, file)
 }
 
 /// Like [`file_ref`], for any logical name and suffix.
-pub(super) fn named(step: Step, logical: &str, suffix: &str, file: &File<'_>) -> FileRef {
+pub(super) fn named_file_ref(step: Step, logical: &str, suffix: &str, file: &File<'_>) -> FileRef {
     let mut hasher = blake3::Hasher::new();
     for part in &file.0 {
         hasher.update(part);
@@ -100,7 +101,7 @@ pub(super) fn publish_as(
         .and_then(|()| link_new(&temporary, &path));
     let removed = fs::remove_file(&temporary);
     if !linked? {
-        read_checked(folder, file, copied)?;
+        read_checked(folder, file, read_to_memory)?;
     }
     if let Err(error) = removed
         && error.kind() != io::ErrorKind::NotFound
@@ -178,7 +179,7 @@ fn write_durably(mut file: fs::File, content: &File<'_>) -> io::Result<()> {
 
 /// Hard-links `from` to `to`, or renames it as a fallback. Returns `false` if `to` already exists.
 fn link_new(from: &Path, to: &Path) -> Result<bool, CheckpointError> {
-    let is_new = |done: io::Result<()>| match done {
+    let is_new = |result: io::Result<()>| match result {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
         Err(error) => Err(error),
@@ -205,18 +206,24 @@ pub(super) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Memory-maps one checkpoint file and verifies it like [`read_verified`]. Mapping lets a rank read
-/// its part of a file that is larger than its memory. `all` lists the checkpoint's files.
+/// its part of a file that is larger than its memory. `checkpoint_files` lists the checkpoint's
+/// files.
 ///
 /// # Errors
 /// Returns the same errors as [`read_verified`], except that a missing file is
-/// [`CheckpointError::Gone`] if other files in `all` exist. In that case the file was deleted,
-/// whereas a missing folder may only be unreachable.
-pub fn read_part(folder: &Path, file: &FileRef, all: &[FileRef]) -> Result<Bytes, CheckpointError> {
+/// [`CheckpointError::Gone`] if other files in `checkpoint_files` exist. In that case the file was
+/// deleted, whereas a missing folder may only be unreachable.
+pub fn read_part(
+    folder: &Path,
+    file: &FileRef,
+    checkpoint_files: &[FileRef],
+) -> Result<Bytes, CheckpointError> {
     let is_present =
-        |other: &FileRef| step_of(&other.name).is_some() && folder.join(&other.name).is_file();
-    match check_name(file).and_then(|()| read_checked(folder, file, mapped)) {
+        |other: &FileRef| parse_step(&other.name).is_some() && folder.join(&other.name).is_file();
+    match check_name(file).and_then(|()| read_checked(folder, file, map_file)) {
         Err(CheckpointError::Io { path, source, .. })
-            if source.kind() == io::ErrorKind::NotFound && all.iter().any(is_present) =>
+            if source.kind() == io::ErrorKind::NotFound
+                && checkpoint_files.iter().any(is_present) =>
         {
             Err(CheckpointError::Gone { path })
         }
@@ -231,12 +238,12 @@ pub fn read_part(folder: &Path, file: &FileRef, all: &[FileRef]) -> Result<Bytes
 /// its size or hash differs from the recorded one.
 pub fn read_verified(folder: &Path, file: &FileRef) -> Result<Vec<u8>, CheckpointError> {
     check_name(file)?;
-    read_checked(folder, file, copied).map(Vec::from)
+    read_checked(folder, file, read_to_memory).map(Vec::from)
 }
 
 /// Validates a file name before it is joined to the folder, since it was received over the network.
 fn check_name(file: &FileRef) -> Result<(), CheckpointError> {
-    if step_of(&file.name).is_none() {
+    if parse_step(&file.name).is_none() {
         return Err(CheckpointError::BadName {
             name: file.name.clone(),
         });
@@ -245,22 +252,24 @@ fn check_name(file: &FileRef) -> Result<(), CheckpointError> {
 }
 
 /// Reads a file with the expected length `len`, plus one byte to detect a file that has grown.
-fn copied(file: fs::File, len: u64) -> io::Result<Bytes> {
+fn read_to_memory(file: fs::File, len: u64) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     file.take(len.saturating_add(1)).read_to_end(&mut bytes)?;
     Ok(bytes.into())
 }
 
-/// Memory-maps a file, falling back to [`copied`] if the file system does not support mapping.
+/// Memory-maps a file, falling back to [`read_to_memory`] if the file system does not support
+/// mapping.
 #[expect(
     unsafe_code,
     reason = "the compiler cannot check who else accesses a memory-mapped file"
 )]
-pub(super) fn mapped(file: fs::File, len: u64) -> io::Result<Bytes> {
+pub(super) fn map_file(file: fs::File, len: u64) -> io::Result<Bytes> {
     // SAFETY: checkpoint and model files are never modified once published, only unlinked or
     // replaced.
     let map = unsafe { memmap2::Mmap::map(&file) };
-    map.map(Bytes::from_owner).or_else(|_| copied(file, len))
+    map.map(Bytes::from_owner)
+        .or_else(|_| read_to_memory(file, len))
 }
 
 /// Loads a file and verifies its size and hash against `file`. The name must already be validated.
@@ -308,26 +317,26 @@ pub fn check_writable(folder: &Path) -> Result<(), CheckpointError> {
     while !existing.as_os_str().is_empty()
         && fs::symlink_metadata(existing)
             .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        && let Some(above) = existing.parent()
+        && let Some(parent) = existing.parent()
     {
-        existing = above;
+        existing = parent;
     }
     let existing = if existing.as_os_str().is_empty() {
         Path::new(".")
     } else {
         existing
     };
-    let rejected = io_error("write checkpoints into", folder);
+    let write_error = io_error("write checkpoints into", folder);
     let (probe, _file) =
         create_temporary(existing, "muster-probe").map_err(|error| match error {
-            CheckpointError::Io { source, .. } => rejected(source),
+            CheckpointError::Io { source, .. } => write_error(source),
             other => other,
         })?;
-    fs::remove_file(&probe).map_err(rejected)
+    fs::remove_file(&probe).map_err(write_error)
 }
 
-/// Removes checkpoint files that no manifest refers to: those that are not in `keep` and whose step
-/// is at most the newest step in `keep`.
+/// Removes checkpoint files that no manifest refers to: those that are not in `referenced` and
+/// whose step is at most the newest step in `referenced`.
 ///
 /// Files of later steps may belong to a checkpoint in progress, so they are kept unless their
 /// history has been superseded. Temporary files from interrupted writes are removed once their step
@@ -336,23 +345,26 @@ pub fn check_writable(folder: &Path) -> Result<(), CheckpointError> {
 ///
 /// # Errors
 /// Returns an error if the folder cannot be read or a file cannot be removed.
-pub fn remove_retired(folder: &Path, keep: &[String]) -> Result<Vec<String>, CheckpointError> {
-    let Some(newest) = keep.iter().filter_map(|name| step_of(name)).max() else {
+pub fn remove_retired(
+    folder: &Path,
+    referenced: &[String],
+) -> Result<Vec<String>, CheckpointError> {
+    let Some(newest) = referenced.iter().filter_map(|name| parse_step(name)).max() else {
         return Ok(Vec::new());
     };
-    let is_kept = |name: &str| keep.iter().any(|kept| kept == name);
-    let mut retired = retired_descriptions(folder, newest, is_kept);
+    let is_referenced = |name: &str| referenced.iter().any(|other| other == name);
+    let mut stale = stale_descriptions(folder, newest, is_referenced);
     for entry in fs::read_dir(folder).map_err(io_error("list", folder))? {
         let name = entry.map_err(io_error("list", folder))?.file_name();
         // Checkpoint file names are always valid UTF-8.
         let Some(name) = name.to_str() else { continue };
-        let is_file = step_of(name).is_some_and(|step| step <= newest) && !is_kept(name);
-        let is_left_over = step_of_temporary(name).is_some_and(|step| step < newest);
-        if is_file || is_left_over {
-            retired.insert(name.to_owned());
+        let is_file = parse_step(name).is_some_and(|step| step <= newest) && !is_referenced(name);
+        let is_leftover = parse_temporary_step(name).is_some_and(|step| step < newest);
+        if is_file || is_leftover {
+            stale.insert(name.to_owned());
         }
     }
-    for name in &retired {
+    for name in &stale {
         let path = folder.join(name);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -362,39 +374,40 @@ pub fn remove_retired(folder: &Path, keep: &[String]) -> Result<Vec<String>, Che
             _ => {}
         }
     }
-    Ok(retired.into_iter().collect())
+    Ok(stale.into_iter().collect())
 }
 
 /// Returns the descriptions of checkpoints whose files are not all kept, and the data files of
 /// checkpoints from a superseded history.
-fn retired_descriptions(
+fn stale_descriptions(
     folder: &Path,
     newest: u64,
-    is_kept: impl Fn(&str) -> bool,
+    is_referenced: impl Fn(&str) -> bool,
 ) -> BTreeSet<String> {
-    let descriptions = description::all(folder);
+    let descriptions = description::read_all(folder);
     let is_current = |description: &Description| {
         let mut files = description.manifest.files.iter();
-        files.all(|file| is_kept(&file.name))
+        files.all(|file| is_referenced(&file.name))
     };
     let all = || descriptions.iter();
     let current = all().filter(|(_, description)| is_current(description));
     let histories = current.map(|(_, description)| description.manifest.history);
-    let present = histories.max();
-    let mut retired = BTreeSet::new();
+    let current_history = histories.max();
+    let mut stale = BTreeSet::new();
     for (name, description) in all().filter(|(_, description)| !is_current(description)) {
         let manifest = &description.manifest;
-        let is_superseded = present.is_some_and(|present| manifest.history < present);
+        let is_superseded =
+            current_history.is_some_and(|current_history| manifest.history < current_history);
         if is_superseded || manifest.step.0 <= newest {
-            retired.insert(name.clone());
+            stale.insert(name.clone());
         }
         if is_superseded {
             let files = manifest.files.iter().map(|file| &file.name);
-            let files = files.filter(|name| step_of(name).is_some() && !is_kept(name));
-            retired.extend(files.cloned());
+            let files = files.filter(|name| parse_step(name).is_some() && !is_referenced(name));
+            stale.extend(files.cloned());
         }
     }
-    retired
+    stale
 }
 
 impl Content {
@@ -405,14 +418,14 @@ impl Content {
     }
 }
 
-fn step_of(name: &str) -> Option<u64> {
+fn parse_step(name: &str) -> Option<u64> {
     parse(name).map(|(step, _)| step)
 }
 
 /// Parses the step and file kind from a name produced by [`publish`].
 pub(super) fn parse(name: &str) -> Option<(u64, Content)> {
     let (step, logical) = split_name(name, SUFFIX)?;
-    Some((step, Content::of_logical(logical)?))
+    Some((step, Content::from_logical_name(logical)?))
 }
 
 /// Parses the step and logical name from a name used with [`publish_as`].
@@ -420,14 +433,14 @@ pub(super) fn split_name<'a>(name: &'a str, suffix: &str) -> Option<(u64, &'a st
     let rest = name.strip_prefix("step-")?.strip_suffix(suffix)?;
     let mut parts = rest.split('-');
     let (step, logical, hash) = (parts.next()?, parts.next()?, parts.next()?);
-    let is_ours = parts.next().is_none()
+    let is_valid = parts.next().is_none()
         && step.len() >= 8
         && step.bytes().all(|byte| byte.is_ascii_digit())
         && hash.len() == HEX_DIGITS
         && hash
             .bytes()
             .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    let step = step.parse().ok().filter(|_| is_ours)?;
+    let step = step.parse().ok().filter(|_| is_valid)?;
     Some((step, logical))
 }
 
@@ -437,12 +450,12 @@ pub(super) fn short_hash(hash: &str) -> &str {
 }
 
 /// Parses the step from a name produced by [`temporary_name`].
-fn step_of_temporary(name: &str) -> Option<u64> {
+fn parse_temporary_step(name: &str) -> Option<u64> {
     let (name, _process) = name
         .strip_prefix('.')?
         .strip_suffix(".tmp")?
         .rsplit_once('.')?;
-    step_of(name).or_else(|| description::step_of(name))
+    parse_step(name).or_else(|| description::parse_step(name))
 }
 
 fn temporary_name(name: &str) -> String {

@@ -36,7 +36,7 @@ use crate::snapshot::Snapshot;
 
 pub(super) const VERSION: u32 = 1;
 pub(super) const METADATA_KEY: &str = "muster";
-pub(super) const BEST: &str = "best";
+pub(super) const BEST_VECTOR: &str = "best";
 
 /// The job and the history that a checkpoint belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ pub(super) struct Header {
 #[must_use]
 pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File<'a> {
     let layout = &snapshot.layout;
-    let vectors = snapshot.optimizer.vectors;
+    let vectors = snapshot.optimizer.vector_names;
     let mut tensors: Vec<Named<'a>> = match content {
         Content::Params => {
             let arena = snapshot.arena.as_ref().expect("the parameters were copied");
@@ -84,24 +84,29 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
             entries.map(tensor).collect()
         }
         Content::Optimizer => {
-            let named = vectors.iter().enumerate().flat_map(|(number, vector)| {
+            let tensors = vectors.iter().enumerate().flat_map(|(index, vector)| {
                 entries_with_state(layout).map(move |entry| {
-                    let values =
-                        Cow::Owned(joined(layout, &snapshot.optimizer.segments, number, entry));
+                    let values = Cow::Owned(gather_entry(
+                        layout,
+                        &snapshot.optimizer.segments,
+                        index,
+                        entry,
+                    ));
                     Named::new(state_name(vector, entry), entry.shape.clone(), values)
                 })
             });
-            named.collect()
+            tensors.collect()
         }
-        Content::Segment(segment) => state_of(snapshot, segment).collect(),
+        Content::Segment(segment) => state_tensors(snapshot, segment).collect(),
         Content::Head => Vec::new(),
         Content::Partitioned(segment) => {
             let range = Cut::new(layout.len()).range(segment);
-            let parameters = tensors_of(layout, None, range, &snapshot.partitioned[&segment]);
-            parameters.chain(state_of(snapshot, segment)).collect()
+            let parameters =
+                split_into_tensors(layout, None, range, &snapshot.partitioned[&segment]);
+            parameters.chain(state_tensors(snapshot, segment)).collect()
         }
     };
-    tensors.extend(best_of(snapshot, content));
+    tensors.extend(best_tensors(snapshot, content));
     let header = Header {
         best: snapshot.best.as_ref().map(|(score, _)| *score),
         version: VERSION,
@@ -125,7 +130,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
 }
 
 /// Returns the tensors of the best parameters, which are stored with the optimizer state.
-fn best_of(snapshot: &Snapshot, content: Content) -> Vec<Named<'_>> {
+fn best_tensors(snapshot: &Snapshot, content: Content) -> Vec<Named<'_>> {
     let (layout, Some((_, segments))) = (&snapshot.layout, &snapshot.best) else {
         return Vec::new();
     };
@@ -134,16 +139,16 @@ fn best_of(snapshot: &Snapshot, content: Content) -> Vec<Named<'_>> {
         Content::Optimizer => {
             let tensor = |entry| {
                 Named::new(
-                    state_name(BEST, entry),
+                    state_name(BEST_VECTOR, entry),
                     entry.shape.clone(),
-                    joined(layout, segments, 0, entry).into(),
+                    gather_entry(layout, segments, 0, entry).into(),
                 )
             };
             layout.entries().iter().map(tensor).collect()
         }
-        Content::Segment(segment) | Content::Partitioned(segment) => tensors_of(
+        Content::Segment(segment) | Content::Partitioned(segment) => split_into_tensors(
             layout,
-            Some(BEST),
+            Some(BEST_VECTOR),
             Cut::new(layout.len()).range(segment),
             &segments[&segment],
         )
@@ -157,53 +162,55 @@ fn entries_with_state(layout: &Layout) -> impl Iterator<Item = &Entry> {
 }
 
 /// Returns the tensors of one segment of the optimizer state.
-fn state_of(snapshot: &Snapshot, segment: u32) -> impl Iterator<Item = Named<'_>> {
+fn state_tensors(snapshot: &Snapshot, segment: u32) -> impl Iterator<Item = Named<'_>> {
     let (layout, state) = (&snapshot.layout, &snapshot.optimizer);
     let range = Cut::new(layout.len()).range(segment);
     let parts = state
-        .vectors
+        .vector_names
         .iter()
         .zip(state.segments[&segment].chunks(range.len().max(1)));
-    parts.flat_map(move |(vector, values)| tensors_of(layout, Some(vector), range.clone(), values))
+    parts.flat_map(move |(vector, values)| {
+        split_into_tensors(layout, Some(vector), range.clone(), values)
+    })
 }
 
-/// Splits `values`, the elements `range` of a vector, into named tensors.
-fn tensors_of<'a>(
+/// Splits `values`, the elements in `range` of a vector, into named tensors.
+fn split_into_tensors<'a>(
     layout: &'a Layout,
     vector: Option<&'a str>,
     range: Range<usize>,
     values: &'a [f32],
 ) -> impl Iterator<Item = Named<'a>> {
     let start = range.start;
-    pieces(layout, vector, range).map(move |piece| {
-        let values = Cow::Borrowed(&values[piece.inside.start - start..piece.inside.end - start]);
-        Named::new(piece.name(), piece.shape(), values)
+    tensor_slices(layout, vector, range).map(move |slice| {
+        let values = Cow::Borrowed(&values[slice.overlap.start - start..slice.overlap.end - start]);
+        Named::new(slice.name(), slice.shape(), values)
     })
 }
 
 /// The part of an entry that a file stores as one tensor.
-pub(super) struct Piece<'a> {
+pub(super) struct TensorSlice<'a> {
     entry: &'a Entry,
     /// The name of the optimizer state vector; `None` for parameters.
     vector: Option<&'a str>,
     /// The part's element range in the arena.
-    pub(super) inside: Range<usize>,
+    pub(super) overlap: Range<usize>,
 }
 
-/// Lists the tensors of a file that stores the elements `range` of a vector.
-pub(super) fn pieces<'a>(
+/// Lists the tensors of a file that stores the elements in `range` of a vector.
+pub(super) fn tensor_slices<'a>(
     layout: &'a Layout,
     vector: Option<&'a str>,
     range: Range<usize>,
-) -> impl Iterator<Item = Piece<'a>> {
+) -> impl Iterator<Item = TensorSlice<'a>> {
     let entries = layout.entries_in(range);
-    let pieces = entries.map(move |(entry, inside)| Piece {
+    let tensor_slices = entries.map(move |(entry, overlap)| TensorSlice {
         entry,
         vector,
-        inside,
+        overlap,
     });
-    pieces.filter(|piece| {
-        matches!(piece.vector, None | Some(BEST)) || piece.entry.group != Group::Buffer
+    tensor_slices.filter(|slice| {
+        matches!(slice.vector, None | Some(BEST_VECTOR)) || slice.entry.group != Group::Buffer
     })
 }
 
@@ -211,9 +218,9 @@ fn state_name(vector: &str, entry: &Entry) -> String {
     format!("{vector}.{}", entry.name)
 }
 
-impl Piece<'_> {
-    fn is_whole(&self) -> bool {
-        self.inside == self.entry.range()
+impl TensorSlice<'_> {
+    fn covers_entry(&self) -> bool {
+        self.overlap == self.entry.range()
     }
 
     pub(super) fn name(&self) -> String {
@@ -221,39 +228,41 @@ impl Piece<'_> {
             Some(vector) => state_name(vector, self.entry),
             None => self.entry.name.clone(),
         };
-        if self.is_whole() {
+        if self.covers_entry() {
             return name;
         }
         let offset = self.entry.offset;
-        let (start, end) = (self.inside.start - offset, self.inside.end - offset);
+        let (start, end) = (self.overlap.start - offset, self.overlap.end - offset);
         format!("{name}[{start}..{end}]")
     }
 
     pub(super) fn shape(&self) -> Vec<usize> {
-        if self.is_whole() {
+        if self.covers_entry() {
             self.entry.shape.clone()
         } else {
-            vec![self.inside.len()]
+            vec![self.overlap.len()]
         }
     }
 }
 
 /// Gathers an entry's values in one optimizer state vector from all segments.
-fn joined(
+fn gather_entry(
     layout: &Layout,
     values: &BTreeMap<u32, Vec<f32>>,
     vector: usize,
     entry: &Entry,
 ) -> Vec<f32> {
-    let cut = Cut::new(layout.len());
+    let segment_layout = Cut::new(layout.len());
     let parts = segments::all().flat_map(|segment| {
-        let own = cut.range(segment);
-        let inside = own.start.max(entry.range().start)..own.end.min(entry.range().end);
-        let at = vector * own.len();
-        let inside = inside.start.saturating_sub(own.start)..inside.end.saturating_sub(own.start);
-        match inside.is_empty() {
+        let segment_range = segment_layout.range(segment);
+        let overlap =
+            segment_range.start.max(entry.range().start)..segment_range.end.min(entry.range().end);
+        let offset = vector * segment_range.len();
+        let overlap = overlap.start.saturating_sub(segment_range.start)
+            ..overlap.end.saturating_sub(segment_range.start);
+        match overlap.is_empty() {
             true => &[],
-            false => &values[&segment][at + inside.start..at + inside.end],
+            false => &values[&segment][offset + overlap.start..offset + overlap.end],
         }
     });
     parts.copied().collect()

@@ -1,6 +1,8 @@
 //! Reads any part of the training state from checkpoint files, regardless of how it was sharded
 //! when written. The files are treated as untrusted input, and only the requested values are
 //! copied.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,7 +11,7 @@ use muster_cluster::Step;
 use safetensors::tensor::{SafeTensors, TensorView};
 use serde::Deserialize;
 
-use super::format::{BEST, Header, METADATA_KEY, Piece, VERSION, pieces};
+use super::format::{BEST_VECTOR, Header, METADATA_KEY, TensorSlice, VERSION, tensor_slices};
 use super::{CheckpointError, Content, Files};
 use crate::arena::Layout;
 use crate::segments::{self, Cut};
@@ -24,7 +26,7 @@ pub(crate) struct Reader<'a> {
     files: &'a Files,
     layout: &'a Layout,
     /// The `params` or `head` file.
-    first: ParsedFile<'a>,
+    primary: ParsedFile<'a>,
     trace: [u8; 32],
 }
 
@@ -36,7 +38,7 @@ impl<'a> Reader<'a> {
         identity: &str,
     ) -> Result<Self, CheckpointError> {
         let is_partitioned = files.contains_key(&Content::Head.to_string());
-        let first = ParsedFile::of(
+        let primary = ParsedFile::from_files(
             files,
             if is_partitioned {
                 Content::Head
@@ -44,14 +46,14 @@ impl<'a> Reader<'a> {
                 Content::Params
             },
         )?;
-        first.expect("the identity", identity, &first.header.identity)?;
-        let Header { step, trace, .. } = &first.header;
+        primary.check_equal("the identity", identity, &primary.header.identity)?;
+        let Header { step, trace, .. } = &primary.header;
         if *step > MAX_STEP {
-            return Err(first.malformed(format!("step {step} exceeds the maximum of {MAX_STEP}")));
+            return Err(primary.malformed(format!("step {step} exceeds the maximum of {MAX_STEP}")));
         }
         let trace = blake3::Hash::from_hex(trace)
-            .map_err(|_| first.malformed(format!("the trace {trace:?} is not 64 hex digits")))?;
-        first.expect_count(if is_partitioned {
+            .map_err(|_| primary.malformed(format!("the trace {trace:?} is not 64 hex digits")))?;
+        primary.check_tensor_count(if is_partitioned {
             0
         } else {
             layout.entries().len()
@@ -59,33 +61,36 @@ impl<'a> Reader<'a> {
         Ok(Self {
             files,
             layout,
-            first,
+            primary,
             trace: trace.into(),
         })
     }
 
     pub(crate) fn head(&self) -> Head {
         Head {
-            step: Step(self.first.header.step),
+            step: Step(self.primary.header.step),
             trace: self.trace,
-            best: self.first.header.best,
+            best: self.primary.header.best,
         }
     }
 
-    /// Reads the elements `wanted` of the arena.
-    pub(crate) fn parameters(&self, wanted: Range<usize>) -> Result<Vec<f32>, CheckpointError> {
-        let (layout, mut values) = (self.layout, vec![0.0; wanted.len()]);
-        if self.first.file == Content::Params {
-            self.first
-                .read(pieces(layout, None, 0..layout.len()), &wanted, &mut values)?;
+    /// Reads the `requested` range of the arena.
+    pub(crate) fn parameters(&self, requested: Range<usize>) -> Result<Vec<f32>, CheckpointError> {
+        let (layout, mut values) = (self.layout, vec![0.0; requested.len()]);
+        if self.primary.file == Content::Params {
+            self.primary.read(
+                tensor_slices(layout, None, 0..layout.len()),
+                &requested,
+                &mut values,
+            )?;
             return Ok(values);
         }
         for segment in segments::all() {
             let range = Cut::new(layout.len()).range(segment);
-            if !common(&range, &wanted).is_empty() {
+            if !intersect(&range, &requested).is_empty() {
                 self.open(Content::Partitioned(segment))?.read(
-                    pieces(layout, None, range),
-                    &wanted,
+                    tensor_slices(layout, None, range),
+                    &requested,
                     &mut values,
                 )?;
             }
@@ -93,57 +98,68 @@ impl<'a> Reader<'a> {
         Ok(values)
     }
 
-    /// Reads the segments `kept` of an optimizer state whose vectors are named `vectors`.
+    /// Reads the segments in `indices` from an optimizer state whose vectors are named `vectors`.
     pub(crate) fn segments(
         &self,
         vectors: &[&str],
-        kept: &[u32],
+        indices: &[u32],
     ) -> Result<Vec<(u32, Vec<f32>)>, CheckpointError> {
-        self.read_vectors(vectors, vectors, kept)
+        self.read_vectors(vectors, vectors, indices)
     }
 
-    /// Reads the best parameters of the segments `kept`, which are stored with the optimizer state
-    /// `vectors`.
+    /// Reads the best parameters of the segments in `indices`, which are stored with the optimizer
+    /// state `vectors`.
     pub(crate) fn best(
         &self,
         vectors: &[&str],
-        kept: &[u32],
+        indices: &[u32],
     ) -> Result<Vec<(u32, Vec<f32>)>, CheckpointError> {
-        self.read_vectors(vectors, &[BEST], kept)
+        self.read_vectors(vectors, &[BEST_VECTOR], indices)
     }
 
     fn read_vectors(
         &self,
-        of_optimizer: &[&str],
+        optimizer_vectors: &[&str],
         vectors: &[&str],
-        kept: &[u32],
+        indices: &[u32],
     ) -> Result<Vec<(u32, Vec<f32>)>, CheckpointError> {
-        let all = [
-            of_optimizer,
-            self.first.header.best.map(|_| BEST).as_slice(),
+        let stored_vectors = [
+            optimizer_vectors,
+            self.primary.header.best.map(|_| BEST_VECTOR).as_slice(),
         ]
         .concat();
         let layout = self.layout;
-        let is_whole = self.files.contains_key(&Content::Optimizer.to_string());
-        let whole = is_whole
+        let is_single_file = self.files.contains_key(&Content::Optimizer.to_string());
+        let single_file = is_single_file
             .then(|| self.open(Content::Optimizer))
             .transpose()?;
-        if let Some(whole) = &whole {
-            whole.expect_count(
-                all.iter()
-                    .flat_map(|vector| pieces(layout, Some(vector), 0..layout.len()))
+        if let Some(single_file) = &single_file {
+            single_file.check_tensor_count(
+                stored_vectors
+                    .iter()
+                    .flat_map(|vector| tensor_slices(layout, Some(vector), 0..layout.len()))
                     .count(),
             )?;
         }
-        let segments = kept.iter().map(|&segment| {
-            let wanted = Cut::new(layout.len()).range(segment);
-            let (file, range) = match &whole {
-                Some(whole) => (whole, 0..layout.len()),
-                None => (&self.open_segment(segment, &all)?, wanted.clone()),
+        let segments = indices.iter().map(|&segment| {
+            let requested = Cut::new(layout.len()).range(segment);
+            let (file, range) = match &single_file {
+                Some(single_file) => (single_file, 0..layout.len()),
+                None => (
+                    &self.open_segment(segment, &stored_vectors)?,
+                    requested.clone(),
+                ),
             };
-            let mut values = vec![0.0; wanted.len() * vectors.len()];
-            for (vector, values) in vectors.iter().zip(values.chunks_mut(wanted.len().max(1))) {
-                file.read(pieces(layout, Some(vector), range.clone()), &wanted, values)?;
+            let mut values = vec![0.0; requested.len() * vectors.len()];
+            for (vector, values) in vectors
+                .iter()
+                .zip(values.chunks_mut(requested.len().max(1)))
+            {
+                file.read(
+                    tensor_slices(layout, Some(vector), range.clone()),
+                    &requested,
+                    values,
+                )?;
             }
             Ok((segment, values))
         });
@@ -156,19 +172,19 @@ impl<'a> Reader<'a> {
         vectors: &[&str],
     ) -> Result<ParsedFile<'a>, CheckpointError> {
         let count = |vector| {
-            pieces(
+            tensor_slices(
                 self.layout,
                 vector,
                 Cut::new(self.layout.len()).range(segment),
             )
             .count()
         };
-        let (content, num_parameters) = match self.first.file {
+        let (content, num_parameters) = match self.primary.file {
             Content::Head => (Content::Partitioned(segment), count(None)),
             _ => (Content::Segment(segment), 0),
         };
         let file = self.open(content)?;
-        file.expect_count(
+        file.check_tensor_count(
             num_parameters
                 + vectors
                     .iter()
@@ -179,14 +195,14 @@ impl<'a> Reader<'a> {
     }
 
     fn open(&self, content: Content) -> Result<ParsedFile<'a>, CheckpointError> {
-        let file = ParsedFile::of(self.files, content)?;
-        file.expect_same_state(&self.first.header)?;
+        let file = ParsedFile::from_files(self.files, content)?;
+        file.check_same_checkpoint(&self.primary.header)?;
         Ok(file)
     }
 }
 
-fn common(one: &Range<usize>, other: &Range<usize>) -> Range<usize> {
-    one.start.max(other.start)..one.end.min(other.end)
+fn intersect(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
+    a.start.max(b.start)..a.end.min(b.end)
 }
 
 /// Returns the bytes of one tensor in the `params` file.
@@ -205,7 +221,7 @@ struct ParsedFile<'a> {
 }
 
 impl<'a> ParsedFile<'a> {
-    fn of(files: &'a Files, content: Content) -> Result<Self, CheckpointError> {
+    fn from_files(files: &'a Files, content: Content) -> Result<Self, CheckpointError> {
         let file = content.to_string();
         Self::new(
             content,
@@ -236,7 +252,7 @@ impl<'a> ParsedFile<'a> {
         if version != VERSION {
             return Err(CheckpointError::Mismatch {
                 file: file.to_string(),
-                what: "the format version".to_owned(),
+                property: "the format version".to_owned(),
                 expected: VERSION.to_string(),
                 found: version.to_string(),
             });
@@ -251,22 +267,28 @@ impl<'a> ParsedFile<'a> {
         })
     }
 
-    /// Checks that this file belongs to the same checkpoint as the header `first`.
-    fn expect_same_state(&self, first: &Header) -> Result<(), CheckpointError> {
-        let own = &self.header;
+    /// Checks that this file belongs to the same checkpoint as the header `primary`.
+    fn check_same_checkpoint(&self, primary: &Header) -> Result<(), CheckpointError> {
+        let header = &self.header;
         let pairs = [
-            ("the identity", first.identity.clone(), &own.identity),
-            ("the job", first.job.clone(), &own.job),
+            ("the identity", primary.identity.clone(), &header.identity),
+            ("the job", primary.job.clone(), &header.job),
             (
                 "the history",
-                first.history.to_string(),
-                &own.history.to_string(),
+                primary.history.to_string(),
+                &header.history.to_string(),
             ),
-            ("the step", first.step.to_string(), &own.step.to_string()),
-            ("the trace", first.trace.clone(), &own.trace),
+            (
+                "the step",
+                primary.step.to_string(),
+                &header.step.to_string(),
+            ),
+            ("the trace", primary.trace.clone(), &header.trace),
         ];
         let mut pairs = pairs.into_iter();
-        pairs.try_for_each(|(what, expected, found)| self.expect(what, &expected, found))
+        pairs.try_for_each(|(property, expected, found)| {
+            self.check_equal(property, &expected, found)
+        })
     }
 
     fn malformed(&self, reason: String) -> CheckpointError {
@@ -276,42 +298,47 @@ impl<'a> ParsedFile<'a> {
         }
     }
 
-    fn expect(&self, what: &str, expected: &str, found: &str) -> Result<(), CheckpointError> {
+    fn check_equal(
+        &self,
+        property: &str,
+        expected: &str,
+        found: &str,
+    ) -> Result<(), CheckpointError> {
         if expected == found {
             return Ok(());
         }
-        let [what, expected, found] = [what, expected, found].map(str::to_owned);
+        let [property, expected, found] = [property, expected, found].map(str::to_owned);
         Err(CheckpointError::Mismatch {
             file: self.file.to_string(),
-            what,
+            property,
             expected,
             found,
         })
     }
 
-    fn expect_count(&self, expected: usize) -> Result<(), CheckpointError> {
-        self.expect(
+    fn check_tensor_count(&self, expected: usize) -> Result<(), CheckpointError> {
+        self.check_equal(
             "the number of tensors",
             &expected.to_string(),
             &self.tensors.len().to_string(),
         )
     }
 
-    /// Copies the parts of `tensors` that overlap the arena range `wanted` into `out`.
+    /// Copies the parts of `tensors` that overlap the arena range `requested` into `out`.
     fn read<'b>(
         &self,
-        tensors: impl Iterator<Item = Piece<'b>>,
-        wanted: &Range<usize>,
+        tensors: impl Iterator<Item = TensorSlice<'b>>,
+        requested: &Range<usize>,
         out: &mut [f32],
     ) -> Result<(), CheckpointError> {
-        for piece in tensors {
-            let inside = common(&piece.inside, wanted);
-            if inside.is_empty() {
+        for slice in tensors {
+            let overlap = intersect(&slice.overlap, requested);
+            if overlap.is_empty() {
                 continue;
             }
             let values =
-                &self.values(&piece.name(), &piece.shape())?[inside.start - piece.inside.start..];
-            for (out, value) in out[inside.start - wanted.start..inside.end - wanted.start]
+                &self.values(&slice.name(), &slice.shape())?[overlap.start - slice.overlap.start..];
+            for (out, value) in out[overlap.start - requested.start..overlap.end - requested.start]
                 .iter_mut()
                 .zip(values)
             {
@@ -326,12 +353,12 @@ impl<'a> ParsedFile<'a> {
             .tensors
             .get(name)
             .ok_or_else(|| self.malformed(format!("it has no tensor {name:?}")))?;
-        self.expect(
+        self.check_equal(
             &format!("the type of {name}"),
             "F32",
             &format!("{:?}", tensor.dtype()),
         )?;
-        self.expect(
+        self.check_equal(
             &format!("the shape of {name}"),
             &format!("{shape:?}"),
             &format!("{:?}", tensor.shape()),

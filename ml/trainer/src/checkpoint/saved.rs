@@ -11,11 +11,11 @@ use muster_cluster::state::Manifest;
 use muster_cluster::{Step, error_chain};
 use safetensors::tensor::{Dtype, SafeTensors};
 
-use super::format::{BEST, METADATA_KEY};
+use super::format::{BEST_VECTOR, METADATA_KEY};
 use super::{Bytes, Card, CheckpointError, Content, Named, description, files, tensors};
 
 /// The metadata key in an exported file for the BLAKE3 hash of its card and tensors.
-const SEAL: &str = "muster.blake3";
+const HASH_KEY: &str = "muster.blake3";
 
 /// Selects the parameters to load from a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,10 +28,10 @@ pub enum Which {
 
 /// An error for a file that cannot be used as a model.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: {fault}", path.display())]
+#[error("{}: {reason}", path.display())]
 pub struct SavedError {
     path: PathBuf,
-    fault: String,
+    reason: String,
 }
 
 /// A model loaded from one or more files.
@@ -51,7 +51,7 @@ pub struct SavedModel {
 pub struct Stored {
     /// The tensor's shape.
     pub shape: Vec<usize>,
-    kind: Dtype,
+    dtype: Dtype,
     parts: Vec<Bytes>,
 }
 
@@ -59,14 +59,14 @@ impl Stored {
     /// Returns the values as f32, in row-major order.
     #[must_use]
     pub fn values(&self) -> Vec<f32> {
-        fn read<const N: usize>(parts: &[Bytes], number: impl Fn([u8; N]) -> f32) -> Vec<f32> {
+        fn read<const N: usize>(parts: &[Bytes], decode: impl Fn([u8; N]) -> f32) -> Vec<f32> {
             let mut values = Vec::new();
             for part in parts {
-                values.extend(part.as_chunks().0.iter().copied().map(&number));
+                values.extend(part.as_chunks().0.iter().copied().map(&decode));
             }
             values
         }
-        match self.kind {
+        match self.dtype {
             Dtype::F16 => read(&self.parts, |bytes| f16::from_le_bytes(bytes).into()),
             Dtype::BF16 => read(&self.parts, |bytes| bf16::from_le_bytes(bytes).into()),
             Dtype::F64 => read(&self.parts, |bytes| f64::from_le_bytes(bytes) as f32),
@@ -78,7 +78,7 @@ impl Stored {
         let expected = self
             .shape
             .iter()
-            .try_fold(self.kind.bitsize() / 8, |bytes, size| {
+            .try_fold(self.dtype.bitsize() / 8, |bytes, size| {
                 bytes.checked_mul(*size)
             });
         expected == Some(self.parts.iter().map(Bytes::len).sum())
@@ -92,22 +92,22 @@ impl SavedModel {
     /// Returns an error if no model is found, or if it is truncated or modified.
     pub fn open(path: &Path, which: Which) -> Result<Self, SavedError> {
         let opened = if path.is_dir() {
-            Self::of_folder(path, which)
+            Self::from_folder(path, which)
         } else {
-            Self::of_file(path)
+            Self::from_file(path)
         };
-        opened.map_err(|fault| SavedError {
+        opened.map_err(|reason| SavedError {
             path: path.to_owned(),
-            fault,
+            reason,
         })
     }
 
     /// Creates an error that names the model's path.
     #[must_use]
-    pub fn fault(&self, fault: impl std::fmt::Display) -> SavedError {
+    pub fn fault(&self, reason: impl std::fmt::Display) -> SavedError {
         SavedError {
             path: self.path.clone(),
-            fault: fault.to_string(),
+            reason: reason.to_string(),
         }
     }
 
@@ -115,31 +115,32 @@ impl SavedModel {
     /// across files.
     #[must_use]
     pub fn digest(&self) -> String {
-        self.seal("")
+        self.hash_with_card("")
     }
 
-    fn seal(&self, card: &str) -> String {
-        let mut seal = Seal::new(card);
+    fn hash_with_card(&self, card: &str) -> String {
+        let mut hasher = ModelHasher::new(card);
         for (name, tensor) in &self.tensors {
-            seal.add(name, &tensor.shape, &tensor.parts);
+            hasher.add(name, &tensor.shape, &tensor.parts);
         }
-        seal.hex()
+        hasher.hex()
     }
 
-    fn of_file(path: &Path) -> Result<Self, String> {
+    fn from_file(path: &Path) -> Result<Self, String> {
         let unreadable = |error| format!("{error}; expected a model file");
-        let kind = fs::metadata(path).map_err(unreadable)?;
-        if !kind.is_file() {
+        let file_info = fs::metadata(path).map_err(unreadable)?;
+        if !file_info.is_file() {
             return Err("this is a pipe or a device; expected a model file".to_owned());
         }
         let bytes = fs::File::open(path)
-            .and_then(|file| files::mapped(file, kind.len()))
+            .and_then(|file| files::map_file(file, file_info.len()))
             .map_err(unreadable)?;
         let (metadata, tensors) = parse(&bytes)?;
-        let (is_checkpoint, seal) = (metadata.contains_key(METADATA_KEY), metadata.get(SEAL));
+        let (is_checkpoint, recorded_hash) =
+            (metadata.contains_key(METADATA_KEY), metadata.get(HASH_KEY));
         let text = metadata
             .get(Card::KEY)
-            .filter(|_| is_checkpoint || seal.is_some());
+            .filter(|_| is_checkpoint || recorded_hash.is_some());
         let mut model = Self {
             path: path.to_owned(),
             card: None,
@@ -147,8 +148,10 @@ impl SavedModel {
             tensors,
         };
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let is_unchanged = match (seal, files::parse(&name)) {
-            (Some(seal), _) => *seal == model.seal(text.map_or("", String::as_str)),
+        let is_unchanged = match (recorded_hash, files::parse(&name)) {
+            (Some(recorded_hash), _) => {
+                *recorded_hash == model.hash_with_card(text.map_or("", String::as_str))
+            }
             (None, Some((step, Content::Params))) => {
                 files::file_ref(Step(step), Content::Params, &bytes[..].into()).name == name
             }
@@ -168,7 +171,7 @@ impl SavedModel {
                     .to_owned(),
             );
         }
-        model.card = text.map(|text| Card::of_json(text)).transpose()?;
+        model.card = text.map(|text| Card::from_json(text)).transpose()?;
         model.is_pytorch = model
             .card
             .as_ref()
@@ -176,18 +179,18 @@ impl SavedModel {
         Ok(model)
     }
 
-    fn of_folder(folder: &Path, which: Which) -> Result<Self, String> {
+    fn from_folder(folder: &Path, which: Which) -> Result<Self, String> {
         let newest = || {
-            let all = description::all(folder)
+            let manifests = description::read_all(folder)
                 .into_iter()
-                .map(|(_, one)| one.manifest);
-            all.max_by_key(|manifest| (manifest.history, manifest.step))
+                .map(|(_, description)| description.manifest);
+            manifests.max_by_key(|manifest| (manifest.history, manifest.step))
         };
         loop {
-            let none = "no checkpoint description found in this folder; use the folder that `muster \
+            let not_found = "no checkpoint description found in this folder; use the folder that `muster \
                  train` prints when it finishes";
-            let manifest = newest().ok_or(none)?;
-            let model = Self::of_checkpoint(folder, &manifest, which);
+            let manifest = newest().ok_or(not_found)?;
+            let model = Self::from_checkpoint(folder, &manifest, which);
             // A running job may have deleted this checkpoint in the meantime; if so, retry.
             if model.is_ok() || newest() == Some(manifest) {
                 return model;
@@ -195,9 +198,9 @@ impl SavedModel {
         }
     }
 
-    fn of_checkpoint(folder: &Path, manifest: &Manifest, which: Which) -> Result<Self, String> {
+    fn from_checkpoint(folder: &Path, manifest: &Manifest, which: Which) -> Result<Self, String> {
         // Files are sorted by name, so the parts of each tensor are read in order.
-        let read = |is_wanted: &dyn Fn(Content) -> bool| -> Result<Vec<Parsed>, String> {
+        let read = |is_wanted: &dyn Fn(Content) -> bool| -> Result<Vec<ParsedFile>, String> {
             let wanted = manifest
                 .files
                 .iter()
@@ -206,11 +209,11 @@ impl SavedModel {
             read.map(|bytes| parse(&bytes.map_err(|error| error_chain(&error))?))
                 .collect()
         };
-        let is_first = |content| matches!(content, Content::Params | Content::Head);
-        let (metadata, mut tensors) = read(&is_first)?.pop().unwrap_or_default();
+        let is_primary = |content| matches!(content, Content::Params | Content::Head);
+        let (metadata, mut tensors) = read(&is_primary)?.pop().unwrap_or_default();
         let mut card = metadata
             .get(Card::KEY)
-            .map(|text| Card::of_json(text))
+            .map(|text| Card::from_json(text))
             .transpose()?;
         if let Some(card) = &mut card {
             let mut prefix = String::new();
@@ -218,11 +221,12 @@ impl SavedModel {
                 .best
                 .filter(|best| which == Which::Best && best.step != card.step)
             {
-                (card.step, card.metrics, prefix) = (best.step, Some(best), format!("{BEST}."));
+                (card.step, card.metrics, prefix) =
+                    (best.step, Some(best), format!("{BEST_VECTOR}."));
                 tensors.clear();
             }
             if tensors.is_empty() {
-                tensors = join(read(&|content| !is_first(content))?, &prefix, card);
+                tensors = reassemble(read(&|content| !is_primary(content))?, &prefix, card);
             }
         }
         Ok(Self {
@@ -235,9 +239,9 @@ impl SavedModel {
 }
 
 /// The metadata and tensors of a file.
-type Parsed = (HashMap<String, String>, BTreeMap<String, Stored>);
+type ParsedFile = (HashMap<String, String>, BTreeMap<String, Stored>);
 
-fn parse(bytes: &Bytes) -> Result<Parsed, String> {
+fn parse(bytes: &Bytes) -> Result<ParsedFile, String> {
     let unreadable = |error| match bytes[..] {
         [b'P', b'K', 3, 4, ..] => {
             "this is a zip file, as written by torch.save; expected safetensors: save the \
@@ -253,11 +257,11 @@ fn parse(bytes: &Bytes) -> Result<Parsed, String> {
         _ => "not a safetensors file; expected a model written by `muster export`".to_owned(),
     };
     let (_, metadata) = SafeTensors::read_metadata(bytes).map_err(unreadable)?;
-    let all = SafeTensors::deserialize(bytes)
+    let views = SafeTensors::deserialize(bytes)
         .map_err(unreadable)?
         .tensors()
         .into_iter();
-    let floats = all.filter(|(_, view)| {
+    let floats = views.filter(|(_, view)| {
         matches!(
             view.dtype(),
             Dtype::F16 | Dtype::BF16 | Dtype::F32 | Dtype::F64
@@ -268,7 +272,7 @@ fn parse(bytes: &Bytes) -> Result<Parsed, String> {
             name,
             Stored {
                 shape: view.shape().to_vec(),
-                kind: view.dtype(),
+                dtype: view.dtype(),
                 parts: vec![bytes.slice_ref(view.data())],
             },
         )
@@ -281,8 +285,8 @@ fn parse(bytes: &Bytes) -> Result<Parsed, String> {
 
 /// Reassembles the parameters whose parts are stored in `files` under names that start with
 /// `prefix`.
-fn join(files: Vec<Parsed>, prefix: &str, card: &Card) -> BTreeMap<String, Stored> {
-    let mut whole = BTreeMap::new();
+fn reassemble(files: Vec<ParsedFile>, prefix: &str, card: &Card) -> BTreeMap<String, Stored> {
+    let mut tensors = BTreeMap::new();
     for (name, part) in files.into_iter().flat_map(|(_, tensors)| tensors) {
         let name = name
             .split('[')
@@ -291,24 +295,24 @@ fn join(files: Vec<Parsed>, prefix: &str, card: &Card) -> BTreeMap<String, Store
         if let Some((name, shape)) = name.and_then(|name| card.parameters.get_key_value(name)) {
             let empty = Stored {
                 shape: shape.clone(),
-                kind: Dtype::F32,
+                dtype: Dtype::F32,
                 parts: Vec::new(),
             };
-            whole
+            tensors
                 .entry(name.clone())
                 .or_insert(empty)
                 .parts
                 .extend(part.parts);
         }
     }
-    whole.retain(|_, tensor| tensor.is_complete());
-    whole
+    tensors.retain(|_, tensor| tensor.is_complete());
+    tensors
 }
 
 /// An integrity hash over a model card and tensors sorted by name.
-struct Seal(blake3::Hasher);
+struct ModelHasher(blake3::Hasher);
 
-impl Seal {
+impl ModelHasher {
     fn new(card: &str) -> Self {
         let mut hasher = blake3::Hasher::new();
         hasher.update(card.as_bytes());
@@ -339,11 +343,11 @@ pub fn export(
 ) -> Result<(), CheckpointError> {
     card.settings
         .retain(|key, _| !matches!(key.as_str(), "data.source" | "model.from"));
-    tensors.sort_by(|one, other| one.name.cmp(&other.name));
+    tensors.sort_by(|a, b| a.name.cmp(&b.name));
     let card = card.to_json();
-    let mut seal = Seal::new(&card);
+    let mut hasher = ModelHasher::new(&card);
     for tensor in &tensors {
-        seal.add(
+        hasher.add(
             &tensor.name,
             &tensor.shape,
             &[bytemuck::cast_slice::<f32, u8>(&tensor.values)],
@@ -351,6 +355,9 @@ pub fn export(
     }
     files::replace(
         path,
-        &tensors::file(&[(Card::KEY, card), (SEAL, seal.hex())].into(), tensors),
+        &tensors::file(
+            &[(Card::KEY, card), (HASH_KEY, hasher.hex())].into(),
+            tensors,
+        ),
     )
 }

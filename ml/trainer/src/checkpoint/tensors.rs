@@ -30,7 +30,7 @@ impl<'a> Named<'a> {
 
 /// Encodes a safetensors file, with the tensors sorted by name.
 pub(super) fn file<'a>(metadata: &BTreeMap<&str, String>, mut tensors: Vec<Named<'a>>) -> File<'a> {
-    tensors.sort_by(|one, other| one.name.cmp(&other.name));
+    tensors.sort_by(|a, b| a.name.cmp(&b.name));
     let (mut members, mut start) = (vec![format!(r#""__metadata__":{}"#, json!(metadata))], 0);
     for tensor in &tensors {
         let (name, shape, end) = (
@@ -45,10 +45,10 @@ pub(super) fn file<'a>(metadata: &BTreeMap<&str, String>, mut tensors: Vec<Named
     }
     let mut text = format!("{{{}}}", members.join(",")).into_bytes();
     text.resize(text.len().next_multiple_of(8), b' ');
-    let head = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
+    let header = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
     let values = tensors.into_iter().map(|tensor| match tensor.values {
         Cow::Borrowed(values) => Cow::Borrowed(bytemuck::cast_slice(values)),
         Cow::Owned(values) => Cow::Owned(bytemuck::cast_slice(&values).to_vec()),
     });
-    File::new(std::iter::once(Cow::Owned(head)).chain(values))
+    File::new(std::iter::once(Cow::Owned(header)).chain(values))
 }

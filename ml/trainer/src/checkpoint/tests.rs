@@ -42,7 +42,7 @@ fn snapshot() -> Snapshot {
         step: Step(7),
         trace: *blake3::hash(b"a trace").as_bytes(),
         arena: Some(numbers(0.25)),
-        optimizer: state_of(&layout, numbers),
+        optimizer: build_state(&layout, numbers),
         layout,
         facts: Facts::default(),
         card: None,
@@ -51,7 +51,7 @@ fn snapshot() -> Snapshot {
 }
 
 /// Builds optimizer state from `numbers`, with zeros for buffers.
-fn state_of(layout: &Layout, numbers: impl Fn(f32) -> Vec<f32>) -> State {
+fn build_state(layout: &Layout, numbers: impl Fn(f32) -> Vec<f32>) -> State {
     let vectors = [0.125, 0.5].map(|scale| {
         let mut values = numbers(scale);
         for entry in layout
@@ -63,15 +63,15 @@ fn state_of(layout: &Layout, numbers: impl Fn(f32) -> Vec<f32>) -> State {
         }
         values
     });
-    let cut = Cut::new(layout.len());
+    let segment_layout = Cut::new(layout.len());
     let segment = |segment| {
         let parts = vectors
             .iter()
-            .flat_map(|vector| &vector[cut.range(segment)]);
+            .flat_map(|vector| &vector[segment_layout.range(segment)]);
         (segment, parts.copied().collect())
     };
     State {
-        vectors: &VECTORS,
+        vector_names: &VECTORS,
         segments: segments::all().map(segment).collect(),
     }
 }
@@ -101,7 +101,7 @@ struct RestoredState {
     segments: BTreeMap<u32, Vec<f32>>,
 }
 
-fn decoded(params: &[u8], optimizer: &[u8]) -> Result<RestoredState, CheckpointError> {
+fn decode(params: &[u8], optimizer: &[u8]) -> Result<RestoredState, CheckpointError> {
     decode_for(&layout(), params, optimizer)
 }
 
@@ -114,10 +114,10 @@ fn decode_for(
         ("params".to_owned(), params.to_vec().into()),
         ("optimizer".to_owned(), optimizer.to_vec().into()),
     ]);
-    decode_kept(&files, layout, &snapshot().optimizer)
+    decode_segments(&files, layout, &snapshot().optimizer)
 }
 
-fn assert_is_the_snapshot(restored: &RestoredState) {
+fn assert_matches_snapshot(restored: &RestoredState) {
     let expected = snapshot();
     assert_eq!(
         (restored.head.step, restored.head.trace),
@@ -128,17 +128,20 @@ fn assert_is_the_snapshot(restored: &RestoredState) {
 }
 
 /// Decodes the files as a trainer that holds the segments of `state` would.
-fn decode_kept(
+fn decode_segments(
     files: &Files,
     layout: &Layout,
     state: &State,
 ) -> Result<RestoredState, CheckpointError> {
-    let kept: Vec<u32> = state.segments.keys().copied().collect();
+    let indices: Vec<u32> = state.segments.keys().copied().collect();
     let reader = Reader::new(files, layout, IDENTITY)?;
     Ok(RestoredState {
         head: reader.head(),
         arena: reader.parameters(0..layout.len())?,
-        segments: reader.segments(state.vectors, &kept)?.into_iter().collect(),
+        segments: reader
+            .segments(state.vector_names, &indices)?
+            .into_iter()
+            .collect(),
     })
 }
 
@@ -146,7 +149,7 @@ fn decode_kept(
 fn encoding_is_deterministic_and_round_trips() {
     let [params, optimizer] = files();
     assert_eq!([params.clone(), optimizer.clone()], files());
-    assert_is_the_snapshot(&decoded(&params, &optimizer).expect("a complete checkpoint"));
+    assert_matches_snapshot(&decode(&params, &optimizer).expect("a complete checkpoint"));
 }
 
 /// The recorded files pin the format. Regenerate them with `UPDATE_EXPECT=1` only for a new format
@@ -162,7 +165,7 @@ fn recorded_files_of_version_1_are_read_and_written() {
         }
     }
     let recorded = paths.map(|path| fs::read(path).expect("a recorded file"));
-    assert_is_the_snapshot(&decoded(&recorded[0], &recorded[1]).expect("a recorded checkpoint"));
+    assert_matches_snapshot(&decode(&recorded[0], &recorded[1]).expect("a recorded checkpoint"));
     assert_eq!(
         recorded,
         files(),
@@ -171,7 +174,7 @@ fn recorded_files_of_version_1_are_read_and_written() {
 }
 
 /// Returns a snapshot with entries larger than a segment, so that some end in the middle of one.
-fn large() -> Snapshot {
+fn large_snapshot() -> Snapshot {
     let mut layout = Layout::default();
     layout.push("fc1.weight", [50, 1000], Group::Weight);
     layout.push("norm.mean", [1500], Group::Buffer);
@@ -183,14 +186,14 @@ fn large() -> Snapshot {
     };
     Snapshot {
         arena: Some(numbers(0.25)),
-        optimizer: state_of(&layout, numbers),
+        optimizer: build_state(&layout, numbers),
         layout,
         ..snapshot()
     }
 }
 
-fn files_of(snapshot: &Snapshot, is_shared: bool) -> Files {
-    let files = Content::all(is_shared).into_iter();
+fn encode_files(snapshot: &Snapshot, is_sharded: bool) -> Files {
+    let files = Content::all(is_sharded).into_iter();
     files
         .map(|content| {
             (
@@ -203,13 +206,18 @@ fn files_of(snapshot: &Snapshot, is_shared: bool) -> Files {
 
 #[test]
 fn per_segment_files_hold_the_same_state_as_a_single_file() {
-    let snapshot = large();
-    let (per_segment, together) = (files_of(&snapshot, true), files_of(&snapshot, false));
-    for wanted in [segments::all().collect(), vec![3, 17, 31]] {
+    let snapshot = large_snapshot();
+    let (per_segment, single_file) = (
+        encode_files(&snapshot, true),
+        encode_files(&snapshot, false),
+    );
+    for requested in [segments::all().collect(), vec![3, 17, 31]] {
         let mut state = snapshot.optimizer.clone();
-        state.segments.retain(|segment, _| wanted.contains(segment));
-        for files in [&per_segment, &together] {
-            let read = decode_kept(files, &snapshot.layout, &state).expect("complete files");
+        state
+            .segments
+            .retain(|segment, _| requested.contains(segment));
+        for files in [&per_segment, &single_file] {
+            let read = decode_segments(files, &snapshot.layout, &state).expect("complete files");
             assert_eq!(read.segments, state.segments);
             assert_eq!(Some(&read.arena), snapshot.arena.as_ref());
         }
@@ -218,13 +226,13 @@ fn per_segment_files_hold_the_same_state_as_a_single_file() {
 
 #[test]
 fn partitioned_checkpoint_round_trips_and_each_segment_is_readable_alone() {
-    let mut snapshot = large();
-    let (arena, cut) = (
+    let mut snapshot = large_snapshot();
+    let (arena, segment_layout) = (
         snapshot.arena.take().expect("the snapshot has an arena"),
         segments::Cut::new(snapshot.layout.len()),
     );
     snapshot.partitioned = segments::all()
-        .map(|segment| (segment, arena[cut.range(segment)].to_vec()))
+        .map(|segment| (segment, arena[segment_layout.range(segment)].to_vec()))
         .collect();
     let file = |content: Content| {
         (
@@ -233,33 +241,34 @@ fn partitioned_checkpoint_round_trips_and_each_segment_is_readable_alone() {
         )
     };
     let mut files: Files = Content::all_partitioned().into_iter().map(file).collect();
-    let read = decode_kept(&files, &snapshot.layout, &snapshot.optimizer).expect("complete files");
+    let read =
+        decode_segments(&files, &snapshot.layout, &snapshot.optimizer).expect("complete files");
     assert_eq!(
         (&read.arena, &read.segments),
         (&arena, &snapshot.optimizer.segments)
     );
 
     files.retain(|name, _| ["head", "segment.17"].contains(&name.as_str()));
-    for files in [&files, &files_of(&large(), false)] {
+    for files in [&files, &encode_files(&large_snapshot(), false)] {
         let reader = Reader::new(files, &snapshot.layout, IDENTITY).expect("a params or head file");
         assert_eq!(
             reader
-                .parameters(cut.range(17))
+                .parameters(segment_layout.range(17))
                 .expect("segment 17 is readable"),
             snapshot.partitioned[&17]
         );
     }
-    let missing = decode_kept(&files, &snapshot.layout, &snapshot.optimizer)
+    let missing = decode_segments(&files, &snapshot.layout, &snapshot.optimizer)
         .expect_err("incomplete checkpoint");
     assert_eq!(missing.to_string(), "the checkpoint has no segment.00 file");
 }
 
 #[test]
 fn missing_or_swapped_segment_files_are_named_in_the_error() {
-    let snapshot = large();
-    let mut files = files_of(&snapshot, true);
+    let snapshot = large_snapshot();
+    let mut files = encode_files(&snapshot, true);
     let read = |files: &_| {
-        let read = decode_kept(files, &snapshot.layout, &snapshot.optimizer);
+        let read = decode_segments(files, &snapshot.layout, &snapshot.optimizer);
         read.expect_err("invalid checkpoint").to_string()
     };
     let third = files.remove("optimizer.03").expect("the file exists");
@@ -288,7 +297,10 @@ fn logical_names_round_trip() {
         .chain(Content::all(false))
         .chain(Content::all_partitioned())
     {
-        assert_eq!(Content::of_logical(&content.to_string()), Some(content));
+        assert_eq!(
+            Content::from_logical_name(&content.to_string()),
+            Some(content)
+        );
     }
     for name in [
         "optimizer.",
@@ -298,7 +310,7 @@ fn logical_names_round_trip() {
         "optimizer.+1",
         "",
     ] {
-        assert_eq!(Content::of_logical(name), None, "{name}");
+        assert_eq!(Content::from_logical_name(name), None, "{name}");
     }
 }
 
@@ -307,28 +319,28 @@ fn malformed_files_are_rejected_without_panicking() {
     let [params, optimizer] = files();
     for length in 0..params.len() {
         assert!(
-            decoded(&params[..length], &optimizer).is_err(),
+            decode(&params[..length], &optimizer).is_err(),
             "{length} bytes"
         );
     }
     // Corrupting any header byte either causes an error or leaves shapes and names unchanged.
-    for at in 0..params.len().min(700) {
+    for index in 0..params.len().min(700) {
         for mask in [0x01, 0x20, 0x80] {
             let mut altered = params.clone();
-            altered[at] ^= mask;
-            let _ = decoded(&altered, &optimizer);
+            altered[index] ^= mask;
+            let _ = decode(&altered, &optimizer);
         }
     }
-    let mut absurd = params.clone();
-    absurd[..8].fill(0xff);
+    let mut oversized = params.clone();
+    oversized[..8].fill(0xff);
     assert!(matches!(
-        decoded(&absurd, &optimizer),
+        decode(&oversized, &optimizer),
         Err(CheckpointError::Malformed { file, .. }) if file == "params"
     ));
 }
 
-fn rejection(params: &[u8], optimizer: &[u8]) -> String {
-    decoded(params, optimizer)
+fn rejection_message(params: &[u8], optimizer: &[u8]) -> String {
+    decode(params, optimizer)
         .expect_err("mismatched files")
         .to_string()
 }
@@ -345,7 +357,7 @@ fn mismatched_files_are_named_in_the_error() {
     let mut other_trace = snapshot();
     other_trace.trace[0] ^= 1;
 
-    let text = rejection(
+    let text = rejection_message(
         &encode(&snapshot(), Content::Params, &other_identity),
         &optimizer,
     );
@@ -353,15 +365,15 @@ fn mismatched_files_are_named_in_the_error() {
         text.contains("params file") && text.contains("the identity is other"),
         "{text}"
     );
-    let text = rejection(&params, &encode(&other_step, Content::Optimizer, &meta()));
+    let text = rejection_message(&params, &encode(&other_step, Content::Optimizer, &meta()));
     assert!(
         text.contains("optimizer file") && text.contains("the step is 8, expected 7"),
         "{text}"
     );
-    let text = rejection(&params, &encode(&other_trace, Content::Optimizer, &meta()));
+    let text = rejection_message(&params, &encode(&other_trace, Content::Optimizer, &meta()));
     assert!(text.contains("the trace is"), "{text}");
     // Swap the two files.
-    let text = rejection(&optimizer, &params);
+    let text = rejection_message(&optimizer, &params);
     assert!(
         text.contains("params file") && text.contains("the number of tensors is 4"),
         "{text}"
@@ -399,9 +411,9 @@ fn classes_means_and_deviations_are_stored_with_the_parameters() {
     };
     let encode = |content| encode(&tabular, content, &meta());
     let params = encode(Content::Params);
-    assert_is_the_snapshot(&decoded(&params, &encode(Content::Optimizer)).expect("readable"));
-    let kept = r#"\"data\":{\"classes\":[\"setosa\",\"virginica\"],\"means\":[5.5],\"deviations\":[0.25]}"#;
-    assert!(String::from_utf8_lossy(&params).contains(kept));
+    assert_matches_snapshot(&decode(&params, &encode(Content::Optimizer)).expect("readable"));
+    let expected = r#"\"data\":{\"classes\":[\"setosa\",\"virginica\"],\"means\":[5.5],\"deviations\":[0.25]}"#;
+    assert!(String::from_utf8_lossy(&params).contains(expected));
     let [_, optimizer] = files();
     assert_eq!(encode(Content::Optimizer), optimizer);
 }

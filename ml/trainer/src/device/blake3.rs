@@ -9,8 +9,8 @@ pub(crate) const CHUNK_BYTES: usize = 1024;
 /// Words in a chaining value.
 pub(crate) const CV_WORDS: usize = 8;
 
-const WORDS_A_BLOCK: usize = 16;
-const BLOCKS_A_CHUNK: usize = 16;
+const WORDS_PER_BLOCK: usize = 16;
+const BLOCKS_PER_CHUNK: usize = 16;
 const CHUNK_START: u32 = 1;
 const CHUNK_END: u32 = 2;
 const PARENT: u32 = 4;
@@ -26,8 +26,8 @@ const IV: [u32; 8] = [
 ];
 
 #[cube]
-fn rotated(word: u32, #[comptime] by: u32) -> u32 {
-    (word >> by) | (word << comptime![32 - by])
+fn rotate_right(word: u32, #[comptime] bits: u32) -> u32 {
+    (word >> bits) | (word << comptime![32 - bits])
 }
 
 /// The quarter round `G`.
@@ -42,20 +42,20 @@ fn mix(
     y: u32,
 ) {
     state[a] = state[a] + state[b] + x;
-    state[d] = rotated(state[d] ^ state[a], 16u32);
+    state[d] = rotate_right(state[d] ^ state[a], 16u32);
     state[c] += state[d];
-    state[b] = rotated(state[b] ^ state[c], 12u32);
+    state[b] = rotate_right(state[b] ^ state[c], 12u32);
     state[a] = state[a] + state[b] + y;
-    state[d] = rotated(state[d] ^ state[a], 8u32);
+    state[d] = rotate_right(state[d] ^ state[a], 8u32);
     state[c] += state[d];
-    state[b] = rotated(state[b] ^ state[c], 7u32);
+    state[b] = rotate_right(state[b] ^ state[c], 7u32);
 }
 
-/// Returns the index of the message word used at position `at` of a round. The permutation is
+/// Returns the index of the message word used at position `index` of a round. The permutation is
 /// applied once per preceding round.
-fn word_of(round: usize, at: usize) -> usize {
+fn message_word_index(round: usize, index: usize) -> usize {
     const PERMUTATION: [usize; 16] = [2, 6, 3, 10, 7, 0, 4, 13, 1, 11, 12, 5, 9, 14, 15, 8];
-    (0..round).fold(at, |at, _| PERMUTATION[at])
+    (0..round).fold(index, |index, _| PERMUTATION[index])
 }
 
 /// Compresses one block into the chaining value `cv`.
@@ -84,8 +84,8 @@ fn compress(cv: &mut Array<u32>, message: &Array<u32>, counter: u32, num_bytes: 
                 comptime![column + 4],
                 comptime![column + 8],
                 comptime![column + 12],
-                message[comptime![word_of(round, 2 * column)]],
-                message[comptime![word_of(round, 2 * column + 1)]],
+                message[comptime![message_word_index(round, 2 * column)]],
+                message[comptime![message_word_index(round, 2 * column + 1)]],
             );
         }
         #[unroll]
@@ -96,8 +96,8 @@ fn compress(cv: &mut Array<u32>, message: &Array<u32>, counter: u32, num_bytes: 
                 comptime![4 + (diagonal + 1) % 4],
                 comptime![8 + (diagonal + 2) % 4],
                 comptime![12 + (diagonal + 3) % 4],
-                message[comptime![word_of(round, 8 + 2 * diagonal)]],
-                message[comptime![word_of(round, 9 + 2 * diagonal)]],
+                message[comptime![message_word_index(round, 8 + 2 * diagonal)]],
+                message[comptime![message_word_index(round, 9 + 2 * diagonal)]],
             );
         }
     }
@@ -117,15 +117,15 @@ pub(crate) fn chunks(values: &[f32], cvs: &mut [u32]) {
         for i in 0..8usize {
             cv[i] = comptime![IV[i]].runtime();
         }
-        let start = chunk * comptime![WORDS_A_BLOCK * BLOCKS_A_CHUNK];
-        let left = values.len() - start;
+        let start = chunk * comptime![WORDS_PER_BLOCK * BLOCKS_PER_CHUNK];
+        let remaining = values.len() - start;
         let mut num_words = usize::new(256);
-        if left < 256 {
-            num_words = left;
+        if remaining < 256 {
+            num_words = remaining;
         }
-        let num_blocks = (num_words + comptime![WORDS_A_BLOCK - 1]) / WORDS_A_BLOCK;
+        let num_blocks = (num_words + comptime![WORDS_PER_BLOCK - 1]) / WORDS_PER_BLOCK;
         for block in 0..num_blocks {
-            let first = block * WORDS_A_BLOCK;
+            let first = block * WORDS_PER_BLOCK;
             let mut message = Array::<u32>::new(16usize);
             let mut num_bytes = u32::new(0);
             #[unroll]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use muster_tensor::Device;
 
 use super::memory::{Memory, Part, sum, sum_on_host};
-use super::{Groups, facts, hash, mask};
+use super::{Groups, hash, mask, vector_stats};
 use crate::arena::{Group, Layout};
 use crate::clip;
 use crate::finite::NotFinite;
@@ -35,10 +35,10 @@ pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
     let len = num_elements.max(1);
     let layout = layout(len);
     let parameters = values(len, 1);
-    let sums = values(len, 2);
-    let device_sums = to_device(sums.clone(), device);
+    let grad_sums = values(len, 2);
+    let device_grad_sums = to_device(grad_sums.clone(), device);
     let groups = Groups::new(&layout, device);
-    let mut all = Vec::new();
+    let mut results = Vec::new();
     let rules: [(&str, Arc<dyn Rule>); 2] = [
         ("sgd update", Arc::new(Sgd { momentum: 0.9 })),
         ("adamw update", Arc::new(AdamW(Moments::default()))),
@@ -49,73 +49,81 @@ pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
             learning_rate: 0.003,
             weight_decay: 0.01,
         };
-        let mut host = Optimizer::new(&spec, &layout);
+        let mut host_optimizer = Optimizer::new(&spec, &layout);
         let mut expected = parameters.clone();
-        let mut on_device = DeviceOptimizer::new(&spec, &layout, device);
-        let mut found = to_device(parameters.clone(), device);
+        let mut device_optimizer = DeviceOptimizer::new(&spec, &layout, device);
+        let mut actual = to_device(parameters.clone(), device);
         let mut step = 0;
-        all.push(timed(name, || {
+        results.push(run_timed(name, || {
             step += 1;
-            let mut gradient: Vec<f32> = sums.iter().map(|sum| sum / 3.0).collect();
+            let mut gradient: Vec<f32> = grad_sums.iter().map(|sum| sum / 3.0).collect();
             clip::scale(&layout, &mut gradient, 0..len, 0.25);
-            host.step(&mut expected, &gradient, 0.003, step);
-            let begun = Instant::now();
-            found = on_device.step(&found, &device_sums, 3.0, Some(0.25), 0.003, step)?;
-            let found = to_host(&found)?;
-            let time = begun.elapsed();
-            let is_same = bits(&found) == bits(&expected) && on_device.state()? == *host.state();
+            host_optimizer.step(&mut expected, &gradient, 0.003, step);
+            let start = Instant::now();
+            actual =
+                device_optimizer.step(&actual, &device_grad_sums, 3.0, Some(0.25), 0.003, step)?;
+            let actual = to_host(&actual)?;
+            let time = start.elapsed();
+            let is_same = bits(&actual) == bits(&expected)
+                && device_optimizer.state()? == *host_optimizer.state();
             Ok((is_same, time))
         }));
     }
-    all.push(timed("norm and NaN check", || {
-        let begun = Instant::now();
-        let found = facts(&device_sums, &groups, 3.0)?;
-        let time = begun.elapsed();
-        let norm = clip::global_norm(&layout, &sums, 3.0);
-        let same = found.norm.to_bits() == norm.to_bits();
-        Ok((same && found.not_finite == NotFinite::find(&sums), time))
+    results.push(run_timed("norm and NaN check", || {
+        let start = Instant::now();
+        let actual = vector_stats(&device_grad_sums, &groups, 3.0)?;
+        let time = start.elapsed();
+        let norm = clip::global_norm(&layout, &grad_sums, 3.0);
+        let norms_match = actual.norm.to_bits() == norm.to_bits();
+        Ok((
+            norms_match && actual.not_finite == NotFinite::find(&grad_sums),
+            time,
+        ))
     }));
-    all.push(timed("tree reduction", || {
-        let adds = [(0, 1), (2, 3), (0, 2)];
-        let part = len.div_ceil(adds.len() + 1);
-        let vectors = values(part * (adds.len() + 1), 3);
-        let parts: Vec<&[f32]> = vectors.chunks(part).collect();
-        let expected = sum_on_host(&parts, &adds);
+    results.push(run_timed("tree reduction", || {
+        let additions = [(0, 1), (2, 3), (0, 2)];
+        let part_len = len.div_ceil(additions.len() + 1);
+        let vectors = values(part_len * (additions.len() + 1), 3);
+        let parts: Vec<&[f32]> = vectors.chunks(part_len).collect();
+        let expected = sum_on_host(&parts, &additions);
         let memory = Memory::of(&to_device(vectors.clone(), device))?;
-        let parts: Vec<Part<'_>> = (0..=adds.len())
-            .map(|number| Part {
+        let parts: Vec<Part<'_>> = (0..=additions.len())
+            .map(|index| Part {
                 memory: &memory,
-                range: number * part..(number + 1) * part,
+                range: index * part_len..(index + 1) * part_len,
             })
             .collect();
-        let (found, output) = Memory::empty(part, device)?;
-        let begun = Instant::now();
+        let (actual, output) = Memory::empty(part_len, device)?;
+        let start = Instant::now();
         let output = Part {
             memory: &output,
-            range: 0..part,
+            range: 0..part_len,
         };
-        sum(&parts, &adds, &output)?;
-        let found = to_host(&found)?;
-        Ok((bits(&found) == bits(&expected), begun.elapsed()))
+        sum(&parts, &additions, &output)?;
+        let actual = to_host(&actual)?;
+        Ok((bits(&actual) == bits(&expected), start.elapsed()))
     }));
-    all.push(timed("dropout mask", || {
-        let site = ShardRng::new(1, 2, 3).site("check");
+    results.push(run_timed("dropout mask", || {
+        let stream = ShardRng::new(1, 2, 3).site("check");
         let mut expected = vec![0.0; len];
-        site.mask(0.9, &mut expected);
-        let begun = Instant::now();
-        let found = to_host(&mask(&site, 0.9, len, device))?;
-        Ok((bits(&found) == bits(&expected), begun.elapsed()))
+        stream.mask(0.9, &mut expected);
+        let start = Instant::now();
+        let actual = to_host(&mask(&stream, 0.9, len, device))?;
+        Ok((bits(&actual) == bits(&expected), start.elapsed()))
     }));
-    all.push(timed("hash", || {
-        let begun = Instant::now();
-        let found = hash(&device_sums)?;
-        let time = begun.elapsed();
-        Ok((found == blake3::hash(bytemuck::cast_slice(&sums)), time))
+    results.push(run_timed("hash", || {
+        let start = Instant::now();
+        let actual = hash(&device_grad_sums)?;
+        let time = start.elapsed();
+        Ok((
+            actual == blake3::hash(bytemuck::cast_slice(&grad_sums)),
+            time,
+        ))
     }));
-    all
+    results
 }
 
-fn timed(
+fn run_timed(
     name: &'static str,
     mut run: impl FnMut() -> Result<(bool, Duration), DeviceError>,
 ) -> Kernel {
@@ -155,13 +163,13 @@ pub(super) fn values(len: usize, seed: u64) -> Vec<f32> {
 pub(super) fn layout(len: usize) -> Layout {
     let mut layout = Layout::default();
     let groups = [Group::Weight, Group::Bias, Group::Buffer];
-    let mut left = len;
-    let mut number = 0;
-    while left > 0 {
-        let part = (len / 7 + 13 * number + 1).min(left);
-        layout.push(format!("entry{number}"), [part], groups[number % 3]);
-        left -= part;
-        number += 1;
+    let mut remaining = len;
+    let mut index = 0;
+    while remaining > 0 {
+        let entry_len = (len / 7 + 13 * index + 1).min(remaining);
+        layout.push(format!("entry{index}"), [entry_len], groups[index % 3]);
+        remaining -= entry_len;
+        index += 1;
     }
     layout
 }

@@ -2,8 +2,8 @@
 //! tree, dropout masks, norms and detection of non-finite values. Each must be bitwise identical to
 //! its host implementation. `ops` and `memory` launch them.
 //!
-//! Every product is rounded before it is added ([`times`]). Otherwise GPU compilers would contract
-//! `a * b + c` into a fused multiply-add, and the results would differ from the host's.
+//! Every product is rounded before it is added ([`rounded_mul`]). Otherwise GPU compilers would
+//! contract `a * b + c` into a fused multiply-add, and the results would differ from the host's.
 
 use cubecl::prelude::*;
 
@@ -23,33 +23,33 @@ pub(crate) const BUFFER: u32 = 2;
 /// Returns the rounded product `a * b`. A fused multiply-add with -0.0 leaves the product
 /// unchanged, and the compiler may not fuse its result with the next operation.
 #[cube]
-fn times(a: f32, b: f32) -> f32 {
+fn rounded_mul(a: f32, b: f32) -> f32 {
     fma(a, b, f32::new(-0.0))
 }
 
-/// Like [`times`], for f64.
+/// Like [`rounded_mul`], for f64.
 #[cube]
-fn times_f64(a: f64, b: f64) -> f64 {
+fn rounded_mul_f64(a: f64, b: f64) -> f64 {
     fma(a, b, f64::new(-0.0))
 }
 
 /// The position that means "no non-finite value".
-const NONE: u32 = u32::MAX;
+const NO_POSITION: u32 = u32::MAX;
 
-/// Unpacks the group of element `at`. Each word holds sixteen two-bit codes.
+/// Unpacks the group of element `pos`. Each word holds sixteen two-bit codes.
 #[cube]
-fn group_of(groups: &[u32], at: usize) -> u32 {
-    (groups[at / 16] >> ((at % 16) as u32 * 2)) & 3
+fn unpack_group(groups: &[u32], pos: usize) -> u32 {
+    (groups[pos / 16] >> ((pos % 16) as u32 * 2)) & 3
 }
 
 /// Converts an element's sum over the shards to its gradient: the mean, multiplied by the clipping
 /// factor unless the element belongs to a buffer.
 #[cube]
-fn gradient_of(sum: f32, group: u32, num_shards: f32, factor: f32) -> f32 {
+fn scaled_gradient(sum: f32, group: u32, num_shards: f32, factor: f32) -> f32 {
     let mean = sum / num_shards;
     let mut gradient = mean;
     if group != BUFFER {
-        gradient = times(mean, factor);
+        gradient = rounded_mul(mean, factor);
     }
     gradient
 }
@@ -57,7 +57,7 @@ fn gradient_of(sum: f32, group: u32, num_shards: f32, factor: f32) -> f32 {
 /// `torch.optim.SGD` without momentum. Matches `Sgd::plain`.
 #[cube(launch)]
 pub(crate) fn sgd(
-    sums: &[f32],
+    grad_sums: &[f32],
     groups: &[u32],
     parameters: &[f32],
     new_parameters: &mut [f32],
@@ -66,24 +66,24 @@ pub(crate) fn sgd(
     step_size: f32,
     weight_decay: f32,
 ) {
-    let at = ABSOLUTE_POS;
-    if at < new_parameters.len() {
-        let group = group_of(groups, at);
-        let gradient = gradient_of(sums[at], group, num_shards, factor);
-        let mut new = gradient;
+    let pos = ABSOLUTE_POS;
+    if pos < new_parameters.len() {
+        let group = unpack_group(groups, pos);
+        let gradient = scaled_gradient(grad_sums[pos], group, num_shards, factor);
+        let mut updated = gradient;
         if group != BUFFER {
             let decay = select(group == WEIGHT, weight_decay, f32::new(0.0));
-            let old = parameters[at];
-            new = old + times(step_size, gradient + times(decay, old));
+            let parameter = parameters[pos];
+            updated = parameter + rounded_mul(step_size, gradient + rounded_mul(decay, parameter));
         }
-        new_parameters[at] = new;
+        new_parameters[pos] = updated;
     }
 }
 
 /// `torch.optim.SGD` with momentum. Matches `Sgd::with_momentum`.
 #[cube(launch)]
 pub(crate) fn sgd_momentum(
-    sums: &[f32],
+    grad_sums: &[f32],
     groups: &[u32],
     parameters: &[f32],
     velocities: &[f32],
@@ -95,104 +95,105 @@ pub(crate) fn sgd_momentum(
     weight_decay: f32,
     momentum: f32,
 ) {
-    let at = ABSOLUTE_POS;
-    if at < new_parameters.len() {
-        let group = group_of(groups, at);
-        let gradient = gradient_of(sums[at], group, num_shards, factor);
-        let mut new = gradient;
-        let mut velocity = velocities[at];
+    let pos = ABSOLUTE_POS;
+    if pos < new_parameters.len() {
+        let group = unpack_group(groups, pos);
+        let gradient = scaled_gradient(grad_sums[pos], group, num_shards, factor);
+        let mut updated = gradient;
+        let mut velocity = velocities[pos];
         if group != BUFFER {
             let decay = select(group == WEIGHT, weight_decay, f32::new(0.0));
-            let old = parameters[at];
-            velocity = times(momentum, velocity) + (gradient + times(decay, old));
-            new = old + times(step_size, velocity);
+            let parameter = parameters[pos];
+            velocity = rounded_mul(momentum, velocity) + (gradient + rounded_mul(decay, parameter));
+            updated = parameter + rounded_mul(step_size, velocity);
         }
-        new_parameters[at] = new;
-        new_velocities[at] = velocity;
+        new_parameters[pos] = updated;
+        new_velocities[pos] = velocity;
     }
 }
 
-/// `torch.optim.Adam` and `AdamW`. Matches `Adam::update`. Weights are first multiplied by `keep`
-/// (AdamW's decoupled decay), then `decay` times the weight is added to the gradient (Adam's L2
-/// penalty).
+/// `torch.optim.Adam` and `AdamW`. Matches `Adam::update`. Weights are first multiplied by
+/// `decay_factor` (AdamW's decoupled decay), then `decay` times the weight is added to the gradient
+/// (Adam's L2 penalty).
 #[cube(launch)]
 pub(crate) fn adam(
-    sums: &[f32],
+    grad_sums: &[f32],
     groups: &[u32],
     parameters: &[f32],
-    firsts: &[f32],
-    seconds: &[f32],
+    exp_avg: &[f32],
+    exp_avg_sq: &[f32],
     new_parameters: &mut [f32],
-    new_firsts: &mut [f32],
-    new_seconds: &mut [f32],
+    new_exp_avg: &mut [f32],
+    new_exp_avg_sq: &mut [f32],
     num_shards: f32,
     factor: f32,
     step_size: f32,
-    weight_keep: f32,
+    weight_decay_factor: f32,
     weight_decay: f32,
-    first_weight: f32,
+    one_minus_beta1: f32,
     beta2: f32,
-    second_weight: f32,
-    second_correction: f32,
+    one_minus_beta2: f32,
+    bias_correction2_sqrt: f32,
     epsilon: f32,
 ) {
-    let at = ABSOLUTE_POS;
-    if at < new_parameters.len() {
-        let group = group_of(groups, at);
-        let mean = gradient_of(sums[at], group, num_shards, factor);
-        let mut new = mean;
-        let mut first = firsts[at];
-        let mut second = seconds[at];
+    let pos = ABSOLUTE_POS;
+    if pos < new_parameters.len() {
+        let group = unpack_group(groups, pos);
+        let mean = scaled_gradient(grad_sums[pos], group, num_shards, factor);
+        let mut updated = mean;
+        let mut first_moment = exp_avg[pos];
+        let mut second_moment = exp_avg_sq[pos];
         if group != BUFFER {
             let is_weight = group == WEIGHT;
-            let keep = select(is_weight, weight_keep, f32::new(1.0));
+            let decay_factor = select(is_weight, weight_decay_factor, f32::new(1.0));
             let decay = select(is_weight, weight_decay, f32::new(0.0));
-            let old = times(parameters[at], keep);
-            let gradient = mean + times(decay, old);
-            first += times(first_weight, gradient - first);
-            second = times(beta2, second) + times(times(second_weight, gradient), gradient);
-            let scale = second.sqrt() / second_correction + epsilon;
-            new = old + times(step_size, first) / scale;
+            let parameter = rounded_mul(parameters[pos], decay_factor);
+            let gradient = mean + rounded_mul(decay, parameter);
+            first_moment += rounded_mul(one_minus_beta1, gradient - first_moment);
+            second_moment = rounded_mul(beta2, second_moment)
+                + rounded_mul(rounded_mul(one_minus_beta2, gradient), gradient);
+            let scale = second_moment.sqrt() / bias_correction2_sqrt + epsilon;
+            updated = parameter + rounded_mul(step_size, first_moment) / scale;
         }
-        new_parameters[at] = new;
-        new_firsts[at] = first;
-        new_seconds[at] = second;
+        new_parameters[pos] = updated;
+        new_exp_avg[pos] = first_moment;
+        new_exp_avg_sq[pos] = second_moment;
     }
 }
 
 /// Sums `parts`, each as long as `sum`, by running `values[into] += values[from]` for each of
-/// `adds` in order. The caller orders `adds` to follow the canonical tree. Matches
+/// `additions` in order. The caller orders `additions` to follow the canonical tree. Matches
 /// [`super::memory::sum_on_host`].
 #[cube(launch)]
 pub(crate) fn sum(
     parts: &Sequence<Box<[f32]>>,
     sum: &mut [f32],
-    #[comptime] adds: Vec<(usize, usize)>,
+    #[comptime] additions: Vec<(usize, usize)>,
 ) {
-    let at = ABSOLUTE_POS;
-    if at < sum.len() {
+    let pos = ABSOLUTE_POS;
+    if pos < sum.len() {
         let num_parts = parts.len().comptime();
         if comptime![num_parts == 0] {
-            sum[at] = f32::new(0.0);
+            sum[pos] = f32::new(0.0);
         } else {
             let mut values = Array::<f32>::new(num_parts);
             #[unroll]
             for i in 0..num_parts {
-                values[i] = parts[i][at];
+                values[i] = parts[i][pos];
             }
             #[unroll]
-            for i in 0..comptime![adds.len()] {
-                let into = comptime![adds[i].0];
-                let from = comptime![adds[i].1];
+            for i in 0..comptime![additions.len()] {
+                let into = comptime![additions[i].0];
+                let from = comptime![additions[i].1];
                 values[into] += values[from];
             }
-            sum[at] = values[0usize];
+            sum[pos] = values[0usize];
         }
     }
 }
 
-/// Generates an inverted dropout mask: `kept` if the upper 24 bits of the random word are below
-/// `threshold`, otherwise 0. Each thread handles four elements. Matches `Site::mask`.
+/// Generates an inverted dropout mask: `keep_scale` if the upper 24 bits of the random word are
+/// below `threshold`, otherwise 0. Each thread handles four elements. Matches `RngStream::mask`.
 #[cube(launch)]
 pub(crate) fn mask(
     out: &mut [f32],
@@ -201,7 +202,7 @@ pub(crate) fn mask(
     name0: u32,
     name1: u32,
     threshold: u32,
-    kept: f32,
+    keep_scale: f32,
 ) {
     let block = ABSOLUTE_POS;
     let start = block * 4;
@@ -219,21 +220,21 @@ pub(crate) fn mask(
                 first_key += comptime![rng::WEYL[0]];
                 second_key += comptime![rng::WEYL[1]];
             }
-            let first = u64::cast_from(words[0usize])
+            let product0 = u64::cast_from(words[0usize])
                 * u64::cast_from(comptime![rng::MULTIPLIERS[0]].runtime());
-            let second = u64::cast_from(words[2usize])
+            let product1 = u64::cast_from(words[2usize])
                 * u64::cast_from(comptime![rng::MULTIPLIERS[1]].runtime());
-            let high = u32::cast_from(second >> 32) ^ words[1usize] ^ first_key;
-            let other = u32::cast_from(first >> 32) ^ words[3usize] ^ second_key;
-            words[0usize] = high;
-            words[1usize] = u32::cast_from(second & 4_294_967_295);
-            words[2usize] = other;
-            words[3usize] = u32::cast_from(first & 4_294_967_295);
+            let mixed0 = u32::cast_from(product1 >> 32) ^ words[1usize] ^ first_key;
+            let mixed1 = u32::cast_from(product0 >> 32) ^ words[3usize] ^ second_key;
+            words[0usize] = mixed0;
+            words[1usize] = u32::cast_from(product1 & 4_294_967_295);
+            words[2usize] = mixed1;
+            words[3usize] = u32::cast_from(product0 & 4_294_967_295);
         }
         #[unroll]
         for i in 0..4usize {
             if start + i < out.len() {
-                out[start + i] = select((words[i] >> 8) < threshold, kept, f32::new(0.0));
+                out[start + i] = select((words[i] >> 8) < threshold, keep_scale, f32::new(0.0));
             }
         }
     }
@@ -243,57 +244,57 @@ pub(crate) fn mask(
 /// excluding buffers, and the position in the block of the first non-finite value (`u32::MAX` if
 /// there is none).
 #[cube(launch)]
-pub(crate) fn lane_facts(
+pub(crate) fn lane_stats(
     values: &[f32],
     groups: &[u32],
     squares: &mut [f64],
-    faults: &mut [u32],
+    non_finite_positions: &mut [u32],
     divisor: f32,
 ) {
-    let unit = ABSOLUTE_POS;
-    if unit < squares.len() {
-        let block = unit / LANES;
-        let lane = unit % LANES;
+    let thread = ABSOLUTE_POS;
+    if thread < squares.len() {
+        let block = thread / LANES;
+        let lane = thread % LANES;
         let mut sum = f64::new(0.0);
-        let mut fault = NONE.runtime();
+        let mut first_non_finite = NO_POSITION.runtime();
         for row in 0..comptime![BLOCK / LANES] {
-            let inside = row * LANES + lane;
-            let at = block * BLOCK + inside;
-            if at < values.len() {
-                let value = values[at];
+            let offset = row * LANES + lane;
+            let pos = block * BLOCK + offset;
+            if pos < values.len() {
+                let value = values[pos];
                 let exponent = (u32::reinterpret(value) >> 23) & 255;
-                if exponent == 255 && fault == NONE {
-                    fault = inside as u32;
+                if exponent == 255 && first_non_finite == NO_POSITION {
+                    first_non_finite = offset as u32;
                 }
-                if group_of(groups, at) != BUFFER {
+                if unpack_group(groups, pos) != BUFFER {
                     let mean = f64::cast_from(value / divisor);
-                    sum += times_f64(mean, mean);
+                    sum += rounded_mul_f64(mean, mean);
                 }
             }
         }
-        squares[unit] = sum;
-        faults[unit] = fault;
+        squares[thread] = sum;
+        non_finite_positions[thread] = first_non_finite;
     }
 }
 
 /// Combines the lanes of each block, in order, into three words: the low and high words of the sum
 /// of squares, and the position of the first non-finite value.
 #[cube(launch)]
-pub(crate) fn block_facts(squares: &[f64], faults: &[u32], facts: &mut [u32]) {
+pub(crate) fn block_stats(squares: &[f64], non_finite_positions: &[u32], stats: &mut [u32]) {
     let block = ABSOLUTE_POS;
-    if block < facts.len() / 3 {
+    if block < stats.len() / 3 {
         let mut sum = f64::new(0.0);
-        let mut fault = NONE.runtime();
+        let mut first_non_finite = NO_POSITION.runtime();
         for lane in 0..comptime![LANES] {
             sum += squares[block * LANES + lane];
-            let other = faults[block * LANES + lane];
-            if other < fault {
-                fault = other;
+            let lane_first = non_finite_positions[block * LANES + lane];
+            if lane_first < first_non_finite {
+                first_non_finite = lane_first;
             }
         }
         let bits = u64::reinterpret(sum);
-        facts[block * 3] = u32::cast_from(bits & 4_294_967_295);
-        facts[block * 3 + 1] = u32::cast_from(bits >> 32);
-        facts[block * 3 + 2] = fault;
+        stats[block * 3] = u32::cast_from(bits & 4_294_967_295);
+        stats[block * 3 + 1] = u32::cast_from(bits >> 32);
+        stats[block * 3 + 2] = first_non_finite;
     }
 }

@@ -14,7 +14,7 @@ use std::fmt;
 use std::ops::Range;
 
 use burn::backend::{BackendTensor, DispatchTensorKind};
-use burn::tensor::{DType, Tensor as Primitive};
+use burn::tensor::{DType, Tensor as BurnTensor};
 use burn_cubecl::CubeBackend;
 use burn_cubecl::kernel::into_contiguous;
 use burn_cubecl::ops::numeric::empty_device_contiguous_dtype;
@@ -27,7 +27,7 @@ use muster_tensor::{Device, Tensor};
 
 use super::kernels;
 use super::ops::launch_size;
-use super::{of_burn, primitive};
+use super::{as_burn_device, to_burn_tensor};
 use crate::vector::DeviceError;
 
 /// The maximum number of parts passed to one kernel. More parts are added pairwise.
@@ -38,7 +38,7 @@ pub struct Memory {
     tensor: CubeTensor,
     address: u64,
     /// A guard that keeps the memory at its address.
-    _hold: Box<dyn Any + Send>,
+    _guard: Box<dyn Any + Send>,
 }
 
 /// A range of a vector's memory.
@@ -58,27 +58,28 @@ impl Memory {
     /// on such a device.
     pub fn of(tensor: &Tensor<1>) -> Result<Self, DeviceError> {
         let DispatchTensorKind::Cube(BackendTensor::Float(lazy)) =
-            primitive(tensor).into_dispatch().kind
+            to_burn_tensor(tensor).into_dispatch().kind
         else {
             return Err(DeviceError("the vector is not on a device".to_owned()));
         };
         let client = lazy.client.clone();
         let tensor = into_contiguous(client.resolve_tensor_float::<CubeBackend>(lazy));
-        let (address, hold) = locate(&tensor.client, &tensor.handle)
+        let (address, guard) = locate(&tensor.client, &tensor.handle)
             .map_err(|error| DeviceError(format!("cannot locate a vector's memory: {error}")))?;
         Ok(Self {
             tensor,
             address,
-            _hold: hold,
+            _guard: guard,
         })
     }
 
     /// Allocates an uninitialized vector and returns it with its memory.
     ///
     /// # Errors
-    /// Returns the same errors as [`Self::of`], or an error if the device is out of memory.
+    /// Returns the same errors as [`Self::from_tensor`], or an error if the device is out of
+    /// memory.
     pub fn empty(num_elements: usize, device: &Device) -> Result<(Tensor<1>, Self), DeviceError> {
-        let tensor = Primitive::empty([num_elements], of_burn(device)).into();
+        let tensor = BurnTensor::empty([num_elements], as_burn_device(device)).into();
         let memory = Self::of(&tensor)?;
         Ok((tensor, memory))
     }
@@ -102,8 +103,8 @@ impl Memory {
     /// Returns an error if the device rejects the operations. Kernel failures are not reported
     /// here.
     pub fn flush(&self) -> Result<(), DeviceError> {
-        let flushed = self.client().flush();
-        flushed.map_err(|error| DeviceError(format!("cannot submit work to the device: {error}")))
+        let result = self.client().flush();
+        result.map_err(|error| DeviceError(format!("cannot submit work to the device: {error}")))
     }
 
     /// Returns a client whose operations are ordered with the tensor library's operations on this
@@ -130,25 +131,25 @@ fn locate(client: &Client, handle: &Handle) -> Result<(u64, Box<dyn Any + Send>)
         type Server = <cubecl::cpu::CpuRuntime as Runtime>::Server;
         match client.get_resource::<Server>(handle.clone()) {
             Err(ServerError::ServiceMismatch { .. }) => {}
-            found => {
-                let found = found?;
-                let (start, _) = found.resource().get_write_ptr_and_length();
-                return Ok((start as u64, Box::new(found)));
+            resource => {
+                let resource = resource?;
+                let (start, _) = resource.resource().get_write_ptr_and_length();
+                return Ok((start as u64, Box::new(resource)));
             }
         }
     }
     #[cfg(feature = "cuda")]
     {
         type Server = <cubecl::cuda::CudaRuntime as Runtime>::Server;
-        let found = client.get_resource::<Server>(handle.clone())?;
-        Ok((found.resource().ptr, Box::new(found)))
+        let resource = client.get_resource::<Server>(handle.clone())?;
+        Ok((resource.resource().ptr, Box::new(resource)))
     }
     #[cfg(not(feature = "cuda"))]
     {
         type Server = <cubecl::cpu::CpuRuntime as Runtime>::Server;
-        let found = client.get_resource::<Server>(handle.clone())?;
-        let (start, _) = found.resource().get_write_ptr_and_length();
-        Ok((start as u64, Box::new(found)))
+        let resource = client.get_resource::<Server>(handle.clone())?;
+        let (start, _) = resource.resource().get_write_ptr_and_length();
+        Ok((start as u64, Box::new(resource)))
     }
 }
 
@@ -185,28 +186,28 @@ impl<'a> Part<'a> {
 
 /// Queues the sum of `parts` into `output`, without waiting for the device. One part is copied, and
 /// no parts give zeros. All must have the same length, and no part may overlap `output`. Each of
-/// `adds` is an addition `(into, from)`, as in [`sum_on_host`].
+/// `additions` is an addition `(into, from)`, as in [`sum_on_host`].
 ///
 /// # Errors
 /// Returns an error if the lengths differ, the additions do not reduce to a single sum, or a kernel
 /// fails to launch. The contents of `output` are then unspecified.
 pub fn sum(
     parts: &[Part<'_>],
-    adds: &[(usize, usize)],
+    additions: &[(usize, usize)],
     output: &Part<'_>,
 ) -> Result<(), DeviceError> {
     let len = output.range.len();
     if parts.iter().any(|part| part.range.len() != len) {
         return Err(DeviceError("the parts have different lengths".to_owned()));
     }
-    let is_used_once = adds.len() + 1 == parts.len().max(1);
-    let are_known = adds
+    let is_used_once = additions.len() + 1 == parts.len().max(1);
+    let are_in_range = additions
         .iter()
         .all(|(into, from)| into < from && *from < parts.len());
-    if !is_used_once || !are_known {
-        let (adds, parts) = (adds.len(), parts.len());
-        let what = format!("{adds} additions do not reduce {parts} parts to one sum");
-        return Err(DeviceError(what));
+    if !is_used_once || !are_in_range {
+        let (additions, parts) = (additions.len(), parts.len());
+        let message = format!("{additions} additions do not reduce {parts} parts to one sum");
+        return Err(DeviceError(message));
     }
     if len == 0 {
         return Ok(());
@@ -214,25 +215,25 @@ pub fn sum(
     let client = output.memory.client();
     let parts: Vec<TensorSlice<'_>> = parts.iter().map(Part::slice).collect();
     if parts.len() <= MAX_PARTS {
-        return launch_sum(&client, &parts, adds, &output.slice());
+        return launch_sum(&client, &parts, additions, &output.slice());
     }
     // Add pairwise, with a separate buffer for each intermediate sum.
     let mut buffers: Vec<Option<CubeTensor>> = parts.iter().map(|_| None).collect();
-    for (number, &(into, from)) in (1..).zip(adds) {
-        let buffer = (number < adds.len()).then(|| {
+    for (count, &(into, from)) in (1..).zip(additions) {
+        let buffer = (count < additions.len()).then(|| {
             let device = output.memory.tensor.device.clone();
             empty_device_contiguous_dtype(client.clone(), device, [len].into(), DType::F32)
         });
-        let whole = |tensor| TensorSlice {
+        let full_slice = |tensor| TensorSlice {
             tensor,
             range: 0..len,
         };
-        let summand = |at: usize| {
-            buffers[at]
+        let summand = |index: usize| {
+            buffers[index]
                 .as_ref()
-                .map_or_else(|| parts[at].clone(), whole)
+                .map_or_else(|| parts[index].clone(), full_slice)
         };
-        let target = buffer.as_ref().map_or_else(|| output.slice(), whole);
+        let target = buffer.as_ref().map_or_else(|| output.slice(), full_slice);
         launch_sum(&client, &[summand(into), summand(from)], &[(0, 1)], &target)?;
         buffers[from] = None;
         buffers[into] = buffer;
@@ -243,7 +244,7 @@ pub fn sum(
 fn launch_sum(
     client: &Client,
     parts: &[TensorSlice<'_>],
-    adds: &[(usize, usize)],
+    additions: &[(usize, usize)],
     output: &TensorSlice<'_>,
 ) -> Result<(), DeviceError> {
     let (count, dim) = launch_size(client, output.range.len());
@@ -254,19 +255,19 @@ fn launch_sum(
         dim,
         arguments,
         output.argument(),
-        adds.to_vec(),
+        additions.to_vec(),
     );
     // A launch returns no error. Failures are recorded on the kernel's output buffer.
-    let checked = client.check([&output.tensor.handle]);
-    checked.map_err(|error| DeviceError(format!("a sum could not be computed: {error}")))
+    let result = client.check([&output.tensor.handle]);
+    result.map_err(|error| DeviceError(format!("a sum could not be computed: {error}")))
 }
 
-/// The host implementation of [`sum`]. Each of `adds` adds `values[from]` to `values[into]`, and
-/// the result is `values[0]`.
+/// The host implementation of [`sum`]. Each of `additions` adds `values[from]` to `values[into]`,
+/// and the result is `values[0]`.
 #[must_use]
-pub fn sum_on_host(parts: &[&[f32]], adds: &[(usize, usize)]) -> Vec<f32> {
+pub fn sum_on_host(parts: &[&[f32]], additions: &[(usize, usize)]) -> Vec<f32> {
     let mut values: Vec<Vec<f32>> = parts.iter().map(|part| part.to_vec()).collect();
-    for (into, from) in adds {
+    for (into, from) in additions {
         let right = std::mem::take(&mut values[*from]);
         let left = values[*into].iter_mut();
         left.zip(right).for_each(|(left, right)| *left += right);

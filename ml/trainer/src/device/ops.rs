@@ -39,12 +39,12 @@ pub(crate) struct SgdScalars {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AdamScalars {
     pub(crate) step_size: f32,
-    pub(crate) weight_keep: f32,
+    pub(crate) weight_decay_factor: f32,
     pub(crate) weight_decay: f32,
-    pub(crate) first_weight: f32,
+    pub(crate) one_minus_beta1: f32,
     pub(crate) beta2: f32,
-    pub(crate) second_weight: f32,
-    pub(crate) second_correction: f32,
+    pub(crate) one_minus_beta2: f32,
+    pub(crate) bias_correction2_sqrt: f32,
     pub(crate) epsilon: f32,
 }
 
@@ -53,18 +53,18 @@ pub(crate) struct AdamScalars {
 pub(crate) trait ArenaOps: Backend {
     #[fusion(dtype = parameters, shape = parameters)]
     fn arena_sgd(
-        sums: FloatTensor<Self>,
+        grad_sums: FloatTensor<Self>,
         groups: IntTensor<Self>,
         parameters: FloatTensor<Self>,
         scale: Scale,
         scalars: SgdScalars,
     ) -> FloatTensor<Self>;
 
-    #[fusion(meta = |_sums, _groups, parameters, velocities, _scale, _scalars| {
+    #[fusion(meta = |_grad_sums, _groups, parameters, velocities, _scale, _scalars| {
         (parameters.clone(), velocities.clone())
     })]
     fn arena_sgd_momentum(
-        sums: FloatTensor<Self>,
+        grad_sums: FloatTensor<Self>,
         groups: IntTensor<Self>,
         parameters: FloatTensor<Self>,
         velocities: FloatTensor<Self>,
@@ -72,37 +72,37 @@ pub(crate) trait ArenaOps: Backend {
         scalars: SgdScalars,
     ) -> (FloatTensor<Self>, FloatTensor<Self>);
 
-    #[fusion(meta = |_sums, _groups, parameters, firsts, seconds, _scale, _scalars| {
-        (parameters.clone(), firsts.clone(), seconds.clone())
+    #[fusion(meta = |_grad_sums, _groups, parameters, exp_avg, exp_avg_sq, _scale, _scalars| {
+        (parameters.clone(), exp_avg.clone(), exp_avg_sq.clone())
     })]
     fn arena_adam(
-        sums: FloatTensor<Self>,
+        grad_sums: FloatTensor<Self>,
         groups: IntTensor<Self>,
         parameters: FloatTensor<Self>,
-        firsts: FloatTensor<Self>,
-        seconds: FloatTensor<Self>,
+        exp_avg: FloatTensor<Self>,
+        exp_avg_sq: FloatTensor<Self>,
         scale: Scale,
         scalars: AdamScalars,
     ) -> (FloatTensor<Self>, FloatTensor<Self>, FloatTensor<Self>);
 
     #[fusion(meta = |values, _groups, _divisor| {
-        TensorSpec::new(Shape::from([num_facts(&values.shape)]), DType::I32)
+        TensorSpec::new(Shape::from([num_stats_words(&values.shape)]), DType::I32)
     })]
-    fn arena_facts(
+    fn arena_stats(
         values: FloatTensor<Self>,
         groups: IntTensor<Self>,
         divisor: f32,
     ) -> IntTensor<Self>;
 
     /// Creates the mask on the device of `device_tensor`, whose values are not read.
-    #[fusion(meta = |_device_tensor, _stream, _threshold, _kept, len| {
+    #[fusion(meta = |_device_tensor, _stream, _threshold, _keep_scale, len| {
         TensorSpec::new(Shape::from([*len]), DType::F32)
     })]
     fn arena_mask(
         device_tensor: FloatTensor<Self>,
         stream: [u32; 4],
         threshold: u32,
-        kept: f32,
+        keep_scale: f32,
         len: usize,
     ) -> FloatTensor<Self>;
 
@@ -113,7 +113,7 @@ pub(crate) trait ArenaOps: Backend {
     fn arena_parents(nodes: IntTensor<Self>) -> IntTensor<Self>;
 }
 
-fn num_facts(shape: &Shape) -> usize {
+fn num_stats_words(shape: &Shape) -> usize {
     shape.num_elements().div_ceil(BLOCK) * 3
 }
 
@@ -151,143 +151,143 @@ pub(super) fn launch_size(client: &cubecl::client::Client, len: usize) -> (CubeC
 
 impl ArenaOps for CubeBackend {
     fn arena_sgd(
-        sums: CubeTensor,
+        grad_sums: CubeTensor,
         groups: CubeTensor,
         parameters: CubeTensor,
         scale: Scale,
         scalars: SgdScalars,
     ) -> CubeTensor {
-        let [sums, groups, parameters] = [sums, groups, parameters].map(into_contiguous);
+        let [grad_sums, groups, parameters] = [grad_sums, groups, parameters].map(into_contiguous);
         let len = parameters.meta.num_elements();
-        let new = empty_like(&parameters, len, DType::F32);
-        let (count, dim) = launch_size(&new.client, len);
+        let output = empty_like(&parameters, len, DType::F32);
+        let (count, dim) = launch_size(&output.client, len);
         kernels::sgd::launch(
-            &new.client,
+            &output.client,
             count,
             dim,
-            argument(&sums),
+            argument(&grad_sums),
             argument(&groups),
             argument(&parameters),
-            argument(&new),
+            argument(&output),
             scale.num_shards,
             scale.factor,
             scalars.step_size,
             scalars.weight_decay,
         );
-        new
+        output
     }
 
     fn arena_sgd_momentum(
-        sums: CubeTensor,
+        grad_sums: CubeTensor,
         groups: CubeTensor,
         parameters: CubeTensor,
         velocities: CubeTensor,
         scale: Scale,
         scalars: SgdScalars,
     ) -> (CubeTensor, CubeTensor) {
-        let [sums, groups, parameters, velocities] =
-            [sums, groups, parameters, velocities].map(into_contiguous);
+        let [grad_sums, groups, parameters, velocities] =
+            [grad_sums, groups, parameters, velocities].map(into_contiguous);
         let len = parameters.meta.num_elements();
-        let new = [(); 2].map(|()| empty_like(&parameters, len, DType::F32));
+        let output = [(); 2].map(|()| empty_like(&parameters, len, DType::F32));
         let (count, dim) = launch_size(&parameters.client, len);
         kernels::sgd_momentum::launch(
             &parameters.client,
             count,
             dim,
-            argument(&sums),
+            argument(&grad_sums),
             argument(&groups),
             argument(&parameters),
             argument(&velocities),
-            argument(&new[0]),
-            argument(&new[1]),
+            argument(&output[0]),
+            argument(&output[1]),
             scale.num_shards,
             scale.factor,
             scalars.step_size,
             scalars.weight_decay,
             scalars.momentum,
         );
-        new.into()
+        output.into()
     }
 
     fn arena_adam(
-        sums: CubeTensor,
+        grad_sums: CubeTensor,
         groups: CubeTensor,
         parameters: CubeTensor,
-        firsts: CubeTensor,
-        seconds: CubeTensor,
+        exp_avg: CubeTensor,
+        exp_avg_sq: CubeTensor,
         scale: Scale,
         scalars: AdamScalars,
     ) -> (CubeTensor, CubeTensor, CubeTensor) {
-        let [sums, groups, parameters, firsts, seconds] =
-            [sums, groups, parameters, firsts, seconds].map(into_contiguous);
+        let [grad_sums, groups, parameters, exp_avg, exp_avg_sq] =
+            [grad_sums, groups, parameters, exp_avg, exp_avg_sq].map(into_contiguous);
         let len = parameters.meta.num_elements();
-        let new = [(); 3].map(|()| empty_like(&parameters, len, DType::F32));
+        let output = [(); 3].map(|()| empty_like(&parameters, len, DType::F32));
         let (count, dim) = launch_size(&parameters.client, len);
         kernels::adam::launch(
             &parameters.client,
             count,
             dim,
-            argument(&sums),
+            argument(&grad_sums),
             argument(&groups),
             argument(&parameters),
-            argument(&firsts),
-            argument(&seconds),
-            argument(&new[0]),
-            argument(&new[1]),
-            argument(&new[2]),
+            argument(&exp_avg),
+            argument(&exp_avg_sq),
+            argument(&output[0]),
+            argument(&output[1]),
+            argument(&output[2]),
             scale.num_shards,
             scale.factor,
             scalars.step_size,
-            scalars.weight_keep,
+            scalars.weight_decay_factor,
             scalars.weight_decay,
-            scalars.first_weight,
+            scalars.one_minus_beta1,
             scalars.beta2,
-            scalars.second_weight,
-            scalars.second_correction,
+            scalars.one_minus_beta2,
+            scalars.bias_correction2_sqrt,
             scalars.epsilon,
         );
-        new.into()
+        output.into()
     }
 
-    fn arena_facts(values: CubeTensor, groups: CubeTensor, divisor: f32) -> CubeTensor {
+    fn arena_stats(values: CubeTensor, groups: CubeTensor, divisor: f32) -> CubeTensor {
         let [values, groups] = [values, groups].map(into_contiguous);
         let num_blocks = values.meta.num_elements().div_ceil(BLOCK);
         let num_lanes = num_blocks * LANES;
         let squares = values.client.empty(num_lanes * size_of::<f64>());
-        let faults = values.client.empty(num_lanes * size_of::<u32>());
-        let facts = empty_like(&values, num_blocks * 3, DType::I32);
+        let non_finite_positions = values.client.empty(num_lanes * size_of::<u32>());
+        let stats = empty_like(&values, num_blocks * 3, DType::I32);
         let lanes = |memory: &Handle| {
             // SAFETY: both buffers were allocated above with `num_lanes` elements.
             unsafe { BufferArg::from_raw_parts(memory.clone(), num_lanes) }
         };
         let (count, dim) = launch_size(&values.client, num_lanes);
-        kernels::lane_facts::launch(
+        kernels::lane_stats::launch(
             &values.client,
             count,
             dim,
             argument(&values),
             argument(&groups),
             lanes(&squares),
-            lanes(&faults),
+            lanes(&non_finite_positions),
             divisor,
         );
         let (count, dim) = launch_size(&values.client, num_blocks);
-        kernels::block_facts::launch(
+        kernels::block_stats::launch(
             &values.client,
             count,
             dim,
             lanes(&squares),
-            lanes(&faults),
-            argument(&facts),
+            lanes(&non_finite_positions),
+            argument(&stats),
         );
-        facts
+        stats
     }
 
     fn arena_mask(
         device_tensor: CubeTensor,
         [key0, key1, name0, name1]: [u32; 4],
         threshold: u32,
-        kept: f32,
+        keep_scale: f32,
         len: usize,
     ) -> CubeTensor {
         let out = empty_like(&device_tensor, len, DType::F32);
@@ -302,7 +302,7 @@ impl ArenaOps for CubeBackend {
             name0,
             name1,
             threshold,
-            kept,
+            keep_scale,
         );
         out
     }

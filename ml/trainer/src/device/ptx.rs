@@ -96,7 +96,7 @@ macro_rules! kernel {
 #[test]
 fn all_kernels_compile_for_gpus_and_round_each_product() {
     for architecture in ARCHITECTURES {
-        let all: [(&str, Box<dyn CubeKernel>); 9] = [
+        let compiled_kernels: [(&str, Box<dyn CubeKernel>); 9] = [
             (
                 "sgd",
                 Box::new(kernel!(kernels::sgd::Sgd; [b b b b s s s s];)),
@@ -114,12 +114,12 @@ fn all_kernels_compile_for_gpus_and_round_each_product() {
                 Box::new(kernel!(kernels::sum::Sum; [4 b]; vec![(0, 1), (2, 3), (0, 2)])),
             ),
             (
-                "lane_facts",
-                Box::new(kernel!(kernels::lane_facts::LaneFacts; [b b b b s];)),
+                "lane_stats",
+                Box::new(kernel!(kernels::lane_stats::LaneStats; [b b b b s];)),
             ),
             (
-                "block_facts",
-                Box::new(kernel!(kernels::block_facts::BlockFacts; [b b b];)),
+                "block_stats",
+                Box::new(kernel!(kernels::block_stats::BlockStats; [b b b];)),
             ),
             (
                 "mask",
@@ -131,7 +131,7 @@ fn all_kernels_compile_for_gpus_and_round_each_product() {
                 Box::new(kernel!(blake3::parents::Parents; [b b];)),
             ),
         ];
-        for (name, kernel) in all {
+        for (name, kernel) in compiled_kernels {
             let ptx = ptx(&*kernel, architecture);
             for fused in ["fma.", "mad.f"] {
                 assert_eq!(
@@ -142,11 +142,11 @@ fn all_kernels_compile_for_gpus_and_round_each_product() {
             }
             // The driver's assembler may fuse a multiply and an add if neither has an explicit
             // rounding mode (PTX ISA, `add`), so every multiply must have one.
-            for loose in ["mul.f", "div.approx", "div.full", "sqrt.approx"] {
+            for inexact in ["mul.f", "div.approx", "div.full", "sqrt.approx"] {
                 assert_eq!(
-                    count(&ptx, loose),
+                    count(&ptx, inexact),
                     0,
-                    "{name}, {loose}, sm_{architecture}:\n{ptx}"
+                    "{name}, {inexact}, sm_{architecture}:\n{ptx}"
                 );
             }
         }

@@ -66,23 +66,23 @@ fn updates_match_the_host() {
             let mut host = Optimizer::new(&spec, &layout);
             let mut parameters = values(len, 3);
             let mut on_device = DeviceOptimizer::new(&spec, &layout, &device());
-            let mut found = to_device(parameters.clone(), &device());
+            let mut actual = to_device(parameters.clone(), &device());
             for t in 1..=4 {
-                let sums = values(len, 100 + t);
+                let grad_sums = values(len, 100 + t);
                 let factor = (t % 2 == 0).then_some(0.25);
-                let mut gradient: Vec<f32> = sums.iter().map(|sum| sum / 3.0).collect();
+                let mut gradient: Vec<f32> = grad_sums.iter().map(|sum| sum / 3.0).collect();
                 if let Some(factor) = factor {
                     clip::scale(&layout, &mut gradient, 0..len, factor);
                 }
                 host.step(&mut parameters, &gradient, 0.003, t);
-                let sums = to_device(sums, &device());
-                found = on_device
-                    .step(&found, &sums, 3.0, factor, 0.003, t)
+                let grad_sums = to_device(grad_sums, &device());
+                actual = on_device
+                    .step(&actual, &grad_sums, 3.0, factor, 0.003, t)
                     .unwrap();
             }
             assert_eq!(
                 bits(&parameters),
-                bits(&to_host(&found).unwrap()),
+                bits(&to_host(&actual).unwrap()),
                 "{rule:?}"
             );
             assert_eq!(*host.state(), on_device.state().unwrap(), "{rule:?}");
@@ -96,32 +96,36 @@ fn norms_and_non_finite_values_match_the_host() {
         let layout = layout(len);
         let groups = Groups::new(&layout, &device());
         let mut vector = values(len, 9);
-        let found = facts(&to_device(vector.clone(), &device()), &groups, 3.0).unwrap();
+        let actual = vector_stats(&to_device(vector.clone(), &device()), &groups, 3.0).unwrap();
         let norm = clip::global_norm(&layout, &vector, 3.0);
-        assert_eq!(found.norm.to_bits(), norm.to_bits(), "{len}");
-        assert_eq!(found.not_finite, None);
-        for (at, bad) in [
+        assert_eq!(actual.norm.to_bits(), norm.to_bits(), "{len}");
+        assert_eq!(actual.not_finite, None);
+        for (index, non_finite) in [
             (len / 2, f32::NEG_INFINITY),
             (len - 1, f32::NAN),
             (0, f32::INFINITY),
         ] {
-            vector[at] = bad;
-            let found = facts(&to_device(vector.clone(), &device()), &groups, 3.0).unwrap();
-            assert_eq!(found.not_finite, NotFinite::find(&vector), "{at} of {len}");
+            vector[index] = non_finite;
+            let actual = vector_stats(&to_device(vector.clone(), &device()), &groups, 3.0).unwrap();
+            assert_eq!(
+                actual.not_finite,
+                NotFinite::find(&vector),
+                "{index} of {len}"
+            );
         }
     }
 }
 
 /// Returns the additions of a random reduction tree over `num_parts` parts.
 fn random_tree(num_parts: usize, mut seed: u64) -> Vec<(usize, usize)> {
-    let mut left: Vec<usize> = (0..num_parts).collect();
-    let mut adds = Vec::new();
-    while left.len() > 1 {
+    let mut roots: Vec<usize> = (0..num_parts).collect();
+    let mut additions = Vec::new();
+    while roots.len() > 1 {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let at = (seed >> 33) as usize % (left.len() - 1);
-        adds.push((left[at], left.remove(at + 1)));
+        let index = (seed >> 33) as usize % (roots.len() - 1);
+        additions.push((roots[index], roots.remove(index + 1)));
     }
-    adds
+    additions
 }
 
 proptest! {
@@ -133,39 +137,39 @@ proptest! {
         num_parts in 0usize..20,
         seed in any::<u64>(),
     ) {
-        let adds = random_tree(num_parts, seed);
+        let additions = random_tree(num_parts, seed);
         // All parts but the last are consecutive in one vector. The last is in a separate vector.
         let vectors = values(len * num_parts, seed);
         let parts: Vec<&[f32]> = vectors.chunks(len).collect();
-        let mut expected = sum_on_host(&parts, &adds);
+        let mut expected = sum_on_host(&parts, &additions);
         expected.resize(len, 0.0);
         let num_first = num_parts.saturating_sub(1);
         let (first, last) = vectors.split_at(len * num_first);
         let first = Memory::of(&to_device([first, &[0.0; 4]].concat(), &device())).unwrap();
         let last = Memory::of(&to_device([last, &[0.0; 4]].concat(), &device())).unwrap();
         let parts: Vec<Part<'_>> = (0..num_parts)
-            .map(|number| {
-                let (memory, number) = if number < num_first { (&first, number) } else { (&last, 0) };
-                Part { memory, range: number * len..(number + 1) * len }
+            .map(|index| {
+                let (memory, index) = if index < num_first { (&first, index) } else { (&last, 0) };
+                Part { memory, range: index * len..(index + 1) * len }
             })
             .collect();
         let (tensor, output) = Memory::empty(len + 7, &device()).unwrap();
-        sum(&parts, &adds, &Part { memory: &output, range: 3..3 + len }).unwrap();
+        sum(&parts, &additions, &Part { memory: &output, range: 3..3 + len }).unwrap();
         output.flush().unwrap();
-        let found = to_host(&tensor).unwrap();
-        prop_assert_eq!(bits(&found[3..3 + len]), bits(&expected));
+        let actual = to_host(&tensor).unwrap();
+        prop_assert_eq!(bits(&actual[3..3 + len]), bits(&expected));
     }
 }
 
 #[test]
 fn dropout_masks_match_the_host() {
     let rng = crate::rng::ShardRng::new(7, 123, 5);
-    for (keep, len) in [(0.5, 1), (0.9, 7), (1.0, 64), (1e-8, 1000), (0.1, 100_003)] {
-        let site = rng.site("a place");
+    for (keep_prob, len) in [(0.5, 1), (0.9, 7), (1.0, 64), (1e-8, 1000), (0.1, 100_003)] {
+        let stream = rng.site("a place");
         let mut expected = vec![0.0; len];
-        site.mask(keep, &mut expected);
-        let found = to_host(&mask(&site, keep, len, &device())).unwrap();
-        assert_eq!(bits(&found), bits(&expected), "{keep}, {len}");
+        stream.mask(keep_prob, &mut expected);
+        let actual = to_host(&mask(&stream, keep_prob, len, &device())).unwrap();
+        assert_eq!(bits(&actual), bits(&expected), "{keep_prob}, {len}");
     }
 }
 
@@ -181,7 +185,7 @@ fn invalid_sums_are_rejected() {
         memory: &output,
         range: 0..10,
     };
-    for (ranges, adds) in [
+    for (ranges, additions) in [
         (vec![(0, 10), (10, 19)], vec![(0, 1)]),
         (vec![(0, 10), (10, 20)], vec![]),
         (vec![(0, 10), (10, 20)], vec![(0, 2)]),
@@ -189,7 +193,10 @@ fn invalid_sums_are_rejected() {
         (vec![(0, 10)], vec![(0, 0)]),
     ] {
         let parts: Vec<Part<'_>> = ranges.into_iter().map(part).collect();
-        assert!(sum(&parts, &adds, &output).is_err(), "{parts:?} {adds:?}");
+        assert!(
+            sum(&parts, &additions, &output).is_err(),
+            "{parts:?} {additions:?}"
+        );
     }
 }
 
@@ -229,8 +236,8 @@ fn hashes_match_the_host() {
     for len in lens {
         let vector = values(len, 5);
         let expected = ::blake3::hash(bytemuck::cast_slice(&vector));
-        let found = hash(&to_device(vector, &device())).unwrap();
-        assert_eq!(found, expected, "{len} values");
+        let actual = hash(&to_device(vector, &device())).unwrap();
+        assert_eq!(actual, expected, "{len} values");
     }
 }
 

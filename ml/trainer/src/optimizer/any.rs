@@ -1,4 +1,6 @@
 //! A common interface to the host and device optimizers.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -28,20 +30,20 @@ impl AnyOptimizer {
     }
 
     /// Returns the names of the state vectors.
-    pub(crate) fn vectors(&self) -> &'static [&'static str] {
+    pub(crate) fn vector_names(&self) -> &'static [&'static str] {
         match self {
-            AnyOptimizer::Host(optimizer) => optimizer.state().vectors,
+            AnyOptimizer::Host(optimizer) => optimizer.state().vector_names,
             #[cfg(feature = "cube")]
-            AnyOptimizer::Device(optimizer) => optimizer.vectors(),
+            AnyOptimizer::Device(optimizer) => optimizer.vector_names(),
         }
     }
 
     /// Returns the indices of the segments held, in order.
-    pub(crate) fn kept(&self) -> Vec<u32> {
+    pub(crate) fn segment_indices(&self) -> Vec<u32> {
         match self {
             AnyOptimizer::Host(optimizer) => optimizer.state().segments.keys().copied().collect(),
             #[cfg(feature = "cube")]
-            AnyOptimizer::Device(optimizer) => optimizer.kept(),
+            AnyOptimizer::Device(optimizer) => optimizer.segment_indices(),
         }
     }
 
@@ -67,22 +69,22 @@ impl AnyOptimizer {
         }
     }
 
-    /// Drops the segments that are not in `kept`.
-    pub(crate) fn keep(&mut self, kept: &BTreeSet<u32>) {
+    /// Drops the segments that are not in `retained`.
+    pub(crate) fn retain_segments(&mut self, retained: &BTreeSet<u32>) {
         match self {
-            AnyOptimizer::Host(optimizer) => optimizer.keep(kept),
+            AnyOptimizer::Host(optimizer) => optimizer.retain_segments(retained),
             #[cfg(feature = "cube")]
-            AnyOptimizer::Device(optimizer) => optimizer.keep(kept),
+            AnyOptimizer::Device(optimizer) => optimizer.retain_segments(retained),
         }
     }
 
     /// Stores the values of segments, by index. Stores nothing and returns `false` if any has the
     /// wrong length.
-    pub(crate) fn take(&mut self, values: Vec<(u32, Vec<f32>)>) -> bool {
+    pub(crate) fn insert_segments(&mut self, values: Vec<(u32, Vec<f32>)>) -> bool {
         match self {
-            AnyOptimizer::Host(optimizer) => optimizer.take_all(values),
+            AnyOptimizer::Host(optimizer) => optimizer.insert_segments(values),
             #[cfg(feature = "cube")]
-            AnyOptimizer::Device(optimizer) => optimizer.take(values),
+            AnyOptimizer::Device(optimizer) => optimizer.insert_segments(values),
         }
     }
 }

@@ -34,10 +34,11 @@ fn segment_boundaries_do_not_affect_results() {
     fn value(i: usize) -> f32 {
         (i * 37 % 1009) as f32 * 0.001 - 0.5
     }
-    let (few, many) = (arena_with_prefix(1), arena_with_prefix(777));
+    let (small_prefix, large_prefix) = (arena_with_prefix(1), arena_with_prefix(777));
     assert!(
-        few.iter()
-            .zip(&many)
+        small_prefix
+            .iter()
+            .zip(&large_prefix)
             .all(|(a, b)| a.to_bits() == b.to_bits())
     );
 }
@@ -53,12 +54,12 @@ fn transferred_segment_keeps_its_state() {
     layout.push("w", [40, 1024], Group::Weight);
     let mut sender = Optimizer::new(&spec, &layout);
     let mut receiver = sender.clone();
-    receiver.keep(&BTreeSet::from([3]));
+    receiver.retain_segments(&BTreeSet::from([3]));
     let mut arena = vec![0.25; layout.len()];
     sender.step(&mut arena, &vec![0.5; layout.len()], LEARNING_RATE, 1);
-    assert!(receiver.take_all(vec![(7, sender.state().segments[&7].clone())]));
+    assert!(receiver.insert_segments(vec![(7, sender.state().segments[&7].clone())]));
     assert!(
-        !receiver.take_all(vec![(8, vec![0.0; 5])]),
+        !receiver.insert_segments(vec![(8, vec![0.0; 5])]),
         "no segment has five values"
     );
     assert_eq!(

@@ -20,7 +20,7 @@ pub const LISTED: Listed = Listed {
         BETA2,
         EPSILON,
     ],
-    rule: |table| Ok(Arc::new(Adam(Moments::of(table)?))),
+    rule: |table| Ok(Arc::new(Adam(Moments::from_table(table)?))),
 };
 
 pub(super) const BETA1: Key = Key::fraction("beta1", "0.9")
@@ -63,7 +63,7 @@ impl Default for Moments {
 }
 
 impl Moments {
-    pub(super) fn of(table: &Table) -> Result<Self, TableError> {
+    pub(super) fn from_table(table: &Table) -> Result<Self, TableError> {
         Ok(Self {
             beta1: table.value("optimizer.beta1")?,
             beta2: table.value("optimizer.beta2")?,
@@ -101,12 +101,12 @@ impl Rule for Adam {
 /// Precomputed coefficients for one step.
 pub(super) struct Scalars {
     /// `1 - beta1`
-    first_weight: f32,
+    one_minus_beta1: f32,
     beta2: f32,
     /// `1 - beta2`
-    second_weight: f32,
+    one_minus_beta2: f32,
     /// `sqrt(1 - beta2^t)`
-    second_correction: f32,
+    bias_correction2_sqrt: f32,
     epsilon: f32,
     /// `-lr / (1 - beta1^t)`
     step_size: f32,
@@ -123,82 +123,83 @@ impl Scalars {
         } = moments;
         let t = update.t as f64;
         Self {
-            first_weight: (1.0 - beta1) as f32,
+            one_minus_beta1: (1.0 - beta1) as f32,
             beta2: beta2 as f32,
-            second_weight: (1.0 - beta2) as f32,
-            second_correction: (1.0 - libm::pow(beta2, t)).sqrt() as f32,
+            one_minus_beta2: (1.0 - beta2) as f32,
+            bias_correction2_sqrt: (1.0 - libm::pow(beta2, t)).sqrt() as f32,
             epsilon: epsilon as f32,
             step_size: (-update.learning_rate / (1.0 - libm::pow(beta1, t))) as f32,
         }
     }
 
-    /// Applies the update. Parameters are first multiplied by `keep`, then `decay` times the
-    /// parameter is added to the gradient.
+    /// Applies the update. Parameters are first multiplied by `decay_factor`, then `decay` times
+    /// the parameter is added to the gradient.
     pub(super) fn update(
         self,
         parameters: &mut [f32],
         gradient: &[f32],
         state: &mut [&mut [f32]],
-        keep: f32,
+        decay_factor: f32,
         decay: f32,
     ) {
-        let [first, second] = state else {
+        let [exp_avg, exp_avg_sq] = state else {
             unreachable!("Adam has two state vectors");
         };
         let elements = parameters.iter_mut().zip(gradient);
-        let elements = elements.zip(first.iter_mut()).zip(second.iter_mut());
+        let elements = elements.zip(exp_avg.iter_mut()).zip(exp_avg_sq.iter_mut());
         muster_tensor::vectorized(
             #[inline(always)]
             move || {
-                for (((parameter, &gradient), first), second) in elements {
-                    *parameter *= keep;
+                for (((parameter, &gradient), exp_avg), exp_avg_sq) in elements {
+                    *parameter *= decay_factor;
                     let gradient = gradient + decay * *parameter;
-                    *first += self.first_weight * (gradient - *first);
-                    *second = self.beta2 * *second + self.second_weight * gradient * gradient;
-                    let scale = second.sqrt() / self.second_correction + self.epsilon;
-                    *parameter += self.step_size * *first / scale;
+                    *exp_avg += self.one_minus_beta1 * (gradient - *exp_avg);
+                    *exp_avg_sq =
+                        self.beta2 * *exp_avg_sq + self.one_minus_beta2 * gradient * gradient;
+                    let scale = exp_avg_sq.sqrt() / self.bias_correction2_sqrt + self.epsilon;
+                    *parameter += self.step_size * *exp_avg / scale;
                 }
             },
         );
     }
 
-    /// Like [`Self::update`], on a device. `keep` and `decay` apply only to weights.
+    /// Like [`Self::update`], on a device. `decay_factor` and `decay` apply only to weights.
     #[cfg(feature = "cube")]
     pub(super) fn update_on_device(
         &self,
         elements: super::OnDevice<'_>,
-        keep: f32,
+        decay_factor: f32,
         decay: f32,
     ) -> super::Moved {
         use crate::device::{self, AdamScalars};
         let scalars = AdamScalars {
             step_size: self.step_size,
-            weight_keep: keep,
+            weight_decay_factor: decay_factor,
             weight_decay: decay,
-            first_weight: self.first_weight,
+            one_minus_beta1: self.one_minus_beta1,
             beta2: self.beta2,
-            second_weight: self.second_weight,
-            second_correction: self.second_correction,
+            one_minus_beta2: self.one_minus_beta2,
+            bias_correction2_sqrt: self.bias_correction2_sqrt,
             epsilon: self.epsilon,
         };
         let super::OnDevice {
-            sums,
+            grad_sums,
             scale,
             parameters,
             state,
             groups,
         } = elements;
         let moments = [&state[0], &state[1]];
-        let [new, first, second] =
-            device::adam(&sums, groups, &parameters, moments, scale, scalars);
-        (new, vec![first, second])
+        let [updated, exp_avg, exp_avg_sq] =
+            device::adam(&grad_sums, groups, &parameters, moments, scale, scalars);
+        (updated, vec![exp_avg, exp_avg_sq])
     }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::optimizers::testing::{Element, follows_its_formula};
+    use crate::optimizers::testing::{Element, assert_matches_formula};
 
     /// The reference Adam step, without weight decay.
     pub(crate) fn formula(moments: Moments, [m, v]: &mut [f64; 2], element: &Element) -> f64 {
@@ -224,11 +225,11 @@ pub(super) mod tests {
     #[test]
     fn adam_follows_its_formula() {
         for moments in [Moments::default(), LARGE_EPSILON] {
-            follows_its_formula(Adam(moments), |kept, element| {
+            assert_matches_formula(Adam(moments), |state, element| {
                 let gradient = element.gradient + element.decay * element.parameter;
                 formula(
                     moments,
-                    kept,
+                    state,
                     &Element {
                         gradient,
                         ..*element

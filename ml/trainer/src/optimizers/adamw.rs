@@ -18,7 +18,7 @@ pub const LISTED: Listed = Listed {
         BETA2,
         EPSILON,
     ],
-    rule: |table| Ok(Arc::new(AdamW(Moments::of(table)?))),
+    rule: |table| Ok(Arc::new(AdamW(Moments::from_table(table)?))),
 };
 
 /// The AdamW update rule.
@@ -37,7 +37,7 @@ impl Rule for AdamW {
         gradient: &[f32],
         state: &mut [&mut [f32]],
     ) {
-        Scalars::new(self.0, update).update(parameters, gradient, state, keep(update), 0.0);
+        Scalars::new(self.0, update).update(parameters, gradient, state, decay_factor(update), 0.0);
     }
 
     #[cfg(feature = "cube")]
@@ -47,11 +47,11 @@ impl Rule for AdamW {
         elements: super::OnDevice<'_>,
     ) -> Option<super::Moved> {
         let scalars = Scalars::new(self.0, update);
-        Some(scalars.update_on_device(elements, keep(update), 0.0))
+        Some(scalars.update_on_device(elements, decay_factor(update), 0.0))
     }
 }
 
-fn keep(update: Update) -> f32 {
+fn decay_factor(update: Update) -> f32 {
     (1.0 - update.learning_rate * update.decay) as f32
 }
 
@@ -59,17 +59,17 @@ fn keep(update: Update) -> f32 {
 mod tests {
     use super::*;
     use crate::optimizers::adam::tests::{LARGE_EPSILON, formula};
-    use crate::optimizers::testing::{Element, follows_its_formula};
+    use crate::optimizers::testing::{Element, assert_matches_formula};
 
     #[test]
     fn adamw_follows_its_formula() {
         for moments in [Moments::default(), LARGE_EPSILON] {
-            follows_its_formula(AdamW(moments), |kept, element| {
-                let keep = 1.0 - element.learning_rate * element.decay;
-                let parameter = element.parameter * keep;
+            assert_matches_formula(AdamW(moments), |state, element| {
+                let decay_factor = 1.0 - element.learning_rate * element.decay;
+                let parameter = element.parameter * decay_factor;
                 formula(
                     moments,
-                    kept,
+                    state,
                     &Element {
                         parameter,
                         ..*element

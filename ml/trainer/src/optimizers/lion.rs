@@ -60,18 +60,20 @@ impl Rule for Lion {
             decay,
             ..
         } = update;
-        let (step_size, keep) = (learning_rate as f32, (1.0 - learning_rate * decay) as f32);
+        let (step_size, decay_factor) =
+            (learning_rate as f32, (1.0 - learning_rate * decay) as f32);
         let [beta1, beta2] = [self.beta1, self.beta2];
-        let [new1, new2] = [1.0 - beta1, 1.0 - beta2].map(|number| number as f32);
-        let [beta1, beta2] = [beta1, beta2].map(|number| number as f32);
-        let means = state.first_mut().expect("Lion has one state vector");
-        let elements = parameters.iter_mut().zip(gradient).zip(means.iter_mut());
-        for ((parameter, &gradient), mean) in elements {
-            let direction = beta1 * *mean + new1 * gradient;
+        let [one_minus_beta1, one_minus_beta2] =
+            [1.0 - beta1, 1.0 - beta2].map(|value| value as f32);
+        let [beta1, beta2] = [beta1, beta2].map(|value| value as f32);
+        let exp_avgs = state.first_mut().expect("Lion has one state vector");
+        let elements = parameters.iter_mut().zip(gradient).zip(exp_avgs.iter_mut());
+        for ((parameter, &gradient), exp_avg) in elements {
+            let direction = beta1 * *exp_avg + one_minus_beta1 * gradient;
             // The sign of 0 must be 0, but `signum` would return 1 or -1.
             let sign = f32::from(i8::from(direction > 0.0) - i8::from(direction < 0.0));
-            *parameter = keep * *parameter - step_size * sign;
-            *mean = beta2 * *mean + new2 * gradient;
+            *parameter = decay_factor * *parameter - step_size * sign;
+            *exp_avg = beta2 * *exp_avg + one_minus_beta2 * gradient;
         }
     }
 }
@@ -79,16 +81,16 @@ impl Rule for Lion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::optimizers::testing::follows_its_formula;
+    use crate::optimizers::testing::assert_matches_formula;
 
     #[test]
     fn lion_follows_its_formula() {
         let (beta1, beta2) = (0.9, 0.99);
-        follows_its_formula(Lion { beta1, beta2 }, |[mean, _], element| {
-            let keep = 1.0 - element.learning_rate * element.decay;
-            let direction = beta1 * *mean + (1.0 - beta1) * element.gradient;
-            *mean = beta2 * *mean + (1.0 - beta2) * element.gradient;
-            element.parameter * keep - element.learning_rate * direction.signum()
+        assert_matches_formula(Lion { beta1, beta2 }, |[exp_avg, _], element| {
+            let decay_factor = 1.0 - element.learning_rate * element.decay;
+            let direction = beta1 * *exp_avg + (1.0 - beta1) * element.gradient;
+            *exp_avg = beta2 * *exp_avg + (1.0 - beta2) * element.gradient;
+            element.parameter * decay_factor - element.learning_rate * direction.signum()
         });
     }
 }

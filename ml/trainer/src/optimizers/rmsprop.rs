@@ -65,26 +65,30 @@ impl Rule for RmsProp {
         gradient: &[f32],
         state: &mut [&mut [f32]],
     ) {
-        let [alpha, weight] = [self.alpha as f32, (1.0 - self.alpha) as f32];
-        let [epsilon, momentum] = [self.epsilon, self.momentum].map(|number| number as f32);
-        let [step_size, decay] = [-update.learning_rate, update.decay].map(|number| number as f32);
-        let (squares, rest) = state
+        let [alpha, one_minus_alpha] = [self.alpha as f32, (1.0 - self.alpha) as f32];
+        let [epsilon, momentum] = [self.epsilon, self.momentum].map(|value| value as f32);
+        let [step_size, decay] = [-update.learning_rate, update.decay].map(|value| value as f32);
+        let (square_avgs, rest) = state
             .split_first_mut()
             .expect("RMSprop has at least one state vector");
-        let elements = parameters.iter_mut().zip(gradient).zip(squares.iter_mut());
-        let scaled = |parameter: f32, gradient: f32, square: &mut f32| {
+        let elements = parameters
+            .iter_mut()
+            .zip(gradient)
+            .zip(square_avgs.iter_mut());
+        let normalize = |parameter: f32, gradient: f32, square_avg: &mut f32| {
             let gradient = gradient + decay * parameter;
-            *square = alpha * *square + weight * gradient * gradient;
-            gradient / (square.sqrt() + epsilon)
+            *square_avg = alpha * *square_avg + one_minus_alpha * gradient * gradient;
+            gradient / (square_avg.sqrt() + epsilon)
         };
         let Some(velocities) = rest.first_mut() else {
-            for ((parameter, &gradient), square) in elements {
-                *parameter += step_size * scaled(*parameter, gradient, square);
+            for ((parameter, &gradient), square_avg) in elements {
+                *parameter += step_size * normalize(*parameter, gradient, square_avg);
             }
             return;
         };
-        for (((parameter, &gradient), square), velocity) in elements.zip(velocities.iter_mut()) {
-            *velocity = momentum * *velocity + scaled(*parameter, gradient, square);
+        for (((parameter, &gradient), square_avg), velocity) in elements.zip(velocities.iter_mut())
+        {
+            *velocity = momentum * *velocity + normalize(*parameter, gradient, square_avg);
             *parameter += step_size * *velocity;
         }
     }
@@ -93,7 +97,7 @@ impl Rule for RmsProp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::optimizers::testing::follows_its_formula;
+    use crate::optimizers::testing::assert_matches_formula;
 
     #[test]
     fn rmsprop_follows_its_formula_with_and_without_momentum() {
@@ -104,10 +108,10 @@ mod tests {
                 epsilon,
                 momentum,
             };
-            follows_its_formula(rule, |[square, velocity], element| {
+            assert_matches_formula(rule, |[square_avg, velocity], element| {
                 let gradient = element.gradient + element.decay * element.parameter;
-                *square = alpha * *square + (1.0 - alpha) * gradient * gradient;
-                *velocity = momentum * *velocity + gradient / (square.sqrt() + epsilon);
+                *square_avg = alpha * *square_avg + (1.0 - alpha) * gradient * gradient;
+                *velocity = momentum * *velocity + gradient / (square_avg.sqrt() + epsilon);
                 element.parameter - element.learning_rate * *velocity
             });
         }

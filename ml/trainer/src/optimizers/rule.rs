@@ -1,4 +1,5 @@
-//! The interface that every optimizer implements: its update [`Rule`] and its job file entry ([`Listed`]).
+//! The interface that every optimizer implements: its update [`Rule`] and its job file entry
+//! ([`Listed`]).
 
 use std::fmt;
 use std::sync::Arc;
@@ -72,7 +73,7 @@ pub trait Rule: fmt::Debug + Send + Sync {
 #[derive(Debug)]
 pub struct OnDevice<'a> {
     /// The summed contributions, which `scale` converts to the gradient.
-    pub(crate) sums: muster_tensor::Tensor<1>,
+    pub(crate) grad_sums: muster_tensor::Tensor<1>,
     pub(crate) scale: Scale,
     pub(crate) parameters: muster_tensor::Tensor<1>,
     /// The optimizer state vectors.

@@ -83,7 +83,7 @@ impl Rule for Sgd {
             momentum: scalars.momentum,
         };
         let super::OnDevice {
-            sums,
+            grad_sums,
             scale,
             parameters,
             state,
@@ -91,13 +91,19 @@ impl Rule for Sgd {
         } = elements;
         Some(match state.first() {
             None => (
-                device::sgd(&sums, groups, &parameters, scale, scalars),
+                device::sgd(&grad_sums, groups, &parameters, scale, scalars),
                 Vec::new(),
             ),
-            Some(old) => {
-                let [new, velocity] =
-                    device::sgd_momentum(&sums, groups, &parameters, old, scale, scalars);
-                (new, vec![velocity])
+            Some(velocities) => {
+                let [updated, velocity] = device::sgd_momentum(
+                    &grad_sums,
+                    groups,
+                    &parameters,
+                    velocities,
+                    scale,
+                    scalars,
+                );
+                (updated, vec![velocity])
             }
         })
     }
@@ -123,12 +129,12 @@ impl Sgd {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::optimizers::testing::follows_its_formula;
+    use crate::optimizers::testing::assert_matches_formula;
 
     #[test]
     fn sgd_follows_its_formula_with_and_without_momentum() {
         for momentum in [0.0, 0.9] {
-            follows_its_formula(Sgd { momentum }, |[velocity, _], element| {
+            assert_matches_formula(Sgd { momentum }, |[velocity, _], element| {
                 let gradient = element.gradient + element.decay * element.parameter;
                 *velocity = momentum * *velocity + gradient;
                 element.parameter - element.learning_rate * *velocity

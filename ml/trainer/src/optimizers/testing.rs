@@ -37,7 +37,7 @@ fn gradient(step: u64, element: usize) -> f64 {
 
 /// Runs fifty steps with `rule` and with `formula`, and compares the results. The formula returns
 /// an element's new parameter and has two state values per element, initially 0.
-pub(super) fn follows_its_formula(
+pub(super) fn assert_matches_formula(
     rule: impl Rule + 'static,
     formula: impl Fn(&mut [f64; 2], &Element) -> f64,
 ) {
@@ -63,8 +63,8 @@ pub(super) fn follows_its_formula(
                 continue;
             }
             let is_weight = entry.group == Group::Weight;
-            let (mut kept, start) = ([0.0; 2], f64::from(start[i]));
-            let mut furthest = 0.0_f64;
+            let (mut state, start) = ([0.0; 2], f64::from(start[i]));
+            let mut max_change = 0.0_f64;
             let expected = (1..=STEPS).fold(start, |parameter, t| {
                 let element = Element {
                     parameter,
@@ -73,19 +73,19 @@ pub(super) fn follows_its_formula(
                     decay: if is_weight { WEIGHT_DECAY } else { 0.0 },
                     t: t as f64,
                 };
-                let next = formula(&mut kept, &element);
-                furthest = furthest.max((next - start).abs());
+                let next = formula(&mut state, &element);
+                max_change = max_change.max((next - start).abs());
                 next
             });
             let error = (f64::from(arena[i]) - expected).abs();
             // Fifty f32 updates of values up to 3, each with a few roundings of relative size
             // 2^-24.
-            let found = arena[i];
+            let actual = arena[i];
             assert!(
                 error < 5e-6,
-                "{rule:?}, element {i}: {found} instead of {expected}"
+                "{rule:?}, element {i}: {actual} instead of {expected}"
             );
-            assert!(furthest > 1e-4, "the formula must change element {i}");
+            assert!(max_change > 1e-4, "the formula must change element {i}");
         }
     }
 }

@@ -18,9 +18,9 @@ impl Passage<'_> {
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
-    pub fn take_tied(&mut self, number: usize) -> Result<Vec<u8>, LearnerError> {
+    pub fn take_tied(&mut self, index: usize) -> Result<Vec<u8>, LearnerError> {
         let mut bytes = Vec::new();
-        for part in self.contributions.take_parts(number) {
+        for part in self.contributions.take_parts(index) {
             encode(part, &mut bytes)?;
         }
         Ok(bytes)
@@ -30,8 +30,8 @@ impl Passage<'_> {
     ///
     /// # Errors
     /// Returns an error if the message is not valid for this entry.
-    pub fn receive_tied(&mut self, number: usize, mut bytes: &[u8]) -> Result<(), LearnerError> {
-        let entry = &self.chain.layout().entries()[number];
+    pub fn receive_tied(&mut self, index: usize, mut bytes: &[u8]) -> Result<(), LearnerError> {
+        let entry = &self.chain.layout().entries()[index];
         while !bytes.is_empty() {
             let part = decode(&mut bytes, entry.len(), self.chain.device());
             let part = part.ok_or_else(|| {
@@ -40,52 +40,52 @@ impl Passage<'_> {
                     entry.name
                 ))
             })?;
-            self.contributions.add(vec![(number, part)]);
+            self.contributions.add(vec![(index, part)]);
         }
         Ok(())
     }
 }
 
 fn encode(part: Contribution, bytes: &mut Vec<u8>) -> Result<(), LearnerError> {
-    let (head, values) = match part {
+    let (header, values) = match part {
         Contribution::Values(values) => (vec![0], values.into_vec()?),
-        Contribution::Rows(places, rows) => {
+        Contribution::Rows(row_indices, rows) => {
             let [num_rows, width] = rows.dims().map(|size| size as u32);
-            let (rows, places) = read_at_once(vec![rows], vec![places])?;
+            let (rows, row_indices) = read_at_once(vec![rows], vec![row_indices])?;
             (
-                [vec![width, num_rows], places.concat()].concat(),
+                [vec![width, num_rows], row_indices.concat()].concat(),
                 rows.concat(),
             )
         }
     };
-    bytes.extend_from_slice(bytemuck::cast_slice(&head));
+    bytes.extend_from_slice(bytemuck::cast_slice(&header));
     bytes.extend_from_slice(bytemuck::cast_slice(&values));
     Ok(())
 }
 
 /// Decodes the next part from `bytes`, for an entry of `len` elements.
 fn decode(bytes: &mut &[u8], len: usize, device: &Device) -> Option<Contribution> {
-    fn words<T: bytemuck::Pod>(bytes: &mut &[u8], count: usize) -> Option<Vec<T>> {
+    fn read_words<T: bytemuck::Pod>(bytes: &mut &[u8], count: usize) -> Option<Vec<T>> {
         Some(bytemuck::pod_collect_to_vec(
             bytes.split_off(..count.checked_mul(4)?)?,
         ))
     }
-    let width = words::<u32>(bytes, 1)?[0] as usize;
+    let width = read_words::<u32>(bytes, 1)?[0] as usize;
     if width == 0 {
         return Some(Contribution::Values(Tensor::new(
-            words(bytes, len)?,
+            read_words(bytes, len)?,
             [len],
             device,
         )));
     }
-    let num_rows = words::<u32>(bytes, 1)?[0] as usize;
-    let places: Vec<u32> = words(bytes, num_rows)?;
-    let rows = words(bytes, num_rows.checked_mul(width)?)?;
-    let fits =
-        len.is_multiple_of(width) && places.iter().all(|place| (*place as usize) < len / width);
-    fits.then(|| {
+    let num_rows = read_words::<u32>(bytes, 1)?[0] as usize;
+    let row_indices: Vec<u32> = read_words(bytes, num_rows)?;
+    let rows = read_words(bytes, num_rows.checked_mul(width)?)?;
+    let is_valid =
+        len.is_multiple_of(width) && row_indices.iter().all(|row| (*row as usize) < len / width);
+    is_valid.then(|| {
         Contribution::Rows(
-            Indices::new(places, device),
+            Indices::new(row_indices, device),
             Tensor::new(rows, [num_rows, width], device),
         )
     })
@@ -99,14 +99,14 @@ mod tests {
     fn truncated_or_out_of_range_rows_are_rejected() {
         let host = &Device::Host;
         let rows = Tensor::new(vec![1.0, 2.0, 3.0, 4.0], [2, 2], host);
-        let (mut bytes, mut again) = (Vec::new(), Vec::new());
+        let (mut bytes, mut reencoded) = (Vec::new(), Vec::new());
         encode(
             Contribution::Rows(Indices::new(vec![0, 4], host), rows),
             &mut bytes,
         )
         .unwrap();
-        encode(decode(&mut &bytes[..], 10, host).unwrap(), &mut again).unwrap();
-        assert_eq!(again, bytes);
+        encode(decode(&mut &bytes[..], 10, host).unwrap(), &mut reencoded).unwrap();
+        assert_eq!(reencoded, bytes);
         for len in [8, 11] {
             assert!(decode(&mut &bytes[..], len, host).is_none(), "{len}");
         }

@@ -25,16 +25,16 @@ fn philox_matches_the_known_answer_vectors() {
     );
 }
 
-fn drawn(len: usize, draw: impl Fn(&mut [f32])) -> Vec<f32> {
+fn sample_vec(len: usize, sample: impl Fn(&mut [f32])) -> Vec<f32> {
     let mut values = vec![f32::NAN; len];
-    draw(&mut values);
+    sample(&mut values);
     values
 }
 
-fn mean(values: &[f32], of: impl Fn(f64) -> f64) -> f64 {
+fn mean(values: &[f32], transform: impl Fn(f64) -> f64) -> f64 {
     values
         .iter()
-        .map(|&value| of(f64::from(value)))
+        .map(|&value| transform(f64::from(value)))
         .sum::<f64>()
         / values.len() as f64
 }
@@ -62,10 +62,10 @@ fn streams_match_recorded_values() {
 
 #[test]
 fn an_element_does_not_depend_on_how_many_are_drawn() {
-    let site = ShardRng::new(7, 8, 9).site("a");
-    let many = drawn(1000, |out| site.normal(out));
+    let stream = ShardRng::new(7, 8, 9).site("a");
+    let longest = sample_vec(1000, |out| stream.normal(out));
     for len in [0, 1, 2, 3, 4, 5, 999] {
-        assert_eq!(drawn(len, |out| site.normal(out)), many[..len]);
+        assert_eq!(sample_vec(len, |out| stream.normal(out)), longest[..len]);
     }
 }
 
@@ -81,10 +81,10 @@ fn seed_step_shard_and_site_each_select_a_different_stream() {
     ];
     let mut seen = BTreeSet::new();
     for (seed, step, shard) in seeds {
-        for site in ["", "dropout1", "dropout2"] {
-            let site = ShardRng::new(seed, step, shard).site(site);
+        for name in ["", "dropout1", "dropout2"] {
+            let stream = ShardRng::new(seed, step, shard).site(name);
             seen.insert(
-                drawn(4, |out| site.uniform(out))
+                sample_vec(4, |out| stream.uniform(out))
                     .iter()
                     .map(|x| x.to_bits())
                     .collect(),
@@ -94,7 +94,7 @@ fn seed_step_shard_and_site_each_select_a_different_stream() {
     for (seed, name) in [(0, "a"), (0, "b"), (1, "a")] {
         let rng = ParamRng::new(seed, name);
         seen.insert(
-            drawn(4, |out| rng.uniform(out))
+            sample_vec(4, |out| rng.uniform(out))
                 .iter()
                 .map(|x| x.to_bits())
                 .collect::<Vec<_>>(),
@@ -105,7 +105,7 @@ fn seed_step_shard_and_site_each_select_a_different_stream() {
 
 #[test]
 fn uniform_numbers_have_the_moments_of_their_distribution() {
-    let values = drawn(100_000, |out| ParamRng::new(3, "w").uniform(out));
+    let values = sample_vec(100_000, |out| ParamRng::new(3, "w").uniform(out));
     assert!(values.iter().all(|value| (0.0..1.0).contains(value)));
     // The tolerances are five standard errors: 5 * sqrt(1/12 / 1e5) for x and 5 * sqrt(4/45 / 1e5)
     // for x^2.
@@ -115,7 +115,7 @@ fn uniform_numbers_have_the_moments_of_their_distribution() {
 
 #[test]
 fn normal_numbers_have_the_moments_of_their_distribution() {
-    let values = drawn(100_000, |out| ParamRng::new(3, "w").normal(out));
+    let values = sample_vec(100_000, |out| ParamRng::new(3, "w").normal(out));
     assert!(values.iter().all(|value| value.is_finite()));
     // Five standard errors. The standard deviations of x, x^2 and x^4 are 1, sqrt(2) and sqrt(96),
     // each divided by sqrt(1e5).
@@ -132,14 +132,14 @@ fn normal_numbers_have_the_moments_of_their_distribution() {
 
 #[test]
 fn masks_keep_the_expected_fraction_and_scale_it() {
-    let site = ShardRng::new(1, 2, 3).site("dropout1");
-    let mask = drawn(100_000, |out| site.mask(0.8, out));
+    let stream = ShardRng::new(1, 2, 3).site("dropout1");
+    let mask = sample_vec(100_000, |out| stream.mask(0.8, out));
     assert!(mask.iter().all(|&value| value == 0.0 || value == 1.0 / 0.8));
-    let kept = mask.iter().filter(|&&value| value != 0.0).count() as f64 / 1e5;
+    let kept_fraction = mask.iter().filter(|&&value| value != 0.0).count() as f64 / 1e5;
     // Five standard deviations: 5 * sqrt(0.8 * 0.2 / 1e5).
-    assert!((kept - 0.8).abs() < 6.4e-3, "{kept}");
+    assert!((kept_fraction - 0.8).abs() < 6.4e-3, "{kept_fraction}");
     assert!(
-        drawn(1000, |out| site.mask(1.0, out))
+        sample_vec(1000, |out| stream.mask(1.0, out))
             .iter()
             .all(|&value| value == 1.0)
     );

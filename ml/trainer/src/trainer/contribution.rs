@@ -31,11 +31,11 @@ impl Trainer {
         out: &mut Vector,
         on_gradient: PartHook<'_>,
     ) -> Result<ShardNote, Error> {
-        let (ids, batch, rng) = self.read(shard)?;
+        let (ids, batch, rng) = self.read_shard(shard)?;
         if !self.is_on_device() {
             self.check_len(out.len())?;
         }
-        let arena = self.arena.whole_mut()?;
+        let arena = self.arena.full_mut()?;
         let metrics = if let (None, Vector::Host(out)) = (self.learner.device(), &mut *out) {
             let (batch, rng) = (&batch, &rng);
             match self.learner.chain() {
@@ -67,17 +67,20 @@ impl Trainer {
     }
 
     /// Reads a shard of the next step. Returns its sample ids, batch and random number generator.
-    pub(super) fn read(&mut self, shard: ShardId) -> Result<(Vec<u64>, Batch, ShardRng), Error> {
+    pub(super) fn read_shard(
+        &mut self,
+        shard: ShardId,
+    ) -> Result<(Vec<u64>, Batch, ShardRng), Error> {
         if shard.0 >= self.num_shards {
             return Err(Error::NoSuchShard {
                 shard,
                 num_shards: self.num_shards,
             });
         }
-        let started = Instant::now();
+        let start = Instant::now();
         let ids = self.order.ids(self.step.0, shard);
         let batch = self.dataset.batch(&ids);
-        self.reading += started.elapsed();
+        self.read_time += start.elapsed();
         let rng = ShardRng::new(self.seed, self.step.0, shard.0);
         Ok((ids, batch, rng))
     }

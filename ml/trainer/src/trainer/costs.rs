@@ -43,7 +43,7 @@ impl Trainer {
     pub fn sizes(&self) -> Result<Model, Error> {
         let chain = self.chain()?;
         let bytes = |num_values: usize| (num_values * size_of::<f32>()) as u64;
-        let bytes_of = |entries: &BTreeSet<usize>| {
+        let entry_bytes = |entries: &BTreeSet<usize>| {
             bytes(
                 entries
                     .iter()
@@ -58,40 +58,36 @@ impl Trainer {
             .map(|section| section.entries.len())
             .sum();
         if num_uses != self.layout.entries().len() + tied.len() {
-            let what = "this model cannot be partitioned because sections other than the first and \
+            let message = "this model cannot be partitioned because sections other than the first and \
                  last share parameters: set workers.partition = \"whole\"";
-            return Err(Error::Incompatible(what.to_owned()));
+            return Err(Error::Incompatible(message.to_owned()));
         }
         let validation_chunk = |num_chunks: usize| {
             self.dataset
                 .validation_len()
                 .min(num_chunks as u64 * SAMPLES_PER_EVAL_CHUNK) as usize
         };
-        let sections = chain
-            .sections()
-            .iter()
-            .enumerate()
-            .map(|(number, section)| {
-                let mut entries = passage::entries(chain, number..number + 1);
-                entries.retain(|entry| number == 0 || !tied.contains(entry));
-                let of_shard = chain.activations(number, self.samples_per_shard);
-                let between = (validation_chunk(CHUNKS_AT_ONCE) + 2 * validation_chunk(1))
-                    * section.num_inputs;
-                SectionSize {
-                    name: section.name.clone(),
-                    parameter_bytes: bytes_of(&entries),
-                    input_bytes: bytes(self.samples_per_shard * section.num_inputs),
-                    kept_bytes: bytes(of_shard.kept),
-                    recorded_bytes: bytes(of_shard.recorded),
-                    passing_bytes: bytes(of_shard.passing),
-                    evaluation_bytes: bytes(
-                        chain.activations(number, validation_chunk(1)).evaluating + between,
-                    ),
-                }
-            });
+        let sections = chain.sections().iter().enumerate().map(|(index, section)| {
+            let mut entries = passage::entries(chain, index..index + 1);
+            entries.retain(|entry| index == 0 || !tied.contains(entry));
+            let activations = chain.activations(index, self.samples_per_shard);
+            let boundary_values =
+                (validation_chunk(CHUNKS_AT_ONCE) + 2 * validation_chunk(1)) * section.num_inputs;
+            SectionSize {
+                name: section.name.clone(),
+                parameter_bytes: entry_bytes(&entries),
+                input_bytes: bytes(self.samples_per_shard * section.num_inputs),
+                kept_bytes: bytes(activations.kept),
+                recorded_bytes: bytes(activations.recorded),
+                passing_bytes: bytes(activations.passing),
+                evaluation_bytes: bytes(
+                    chain.activations(index, validation_chunk(1)).evaluating + boundary_values,
+                ),
+            }
+        });
         Ok(Model {
             sections: sections.collect(),
-            tied_bytes: bytes_of(&tied),
+            tied_bytes: entry_bytes(&tied),
             num_vectors: self.num_vectors() as u64,
             num_shards: self.num_shards,
         })
@@ -107,18 +103,18 @@ impl Trainer {
         let chain = self.chain()?;
         let (mut kinds, mut sections, mut hasher) =
             (BTreeMap::new(), Vec::new(), blake3::Hasher::new());
-        for (number, section) in chain.sections().iter().enumerate() {
+        for (index, section) in chain.sections().iter().enumerate() {
             let shapes: Vec<_> = section
                 .entries
                 .iter()
                 .map(|entry| &self.layout.entries()[*entry].shape)
                 .collect();
-            let num_outputs = chain.sections().get(number + 1).map(|next| next.num_inputs);
+            let num_outputs = chain.sections().get(index + 1).map(|next| next.num_inputs);
             let kind = (shapes, section.num_inputs, num_outputs);
             let time =
                 match kinds.get(&kind) {
                     Some(time) => *time,
-                    None => try_section(chain, number, &samples, now, &mut hasher).map_err(
+                    None => time_section(chain, index, &samples, now, &mut hasher).map_err(
                         |source| Error::Learner {
                             step,
                             shard,
@@ -129,7 +125,7 @@ impl Trainer {
             kinds.insert(kind, time);
             sections.push(time);
         }
-        let [update_s, copy_s] = self.try_update(now);
+        let [update_s, copy_s] = self.time_update(now);
         Ok(Trial {
             timings: Timings {
                 sections,
@@ -141,7 +137,7 @@ impl Trainer {
     }
 
     /// Estimates the seconds needed to update all parameters and to copy them.
-    fn try_update(&self, now: Clock<'_>) -> [f64; 2] {
+    fn time_update(&self, now: Clock<'_>) -> [f64; 2] {
         let len = self.layout.len().clamp(1, MAX_TIMED_ELEMENTS);
         let mut layout = Layout::default();
         layout.push("values", [len], Group::Weight);
@@ -149,16 +145,16 @@ impl Trainer {
         let (mut parameters, gradient) = (synthetic(len), synthetic(len));
         let mut fastest = [f64::MAX; 2];
         for _ in 0..NUM_RUNS {
-            timed(now, &mut fastest[0], || {
+            time_fastest(now, &mut fastest[0], || {
                 optimizer.step(&mut parameters, &gradient, 1e-3, 1);
             });
-            timed(now, &mut fastest[1], || black_box(parameters.clone()));
+            time_fastest(now, &mut fastest[1], || black_box(parameters.clone()));
         }
         fastest.map(|time| time * self.layout.len() as f64 / len as f64)
     }
 }
 
-fn try_section(
+fn time_section(
     chain: &dyn Chain,
     section: usize,
     samples: &ShardSamples,
@@ -185,11 +181,11 @@ fn try_section(
                 .rows
                 .receive(chain, synthetic(passage.rows.len_at(chain, section)));
         }
-        let rows = timed(now, &mut forward_s, || {
+        let rows = time_fastest(now, &mut forward_s, || {
             passage.forward(run.clone(), &parameters)?;
             passage.rows.take_output()
         })?;
-        timed(now, &mut backward_s, || {
+        time_fastest(now, &mut backward_s, || {
             if !is_last {
                 passage.rows.receive(chain, rows);
                 passage.backward(&parameters);
@@ -218,17 +214,17 @@ fn try_section(
 }
 
 /// Runs `work` and records its duration if it is the fastest so far. Durations are at least 1 ns.
-fn timed<T>(now: Clock<'_>, fastest_s: &mut f64, work: impl FnOnce() -> T) -> T {
-    let started = now();
+fn time_fastest<T>(now: Clock<'_>, fastest_s: &mut f64, work: impl FnOnce() -> T) -> T {
+    let start = now();
     let result = work();
-    *fastest_s = fastest_s.min((now() - started).as_secs_f64().max(1e-9));
+    *fastest_s = fastest_s.min((now() - start).as_secs_f64().max(1e-9));
     result
 }
 
 /// Generates values of typical weight magnitude, with signs that defeat the CPU's branch predictor.
 fn synthetic(len: usize) -> Vec<f32> {
-    let value = |at: usize| {
-        ((at as u32).wrapping_mul(at as u32 ^ 0x9E37_79B9) >> 16) as f32 / 655_360.0 - 0.05
+    let value = |index: usize| {
+        ((index as u32).wrapping_mul(index as u32 ^ 0x9E37_79B9) >> 16) as f32 / 655_360.0 - 0.05
     };
     (0..len).map(value).collect()
 }

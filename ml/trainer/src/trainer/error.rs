@@ -97,20 +97,20 @@ pub enum Error {
         found: String,
     },
     /// The gradient contains NaN or infinity, and the job's policy is to stop.
-    #[error("step {} was not applied: {fault}. {}", step.next(), remedy(extreme))]
+    #[error("step {} was not applied: {fault}. {}", step.next(), remedy(extreme_input))]
     NotFinite {
         /// The number of updates applied before the step; the message counts steps from 1.
         step: Step,
         /// The affected shard and parameter.
         fault: Fault,
         /// The extreme input value that caused the overflow, if any.
-        extreme: Option<Extreme>,
+        extreme_input: Option<ExtremeInput>,
     },
 }
 
 /// An input value so large in magnitude that products with it overflow.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Extreme {
+pub struct ExtremeInput {
     /// The zero-based row of the data.
     pub row: u64,
     /// The value as the model receives it, after preprocessing.
@@ -118,9 +118,9 @@ pub struct Extreme {
 }
 
 /// Returns advice for the user. A lower learning rate does not help if an input value is the cause.
-fn remedy(extreme: &Option<Extreme>) -> String {
-    match extreme {
-        Some(Extreme { row, value }) => format!(
+fn remedy(extreme_input: &Option<ExtremeInput>) -> String {
+    match extreme_input {
+        Some(ExtremeInput { row, value }) => format!(
             "Row {row} contains the value {value:e}, which is too large to train on: rerun \
              the job with train.not_finite = \"skip\" to skip such steps, or fix the row and \
              start over with --fresh"

@@ -14,9 +14,9 @@ use crate::vector::DeviceError;
 #[derive(Debug)]
 pub(super) struct Evaluations {
     selection: Option<Selection>,
-    every: Option<u64>,
+    interval: Option<u64>,
     /// The mean validation metrics of the current step, once it has been evaluated.
-    pub(super) present: Option<BTreeMap<String, f64>>,
+    pub(super) current: Option<BTreeMap<String, f64>>,
     /// The best evaluation before the current step.
     pub(super) best: Option<Score>,
     /// The best parameters for the segments held. Meaningless while `best` is `None`.
@@ -28,10 +28,10 @@ impl Evaluations {
         let epoch = num_samples.div_ceil(u64::from(train.global_batch_size));
         Self {
             selection: train.selection,
-            every: train
+            interval: train
                 .evaluate_every_steps
                 .or(train.selection.map(|_| epoch)),
-            present: None,
+            current: None,
             best: None,
             parameters: BTreeMap::new(),
         }
@@ -42,7 +42,7 @@ impl Trainer {
     /// Returns the number of steps between evaluations, in addition to the final one.
     #[must_use]
     pub fn evaluate_every(&self) -> Option<u64> {
-        self.evaluations.every
+        self.evaluations.interval
     }
 
     /// Whether the job keeps its best parameters.
@@ -57,56 +57,58 @@ impl Trainer {
     pub fn standing(&self) -> Standing {
         let Evaluations {
             selection: Some(selection),
-            every: Some(every),
+            interval: Some(interval),
             best,
-            present,
+            current,
             ..
         } = &self.evaluations
         else {
             return Standing::default();
         };
         let best = selection.better(*best, self.score());
-        let may_end = present.is_some() && self.step.0 < self.total_steps;
-        let waited = best
-            .filter(|_| may_end)
-            .map(|best| self.step.0.saturating_sub(best.step) / every);
+        let may_stop = current.is_some() && self.step.0 < self.total_steps;
+        let num_without_improvement = best
+            .filter(|_| may_stop)
+            .map(|best| self.step.0.saturating_sub(best.step) / interval);
         Standing {
             best,
-            early_end: waited.and_then(|waited| selection.reason_to_stop(waited)),
+            early_end: num_without_improvement.and_then(|num_without_improvement| {
+                selection.reason_to_stop(num_without_improvement)
+            }),
         }
     }
 
-    pub(crate) fn take_evaluation(&mut self, means: &BTreeMap<String, f64>) {
-        self.evaluations.present = Some(means.clone());
+    pub(crate) fn record_evaluation(&mut self, means: &BTreeMap<String, f64>) {
+        self.evaluations.current = Some(means.clone());
     }
 
     pub(super) fn score(&self) -> Option<Score> {
-        Score::of(self.step.0, self.evaluations.present.as_ref()?)
+        Score::from_metrics(self.step.0, self.evaluations.current.as_ref()?)
     }
 
     /// Copies the parameters if they are the best so far. Called just before they are updated.
-    pub(super) fn close_evaluation(&mut self) -> Result<(), DeviceError> {
+    pub(super) fn save_best_parameters(&mut self) -> Result<(), DeviceError> {
         let best = self.standing().best;
         if best != self.evaluations.best {
-            for segment in self.optimizer.kept() {
+            for segment in self.optimizer.segment_indices() {
                 let values = self.parameters(segment)?.into_owned();
                 self.evaluations.parameters.insert(segment, values);
             }
         }
-        (self.evaluations.best, self.evaluations.present) = (best, None);
+        (self.evaluations.best, self.evaluations.current) = (best, None);
         Ok(())
     }
 
     /// The number of additional state values per parameter.
     pub(super) fn num_vectors(&self) -> usize {
-        self.optimizer.vectors().len() + usize::from(self.keeps_evaluations())
+        self.optimizer.vector_names().len() + usize::from(self.keeps_evaluations())
     }
 
     /// Splits off and stores the best parameters at the end of a segment's values, and returns the
     /// optimizer's part.
     pub(super) fn split_segment(&mut self, segment: u32, mut values: Vec<f32>) -> (u32, Vec<f32>) {
         if self.keeps_evaluations() {
-            let best = values.split_off(values.len() - self.cut.range(segment).len());
+            let best = values.split_off(values.len() - self.segment_layout.range(segment).len());
             self.evaluations.parameters.insert(segment, best);
             values.shrink_to_fit();
         }

@@ -1,5 +1,7 @@
 //! Access to individual segments of sharded optimizer state and their parameters, for transfer
 //! between ranks.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -13,7 +15,7 @@ impl Trainer {
     /// Returns the indices of the optimizer state segments that this rank holds, in order.
     #[must_use]
     pub fn kept(&self) -> Vec<u32> {
-        self.optimizer.kept()
+        self.optimizer.segment_indices()
     }
 
     /// Returns a segment's optimizer state, followed by its best parameters if the job keeps them.
@@ -45,24 +47,24 @@ impl Trainer {
     /// Returns an error if the device cannot be read.
     pub fn segment_digest(&self, segment: u32) -> Result<Option<[u8; 32]>, DeviceError> {
         let values = self.optimizer.segment(segment)?;
-        Ok(values.map(|values| digest(self.optimizer.vectors(), &values)))
+        Ok(values.map(|values| digest(self.optimizer.vector_names(), &values)))
     }
 
-    /// Drops the segments that are not in `kept`.
-    pub fn keep(&mut self, kept: &BTreeSet<u32>) {
-        self.optimizer.keep(kept);
+    /// Drops the segments that are not in `retained`.
+    pub fn keep(&mut self, retained: &BTreeSet<u32>) {
+        self.optimizer.retain_segments(retained);
         self.evaluations
             .parameters
-            .retain(|segment, _| kept.contains(segment));
+            .retain(|segment, _| retained.contains(segment));
         if let Storage::Partitioned(segments) = &mut self.arena {
-            segments.retain(|segment, _| kept.contains(segment));
+            segments.retain(|segment, _| retained.contains(segment));
         }
     }
 
     /// The number of values in one segment of the optimizer state.
     #[must_use]
     pub fn num_segment_values(&self, segment: u32) -> usize {
-        self.num_vectors() * self.cut.range(segment).len()
+        self.num_vectors() * self.segment_layout.range(segment).len()
     }
 
     /// Stores an optimizer state segment received from another rank of the same job at the same
@@ -75,7 +77,7 @@ impl Trainer {
         let (expected, found) = (self.num_segment_values(segment), values.len());
         if found == expected {
             let state = self.split_segment(segment, values);
-            if self.optimizer.take(vec![state]) {
+            if self.optimizer.insert_segments(vec![state]) {
                 return Ok(());
             }
         }
@@ -89,7 +91,7 @@ impl Trainer {
     /// The number of parameters in a segment.
     #[must_use]
     pub fn num_parameters(&self, segment: u32) -> usize {
-        self.cut.range(segment).len()
+        self.segment_layout.range(segment).len()
     }
 
     /// Returns the parameters of a segment.
@@ -98,7 +100,7 @@ impl Trainer {
     /// Returns an error if the device cannot be read or this rank does not hold the parameters.
     pub fn parameters(&self, segment: u32) -> Result<Cow<'_, [f32]>, DeviceError> {
         match &self.arena {
-            Storage::Whole(arena) => arena.part(self.cut.range(segment)),
+            Storage::Full(arena) => arena.part(self.segment_layout.range(segment)),
             Storage::Partitioned(segments) => match segments.get(&segment) {
                 Some(parameters) => Ok(Cow::Borrowed(parameters)),
                 None => Err(DeviceError(format!(
@@ -113,14 +115,14 @@ impl Trainer {
     /// # Panics
     /// Panics if the length of `values` differs from the segment's.
     pub fn set_parameters(&mut self, segment: u32, values: &[f32]) {
-        let range = self.cut.range(segment);
+        let range = self.segment_layout.range(segment);
         assert_eq!(
             values.len(),
             range.len(),
             "the values must have the segment's length"
         );
         match &mut self.arena {
-            Storage::Whole(arena) => arena.set_part(range.start, values),
+            Storage::Full(arena) => arena.set_part(range.start, values),
             Storage::Partitioned(segments) => {
                 segments.insert(segment, values.to_vec());
             }
@@ -133,6 +135,6 @@ impl Trainer {
         self.step = head.step;
         self.trace = head.trace;
         self.evaluations.best = head.best.filter(|_| self.keeps_evaluations());
-        self.evaluations.present = None;
+        self.evaluations.current = None;
     }
 }

@@ -1,4 +1,6 @@
 //! Storage of a trainer's parameters: all of them, on the host or a device, or only some segments.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +16,7 @@ use crate::vector::DeviceError;
 #[derive(Debug)]
 pub(super) enum Storage {
     /// All parameters, on the model's device.
-    Whole(Arena),
+    Full(Arena),
     /// The parameters of some segments, by segment index.
     Partitioned(BTreeMap<u32, Vec<f32>>),
 }
@@ -24,28 +26,28 @@ impl Storage {
     ///
     /// # Errors
     /// Returns an error if this rank holds only some of them.
-    pub(super) fn whole(&self) -> Result<&Arena, DeviceError> {
+    pub(super) fn full(&self) -> Result<&Arena, DeviceError> {
         match self {
-            Storage::Whole(arena) => Ok(arena),
-            Storage::Partitioned(_) => Err(not_whole()),
+            Storage::Full(arena) => Ok(arena),
+            Storage::Partitioned(_) => Err(not_full()),
         }
     }
 
-    /// Like [`Self::whole`], but mutable.
-    pub(super) fn whole_mut(&mut self) -> Result<&mut Arena, DeviceError> {
+    /// Like [`Self::full`], but mutable.
+    pub(super) fn full_mut(&mut self) -> Result<&mut Arena, DeviceError> {
         match self {
-            Storage::Whole(arena) => Ok(arena),
-            Storage::Partitioned(_) => Err(not_whole()),
+            Storage::Full(arena) => Ok(arena),
+            Storage::Partitioned(_) => Err(not_full()),
         }
     }
 }
 
-fn not_whole() -> DeviceError {
+fn not_full() -> DeviceError {
     DeviceError("this rank holds only some of the parameters".to_owned())
 }
 
 /// Creates a job's initial arena and optimizer in the memory that its learner uses.
-pub(super) fn place_state(
+pub(super) fn init_state(
     device: Option<muster_tensor::Device>,
     values: Vec<f32>,
     spec: &OptimizerSpec,

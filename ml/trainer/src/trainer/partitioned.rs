@@ -1,6 +1,8 @@
 //! Training with a partitioned model. A trainer holds, in host memory, only the parameters of the
 //! segments whose optimizer state it holds. The model is computed section by section
 //! ([`crate::passage`]), with parameters that the ranks exchange.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use super::parameters::Storage;
 use super::{Error, StepReport, Trainer};
@@ -19,7 +21,7 @@ impl Trainer {
     /// # Errors
     /// Returns an error if the model cannot be partitioned.
     pub fn chain(&self) -> Result<&dyn Chain, Error> {
-        chain_of(&*self.learner)
+        as_chain(&*self.learner)
     }
 
     /// Initializes a job that has no checkpoint. Loads the saved model that the job starts from, if
@@ -33,8 +35,8 @@ impl Trainer {
         let saved = saved.map_err(|error| Error::Incompatible(error.0))?;
         let segments = match (&mut self.arena, &saved) {
             (Storage::Partitioned(segments), _) => segments,
-            (Storage::Whole(_), None) => return Ok(()),
-            (Storage::Whole(arena), Some(saved)) => {
+            (Storage::Full(_), None) => return Ok(()),
+            (Storage::Full(arena), Some(saved)) => {
                 let mut values = arena.host()?.into_owned();
                 for entry in self.layout.entries() {
                     saved(entry, &mut values[entry.range()]);
@@ -43,25 +45,28 @@ impl Trainer {
                 return Ok(());
             }
         };
-        let chain = chain_of(&*self.learner)?;
-        for segment in self.optimizer.kept() {
-            let len = self.cut.range(segment).len();
+        let chain = as_chain(&*self.learner)?;
+        for segment in self.optimizer.segment_indices() {
+            let len = self.segment_layout.range(segment).len();
             segments.insert(segment, vec![0.0; len]);
-            self.optimizer.take(vec![(
+            self.optimizer.insert_segments(vec![(
                 segment,
-                vec![0.0; self.optimizer.vectors().len() * len],
+                vec![0.0; self.optimizer.vector_names().len() * len],
             )]);
         }
         for entry in self.layout.entries() {
             let range = entry.range();
-            let inside = |segment: u32| {
-                let own = self.cut.range(segment);
+            let overlap_with = |segment: u32| {
+                let segment_range = self.segment_layout.range(segment);
                 (
-                    own.start,
-                    own.start.max(range.start)..own.end.min(range.end),
+                    segment_range.start,
+                    segment_range.start.max(range.start)..segment_range.end.min(range.end),
                 )
             };
-            if segments.keys().all(|segment| inside(*segment).1.is_empty()) {
+            if segments
+                .keys()
+                .all(|segment| overlap_with(*segment).1.is_empty())
+            {
                 continue;
             }
             let mut values = vec![0.0; entry.len()];
@@ -70,16 +75,16 @@ impl Trainer {
                 saved(entry, &mut values);
             }
             if let Some(found) = NotFinite::find(&values) {
-                let at = found.at + range.start as u64;
-                let what = NotFinite { at, ..found }.describe(&self.layout);
-                let what = format!("the model's initial values are not finite: {what}");
-                return Err(Error::Incompatible(what));
+                let index = found.index + range.start as u64;
+                let description = NotFinite { index, ..found }.describe(&self.layout);
+                let message = format!("the model's initial values are not finite: {description}");
+                return Err(Error::Incompatible(message));
             }
             for (segment, parameters) in &mut *segments {
-                let (start, inside) = inside(*segment);
-                if !inside.is_empty() {
-                    parameters[inside.start - start..inside.end - start].copy_from_slice(
-                        &values[inside.start - range.start..inside.end - range.start],
+                let (start, overlap) = overlap_with(*segment);
+                if !overlap.is_empty() {
+                    parameters[overlap.start - start..overlap.end - start].copy_from_slice(
+                        &values[overlap.start - range.start..overlap.end - range.start],
                     );
                 }
             }
@@ -92,7 +97,7 @@ impl Trainer {
     /// # Errors
     /// Returns an error if the shard does not exist.
     pub fn samples(&mut self, shard: ShardId) -> Result<ShardSamples, Error> {
-        let (ids, batch, rng) = self.read(shard)?;
+        let (ids, batch, rng) = self.read_shard(shard)?;
         Ok(ShardSamples {
             shard,
             batch,
@@ -120,18 +125,19 @@ impl Trainer {
         notes: &[ShardNote],
     ) -> Result<StepReport, Error> {
         let is_present = |segment: &u32| sums.segments.contains_key(segment);
-        if !self.optimizer.kept().iter().all(is_present) {
-            let what = "the gradient sum is missing for a segment that this rank holds".to_owned();
-            return Err(Error::Device(DeviceError(what)));
+        if !self.optimizer.segment_indices().iter().all(is_present) {
+            let message =
+                "the gradient sum is missing for a segment that this rank holds".to_owned();
+            return Err(Error::Device(DeviceError(message)));
         }
-        self.run_step(sums.facts, notes, |trainer, norm, learning_rate| {
+        self.run_step(sums.stats, notes, |trainer, norm, learning_rate| {
             trainer.update_segments(sums, norm, learning_rate)
         })
     }
 }
 
-fn chain_of(learner: &dyn Learner) -> Result<&dyn Chain, Error> {
-    let whole = "this model cannot be partitioned: set workers.partition = \"whole\"";
-    let unfit = || Error::Incompatible(whole.to_owned());
-    learner.chain().ok_or_else(unfit)
+fn as_chain(learner: &dyn Learner) -> Result<&dyn Chain, Error> {
+    let message = "this model cannot be partitioned: set workers.partition = \"whole\"";
+    let error = || Error::Incompatible(message.to_owned());
+    learner.chain().ok_or_else(error)
 }

@@ -1,5 +1,7 @@
 //! Takes snapshots of a trainer for asynchronous checkpointing, and restores a trainer from
 //! checkpoint files.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +24,7 @@ impl Trainer {
         self.snapshot_of(true, &segments::all().collect())
     }
 
-    /// Copies the optimizer state segments in `wanted` that this rank holds, and the arena if
+    /// Copies the optimizer state segments in `requested` that this rank holds, and the arena if
     /// `with_parameters` is set. Segments of a partitioned model include their parameters.
     ///
     /// # Errors
@@ -30,12 +32,12 @@ impl Trainer {
     pub fn snapshot_of(
         &self,
         with_parameters: bool,
-        wanted: &BTreeSet<u32>,
+        requested: &BTreeSet<u32>,
     ) -> Result<Snapshot, DeviceError> {
-        let mut kept = self.optimizer.kept();
-        kept.retain(|segment| wanted.contains(segment));
+        let mut held = self.optimizer.segment_indices();
+        held.retain(|segment| requested.contains(segment));
         let (mut segments, mut partitioned) = (BTreeMap::new(), BTreeMap::new());
-        for segment in kept {
+        for segment in held {
             if let Storage::Partitioned(_) = self.arena {
                 partitioned.insert(segment, self.parameters(segment)?.into_owned());
             }
@@ -44,14 +46,14 @@ impl Trainer {
             }
         }
         let arena = match with_parameters {
-            true => Some(self.arena.whole()?.host()?),
+            true => Some(self.arena.full()?.host()?),
             false => None,
         };
         let best = self
             .evaluations
             .parameters
             .iter()
-            .filter(|(segment, _)| wanted.contains(segment));
+            .filter(|(segment, _)| requested.contains(segment));
         let best = best.map(|(segment, values)| (*segment, values.clone()));
         Ok(Snapshot {
             best: self.evaluations.best.map(|score| (score, best.collect())),
@@ -68,7 +70,7 @@ impl Trainer {
             partitioned,
             arena_hash: None,
             optimizer: State {
-                vectors: self.optimizer.vectors(),
+                vector_names: self.optimizer.vector_names(),
                 segments,
             },
             facts: self.dataset.facts().clone(),
@@ -83,38 +85,49 @@ impl Trainer {
     /// Returns an error if a file is missing or invalid, belongs to a different job, model or
     /// optimizer, or is from a different step than the others. The state is then unchanged.
     pub fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
-        let (vectors, kept) = (self.optimizer.vectors(), self.optimizer.kept());
+        let (vectors, held) = (
+            self.optimizer.vector_names(),
+            self.optimizer.segment_indices(),
+        );
         let reader = Reader::new(files, &self.layout, identity)?;
         let best = match self.keeps_evaluations() && reader.head().best.is_some() {
-            true => reader.best(vectors, &kept)?,
+            true => reader.best(vectors, &held)?,
             false => Vec::new(),
         };
         let state = match &mut self.arena {
-            Storage::Whole(arena) => {
+            Storage::Full(arena) => {
                 let parameters = reader.parameters(0..self.layout.len())?;
-                let state = reader.segments(vectors, &kept)?;
+                let state = reader.segments(vectors, &held)?;
                 arena.set(parameters);
                 state
             }
             Storage::Partitioned(segments) => {
-                let state = reader.segments(vectors, &kept)?;
-                let read = |&segment| Ok((segment, reader.parameters(self.cut.range(segment))?));
-                *segments = kept
+                let state = reader.segments(vectors, &held)?;
+                let read = |&segment| {
+                    Ok((
+                        segment,
+                        reader.parameters(self.segment_layout.range(segment))?,
+                    ))
+                };
+                *segments = held
                     .iter()
                     .map(read)
                     .collect::<Result<_, CheckpointError>>()?;
                 state
             }
         };
-        self.optimizer.take(state);
+        self.optimizer.insert_segments(state);
         self.evaluations.parameters = best.into_iter().collect();
         self.set_head(reader.head());
         Ok(())
     }
 }
 
-/// Returns the elements `range` of the concatenation of `parts`.
-pub(super) fn slice<'a>(parts: impl Iterator<Item = &'a [f32]>, range: Range<usize>) -> Vec<f32> {
+/// Returns the elements in `range` of the concatenation of `parts`.
+pub(super) fn slice_concatenated<'a>(
+    parts: impl Iterator<Item = &'a [f32]>,
+    range: Range<usize>,
+) -> Vec<f32> {
     let mut values = Vec::with_capacity(range.len());
     let mut start = 0;
     for part in parts {

@@ -1,9 +1,11 @@
 //! Peer-to-peer transfer of the full training state. Ranks send ranges of its values, and the
 //! receiving rank reassembles them.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use std::ops::Range;
 
-use super::snapshot::slice;
+use super::snapshot::slice_concatenated;
 use super::{Error, Head, Trainer};
 use crate::vector::DeviceError;
 
@@ -18,7 +20,7 @@ impl Trainer {
         }
     }
 
-    /// Copies the elements `range` of the state, viewed as the arena followed by the optimizer
+    /// Copies the elements in `range` of the state, viewed as the arena followed by the optimizer
     /// state segments that this rank holds.
     ///
     /// # Errors
@@ -27,16 +29,16 @@ impl Trainer {
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        let (arena, len) = (self.arena.whole()?, self.layout.len());
+        let (arena, len) = (self.arena.full()?, self.layout.len());
         let values = arena.part(range.start.min(len)..range.end.min(len))?;
         let mut values = values.into_owned();
         let mut start = len;
-        for segment in self.optimizer.kept() {
+        for segment in self.optimizer.segment_indices() {
             let end = start + self.num_segment_values(segment);
-            let inside = range.start.clamp(start, end)..range.end.clamp(start, end);
-            if !inside.is_empty() {
+            let overlap = range.start.clamp(start, end)..range.end.clamp(start, end);
+            if !overlap.is_empty() {
                 let segment = self.segment(segment)?.unwrap_or_default();
-                values.extend_from_slice(&segment[inside.start - start..inside.end - start]);
+                values.extend_from_slice(&segment[overlap.start - start..overlap.end - start]);
             }
             start = end;
         }
@@ -60,16 +62,16 @@ impl Trainer {
         }
         let parts = || parts.iter().map(|part| &part[..]);
         let mut start = self.layout.len();
-        let arena = self.arena.whole_mut()?;
-        arena.set(slice(parts(), 0..start));
-        let segments = self.optimizer.kept().into_iter().map(|segment| {
+        let arena = self.arena.full_mut()?;
+        arena.set(slice_concatenated(parts(), 0..start));
+        let segments = self.optimizer.segment_indices().into_iter().map(|segment| {
             let end = start + self.num_segment_values(segment);
-            let values = slice(parts(), start..end);
+            let values = slice_concatenated(parts(), start..end);
             start = end;
             self.split_segment(segment, values)
         });
         let segments = segments.collect();
-        self.optimizer.take(segments);
+        self.optimizer.insert_segments(segments);
         self.set_head(head);
         Ok(())
     }

@@ -113,7 +113,7 @@ pub(crate) fn trainer(recipe: &Recipe) -> Trainer {
     Trainer::new(recipe, learner, dataset).expect("a valid job")
 }
 
-fn reduced(trainer: &mut Trainer) -> (Vec<f32>, Vec<ShardNote>) {
+fn reduce_sequentially(trainer: &mut Trainer) -> (Vec<f32>, Vec<ShardNote>) {
     let mut sum = vec![0.0_f32; trainer.num_elements()];
     let mut notes = Vec::new();
     for shard in 0..NUM_SHARDS {
@@ -133,7 +133,7 @@ fn reduced(trainer: &mut Trainer) -> (Vec<f32>, Vec<ShardNote>) {
 
 pub(crate) fn run(trainer: &mut Trainer, num_steps: u64) -> Vec<StepReport> {
     let steps = (0..num_steps).map(|_| {
-        let (sum, notes) = reduced(trainer);
+        let (sum, notes) = reduce_sequentially(trainer);
         trainer.apply(&sum, &notes).expect("a complete step")
     });
     steps.collect()
@@ -152,7 +152,7 @@ fn optimizer_hash(trainer: &Trainer) -> Option<String> {
     trainer.optimizer_hash().expect("readable")
 }
 
-fn files(trainer: &Trainer, is_shared: bool) -> checkpoint::Files {
+fn files(trainer: &Trainer, is_sharded: bool) -> checkpoint::Files {
     let job = JobName::new("rows").expect("a name");
     let meta = Meta {
         job,
@@ -163,7 +163,7 @@ fn files(trainer: &Trainer, is_shared: bool) -> checkpoint::Files {
         let snapshot = trainer.snapshot().expect("readable");
         checkpoint::encode(&snapshot, content, &meta).to_vec()
     };
-    let files = Content::all(is_shared).into_iter();
+    let files = Content::all(is_sharded).into_iter();
     files
         .map(|content| (content.to_string(), encode(content).into()))
         .collect()
@@ -171,7 +171,7 @@ fn files(trainer: &Trainer, is_shared: bool) -> checkpoint::Files {
 
 /// Reduces a step as `num_ranks` ranks would: each sums the subtrees of its shards, and the partial
 /// sums are combined along the tree.
-fn reduced_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<ShardNote>) {
+fn reduce_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<ShardNote>) {
     let mut add = |mut left: Vec<f32>, right: Vec<f32>| {
         left.iter_mut()
             .zip(&right)
@@ -182,7 +182,7 @@ fn reduced_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<S
     let mut held = BTreeMap::new();
     for run in tree::runs(NUM_SHARDS, num_ranks).expect("no more ranks than shards") {
         for subtree in tree::subtrees(NUM_SHARDS, run) {
-            let mut single = |node: Run| {
+            let mut leaf = |node: Run| {
                 (node.num_shards() == 1).then(|| {
                     let mut out = Vector::from(vec![f32::NAN; trainer.num_elements()]);
                     let note = trainer.contribute(ShardId(node.start), &mut out);
@@ -192,7 +192,7 @@ fn reduced_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<S
             };
             held.insert(
                 subtree,
-                tree::fold(subtree, &mut single, &mut add).expect("complete subtree"),
+                tree::fold(subtree, &mut leaf, &mut add).expect("complete subtree"),
             );
         }
     }
@@ -207,27 +207,29 @@ fn results_are_bitwise_identical_for_any_number_of_ranks() {
     // Avoid Adam and clipping, which would hide differences in the gradient's low bits.
     let mut spec = job(folder.path(), MOMENTUM);
     spec.train.clip_norm = None;
-    let mut ends = Vec::new();
+    let mut results = Vec::new();
     for num_ranks in [1, 2, 3, 4] {
         let mut trainer = trainer(&spec);
         let mut reports = Vec::new();
         for _ in 0..20 {
-            let (sum, notes) = reduced_over_ranks(&mut trainer, num_ranks);
+            let (sum, notes) = reduce_over_ranks(&mut trainer, num_ranks);
             reports.push(trainer.apply(&sum, &notes).expect("a complete step"));
         }
-        ends.push((state(&trainer), reports));
+        results.push((state(&trainer), reports));
     }
-    assert!(ends.iter().all(|end| *end == ends[0]));
+    assert!(results.iter().all(|result| *result == results[0]));
 
     // Confirm that the order of additions matters: sequential summation gives different sums.
     let mut trainer = trainer(&spec);
-    let mut num_other = 0;
+    let mut num_different = 0;
     for _ in 0..20 {
-        let (chain, notes) = reduced(&mut trainer);
-        num_other += u32::from(chain != reduced_over_ranks(&mut trainer, 1).0);
-        trainer.apply(&chain, &notes).expect("a complete step");
+        let (sequential_sum, notes) = reduce_sequentially(&mut trainer);
+        num_different += u32::from(sequential_sum != reduce_over_ranks(&mut trainer, 1).0);
+        trainer
+            .apply(&sequential_sum, &notes)
+            .expect("a complete step");
     }
-    assert!(num_other > 5, "{num_other} of 20");
+    assert!(num_different > 5, "{num_different} of 20");
 }
 
 /// A rank trains on a dedicated thread.
@@ -271,14 +273,14 @@ fn restored_run_is_bitwise_identical_to_an_uninterrupted_one() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     for kind in [ADAMW, MOMENTUM, SGD] {
         let spec = job(folder.path(), kind);
-        let mut undisturbed = trainer(&spec);
-        run(&mut undisturbed, 20);
+        let mut uninterrupted = trainer(&spec);
+        run(&mut uninterrupted, 20);
 
         let mut stopped = trainer(&spec);
         run(&mut stopped, 8);
-        let (at_8, files) = (
+        let (state_at_step_8, files) = (
             state(&stopped),
-            [false, true].map(|is_shared| files(&stopped, is_shared)),
+            [false, true].map(|is_sharded| files(&stopped, is_sharded)),
         );
         run(&mut stopped, 3);
         for files in files {
@@ -287,9 +289,9 @@ fn restored_run_is_bitwise_identical_to_an_uninterrupted_one() {
             resumed
                 .restore(&files, &identity)
                 .expect("a complete checkpoint");
-            assert_eq!(state(&resumed), at_8);
+            assert_eq!(state(&resumed), state_at_step_8);
             run(&mut resumed, 12);
-            assert_eq!(state(&resumed), state(&undisturbed), "{kind:?}");
+            assert_eq!(state(&resumed), state(&uninterrupted), "{kind:?}");
         }
     }
 }
@@ -317,24 +319,21 @@ fn snapshot_is_unaffected_by_later_steps() {
 fn only_the_segment_owner_updates_parameters_and_others_copy_them() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
-    let (mut keeper, mut other) = (trainer(&spec), trainer(&spec));
+    let (mut owner, mut other) = (trainer(&spec), trainer(&spec));
     // Such a small arena fits entirely in the last segment.
     other.keep(&BTreeSet::from([0]));
     let before = other.arena_hash();
     for _ in 0..3 {
-        let (sum, notes) = reduced(&mut keeper);
-        let report = keeper.apply(&sum, &notes).expect("a complete step");
-        let same = other.apply(&sum, &notes).expect("a complete step");
-        assert_eq!(report, same);
-        assert_eq!(
-            (other.step(), other.trace()),
-            (keeper.step(), keeper.trace())
-        );
+        let (sum, notes) = reduce_sequentially(&mut owner);
+        let report = owner.apply(&sum, &notes).expect("a complete step");
+        let other_report = other.apply(&sum, &notes).expect("a complete step");
+        assert_eq!(report, other_report);
+        assert_eq!((other.step(), other.trace()), (owner.step(), owner.trace()));
         assert_eq!(optimizer_hash(&other), None);
     }
     assert_eq!(other.arena_hash(), before);
-    other.set_parameters(31, &keeper.parameters(31).expect("readable"));
-    let segment = keeper
+    other.set_parameters(31, &owner.parameters(31).expect("readable"));
+    let segment = owner
         .segment(31)
         .expect("readable")
         .expect("the segment is held");
@@ -345,9 +344,9 @@ fn only_the_segment_owner_updates_parameters_and_others_copy_them() {
     other
         .take_segment(30, segment)
         .expect_err("segment 30 is empty");
-    assert_eq!(other.arena_hash(), keeper.arena_hash());
-    run(&mut keeper, 2);
-    let (sum, notes) = reduced(&mut trainer(&spec));
+    assert_eq!(other.arena_hash(), owner.arena_hash());
+    run(&mut owner, 2);
+    let (sum, notes) = reduce_sequentially(&mut trainer(&spec));
     assert!(other.apply(&sum, &notes).is_ok());
     let copied = other.snapshot_of(false, &BTreeSet::from([31]));
     let copied = copied.expect("readable");
@@ -393,15 +392,15 @@ fn state_transfer_works_for_any_split_into_parts() {
 #[test]
 fn seed_determines_the_trace_and_the_arena() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let of_seed = |seed| {
+    let run_with_seed = |seed| {
         let mut spec = job(folder.path(), ADAMW);
         spec.train.seed = seed;
         let mut trainer = trainer(&spec);
         run(&mut trainer, 3);
         (state(&trainer).1, trainer.trace())
     };
-    let (first, again, other) = (of_seed(3), of_seed(3), of_seed(4));
-    assert_eq!(first, again);
+    let (first, repeated, other) = (run_with_seed(3), run_with_seed(3), run_with_seed(4));
+    assert_eq!(first, repeated);
     assert!(first.0 != other.0 && first.1 != other.1);
 }
 
@@ -411,12 +410,12 @@ fn buffers_become_the_mean_over_shards_regardless_of_clipping() {
     let mut spec = job(folder.path(), ADAMW);
     spec.train.clip_norm = Some(1e-3);
     let mut trainer = trainer(&spec);
-    let (sum, notes) = reduced(&mut trainer);
+    let (sum, notes) = reduce_sequentially(&mut trainer);
     trainer.apply(&sum, &notes).expect("a complete step");
     assert_eq!(
         trainer
             .arena
-            .whole()
+            .full()
             .expect("not partitioned")
             .host()
             .expect("readable")[3],
@@ -428,7 +427,7 @@ fn buffers_become_the_mean_over_shards_regardless_of_clipping() {
 fn shard_notes_hash_every_row_that_was_read() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
-    let (_, notes) = reduced(&mut trainer);
+    let (_, notes) = reduce_sequentially(&mut trainer);
     for (shard, note) in (0..).zip(&notes) {
         let rows = trainer
             .order

@@ -1,10 +1,12 @@
 //! Applies a step's parameter update on the host or on a device, and diagnoses non-finite
 //! gradients.
+//!
+//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
 
 use super::parameters::Storage;
-use super::{Error, Extreme, Trainer};
+use super::{Error, ExtremeInput, Trainer};
 use crate::clip;
-use crate::finite::{Fault, NotFinite, VectorFacts};
+use crate::finite::{Fault, NotFinite, VectorStats};
 use crate::learner::Inputs;
 use crate::notes::ShardNote;
 use crate::optimizer::AnyOptimizer;
@@ -13,15 +15,19 @@ use crate::vector::{Vector, View};
 
 impl Trainer {
     /// Computes the norm of `vector / divisor` and finds the first non-finite value in `vector`.
-    pub(super) fn facts(&self, vector: View<'_>, divisor: f32) -> Result<VectorFacts, Error> {
+    pub(super) fn vector_stats(
+        &self,
+        vector: View<'_>,
+        divisor: f32,
+    ) -> Result<VectorStats, Error> {
         match (vector, &self.optimizer) {
             #[cfg(feature = "cube")]
             (View::Device(vector), AnyOptimizer::Device(optimizer)) => {
-                Ok(optimizer.facts(vector, divisor)?)
+                Ok(optimizer.vector_stats(vector, divisor)?)
             }
             _ => {
                 let values = vector.host()?;
-                Ok(VectorFacts {
+                Ok(VectorStats {
                     norm: clip::global_norm(&self.layout, &values, divisor),
                     not_finite: NotFinite::find(&values),
                 })
@@ -33,7 +39,7 @@ impl Trainer {
     pub(super) fn not_finite(&self, vector: &Vector) -> Result<Option<NotFinite>, Error> {
         match vector {
             Vector::Host(values) => Ok(NotFinite::find(values)),
-            Vector::Device(_) => Ok(self.facts(vector.into(), 1.0)?.not_finite),
+            Vector::Device(_) => Ok(self.vector_stats(vector.into(), 1.0)?.not_finite),
         }
     }
 
@@ -48,13 +54,13 @@ impl Trainer {
         let num_shards = self.num_shards as f32;
         let factor = self.clip_norm.and_then(|max| clip::factor(norm, max));
         let t = self.step.next().0;
-        match (self.arena.whole_mut()?, &mut self.optimizer) {
+        match (self.arena.full_mut()?, &mut self.optimizer) {
             (Vector::Host(arena), AnyOptimizer::Host(optimizer)) => {
                 let reduced = reduced.host()?;
                 let mut gradient = Vec::new();
-                let kept: Vec<u32> = optimizer.state().segments.keys().copied().collect();
-                for segment in kept {
-                    let range = self.cut.range(segment);
+                let held: Vec<u32> = optimizer.state().segments.keys().copied().collect();
+                for segment in held {
+                    let range = self.segment_layout.range(segment);
                     gradient.resize(range.len(), 0.0);
                     clip::mean(&reduced[range.clone()], num_shards, &mut gradient);
                     if let Some(factor) = factor {
@@ -66,15 +72,15 @@ impl Trainer {
             }
             #[cfg(feature = "cube")]
             (Vector::Device(arena), AnyOptimizer::Device(optimizer)) => {
-                let there;
-                let sums = match reduced {
-                    View::Device(sums) => sums,
-                    View::Host(sums) => {
-                        there = crate::vector::to_device(sums.to_vec(), &arena.device());
-                        &there
+                let uploaded;
+                let grad_sums = match reduced {
+                    View::Device(grad_sums) => grad_sums,
+                    View::Host(grad_sums) => {
+                        uploaded = crate::vector::to_device(grad_sums.to_vec(), &arena.device());
+                        &uploaded
                     }
                 };
-                *arena = optimizer.step(arena, sums, num_shards, factor, learning_rate, t)?;
+                *arena = optimizer.step(arena, grad_sums, num_shards, factor, learning_rate, t)?;
             }
             _ => unreachable!("the arena and the optimizer are in the same memory"),
         }
@@ -103,7 +109,7 @@ impl Trainer {
                 clip::scale(
                     &self.layout,
                     &mut gradient,
-                    self.cut.range(*segment),
+                    self.segment_layout.range(*segment),
                     factor,
                 );
             }
@@ -115,35 +121,35 @@ impl Trainer {
     /// Returns the reason why a step's sum cannot be applied, if any. The result depends only on
     /// the sum and the notes, so all ranks reach the same decision, including one that receives
     /// them later.
-    pub(super) fn fault(
+    pub(super) fn diagnose(
         &self,
         not_finite: Option<NotFinite>,
         notes: &[ShardNote],
     ) -> Option<Fault> {
-        let mut faulty = notes
+        let mut affected = notes
             .iter()
             .filter_map(|note| Some((note.shard, note.not_finite?)));
-        let Some((shard, not_finite)) = faulty.next() else {
-            let what = not_finite?.describe(&self.layout);
-            return Some(Fault::Sum { what });
+        let Some((shard, not_finite)) = affected.next() else {
+            let description = not_finite?.describe(&self.layout);
+            return Some(Fault::Sum { description });
         };
         let ids = self.order.ids(self.step.0, shard);
         Some(Fault::Contribution {
             shard,
-            what: not_finite.describe(&self.layout),
+            description: not_finite.describe(&self.layout),
             rows: ids.iter().map(|id| self.dataset.row(*id)).collect(),
-            num_others: faulty.count(),
+            num_others: affected.count(),
         })
     }
 }
 
 /// Above this magnitude, the sum of a few hundred squares overflows f32, and so does a norm.
-const EXTREME: f32 = 1e18;
+const EXTREME_INPUT_THRESHOLD: f32 = 1e18;
 
 impl Trainer {
     /// Returns the largest-magnitude input value of the affected shard, if it is large enough to
     /// explain the non-finite gradient.
-    pub(super) fn extreme_of(&self, fault: &Fault) -> Option<Extreme> {
+    pub(super) fn find_extreme_input(&self, fault: &Fault) -> Option<ExtremeInput> {
         let Fault::Contribution { shard, .. } = fault else {
             return None;
         };
@@ -153,10 +159,10 @@ impl Trainer {
             return None;
         };
         let len = (values.len() / ids.len().max(1)).max(1);
-        let of_rows = ids.iter().zip(values.chunks(len));
-        let all = of_rows.flat_map(|(id, values)| values.iter().map(move |value| (*id, *value)));
-        let (id, value) = all.max_by(|(_, one), (_, other)| one.abs().total_cmp(&other.abs()))?;
+        let rows = ids.iter().zip(values.chunks(len));
+        let samples = rows.flat_map(|(id, values)| values.iter().map(move |value| (*id, *value)));
+        let (id, value) = samples.max_by(|(_, a), (_, b)| a.abs().total_cmp(&b.abs()))?;
         let row = self.dataset.row(id);
-        (value.abs() > EXTREME).then_some(Extreme { row, value })
+        (value.abs() > EXTREME_INPUT_THRESHOLD).then_some(ExtremeInput { row, value })
     }
 }

@@ -5,9 +5,10 @@ use super::*;
 #[test]
 fn published_file_round_trips_and_leaves_no_temporary_file() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let inner = folder.path().join("job/checkpoints");
+    let subfolder = folder.path().join("job/checkpoints");
     let [params, _] = files();
-    let file = publish(&inner, Step(7), Content::Params, &params[..].into()).expect("published");
+    let file =
+        publish(&subfolder, Step(7), Content::Params, &params[..].into()).expect("published");
     let hash = blake3::hash(&params).to_hex();
     assert_eq!(
         file.name,
@@ -17,13 +18,13 @@ fn published_file_round_trips_and_leaves_no_temporary_file() {
         (file.bytes, file.hash.as_str()),
         (params.len() as u64, hash.as_str())
     );
-    assert_eq!(read_verified(&inner, &file).expect("intact"), params);
+    assert_eq!(read_verified(&subfolder, &file).expect("intact"), params);
     assert_eq!(
-        publish(&inner, Step(7), Content::Params, &params[..].into())
+        publish(&subfolder, Step(7), Content::Params, &params[..].into())
             .expect("publishing is idempotent"),
         file
     );
-    assert_eq!(names(&inner), [file.name]);
+    assert_eq!(names(&subfolder), [file.name]);
 }
 
 fn names(folder: &Path) -> Vec<String> {
@@ -45,11 +46,11 @@ fn publishing_never_replaces_an_existing_file() {
     let mut altered = params.clone();
     altered[100] ^= 1;
     fs::write(folder.path().join(&file.name), &altered).expect("writable");
-    let rejection = publish(folder.path(), Step(7), Content::Params, &params[..].into())
+    let error = publish(folder.path(), Step(7), Content::Params, &params[..].into())
         .expect_err("the name is taken");
     assert!(
-        matches!(rejection, CheckpointError::WrongHash { .. }),
-        "{rejection}"
+        matches!(error, CheckpointError::WrongHash { .. }),
+        "{error}"
     );
     assert_eq!(
         fs::read(folder.path().join(&file.name)).expect("readable"),
@@ -62,27 +63,28 @@ fn publishing_never_replaces_an_existing_file() {
 #[test]
 fn rename_never_replaces_an_existing_file() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let at = |name: &str| folder.path().join(name);
-    fs::write(at("one"), "1").expect("writable");
-    files::rename_new(&at("one"), &at("name")).expect("the name is free");
-    fs::write(at("two"), "2").expect("writable");
-    let rejection = files::rename_new(&at("two"), &at("name")).expect_err("the name is taken");
-    assert_eq!(rejection.kind(), std::io::ErrorKind::AlreadyExists);
-    assert_eq!(fs::read(at("name")).expect("readable"), b"1");
+    let path_of = |name: &str| folder.path().join(name);
+    fs::write(path_of("one"), "1").expect("writable");
+    files::rename_new(&path_of("one"), &path_of("name")).expect("the name is free");
+    fs::write(path_of("two"), "2").expect("writable");
+    let error =
+        files::rename_new(&path_of("two"), &path_of("name")).expect_err("the name is taken");
+    assert_eq!(error.kind(), std::io::ErrorKind::AlreadyExists);
+    assert_eq!(fs::read(path_of("name")).expect("readable"), b"1");
     assert_eq!(names(folder.path()), ["name", "two"]);
 }
 
 #[test]
 fn only_corrupt_or_deleted_files_count_as_damage() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let inner = folder.path().join("checkpoints");
+    let subfolder = folder.path().join("checkpoints");
     let all = FILES.map(|content| {
         let bytes = encode(&snapshot(), content, &meta());
-        publish(&inner, Step(7), content, &bytes[..].into()).expect("published")
+        publish(&subfolder, Step(7), content, &bytes[..].into()).expect("published")
     });
-    let path = inner.join(&all[0].name);
+    let path = subfolder.join(&all[0].name);
     let is_damage = || {
-        let error = read_part(&inner, &all[0], &all).expect_err("unreadable file");
+        let error = read_part(&subfolder, &all[0], &all).expect_err("unreadable file");
         let text = muster_cluster::error_chain(&error);
         assert!(text.contains(&all[0].name), "{text}");
         error.is_damage()
@@ -100,14 +102,14 @@ fn only_corrupt_or_deleted_files_count_as_damage() {
     std::os::unix::fs::symlink(&path, &path).expect("a link to itself");
     assert!(!is_damage(), "an unresolvable link may be a local problem");
     fs::remove_file(&path).expect("removable");
-    fs::remove_file(inner.join(&all[1].name)).expect("removable");
+    fs::remove_file(subfolder.join(&all[1].name)).expect("removable");
     assert!(
         !is_damage(),
         "an empty folder may be an unmounted file system"
     );
-    fs::remove_dir(&inner).expect("removable");
+    fs::remove_dir(&subfolder).expect("removable");
     assert!(!is_damage(), "no folder");
-    fs::write(&inner, "").expect("writable");
+    fs::write(&subfolder, "").expect("writable");
     assert!(!is_damage(), "a file in place of the folder");
 }
 
@@ -145,7 +147,7 @@ fn errors_for_corrupt_files_give_the_name_and_expected_value() {
 #[test]
 fn invalid_file_names_are_not_opened() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let bad = [
+    let invalid_names = [
         "../secret",
         "/etc/hostname",
         "",
@@ -153,16 +155,16 @@ fn invalid_file_names_are_not_opened() {
         "step-00000001-../a-0123456789abcdef.safetensors",
         "step-1-params-0123456789abcdef.safetensors",
     ];
-    for name in bad {
+    for name in invalid_names {
         let file = FileRef {
             name: name.to_owned(),
             bytes: 0,
             hash: String::new(),
         };
-        let rejection = read_verified(folder.path(), &file).expect_err("invalid name");
+        let error = read_verified(folder.path(), &file).expect_err("invalid name");
         assert!(
-            matches!(rejection, CheckpointError::BadName { .. }),
-            "{name}: {rejection}"
+            matches!(error, CheckpointError::BadName { .. }),
+            "{name}: {error}"
         );
     }
 }
@@ -173,18 +175,18 @@ fn cleanup_removes_retired_files_but_not_kept_newer_or_unrelated_ones() {
     let write = |name: &str| fs::write(folder.path().join(name), name).expect("writable");
     let name =
         |step: u64, file: &str, hash: u64| format!("step-{step:08}-{file}-{hash:016x}.safetensors");
-    let keep = [
+    let referenced = [
         name(20, "params", 1),
         name(20, "optimizer", 2),
         name(30, "params", 3),
     ];
-    let retired = [
+    let stale = [
         name(10, "params", 4),
         name(20, "params", 5),
         name(30, "optimizer", 6),
     ];
     let left_over = format!(".{}.17-0.tmp", name(10, "params", 7));
-    let foreign = [
+    let unrelated = [
         "notes.txt",
         "step-00000001-weights-0123456789abcdef.safetensors",
         "step-5.safetensors",
@@ -193,33 +195,33 @@ fn cleanup_removes_retired_files_but_not_kept_newer_or_unrelated_ones() {
         name(31, "params", 8),
         format!(".{}.17-0.tmp", name(30, "params", 9)),
     ];
-    let all = keep
+    let all = referenced
         .iter()
-        .chain(&retired)
+        .chain(&stale)
         .chain([&left_over])
         .chain(&newer);
     all.for_each(|name| write(name));
-    foreign.iter().for_each(|name| write(name));
+    unrelated.iter().for_each(|name| write(name));
 
     assert!(
         remove_retired(folder.path(), &[])
             .expect("an empty keep list is valid")
             .is_empty()
     );
-    let mut expected: Vec<_> = retired.iter().cloned().chain([left_over]).collect();
+    let mut expected: Vec<_> = stale.iter().cloned().chain([left_over]).collect();
     expected.sort();
     assert_eq!(
-        remove_retired(folder.path(), &keep).expect("removed"),
+        remove_retired(folder.path(), &referenced).expect("removed"),
         expected
     );
-    let mut stay: Vec<_> = keep
+    let mut remaining: Vec<_> = referenced
         .iter()
         .chain(&newer)
         .cloned()
-        .chain(foreign.map(str::to_owned))
+        .chain(unrelated.map(str::to_owned))
         .collect();
-    stay.sort();
-    assert_eq!(names(folder.path()), stay);
+    remaining.sort();
+    assert_eq!(names(folder.path()), remaining);
 }
 
 #[test]

@@ -7,16 +7,16 @@ use crate::best::Score;
 /// Regenerate the files with `UPDATE_EXPECT=1` only for a new format version.
 #[test]
 fn recorded_segments_of_version_1_are_read_and_written() {
-    let mut snapshot = large();
-    let (arena, cut) = (
+    let mut snapshot = large_snapshot();
+    let (arena, segment_layout) = (
         snapshot.arena.take().expect("the snapshot has an arena"),
         Cut::new(snapshot.layout.len()),
     );
     // This segment covers the end of a weight and the start of a buffer.
     let segment = segments::all()
-        .find(|one| cut.range(*one).contains(&50_000))
+        .find(|segment| segment_layout.range(*segment).contains(&50_000))
         .expect("the element is in the arena");
-    let parameters = arena[cut.range(segment)].to_vec();
+    let parameters = arena[segment_layout.range(segment)].to_vec();
     let best = [(
         segment,
         parameters.iter().map(|value| -value).collect::<Vec<_>>(),
@@ -48,7 +48,9 @@ fn recorded_segments_of_version_1_are_read_and_written() {
     let reader = Reader::new(&files, &snapshot.layout, IDENTITY).expect("a valid head file");
     assert_eq!(reader.head().best, Some(score));
     assert_eq!(
-        reader.parameters(cut.range(segment)).expect("readable"),
+        reader
+            .parameters(segment_layout.range(segment))
+            .expect("readable"),
         parameters
     );
     assert_eq!(reader.best(&VECTORS, &[segment]).expect("readable"), best);

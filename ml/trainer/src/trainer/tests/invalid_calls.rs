@@ -7,20 +7,20 @@ fn missing_or_unordered_notes_are_rejected() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     let before = state(&trainer);
-    let (sum, notes) = reduced(&mut trainer);
+    let (sum, notes) = reduce_sequentially(&mut trainer);
     let swapped: Vec<_> = [0, 2, 1, 3]
         .iter()
         .map(|&i: &usize| notes[i].clone())
         .collect();
-    for bad in [&notes[..3], &swapped[..], &[]] {
-        let rejection = trainer
-            .apply(&sum, bad)
+    for invalid_notes in [&notes[..3], &swapped[..], &[]] {
+        let error = trainer
+            .apply(&sum, invalid_notes)
             .expect_err("missing or unordered notes");
-        assert!(matches!(rejection, Error::WrongNotes { .. }), "{rejection}");
+        assert!(matches!(error, Error::WrongNotes { .. }), "{error}");
     }
-    let rejection = trainer.apply(&sum[1..], &notes).expect_err("too short");
+    let error = trainer.apply(&sum[1..], &notes).expect_err("too short");
     assert_eq!(
-        rejection,
+        error,
         Error::WrongLength {
             step: Step(0),
             expected: 4,
@@ -35,11 +35,11 @@ fn out_of_range_shards_and_chunks_are_rejected() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     let mut out = vec![0.0; 4].into();
-    let rejection = trainer
+    let error = trainer
         .contribute(ShardId(4), &mut out)
         .expect_err("shards 0 to 3");
     assert_eq!(
-        rejection,
+        error,
         Error::NoSuchShard {
             shard: ShardId(4),
             num_shards: 4
@@ -47,9 +47,9 @@ fn out_of_range_shards_and_chunks_are_rejected() {
     );
     assert_eq!(trainer.num_eval_chunks(), 1);
     assert_eq!(trainer.evaluate_chunk(0).expect("a chunk").num_samples, 10);
-    let rejection = trainer.evaluate_chunk(1).expect_err("one chunk");
+    let error = trainer.evaluate_chunk(1).expect_err("one chunk");
     assert_eq!(
-        rejection,
+        error,
         Error::NoSuchChunk {
             chunk: 1,
             num_chunks: 1
@@ -58,9 +58,9 @@ fn out_of_range_shards_and_chunks_are_rejected() {
 }
 
 /// A learner with a fixed layout and initial values, which rejects every batch.
-struct Fixed(Layout, Vec<f32>);
+struct FailingLearner(Layout, Vec<f32>);
 
-impl Learner for Fixed {
+impl Learner for FailingLearner {
     fn layout(&self) -> Layout {
         self.0.clone()
     }
@@ -88,35 +88,40 @@ impl Learner for Fixed {
 fn untrainable_models_and_data_are_rejected_before_the_first_step() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
-    let rejection = |spec: &Recipe, names: &[&str], values: &[f32]| {
+    let error_message = |spec: &Recipe, names: &[&str], values: &[f32]| {
         let mut layout = Layout::default();
         names.iter().for_each(|&name| {
             layout.push(name, [1], Group::Weight);
         });
         let dataset = Dataset::load(&spec.data).expect("valid rows");
-        let made = Trainer::new(spec, Box::new(Fixed(layout, values.to_vec())), dataset);
-        made.map(|_| String::new())
+        let result = Trainer::new(
+            spec,
+            Box::new(FailingLearner(layout, values.to_vec())),
+            dataset,
+        );
+        result
+            .map(|_| String::new())
             .unwrap_or_else(|error| error.to_string())
     };
-    assert_eq!(rejection(&spec, &["a", "b"], &[0.0, 1.0]), "");
+    assert_eq!(error_message(&spec, &["a", "b"], &[0.0, 1.0]), "");
     assert!(
-        rejection(&spec, &["a", "b"], &[0.0])
+        error_message(&spec, &["a", "b"], &[0.0])
             .contains("has 2 elements but its initial values have 1")
     );
     assert!(
-        rejection(&spec, &["a", "a"], &[0.0, 1.0])
+        error_message(&spec, &["a", "a"], &[0.0, 1.0])
             .contains("duplicate or invalid entry name \"a\"")
     );
-    assert!(rejection(&spec, &["a", "b"], &[0.0, f32::NAN]).contains("NaN in b, element 0"));
-    let mut little = spec.clone();
-    little.data.holdout = 0.001;
+    assert!(error_message(&spec, &["a", "b"], &[0.0, f32::NAN]).contains("NaN in b, element 0"));
+    let mut tiny_holdout = spec.clone();
+    tiny_holdout.data.holdout = 0.001;
     assert!(
-        rejection(&little, &["a"], &[0.0])
+        error_message(&tiny_holdout, &["a"], &[0.0])
             .contains("leaves 50 training samples and 0 validation samples")
     );
-    let mut endless = spec;
-    endless.train.stop = StopSpec::Epochs(u64::MAX);
-    assert!(rejection(&endless, &["a"], &[0.0]).contains("the step count overflows"));
+    let mut overflowing = spec;
+    overflowing.train.stop = StopSpec::Epochs(u64::MAX);
+    assert!(error_message(&overflowing, &["a"], &[0.0]).contains("the step count overflows"));
 }
 
 #[test]
@@ -126,20 +131,20 @@ fn learner_error_names_step_and_shard() {
     let mut layout = Layout::default();
     layout.push("a", [1], Group::Weight);
     let dataset = Dataset::load(&spec.data).expect("valid rows");
-    let mut trainer =
-        Trainer::new(&spec, Box::new(Fixed(layout, vec![0.0])), dataset).expect("a valid job");
-    let rejection = trainer
+    let mut trainer = Trainer::new(&spec, Box::new(FailingLearner(layout, vec![0.0])), dataset)
+        .expect("a valid job");
+    let error = trainer
         .contribute(ShardId(2), &mut vec![0.0].into())
         .expect_err("the learner always fails");
     assert_eq!(
-        rejection.to_string(),
+        error.to_string(),
         "step 0, shard 2: the model rejected the samples"
     );
-    let rejection = trainer
+    let error = trainer
         .evaluate_chunk(0)
         .expect_err("the learner always fails");
     assert!(
-        rejection
+        error
             .to_string()
             .starts_with("evaluation after step 0, chunk 0")
     );

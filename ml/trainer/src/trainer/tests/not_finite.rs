@@ -6,13 +6,13 @@ use crate::clip;
 use crate::finite::NonFiniteKind;
 
 /// A learner that sets the second weight's gradient to `value` if a shard contains `sample`.
-struct Poisoned {
+struct PoisonedLearner {
     inner: Regression,
     sample: Vec<f32>,
     value: f32,
 }
 
-impl Learner for Poisoned {
+impl Learner for PoisonedLearner {
     fn layout(&self) -> Layout {
         self.inner.layout()
     }
@@ -42,11 +42,11 @@ impl Learner for Poisoned {
 }
 
 /// Returns a trainer in which the training sample `id` produces the non-finite `value`.
-fn poisoned(spec: &Recipe, id: u64, value: f32) -> Trainer {
+fn poisoned_trainer(spec: &Recipe, id: u64, value: f32) -> Trainer {
     let dataset = Dataset::load(&spec.data).expect("valid rows");
     let sample = dataset.batch(&[id]).inputs.features().to_vec();
     let inner = Regression { num_features: 2 };
-    let learner = Poisoned {
+    let learner = PoisonedLearner {
         inner,
         sample,
         value,
@@ -54,7 +54,7 @@ fn poisoned(spec: &Recipe, id: u64, value: f32) -> Trainer {
     Trainer::new(spec, Box::new(learner), dataset).expect("a valid job")
 }
 
-fn skipping(folder: &Path) -> Recipe {
+fn skipping_job(folder: &Path) -> Recipe {
     let mut spec = job(folder, ADAMW);
     spec.train.not_finite = NotFinitePolicy::Skip;
     spec
@@ -62,9 +62,10 @@ fn skipping(folder: &Path) -> Recipe {
 
 /// Returns the first step and shard that read a training sample.
 fn first_reader(trainer: &Trainer, id: u64) -> (u64, ShardId) {
-    let places = (0..25).flat_map(|step| (0..NUM_SHARDS).map(move |shard| (step, ShardId(shard))));
-    let mut places = places.filter(|(step, shard)| trainer.order.ids(*step, *shard).contains(&id));
-    places.next().expect("an epoch reads every sample")
+    let readers = (0..25).flat_map(|step| (0..NUM_SHARDS).map(move |shard| (step, ShardId(shard))));
+    let mut readers =
+        readers.filter(|(step, shard)| trainer.order.ids(*step, *shard).contains(&id));
+    readers.next().expect("an epoch reads every sample")
 }
 
 #[test]
@@ -72,29 +73,29 @@ fn stop_policy_reports_step_shard_samples_and_value_and_applies_nothing() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
     for (value, word) in [(f32::NAN, "NaN"), (f32::NEG_INFINITY, "-inf")] {
-        let mut trainer = poisoned(&spec, 7, value);
+        let mut trainer = poisoned_trainer(&spec, 7, value);
         let (step, shard) = first_reader(&trainer, 7);
         run(&mut trainer, step);
         let before = state(&trainer);
-        let (sum, notes) = reduced(&mut trainer);
-        let rejection = trainer.apply(&sum, &notes).expect_err("not finite");
+        let (sum, notes) = reduce_sequentially(&mut trainer);
+        let error = trainer.apply(&sum, &notes).expect_err("not finite");
         let rows = trainer.order.ids(step, shard);
         let rows: Vec<_> = rows.iter().map(|id| trainer.dataset.row(*id)).collect();
         assert!(rows.contains(&trainer.dataset.row(7)));
         let fault = Fault::Contribution {
             shard,
-            what: format!("{word} in weight, element 1"),
+            description: format!("{word} in weight, element 1"),
             rows,
             num_others: 0,
         };
         let step = Step(step);
-        let extreme = None;
+        let extreme_input = None;
         assert_eq!(
-            rejection,
+            error,
             Error::NotFinite {
                 step,
                 fault,
-                extreme
+                extreme_input
             }
         );
         assert_eq!(state(&trainer), before);
@@ -107,22 +108,22 @@ fn overflowing_sum_is_distinguished_from_a_non_finite_contribution() {
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     run(&mut trainer, 2);
     let before = state(&trainer);
-    let (sum, notes) = reduced(&mut trainer);
-    for (at, entry) in [(1, "weight, element 1"), (2, "bias, element 0")] {
-        let mut bad = sum.clone();
+    let (sum, notes) = reduce_sequentially(&mut trainer);
+    for (index, entry) in [(1, "weight, element 1"), (2, "bias, element 0")] {
+        let mut overflowed = sum.clone();
         // The sum of two contributions of this size is infinite.
-        bad[at] = f32::MAX + f32::MAX;
-        let rejection = trainer.apply(&bad, &notes).expect_err("not finite");
-        let what = format!("inf in {entry}");
-        let fault = Fault::Sum { what };
+        overflowed[index] = f32::MAX + f32::MAX;
+        let error = trainer.apply(&overflowed, &notes).expect_err("not finite");
+        let description = format!("inf in {entry}");
+        let fault = Fault::Sum { description };
         let step = Step(2);
-        let extreme = None;
+        let extreme_input = None;
         assert_eq!(
-            rejection,
+            error,
             Error::NotFinite {
                 step,
                 fault,
-                extreme
+                extreme_input
             }
         );
         assert_eq!(state(&trainer), before);
@@ -135,29 +136,29 @@ fn overflowing_sum_is_distinguished_from_a_non_finite_contribution() {
 #[test]
 fn skipped_step_counts_but_leaves_parameters_and_optimizer_unchanged() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let spec = skipping(folder.path());
-    let mut trainer = poisoned(&spec, 7, f32::NAN);
-    let mut whole = super::trainer(&spec);
-    let (bad, shard) = first_reader(&trainer, 7);
-    run(&mut trainer, bad);
-    run(&mut whole, bad);
+    let spec = skipping_job(folder.path());
+    let mut trainer = poisoned_trainer(&spec, 7, f32::NAN);
+    let mut reference = super::trainer(&spec);
+    let (bad_step, shard) = first_reader(&trainer, 7);
+    run(&mut trainer, bad_step);
+    run(&mut reference, bad_step);
     assert_eq!(
         state(&trainer),
-        state(&whole),
+        state(&reference),
         "identical before the bad step"
     );
     let before = state(&trainer);
     let report = run(&mut trainer, 1).remove(0);
-    let healthy = run(&mut whole, 1).remove(0);
+    let healthy = run(&mut reference, 1).remove(0);
     let after = state(&trainer);
     assert_eq!((&after.1, &after.2), (&before.1, &before.2));
     assert_eq!(
         (report.step, trainer.step()),
-        (Step(bad + 1), Step(bad + 1))
+        (Step(bad_step + 1), Step(bad_step + 1))
     );
     assert_eq!(
         trainer.trace(),
-        whole.trace(),
+        reference.trace(),
         "the step's samples count as read"
     );
     assert_eq!(report.learning_rate, healthy.learning_rate);
@@ -166,10 +167,10 @@ fn skipped_step_counts_but_leaves_parameters_and_optimizer_unchanged() {
     let skipped = report.skipped.expect("the step is skipped");
     assert!(matches!(skipped, Fault::Contribution { shard: found, .. } if found == shard));
     // The optimizer's update number advances with the step.
-    let (sum, notes) = reduced(&mut trainer);
+    let (sum, notes) = reduce_sequentially(&mut trainer);
     let mut arena = trainer
         .arena
-        .whole()
+        .full()
         .expect("not partitioned")
         .host()
         .expect("readable")
@@ -181,11 +182,11 @@ fn skipped_step_counts_but_leaves_parameters_and_optimizer_unchanged() {
     if let Some(factor) = clip::factor(report.grad_norm, 1.0) {
         clip::scale(&trainer.layout, &mut gradient, 0..4, factor);
     }
-    optimizer.step(&mut arena, &gradient, report.learning_rate, bad + 2);
+    optimizer.step(&mut arena, &gradient, report.learning_rate, bad_step + 2);
     assert_eq!(
         trainer
             .arena
-            .whole()
+            .full()
             .expect("not partitioned")
             .host()
             .expect("readable"),
@@ -198,40 +199,43 @@ fn skipped_step_counts_but_leaves_parameters_and_optimizer_unchanged() {
 #[test]
 fn skipping_is_bitwise_identical_for_any_number_of_ranks_and_after_recovery() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let spec = skipping(folder.path());
-    let mut ends = Vec::new();
+    let spec = skipping_job(folder.path());
+    let mut results = Vec::new();
     for num_ranks in [1, 2, 3, 4] {
-        let mut trainer = poisoned(&spec, 7, f32::INFINITY);
-        let mut recovered = poisoned(&spec, 7, f32::INFINITY);
+        let mut trainer = poisoned_trainer(&spec, 7, f32::INFINITY);
+        let mut recovered = poisoned_trainer(&spec, 7, f32::INFINITY);
         let mut skipped = Vec::new();
         for step in 0..25 {
-            let (sum, notes) = reduced_over_ranks(&mut trainer, num_ranks);
+            let (sum, notes) = reduce_over_ranks(&mut trainer, num_ranks);
             let report = trainer.apply(&sum, &notes).expect("a complete step");
             let mut bytes = Vec::new();
             notes.iter().for_each(|note| note.encode(&mut bytes));
             let mut bytes = &bytes[..];
-            let given: Vec<_> = (0..NUM_SHARDS)
+            let received: Vec<_> = (0..NUM_SHARDS)
                 .map(|_| ShardNote::decode(&mut bytes).expect("a note"))
                 .collect();
-            let again = recovered.apply(&sum, &given).expect("a complete step");
-            assert_eq!(again.skipped, report.skipped);
+            let repeated = recovered.apply(&sum, &received).expect("a complete step");
+            assert_eq!(repeated.skipped, report.skipped);
             skipped.extend(report.skipped.map(|_| step));
         }
         assert_eq!(state(&recovered), state(&trainer));
-        ends.push((state(&trainer), skipped));
+        results.push((state(&trainer), skipped));
     }
-    assert_eq!(ends[0].1.len(), 10, "once in each of ten epochs");
-    assert!(ends.iter().all(|end| *end == ends[0]), "{ends:#?}");
+    assert_eq!(results[0].1.len(), 10, "once in each of ten epochs");
+    assert!(
+        results.iter().all(|result| *result == results[0]),
+        "{results:#?}"
+    );
 }
 
 #[test]
 fn all_shards_with_non_finite_values_are_counted() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let mut trainer = trainer(&skipping(folder.path()));
-    let (sum, mut notes) = reduced(&mut trainer);
-    for (shard, at) in [(1, 2), (3, 0)] {
+    let mut trainer = trainer(&skipping_job(folder.path()));
+    let (sum, mut notes) = reduce_sequentially(&mut trainer);
+    for (shard, index) in [(1, 2), (3, 0)] {
         notes[shard].not_finite = Some(NotFinite {
-            at,
+            index,
             value: NonFiniteKind::Nan,
         });
     }
