@@ -28,5 +28,5 @@ pub(crate) enum BackgroundReport {
 pub(crate) struct PeerRefusal {
     pub(crate) reason: String,
     /// Whether the problem is with this member, which must then exit.
-    pub(crate) is_final: bool,
+    pub(crate) is_fatal: bool,
 }

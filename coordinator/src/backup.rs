@@ -20,15 +20,15 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use v1::snapshot_piece::Piece;
 
-use crate::event_files::{self, EventFiles, Lengths, lengths_of};
-use crate::founding::{FoundingError, founder};
+use crate::bootstrap::{BootstrapError, initial_identity};
+use crate::event_files::{self, EventFiles, Lengths, event_lengths};
 use crate::identity::{IdentityError, write_durably};
 use crate::options::Group;
-use crate::peers::{FilePieces, PIECE_BYTES};
+use crate::peers::{CHUNK_BYTES, FileChunks};
 use crate::snapshots::{self, SnapshotError};
 use crate::store::{Store, StoreError};
 
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// The contents of `backup.json`: the log position at which the backup was taken.
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ pub enum BackupError {
     #[error(
         "the coordinator sent an incomplete backup ({0}); delete the partial backup and try again"
     )]
-    Broken(String),
+    Incomplete(String),
     /// The directory contains no backup, or a corrupt one.
     #[error("{}: {reason}; expected a backup written by `muster coordinator backup`", .path.display())]
     Damaged {
@@ -77,7 +77,7 @@ pub enum BackupError {
     Store(#[from] StoreError),
     /// The options for the new member are invalid.
     #[error(transparent)]
-    Founding(#[from] FoundingError),
+    Bootstrap(#[from] BootstrapError),
     /// The new member's identity file cannot be written.
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -89,7 +89,7 @@ impl BackupError {
     pub fn is_bad_input(&self) -> bool {
         matches!(
             self,
-            Self::NotEmpty { .. } | Self::Damaged { .. } | Self::Founding(_)
+            Self::NotEmpty { .. } | Self::Damaged { .. } | Self::Bootstrap(_)
         )
     }
 }
@@ -101,38 +101,41 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
 
 /// Streams a snapshot and the events that it covers, followed by an end marker.
 pub(crate) async fn send(
-    taken: Taken,
+    captured: Taken,
     event_files: &EventFiles,
     sender: &mpsc::Sender<Result<v1::SnapshotPiece, Status>>,
 ) -> Result<(), Status> {
-    let gone = || Status::cancelled("the client disconnected");
-    let send_piece = async |piece| {
+    let disconnected = || Status::cancelled("the client disconnected");
+    let send_chunk = async |piece| {
         let piece = v1::SnapshotPiece { piece: Some(piece) };
-        sender.send(Ok(piece)).await.map_err(|_| gone())
+        sender.send(Ok(piece)).await.map_err(|_| disconnected())
     };
-    let failed = |error: io::Error| Status::internal(format!("cannot read the events: {error}"));
-    let Taken { mark, snapshot } = taken;
-    let lengths = lengths_of(&snapshot);
-    send_piece(Piece::Head(v1::SnapshotHead {
+    let read_error =
+        |error: io::Error| Status::internal(format!("cannot read the events: {error}"));
+    let Taken { mark, snapshot } = captured;
+    let lengths = event_lengths(&snapshot);
+    send_chunk(Piece::Head(v1::SnapshotHead {
         hello: None,
         index: mark.index,
         term: mark.term,
     }))
     .await?;
-    let bytes = tokio::task::spawn_blocking(move || snapshots::bytes_of(&snapshot)).await;
+    let bytes = tokio::task::spawn_blocking(move || snapshots::encode(&snapshot)).await;
     let bytes = bytes.map_err(|error| Status::internal(error.to_string()))?;
-    for piece in bytes.chunks(PIECE_BYTES) {
-        send_piece(Piece::File(piece.to_vec())).await?;
+    for piece in bytes.chunks(CHUNK_BYTES) {
+        send_chunk(Piece::File(piece.to_vec())).await?;
     }
     for (job, length) in lengths {
-        let path = event_files::path_of(event_files.folder(), &job);
-        let mut pieces = FilePieces::open(&path, 0..length).await.map_err(failed)?;
-        while let Some((offset, bytes)) = pieces.next().await.map_err(failed)? {
+        let path = event_files::file_path(event_files.folder(), &job);
+        let mut pieces = FileChunks::open(&path, 0..length)
+            .await
+            .map_err(read_error)?;
+        while let Some((offset, bytes)) = pieces.next().await.map_err(read_error)? {
             let job = job.clone();
-            send_piece(Piece::Events(v1::EventPiece { job, offset, bytes })).await?;
+            send_chunk(Piece::Events(v1::EventPiece { job, offset, bytes })).await?;
         }
     }
-    send_piece(Piece::Message(Vec::new())).await
+    send_chunk(Piece::Message(Vec::new())).await
 }
 
 /// Writes a backup streamed by a coordinator into an empty directory, and returns the index of the
@@ -146,7 +149,7 @@ pub async fn receive(
     folder: &Path,
     resolve_job: &ResolveJob,
 ) -> Result<u64, BackupError> {
-    must_be_empty(folder)?;
+    require_empty(folder)?;
     let events = folder.join("events");
     fs::create_dir_all(&events).map_err(io_error(&events))?;
     let mut info = None;
@@ -155,13 +158,13 @@ pub async fn receive(
     let mut snapshot = File::create(&path).map_err(io_error(&path))?;
     loop {
         let piece = pieces.message().await;
-        let piece = piece.map_err(|status| BackupError::Broken(status.message().to_owned()))?;
+        let piece = piece.map_err(|status| BackupError::Incomplete(status.message().to_owned()))?;
         let piece =
-            piece.ok_or_else(|| BackupError::Broken("the stream ended early".to_owned()))?;
+            piece.ok_or_else(|| BackupError::Incomplete("the stream ended early".to_owned()))?;
         match piece.piece {
             Some(Piece::Head(head)) => {
                 info = Some(BackupInfo {
-                    format: FORMAT,
+                    format: FORMAT_VERSION,
                     index: head.index,
                     term: head.term,
                 });
@@ -170,34 +173,34 @@ pub async fn receive(
             Some(Piece::Events(piece)) => {
                 // Validate the job name, because it becomes a file name.
                 muster_proto::convert::job_name(&piece.job)
-                    .map_err(|error| BackupError::Broken(error.to_string()))?;
-                let path = event_files::path_of(&events, &piece.job);
+                    .map_err(|error| BackupError::Incomplete(error.to_string()))?;
+                let path = event_files::file_path(&events, &piece.job);
                 let file = OpenOptions::new().create(true).append(true).open(&path);
-                let written = file.and_then(|mut file| file.write_all(&piece.bytes));
-                written.map_err(io_error(&path))?;
+                let result = file.and_then(|mut file| file.write_all(&piece.bytes));
+                result.map_err(io_error(&path))?;
                 *received.entry(piece.job).or_default() += piece.bytes.len() as u64;
             }
             Some(Piece::Message(_)) => break,
             None => {}
         }
     }
-    let info = info.ok_or_else(|| BackupError::Broken("the header is missing".to_owned()))?;
+    let info = info.ok_or_else(|| BackupError::Incomplete("the header is missing".to_owned()))?;
     drop(snapshot);
     let (snapshot, _) = read_snapshot(folder, resolve_job)?;
-    for (job, expected) in lengths_of(&snapshot) {
-        let found = received.get(&job).copied().unwrap_or_default();
-        if found != expected {
-            let reason = format!("received {found} of {expected} bytes of events for job {job}");
-            return Err(BackupError::Broken(reason));
+    for (job, expected) in event_lengths(&snapshot) {
+        let actual = received.get(&job).copied().unwrap_or_default();
+        if actual != expected {
+            let reason = format!("received {actual} of {expected} bytes of events for job {job}");
+            return Err(BackupError::Incomplete(reason));
         }
     }
-    let synced = File::open(folder).and_then(|folder| Ok(rustix::fs::syncfs(folder)?));
-    synced.map_err(io_error(folder))?;
+    let result = File::open(folder).and_then(|folder| Ok(rustix::fs::syncfs(folder)?));
+    result.map_err(io_error(folder))?;
     // Written last: this file marks the backup as complete.
     let path = folder.join("backup.json");
     let text = serde_json::to_vec(&info).map_err(io::Error::other);
-    let written = text.and_then(|text| write_durably(&path, &text));
-    written.map_err(io_error(&path))?;
+    let result = text.and_then(|text| write_durably(&path, &text));
+    result.map_err(io_error(&path))?;
     Ok(info.index)
 }
 
@@ -211,20 +214,20 @@ pub fn restore(
     backup: &Path,
     data: &Path,
     group: &Group,
-    listens: std::net::SocketAddr,
+    listen_address: std::net::SocketAddr,
     resolve_job: &ResolveJob,
 ) -> Result<usize, BackupError> {
-    must_be_empty(data)?;
+    require_empty(data)?;
     // Validate the options before writing anything. The log does not exist yet, so use a
     // placeholder for its id.
-    founder(group, listens, [0; 16])?;
-    let (info, snapshot, hash) = read(backup, resolve_job)?;
-    let lengths = lengths_of(&snapshot);
+    initial_identity(group, listen_address, [0; 16])?;
+    let (info, snapshot, hash) = read_backup(backup, resolve_job)?;
+    let lengths = event_lengths(&snapshot);
     for (job, expected) in &lengths {
-        let path = event_files::path_of(&backup.join("events"), job);
-        let found = fs::metadata(&path).map_err(io_error(&path))?.len();
-        if found < *expected {
-            let reason = format!("the file has only {found} of {expected} bytes");
+        let path = event_files::file_path(&backup.join("events"), job);
+        let actual = fs::metadata(&path).map_err(io_error(&path))?.len();
+        if actual < *expected {
+            let reason = format!("the file has only {actual} of {expected} bytes");
             return Err(BackupError::Damaged { path, reason });
         }
     }
@@ -234,8 +237,8 @@ pub fn restore(
         fs::create_dir_all(folder).map_err(io_error(folder))?;
     }
     for job in lengths.keys() {
-        let from = event_files::path_of(&backup.join("events"), job);
-        fs::copy(&from, event_files::path_of(&events, job)).map_err(io_error(&from))?;
+        let from = event_files::file_path(&backup.join("events"), job);
+        fs::copy(&from, event_files::file_path(&events, job)).map_err(io_error(&from))?;
     }
     let (mut store, recovered, meta) = Store::open(&data.join("log"))?;
     debug_assert_eq!(
@@ -243,7 +246,7 @@ pub fn restore(
         Recovered::default(),
         "the data directory was checked to be empty"
     );
-    let mut identity = founder(group, listens, meta.cluster_id)?;
+    let mut identity = initial_identity(group, listen_address, meta.cluster_id)?;
     // The new cluster gets a different id than the original, even if the addresses are the same.
     // Otherwise a member of the old cluster that comes back late, with its own votes and entries,
     // could be mistaken for a member of the new one.
@@ -261,8 +264,8 @@ pub fn restore(
         vote: 0,
         commit: mark.index,
     };
-    let synced = File::open(data).and_then(|folder| Ok(rustix::fs::syncfs(folder)?));
-    synced.map_err(io_error(data))?;
+    let result = File::open(data).and_then(|folder| Ok(rustix::fs::syncfs(folder)?));
+    result.map_err(io_error(data))?;
     store.append(&[], Some(hard_state), Some(&mark))?;
     store.sync()?;
     // Written last: a directory without an identity is rejected, so a partial restore is never
@@ -280,7 +283,7 @@ fn restored_cluster_id(cluster_id: [u8; 16], snapshot: blake3::Hash) -> [u8; 16]
     restored_id
 }
 
-fn read(
+fn read_backup(
     backup: &Path,
     resolve_job: &ResolveJob,
 ) -> Result<(BackupInfo, Snapshot, blake3::Hash), BackupError> {
@@ -290,9 +293,9 @@ fn read(
         path: path.clone(),
         reason: error.to_string(),
     })?;
-    if info.format != FORMAT {
+    if info.format != FORMAT_VERSION {
         let reason = format!(
-            "the backup has format {}, but this build reads format {FORMAT}",
+            "the backup has format {}, but this build reads format {FORMAT_VERSION}",
             info.format
         );
         return Err(BackupError::Damaged { path, reason });
@@ -314,7 +317,7 @@ fn read_snapshot(
     }
 }
 
-fn must_be_empty(folder: &Path) -> Result<(), BackupError> {
+fn require_empty(folder: &Path) -> Result<(), BackupError> {
     let num_files = match fs::read_dir(folder) {
         Ok(files) => files.count(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,

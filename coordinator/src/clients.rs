@@ -26,7 +26,7 @@ use crate::logs::Logs;
 use crate::replies;
 
 /// Maximum number of events or log lines queued for one client.
-const MAX_WAITING: usize = 256;
+const MAX_QUEUED_RECORDS: usize = 256;
 
 type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -155,14 +155,14 @@ impl Clients for ClientsService {
         let stop = request
             .stop
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
-        let job = convert::job_name(&stop.job).map_err(invalid)?;
-        let why = convert::stop_why(stop.why).map_err(invalid)?;
+        let job = convert::job_name(&stop.job).map_err(invalid_argument)?;
+        let stop_reason = convert::stop_why(stop.why).map_err(invalid_argument)?;
         let (effect, _) = self
             .apply(
                 &request.request_id,
                 Command::Stop {
                     job: job.clone(),
-                    why,
+                    why: stop_reason,
                 },
             )
             .await?;
@@ -185,13 +185,13 @@ impl Clients for ClientsService {
         let scale = request
             .scale
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
-        let name = convert::job_name(&scale.job).map_err(invalid)?;
+        let name = convert::job_name(&scale.job).map_err(invalid_argument)?;
         let max = scale.max;
         self.apply(&request.request_id, Command::Scale { job: name, max })
             .await?;
         let view = self.existing_job(true, &scale.job).await?;
         Ok(Response::new(v1::ScaleReply {
-            message: replies::scaled(&view, max),
+            message: replies::scale_reply(&view, max),
             workers_min: view.workers_min,
             workers_max: view.workers_max,
             world_size: view.world_size,
@@ -206,7 +206,7 @@ impl Clients for ClientsService {
         let drain = request
             .drain
             .ok_or_else(|| Status::invalid_argument("the request does not specify a node"))?;
-        let worker = convert::worker_name(&drain.worker).map_err(invalid)?;
+        let worker = convert::worker_name(&drain.worker).map_err(invalid_argument)?;
         let drains = drain.drains;
         let command = Command::Drain {
             worker: worker.clone(),
@@ -220,7 +220,7 @@ impl Clients for ClientsService {
                 let views = jobs.iter().filter_map(|job| coordinator.job_view(job));
                 let views: Vec<v1::JobView> = views.collect();
                 v1::DrainReply {
-                    message: replies::drained(&drain.worker, drains, &views),
+                    message: replies::drain_reply(&drain.worker, drains, &views),
                     jobs,
                 }
             })
@@ -236,13 +236,13 @@ impl Clients for ClientsService {
         let abandon = request
             .abandon
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
-        let job = convert::job_name(&abandon.job).map_err(invalid)?;
-        let before = self.existing_job(false, &abandon.job).await?;
+        let job = convert::job_name(&abandon.job).map_err(invalid_argument)?;
+        let view_before = self.existing_job(false, &abandon.job).await?;
         self.apply(&request.request_id, Command::AbandonState { job })
             .await?;
-        let committed_step = before.manifests.last().map_or(0, |last| last.step);
+        let committed_step = view_before.manifests.last().map_or(0, |last| last.step);
         Ok(Response::new(v1::AbandonStateReply {
-            message: replies::abandoned(&before, committed_step),
+            message: replies::abandon_reply(&view_before, committed_step),
             committed_step,
         }))
     }
@@ -294,7 +294,7 @@ impl Clients for ClientsService {
                     let jobs = node.jobs.iter();
                     let views = jobs.filter_map(|job| coordinator.job_view(job));
                     let views: Vec<v1::JobView> = views.collect();
-                    node.drains = replies::drained(&node.worker, true, &views);
+                    node.drains = replies::drain_reply(&node.worker, true, &views);
                 }
                 nodes
             })
@@ -343,14 +343,14 @@ impl Clients for ClientsService {
         let request = request.into_inner();
         self.existing_job(is_stale, &request.job).await?;
         // Wait until the file contains the events of all applied entries.
-        self.event_files.written().await;
+        self.event_files.wait_written().await;
         let (path, length) = self.event_files.stream(&request.job);
-        let (sender, receiver) = mpsc::channel(MAX_WAITING);
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_RECORDS);
         let driver = self.driver.clone();
         tokio::spawn(async move {
             let sent = tokio::select! {
                 sent = follow::send_events(path, length, &request, &sender) => sent,
-                status = driver.deposed(epoch), if !is_stale => Err(status),
+                status = driver.leadership_lost(epoch), if !is_stale => Err(status),
             };
             if let Err(status) = sent {
                 // The client may have disconnected.
@@ -369,19 +369,19 @@ impl Clients for ClientsService {
         let request = request.into_inner();
         self.existing_job(is_stale, &request.job).await?;
         let driver = self.driver.clone();
-        let unreadable = |error| {
+        let read_error = |error| {
             Status::internal(format!(
                 "cannot read the log of job {}: {error}",
                 request.job
             ))
         };
-        let (kept, mut live) = self.logs.read(&request.job).await.map_err(unreadable)?;
-        let (sender, receiver) = mpsc::channel(MAX_WAITING);
+        let (stored, mut live) = self.logs.read(&request.job).await.map_err(read_error)?;
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_RECORDS);
         tokio::spawn(async move {
             let is_wanted = |record: &v1::LogRecord| {
                 record.seq >= request.from && request.rank.is_none_or(|rank| rank == record.rank)
             };
-            for record in kept.into_iter().filter(is_wanted) {
+            for record in stored.into_iter().filter(is_wanted) {
                 if sender.send(Ok(record)).await.is_err() {
                     return;
                 }
@@ -389,12 +389,12 @@ impl Clients for ClientsService {
             if !request.follow {
                 return;
             }
-            let deposed = driver.deposed(epoch);
-            tokio::pin!(deposed);
+            let leadership_lost = driver.leadership_lost(epoch);
+            tokio::pin!(leadership_lost);
             loop {
                 let (job, record) = tokio::select! {
                     () = sender.closed() => return,
-                    status = &mut deposed, if !is_stale => {
+                    status = &mut leadership_lost, if !is_stale => {
                         let _ = sender.send(Err(status)).await;
                         return;
                     }
@@ -429,6 +429,6 @@ fn is_stale<T>(request: &Request<T>) -> bool {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
-fn invalid(error: convert::BadMessage) -> Status {
+fn invalid_argument(error: convert::BadMessage) -> Status {
     Status::invalid_argument(error.to_string())
 }

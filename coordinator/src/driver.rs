@@ -33,11 +33,11 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time that a leader waits during shutdown for workers to report that they are shutting down too.
 /// A service manager signals all of them at the same time.
-const LEAVING_GRACE: Duration = Duration::from_millis(500);
+const WORKER_SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// Maximum time that the leader then waits for those workers' ranks to save a checkpoint and leave.
 /// A checkpoint is valid only once it is committed to the log.
-const LEAVING_TIMEOUT: Duration = Duration::from_secs(600);
+const WORKER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum number of acknowledgements that a slow worker's stream may lag by. A stream that lags
 /// further is closed, and the worker resends its records.
@@ -70,7 +70,7 @@ pub enum DriverError {
 type AnswerSender = tokio::sync::oneshot::Sender<Answer>;
 
 /// The components that a driver owns: the state machine, and the threads and connections it uses.
-pub(crate) struct Parts {
+pub(crate) struct Components {
     pub(crate) coordinator: Coordinator,
     pub(crate) store: StoreThread,
     pub(crate) event_files: EventFiles,
@@ -81,9 +81,9 @@ pub(crate) struct Parts {
 
 /// The state of the driver task.
 pub(crate) struct Driver {
-    parts: Parts,
+    components: Components,
     /// Passes job-finished events to the hooks while this coordinator is the leader.
-    ends: mpsc::UnboundedSender<Event>,
+    finished_events: mpsc::UnboundedSender<Event>,
     calls: mpsc::Receiver<Call>,
     peer_calls: mpsc::Receiver<PeerCall>,
     leadership: watch::Sender<Leadership>,
@@ -100,7 +100,7 @@ pub(crate) struct Driver {
     /// index to file size in bytes.
     snapshots: BTreeMap<u64, u64>,
     /// The last log index of the newest snapshot received from a leader.
-    restored: u64,
+    restored_index: u64,
     /// Number of times this coordinator has gained or lost leadership.
     epoch: u64,
     last_leader_change: LeaderChange,
@@ -108,18 +108,21 @@ pub(crate) struct Driver {
     refused_by: BTreeSet<ReplicaId>,
     /// The members whose build would derive a different state from the same log. No messages are
     /// sent to them.
-    with_other_rules: BTreeSet<ReplicaId>,
+    incompatible_peers: BTreeSet<ReplicaId>,
     /// Inputs that the state machine has not handled yet.
     inputs: Vec<Input>,
 }
 
 impl Driver {
     /// Creates a driver and the handle that services use to call it.
-    pub(crate) fn new(parts: Parts, ends: mpsc::UnboundedSender<Event>) -> (Self, Handle) {
+    pub(crate) fn new(
+        components: Components,
+        finished_events: mpsc::UnboundedSender<Event>,
+    ) -> (Self, Handle) {
         let (handle, calls, peer_calls, leadership) = Handle::new(MAX_ACK_LAG);
         let driver = Self {
-            parts,
-            ends,
+            components,
+            finished_events,
             calls,
             peer_calls,
             leadership,
@@ -131,26 +134,26 @@ impl Driver {
             waiting_reads: Vec::new(),
             reads_in_flight: None,
             snapshots: BTreeMap::new(),
-            restored: 0,
+            restored_index: 0,
             epoch: 0,
             last_leader_change: LeaderChange::default(),
             refused_by: BTreeSet::new(),
-            with_other_rules: BTreeSet::new(),
+            incompatible_peers: BTreeSet::new(),
             inputs: Vec::new(),
         };
         (driver, handle)
     }
 
-    /// Runs until shutdown is requested or a fatal error occurs. `first` holds the outputs that the
-    /// state machine produced at startup.
+    /// Runs until shutdown is requested or a fatal error occurs. `initial_outputs` holds the
+    /// outputs that the state machine produced at startup.
     pub(crate) async fn run(
         mut self,
-        first: Vec<Output>,
+        initial_outputs: Vec<Output>,
         handle: Handle,
         shutdown: CancellationToken,
     ) -> Result<(), DriverError> {
-        self.parts.peers.start(handle);
-        self.execute(first)?;
+        self.components.peers.start(handle);
+        self.execute(initial_outputs)?;
         self.publish_leadership();
         let mut ticks = tokio::time::interval(Duration::from_millis(TICK_MS));
         // After a stall, the state machine must see the gap rather than a burst of ticks that hides
@@ -160,22 +163,22 @@ impl Driver {
         let (mut reports, mut peers, mut calls) = (Vec::new(), Vec::new(), Vec::new());
         loop {
             if exit_deadline.is_none()
-                && shutdown_at.is_some_and(|at| !self.is_needed(at.elapsed()))
+                && shutdown_at.is_some_and(|start| !self.must_keep_serving(start.elapsed()))
             {
                 exit_deadline = Some(Instant::now() + TRANSFER_TIMEOUT);
-                if self.has_to_hand_over() {
+                if self.must_transfer_leadership() {
                     self.inputs.push(Input::Transfer(None));
                 }
             }
-            if let Some(at) = exit_deadline
-                && (!self.has_to_hand_over() || Instant::now() >= at)
+            if let Some(deadline) = exit_deadline
+                && (!self.must_transfer_leadership() || Instant::now() >= deadline)
             {
                 break;
             }
             tokio::select! {
                 biased;
                 () = shutdown.cancelled(), if shutdown_at.is_none() => shutdown_at = Some(Instant::now()),
-                1.. = self.parts.reports.recv_many(&mut reports, MAX_BATCH_SIZE) => {
+                1.. = self.components.reports.recv_many(&mut reports, MAX_BATCH_SIZE) => {
                     for report in reports.drain(..) {
                         self.handle_report(report)?;
                     }
@@ -194,30 +197,30 @@ impl Driver {
             }
             self.step()?;
         }
-        self.parts.store.shutdown();
+        self.components.store.shutdown();
         Ok(())
     }
 
-    /// Whether a leader must keep running to serve workers that are also shutting down. `since` is
-    /// the time since shutdown was requested.
-    fn is_needed(&self, since: Duration) -> bool {
-        let in_grace_period = !self.sessions.is_empty() && since < LEAVING_GRACE;
+    /// Whether a leader must keep running to serve workers that are also shutting down. `elapsed`
+    /// is the time since shutdown was requested.
+    fn must_keep_serving(&self, elapsed: Duration) -> bool {
+        let in_grace_period = !self.sessions.is_empty() && elapsed < WORKER_SHUTDOWN_GRACE;
         let has_leaving_workers =
-            self.parts.coordinator.has_leaving_workers() && since < LEAVING_TIMEOUT;
-        self.parts.coordinator.is_leader() && (in_grace_period || has_leaving_workers)
+            self.components.coordinator.has_leaving_workers() && elapsed < WORKER_SHUTDOWN_TIMEOUT;
+        self.components.coordinator.is_leader() && (in_grace_period || has_leaving_workers)
     }
 
     /// Whether the other members would be left without a leader if this member exited now.
-    fn has_to_hand_over(&self) -> bool {
-        self.parts.coordinator.is_leader()
-            && self.parts.coordinator.status().membership.voters.len() > 1
+    fn must_transfer_leadership(&self) -> bool {
+        self.components.coordinator.is_leader()
+            && self.components.coordinator.status().membership.voters.len() > 1
     }
 
     fn handle_report(&mut self, report: BackgroundReport) -> Result<(), DriverError> {
         let input = match report {
             BackgroundReport::Store(StoreReport::Durable { batch }) => Input::Persisted { batch },
             BackgroundReport::Store(StoreReport::SnapshotSet { mark }) => {
-                self.parts.snapshotter.remove_below(mark.index);
+                self.components.snapshotter.remove_below(mark.index);
                 let num_bytes = self.snapshots.remove(&mark.index).unwrap_or_default();
                 Input::Snapshotted { mark, num_bytes }
             }
@@ -225,14 +228,14 @@ impl Driver {
             BackgroundReport::EventFilesFailed(error) => return Err(error.into()),
             BackgroundReport::SnapshotWritten(written) => {
                 let (mark, num_bytes) = written?;
-                if mark.index <= self.restored {
+                if mark.index <= self.restored_index {
                     // A newer snapshot has been received from the leader in the meantime.
                     self.inputs.push(Input::Snapshotted { mark, num_bytes });
                     return Ok(());
                 }
                 self.snapshots.insert(mark.index, num_bytes);
                 // If the store thread has exited, its last report contains the error.
-                let _ = self.parts.store.set_snapshot(mark);
+                let _ = self.components.store.set_snapshot(mark);
                 return Ok(());
             }
             BackgroundReport::Unreachable(peer) => Input::Unreachable(peer),
@@ -252,17 +255,17 @@ impl Driver {
         peer: ReplicaId,
         refusal: &PeerRefusal,
     ) -> Result<(), DriverError> {
-        let PeerRefusal { reason, is_final } = refusal;
-        let coordinator = &self.parts.coordinator;
+        let PeerRefusal { reason, is_fatal } = refusal;
+        let coordinator = &self.components.coordinator;
         if coordinator.leader().is_some() {
             self.refused_by.clear();
         }
         self.refused_by.insert(peer);
         let num_members = coordinator.members().iter().count();
-        let num_left = num_members.saturating_sub(self.refused_by.len());
+        let num_remaining = num_members.saturating_sub(self.refused_by.len());
         // Exit if the members that have not refused this one cannot form a majority. A joining
         // member does not know any members yet.
-        if *is_final || num_members > 0 && num_left <= num_members / 2 {
+        if *is_fatal || num_members > 0 && num_remaining <= num_members / 2 {
             let peer = peer.0;
             let reason = format!("member {peer} refused this member: {reason}");
             return Err(DriverError::Refused(reason));
@@ -274,14 +277,14 @@ impl Driver {
     fn handle_peer_call(&mut self, call: PeerCall) {
         match call {
             PeerCall::Hello { hello, answer } => {
-                let admitted = self.parts.coordinator.admit(hello);
+                let admitted = self.components.coordinator.admit(hello);
                 match &admitted {
                     Ok(member) => {
-                        self.with_other_rules.remove(&ReplicaId(member.id));
+                        self.incompatible_peers.remove(&ReplicaId(member.id));
                         self.inputs.push(Input::PeerHello(member.clone()));
                     }
                     Err(AdmissionError::OtherRules { from }) => {
-                        self.with_other_rules.insert(ReplicaId(*from));
+                        self.incompatible_peers.insert(ReplicaId(*from));
                     }
                     Err(_) => {}
                 }
@@ -330,9 +333,9 @@ impl Driver {
                 answer,
             } => {
                 let leadership = self.leadership.borrow().clone();
-                let may_begin = leadership.require_leader();
+                let leader_check = leadership.require_leader();
                 // The stream may have closed.
-                if answer.send(may_begin).is_ok() && leadership.is_leader {
+                if answer.send(leader_check).is_ok() && leadership.is_leader {
                     self.sessions.insert(session, orders);
                     self.inputs.push(Input::Hello { session, hello });
                 }
@@ -364,14 +367,14 @@ impl Driver {
             Call::Transfer(to) => self.inputs.push(Input::Transfer(to)),
             Call::Read { read, is_stale } => {
                 if is_stale {
-                    read(Ok((&self.parts.coordinator, self.now())));
+                    read(Ok((&self.components.coordinator, self.now())));
                 } else {
                     self.waiting_reads.push(read);
                 }
             }
             Call::TellStacks { job, answer } => {
-                let reach = self.parts.coordinator.reach(&job);
-                let reply = reach.map(|(sessions, reply)| {
+                let reachable = self.components.coordinator.reachable_ranks(&job);
+                let reply = reachable.map(|(sessions, reply)| {
                     for session in sessions {
                         let order = v1::TellStacks { job: job.clone() };
                         self.send_order(session, v1::to_worker::Message::Stacks(order));
@@ -411,7 +414,9 @@ impl Driver {
             let inputs = std::mem::take(&mut self.inputs);
             let mut outputs = Vec::new();
             let now = self.now();
-            self.parts.coordinator.handle_all(inputs, now, &mut outputs);
+            self.components
+                .coordinator
+                .handle_all(inputs, now, &mut outputs);
             self.execute(outputs)?;
             self.publish_leadership();
         }
@@ -430,24 +435,25 @@ impl Driver {
 
     /// Notifies the services if leadership has changed.
     fn publish_leadership(&mut self) {
-        let coordinator = &self.parts.coordinator;
+        let coordinator = &self.components.coordinator;
         let is_leader = coordinator.is_leader();
-        let other = coordinator.leader();
-        let other = other.filter(|leader| *leader != coordinator.options().id);
-        let leader_address = other.and_then(|leader| self.parts.peers.address_of(leader));
+        let remote_leader = coordinator.leader();
+        let remote_leader = remote_leader.filter(|leader| *leader != coordinator.options().id);
+        let leader_address =
+            remote_leader.and_then(|leader| self.components.peers.member_address(leader));
         let epoch = self.epoch;
-        self.leadership.send_if_modified(|known| {
-            let now = Leadership {
+        self.leadership.send_if_modified(|published| {
+            let current = Leadership {
                 is_leader,
                 epoch,
                 leader_address,
             };
-            let has_changed = *known != now;
-            *known = now;
+            let has_changed = *published != current;
+            *published = current;
             has_changed
         });
-        let leader = self.parts.coordinator.leader();
-        let term = self.parts.coordinator.term();
+        let leader = self.components.coordinator.leader();
+        let term = self.components.coordinator.term();
         if self.last_leader_change.update(leader, term, wall_ms()) {
             tracing::info!("{}", self.last_leader_change.reason);
         }

@@ -12,14 +12,14 @@ use tonic::Status;
 use crate::leader_change::LeaderChange;
 
 /// Maximum number of calls queued for the driver.
-const MAX_WAITING_CALLS: usize = 1024;
+const MAX_QUEUED_CALLS: usize = 1024;
 
 /// Maximum number of frames from other members queued for the driver. They take priority over
 /// calls.
-const MAX_WAITING_FRAMES: usize = 256;
+const MAX_QUEUED_FRAMES: usize = 256;
 
 /// Maximum number of orders queued for a slow worker. Its stream is closed if the queue overflows.
-const MAX_WAITING_ORDERS: usize = 1024;
+const MAX_QUEUED_ORDERS: usize = 1024;
 
 /// The queue of orders to one worker.
 pub(crate) type OrderSender = mpsc::Sender<v1::to_worker::Message>;
@@ -124,16 +124,16 @@ pub(crate) struct Handle {
 
 /// The error returned once the driver has stopped.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DriverEnded;
+pub(crate) struct DriverStopped;
 
-impl From<DriverEnded> for Status {
-    fn from(_: DriverEnded) -> Self {
+impl From<DriverStopped> for Status {
+    fn from(_: DriverStopped) -> Self {
         Status::unavailable("the coordinator is shutting down; try again")
     }
 }
 
 /// A handle, and the driver's ends of its channels.
-type HandleAndEnds = (
+type HandleAndChannels = (
     Handle,
     mpsc::Receiver<Call>,
     mpsc::Receiver<PeerCall>,
@@ -142,9 +142,9 @@ type HandleAndEnds = (
 
 impl Handle {
     /// Creates the channels. A slow stream may lag by up to `max_ack_lag` acknowledgements.
-    pub(crate) fn new(max_ack_lag: usize) -> HandleAndEnds {
-        let (calls, call_receiver) = mpsc::channel(MAX_WAITING_CALLS);
-        let (peers, peer_receiver) = mpsc::channel(MAX_WAITING_FRAMES);
+    pub(crate) fn new(max_ack_lag: usize) -> HandleAndChannels {
+        let (calls, call_receiver) = mpsc::channel(MAX_QUEUED_CALLS);
+        let (peers, peer_receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         let acks = broadcast::Sender::new(max_ack_lag);
         let handle = Self {
@@ -156,22 +156,22 @@ impl Handle {
         (handle, call_receiver, peer_receiver, leadership_sender)
     }
 
-    pub(crate) async fn call(&self, call: Call) -> Result<(), DriverEnded> {
-        self.calls.send(call).await.map_err(|_| DriverEnded)
+    pub(crate) async fn call(&self, call: Call) -> Result<(), DriverStopped> {
+        self.calls.send(call).await.map_err(|_| DriverStopped)
     }
 
-    pub(crate) async fn peer_call(&self, call: PeerCall) -> Result<(), DriverEnded> {
-        self.peers.send(call).await.map_err(|_| DriverEnded)
+    pub(crate) async fn peer_call(&self, call: PeerCall) -> Result<(), DriverStopped> {
+        self.peers.send(call).await.map_err(|_| DriverStopped)
     }
 
     /// Makes a call and waits for its answer.
     pub(crate) async fn ask<T>(
         &self,
         call: impl FnOnce(oneshot::Sender<T>) -> Call,
-    ) -> Result<T, DriverEnded> {
+    ) -> Result<T, DriverStopped> {
         let (sender, receiver) = oneshot::channel();
         self.call(call(sender)).await?;
-        receiver.await.map_err(|_| DriverEnded)
+        receiver.await.map_err(|_| DriverStopped)
     }
 
     /// Reads the coordinator's state. The read is linearizable, which requires a leader with a
@@ -187,7 +187,7 @@ impl Handle {
             let _ = sender.send(state.map(|(coordinator, now)| read(coordinator, now)));
         });
         self.call(Call::Read { read, is_stale }).await?;
-        receiver.await.map_err(|_| DriverEnded)?
+        receiver.await.map_err(|_| DriverStopped)?
     }
 
     /// Returns a receiver that tracks the leadership status.
@@ -197,19 +197,19 @@ impl Handle {
 
     /// Waits until this coordinator's leadership in `epoch` ends. Returns the status with which to
     /// close a stream; it names the new leader.
-    pub(crate) async fn deposed(&self, epoch: u64) -> Status {
+    pub(crate) async fn leadership_lost(&self, epoch: u64) -> Status {
         let mut leadership = self.leadership.clone();
-        let deposed = leadership
-            .wait_for(|now| !now.is_leader || now.epoch != epoch)
+        let leadership_lost = leadership
+            .wait_for(|current| !current.is_leader || current.epoch != epoch)
             .await;
-        match deposed {
-            Ok(now) => leader::not_leading(now.leader_address.as_deref()),
-            Err(_) => DriverEnded.into(),
+        match leadership_lost {
+            Ok(current) => leader::not_leading(current.leader_address.as_deref()),
+            Err(_) => DriverStopped.into(),
         }
     }
 }
 
 /// Creates the order queue for one stream.
 pub(crate) fn order_queue() -> (OrderSender, mpsc::Receiver<v1::to_worker::Message>) {
-    mpsc::channel(MAX_WAITING_ORDERS)
+    mpsc::channel(MAX_QUEUED_ORDERS)
 }

@@ -16,7 +16,7 @@ use std::thread;
 use muster_coordinator_core::Snapshot;
 use tokio::sync::{oneshot, watch};
 
-use crate::store::RECOVERY_ADVICE;
+use crate::store::RECOVERY_HINT;
 
 mod staging;
 
@@ -26,7 +26,7 @@ pub(crate) use staging::{StagedFile, staging_folder};
 const MAX_OPEN_FILES: usize = 128;
 
 /// If more files than this have changed, the whole file system is synced with one call.
-const MAX_SINGLE_SYNCS: usize = 64;
+const MAX_INDIVIDUAL_SYNCS: usize = 64;
 
 /// An error while reading or writing event files.
 #[derive(Debug, thiserror::Error)]
@@ -41,8 +41,8 @@ pub enum EventFilesError {
         source: io::Error,
     },
     /// A job's file is shorter than the length recorded in the snapshot.
-    #[error("{}: the file has {found} bytes, but the snapshot expects {expected}; {}", .path.display(), RECOVERY_ADVICE)]
-    Short {
+    #[error("{}: the file has {found} bytes, but the snapshot expects {expected}; {}", .path.display(), RECOVERY_HINT)]
+    Truncated {
         /// The file.
         path: PathBuf,
         /// The actual length in bytes.
@@ -56,7 +56,7 @@ pub enum EventFilesError {
 pub(crate) type Lengths = BTreeMap<String, u64>;
 
 /// Returns the event file lengths recorded in a snapshot.
-pub(crate) fn lengths_of(snapshot: &Snapshot) -> Lengths {
+pub(crate) fn event_lengths(snapshot: &Snapshot) -> Lengths {
     let lengths = snapshot.event_bytes();
     lengths
         .map(|(job, bytes)| (job.to_string(), bytes))
@@ -84,7 +84,7 @@ enum WriteRequest {
 struct Streams {
     lengths: Lengths,
     /// Per-job channels that publish the file length to clients following the job's events.
-    followed: BTreeMap<String, watch::Sender<u64>>,
+    subscribers: BTreeMap<String, watch::Sender<u64>>,
 }
 
 /// A handle to the event files of all jobs. Clones share the same files.
@@ -98,29 +98,29 @@ pub(crate) struct EventFiles {
 impl EventFiles {
     /// Opens the event files in a directory and starts the writer thread. Each file is valid only
     /// up to its entry in `lengths`, which comes from the log's base snapshot at `index`. If the
-    /// disk fails, `failed` is called once on the writer thread.
+    /// disk fails, `on_failure` is called once on the writer thread.
     pub(crate) fn open(
         folder: &Path,
         index: u64,
         lengths: Lengths,
-        failed: impl FnOnce(EventFilesError) + Send + 'static,
+        on_failure: impl FnOnce(EventFilesError) + Send + 'static,
     ) -> Result<Self, EventFilesError> {
         fs::create_dir_all(folder).map_err(|source| io_error(folder, source))?;
         staging::install(folder, index, &lengths)?;
         let streams = Arc::new(Mutex::new(Streams {
             lengths,
-            followed: BTreeMap::new(),
+            subscribers: BTreeMap::new(),
         }));
         let (requests, receiver) = channel();
         let writer = Writer {
             folder: folder.to_owned(),
             streams: Arc::clone(&streams),
             files: BTreeMap::new(),
-            changed: BTreeSet::new(),
+            unsynced: BTreeSet::new(),
         };
         thread::Builder::new()
             .name("events".to_owned())
-            .spawn(move || writer.run(&receiver, failed))
+            .spawn(move || writer.run(&receiver, on_failure))
             .map_err(|source| io_error(folder, source))?;
         let folder = folder.to_owned();
         Ok(Self {
@@ -142,7 +142,7 @@ impl EventFiles {
     }
 
     /// Waits until all queued events are written to the files.
-    pub(crate) async fn written(&self) {
+    pub(crate) async fn wait_written(&self) {
         let (sender, receiver) = oneshot::channel();
         let _ = self.requests.send(WriteRequest::Written(sender));
         let _ = receiver.await;
@@ -159,9 +159,9 @@ impl EventFiles {
     pub(crate) fn stream(&self, job: &str) -> (PathBuf, watch::Receiver<u64>) {
         let mut streams = lock(&self.streams);
         let length = streams.lengths.get(job).copied().unwrap_or_default();
-        let followed = streams.followed.entry(job.to_owned());
-        let stream = followed.or_insert_with(|| watch::Sender::new(length));
-        (path_of(&self.folder, job), stream.subscribe())
+        let subscribers = streams.subscribers.entry(job.to_owned());
+        let stream = subscribers.or_insert_with(|| watch::Sender::new(length));
+        (file_path(&self.folder, job), stream.subscribe())
     }
 
     /// Returns the current length of each job's file.
@@ -179,7 +179,7 @@ fn lock(streams: &Mutex<Streams>) -> MutexGuard<'_, Streams> {
     streams.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(crate) fn path_of(folder: &Path, job: &str) -> PathBuf {
+pub(crate) fn file_path(folder: &Path, job: &str) -> PathBuf {
     folder.join(format!("{job}.jsonl"))
 }
 
@@ -196,59 +196,62 @@ struct Writer {
     streams: Arc<Mutex<Streams>>,
     files: BTreeMap<String, File>,
     /// Jobs whose files are not durable yet.
-    changed: BTreeSet<String>,
+    unsynced: BTreeSet<String>,
 }
 
 impl Writer {
-    fn run(mut self, requests: &Receiver<WriteRequest>, failed: impl FnOnce(EventFilesError)) {
+    fn run(mut self, requests: &Receiver<WriteRequest>, on_failure: impl FnOnce(EventFilesError)) {
         while let Ok(first) = requests.recv() {
             // Batch the queued events into one write per file.
             let batch = std::iter::once(first).chain(requests.try_iter());
             if let Err(error) = self.handle(batch) {
-                failed(error);
+                on_failure(error);
                 return;
             }
         }
     }
 
     fn handle(&mut self, batch: impl Iterator<Item = WriteRequest>) -> Result<(), EventFilesError> {
-        let mut texts: BTreeMap<String, String> = BTreeMap::new();
+        let mut pending_text: BTreeMap<String, String> = BTreeMap::new();
         for request in batch {
             match request {
                 WriteRequest::Event { job, line } => {
-                    texts.entry(job).or_default().push_str(&line);
+                    pending_text.entry(job).or_default().push_str(&line);
                     continue;
                 }
                 WriteRequest::Install { index, lengths } => {
-                    self.write(&mut texts)?;
+                    self.write(&mut pending_text)?;
                     self.files.clear();
-                    self.changed.clear();
+                    self.unsynced.clear();
                     staging::install(&self.folder, index, &lengths)?;
                     let mut streams = lock(&self.streams);
-                    for (job, stream) in &streams.followed {
+                    for (job, stream) in &streams.subscribers {
                         stream.send_replace(lengths.get(job).copied().unwrap_or_default());
                     }
                     streams.lengths = lengths;
                 }
                 WriteRequest::Written(done) => {
-                    self.write(&mut texts)?;
+                    self.write(&mut pending_text)?;
                     // The caller may have stopped waiting.
                     let _ = done.send(());
                 }
                 WriteRequest::Durable(done) => {
-                    self.write(&mut texts)?;
+                    self.write(&mut pending_text)?;
                     self.sync()?;
                     let _ = done.send(());
                 }
             }
         }
-        self.write(&mut texts)
+        self.write(&mut pending_text)
     }
 
-    fn write(&mut self, texts: &mut BTreeMap<String, String>) -> Result<(), EventFilesError> {
-        for (job, text) in std::mem::take(texts) {
+    fn write(
+        &mut self,
+        pending_text: &mut BTreeMap<String, String>,
+    ) -> Result<(), EventFilesError> {
+        for (job, text) in std::mem::take(pending_text) {
             self.append(&job, &text)
-                .map_err(|source| io_error(&path_of(&self.folder, &job), source))?;
+                .map_err(|source| io_error(&file_path(&self.folder, &job), source))?;
         }
         Ok(())
     }
@@ -258,7 +261,7 @@ impl Writer {
             self.files.clear();
         }
         if !self.files.contains_key(job) {
-            let path = path_of(&self.folder, job);
+            let path = file_path(&self.folder, job);
             let mut options = OpenOptions::new();
             options.create(true).truncate(false).write(true);
             let file = options.open(&path).or_else(|error| {
@@ -275,16 +278,16 @@ impl Writer {
         let file = file.ok_or_else(|| io::Error::other("the file was not opened"))?;
         let length = lock(&self.streams).lengths.get(job).copied();
         file.write_all_at(text.as_bytes(), length.unwrap_or_default())?;
-        if !self.changed.contains(job) {
-            self.changed.insert(job.to_owned());
+        if !self.unsynced.contains(job) {
+            self.unsynced.insert(job.to_owned());
         }
         let mut streams = lock(&self.streams);
         let length = streams.lengths.entry(job.to_owned()).or_default();
         *length += text.len() as u64;
         let length = *length;
-        if let Some(stream) = streams.followed.get(job) {
+        if let Some(stream) = streams.subscribers.get(job) {
             if stream.is_closed() {
-                streams.followed.remove(job);
+                streams.subscribers.remove(job);
             } else {
                 stream.send_replace(length);
             }
@@ -294,19 +297,19 @@ impl Writer {
 
     fn sync(&mut self) -> Result<(), EventFilesError> {
         let folder = File::open(&self.folder).map_err(|source| io_error(&self.folder, source))?;
-        if self.changed.len() > MAX_SINGLE_SYNCS {
-            let synced = rustix::fs::syncfs(&folder);
-            synced.map_err(|source| io_error(&self.folder, source.into()))?;
+        if self.unsynced.len() > MAX_INDIVIDUAL_SYNCS {
+            let result = rustix::fs::syncfs(&folder);
+            result.map_err(|source| io_error(&self.folder, source.into()))?;
         } else {
-            for job in &self.changed {
-                let path = path_of(&self.folder, job);
-                let synced = File::open(&path).and_then(|file| file.sync_all());
-                synced.map_err(|source| io_error(&path, source))?;
+            for job in &self.unsynced {
+                let path = file_path(&self.folder, job);
+                let result = File::open(&path).and_then(|file| file.sync_all());
+                result.map_err(|source| io_error(&path, source))?;
             }
-            let synced = folder.sync_all();
-            synced.map_err(|source| io_error(&self.folder, source))?;
+            let result = folder.sync_all();
+            result.map_err(|source| io_error(&self.folder, source))?;
         }
-        self.changed.clear();
+        self.unsynced.clear();
         Ok(())
     }
 }

@@ -27,7 +27,7 @@ use conditions::Conditions;
 use deliver::{Queue, deliver_once};
 use hook::Message;
 
-pub use hook::{Hook, When};
+pub use hook::{Hook, Trigger};
 
 /// Interval between checks of the cluster's health.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -82,22 +82,22 @@ impl DeliveredUntil {
     }
 
     fn write(&self) {
-        let unfinished = self.file.with_extension("new");
-        let written = fs::write(&unfinished, self.get().to_string());
+        let temporary = self.file.with_extension("new");
+        let written = fs::write(&temporary, self.get().to_string());
         // A failed write only causes some notifications to be delivered twice.
-        let _ = written.and_then(|()| fs::rename(&unfinished, &self.file));
+        let _ = written.and_then(|()| fs::rename(&temporary, &self.file));
     }
 }
 
-/// Notifies hooks whenever this coordinator is the leader; runs until dropped. `ended` receives
-/// job-finished events.
+/// Notifies hooks whenever this coordinator is the leader; runs until dropped. `finished_events`
+/// receives job-finished events.
 pub(crate) async fn watch(
     hooks: Vec<Hook>,
     driver: Handle,
     event_files: EventFiles,
     disk: PathBuf,
     delivered: DeliveredUntil,
-    mut ended: mpsc::UnboundedReceiver<Event>,
+    mut finished_events: mpsc::UnboundedReceiver<Event>,
 ) {
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -106,7 +106,7 @@ pub(crate) async fn watch(
     let mut queues = Vec::new();
     loop {
         let message = tokio::select! {
-            Some(event) = ended.recv() => Message::of(&event),
+            Some(event) = finished_events.recv() => Message::from_event(&event),
             _ = ticks.tick() => None,
         };
         if !driver.leadership().borrow().is_leader {
@@ -117,10 +117,11 @@ pub(crate) async fn watch(
             conditions = Conditions::default();
             queues = hooks.iter().cloned().map(Queue::start).collect();
             // Wait until the files contain the events of all applied entries.
-            event_files.written().await;
+            event_files.wait_written().await;
             let (folder, until) = (event_files.folder().to_owned(), delivered.get());
-            let missed = tokio::task::spawn_blocking(move || missed(&folder, until)).await;
-            for message in missed.unwrap_or_default() {
+            let undelivered =
+                tokio::task::spawn_blocking(move || undelivered_messages(&folder, until)).await;
+            for message in undelivered.unwrap_or_default() {
                 queues.iter().for_each(|queue| queue.push(&message));
             }
         }
@@ -128,7 +129,7 @@ pub(crate) async fn watch(
             queues.iter().for_each(|queue| queue.push(&message));
             continue;
         }
-        let seen = driver.read(true, |coordinator, now| {
+        let snapshot = driver.read(true, |coordinator, now| {
             let status = coordinator.status();
             let voters = status.membership.voters;
             let reachable = status
@@ -140,60 +141,62 @@ pub(crate) async fn watch(
                 (reachable.count() + 1, voters.len()),
             )
         });
-        let Ok((nodes, members)) = seen.await else {
+        let Ok((nodes, members)) = snapshot.await else {
             continue;
         };
         let free = free_bytes(&disk).unwrap_or(u64::MAX);
-        for message in conditions.changed(&nodes, members, free, wall_ms()) {
+        for message in conditions.check(&nodes, members, free, wall_ms()) {
             queues.iter().for_each(|queue| queue.push(&message));
         }
         let now = wall_ms().saturating_sub(APPLIED_WITHIN_MS);
-        let waiting = queues.iter().filter_map(Queue::oldest_ms).min();
-        delivered.advance(waiting.map_or(now, |oldest| now.min(oldest.saturating_sub(1))));
+        let oldest_pending = queues.iter().filter_map(Queue::oldest_ms).min();
+        delivered.advance(oldest_pending.map_or(now, |oldest| now.min(oldest.saturating_sub(1))));
     }
 }
 
 /// Returns the job-finished messages that may not have been delivered, oldest first.
-fn missed(folder: &Path, until_ms: u64) -> Vec<Message> {
+fn undelivered_messages(folder: &Path, until_ms: u64) -> Vec<Message> {
     let files = fs::read_dir(folder).into_iter().flatten().flatten();
     // Allow for clock skew between this leader and the previous one.
     let since = Duration::from_millis(until_ms.saturating_sub(MAX_CLOCK_SKEW_MS));
     let is_new = |entry: &fs::DirEntry| {
-        let changed = entry.metadata().and_then(|facts| facts.modified());
-        let changed = changed.map(|changed| changed.duration_since(std::time::UNIX_EPOCH));
-        changed.is_ok_and(|changed| changed.is_ok_and(|changed| changed >= since))
+        let modified = entry.metadata().and_then(|metadata| metadata.modified());
+        let modified = modified.map(|modified| modified.duration_since(std::time::UNIX_EPOCH));
+        modified.is_ok_and(|modified| modified.is_ok_and(|modified| modified >= since))
     };
     let files = files.filter(is_new);
-    let mut missed: Vec<Message> = files
+    let mut undelivered: Vec<Message> = files
         .flat_map(|entry| finished_after(&entry.path(), until_ms))
         .collect();
-    missed.sort_by_key(|message| message.time_ms);
-    missed
+    undelivered.sort_by_key(|message| message.time_ms);
+    undelivered
 }
 
 /// Returns a message for each job-finished event in an event file that is later than `until_ms`.
 fn finished_after(path: &Path, until_ms: u64) -> Vec<Message> {
     let read = |num_bytes: u64| {
         let mut file = fs::File::open(path)?;
-        let begin = file.metadata()?.len().saturating_sub(num_bytes);
-        file.seek(SeekFrom::Start(begin))?;
+        let offset = file.metadata()?.len().saturating_sub(num_bytes);
+        file.seek(SeekFrom::Start(offset))?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        std::io::Result::Ok((begin, String::from_utf8_lossy(&bytes).into_owned()))
+        std::io::Result::Ok((offset, String::from_utf8_lossy(&bytes).into_owned()))
     };
     let mut num_bytes = TAIL_BYTES;
     loop {
-        let (begin, text) = read(num_bytes).unwrap_or_default();
+        let (offset, text) = read(num_bytes).unwrap_or_default();
         let events = text
             .lines()
             .filter_map(|line| serde_json::from_str::<Event>(line).ok());
         let events: Vec<Event> = events.collect();
-        let reaches = events
+        let covers_cutoff = events
             .first()
             .is_some_and(|first| first.time * 1000.0 <= until_ms as f64);
-        if begin == 0 || reaches {
-            let ends = events.iter().filter_map(Message::of);
-            return ends.filter(|message| message.time_ms > until_ms).collect();
+        if offset == 0 || covers_cutoff {
+            let messages = events.iter().filter_map(Message::from_event);
+            return messages
+                .filter(|message| message.time_ms > until_ms)
+                .collect();
         }
         num_bytes *= 8;
     }
@@ -202,23 +205,23 @@ fn finished_after(path: &Path, until_ms: u64) -> Vec<Message> {
 /// Sends a test notification to every hook and returns the results.
 pub(crate) async fn test(hooks: &[Hook]) -> v1::TestHooksReply {
     let text = "this is a test notification; no action is needed";
-    let mut message = Message::new(When::JobEnded, wall_ms(), "test", text);
+    let mut message = Message::new(Trigger::JobEnded, wall_ms(), "test", text);
     message.json["event"] = "test".into();
-    let mut tries = JoinSet::new();
+    let mut attempts = JoinSet::new();
     for (number, hook) in (1..).zip(hooks.iter().cloned()) {
         let message = message.json.clone();
-        tries.spawn(async move {
+        attempts.spawn(async move {
             let result =
                 tokio::time::timeout(TEST_TIMEOUT, deliver_once(&hook.target, &message)).await;
-            let late = |_| Err(format!("timed out after {} s", TEST_TIMEOUT.as_secs()));
-            let failure = result.unwrap_or_else(late).err();
+            let timeout_error = |_| Err(format!("timed out after {} s", TEST_TIMEOUT.as_secs()));
+            let failure = result.unwrap_or_else(timeout_error).err();
             (
                 format!("{number}. {}", hook.label()),
                 failure.unwrap_or_default(),
             )
         });
     }
-    let failures = tries.join_all().await.into_iter().collect();
+    let failures = attempts.join_all().await.into_iter().collect();
     v1::TestHooksReply { failures }
 }
 

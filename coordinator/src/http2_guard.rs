@@ -37,7 +37,7 @@ impl RefusalCounter {
     }
 
     #[cfg(test)]
-    pub(crate) fn num(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -56,7 +56,7 @@ pub enum Users {
 /// # Errors
 /// Returns an error with a message for the caller if the connection is refused.
 pub fn admits(users: Users, stream: &TcpStream) -> Result<(), String> {
-    let refusal = accept::refusal_of(stream, users);
+    let refusal = accept::refusal_for(stream, users);
     refusal.map_or(Ok(()), |refusal| Err(refusal.message().to_owned()))
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn admit(
 }
 
 /// Rejects calls on a refused connection, which stays open only to deliver the reason.
-pub(crate) fn refuse_unserved(mut request: Request<()>) -> Result<Request<()>, Status> {
+pub(crate) fn reject_refused_calls(mut request: Request<()>) -> Result<Request<()>, Status> {
     let caller = request.extensions_mut().remove::<Caller>();
     match caller {
         Some(Caller {
@@ -100,26 +100,26 @@ pub(crate) struct Caller {
 pub(crate) struct GuardedConnection {
     stream: TcpStream,
     /// Number of preface bytes received so far.
-    num_seen: usize,
+    preface_len: usize,
     refusals: RefusalCounter,
     /// The status returned for every call if the connection is refused.
     refusal: Option<Status>,
     /// The deadline for closing a refused connection.
-    closes_at: Option<Pin<Box<Sleep>>>,
+    close_timer: Option<Pin<Box<Sleep>>>,
     /// Frees a slot for another connection when dropped.
     _permit: OwnedSemaphorePermit,
 }
 
 impl GuardedConnection {
     fn check_preface(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let expected = &PREFACE[self.num_seen..];
+        let expected = &PREFACE[self.preface_len..];
         let num = bytes.len().min(expected.len());
         if bytes[..num] != expected[..num] {
             let reason = "the connection does not start with the HTTP/2 preface";
             self.refusals.count(self.stream.peer_addr().ok(), reason);
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        self.num_seen += num;
+        self.preface_len += num;
         Ok(())
     }
 }
@@ -130,19 +130,19 @@ impl AsyncRead for GuardedConnection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(closes_at) = &mut self.closes_at
-            && closes_at.as_mut().poll(context).is_ready()
+        if let Some(close_timer) = &mut self.close_timer
+            && close_timer.as_mut().poll(context).is_ready()
         {
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        let checked = self.check_preface(&buffer.filled()[before..]);
-        if checked.is_err() {
+        let result = self.check_preface(&buffer.filled()[before..]);
+        if result.is_err() {
             // A failed read must not return any bytes.
             buffer.set_filled(before);
         }
-        Poll::Ready(checked)
+        Poll::Ready(result)
     }
 }
 
@@ -204,24 +204,24 @@ mod tests {
         client.write_all(bytes).await.unwrap();
         client.shutdown().await.unwrap();
         let mut connection = connections.next().await.unwrap().unwrap();
-        let mut got = Vec::new();
-        let outcome = connection.read_to_end(&mut got).await;
-        (outcome.map(|_| got), refusals.num())
+        let mut received = Vec::new();
+        let outcome = connection.read_to_end(&mut received).await;
+        (outcome.map(|_| received), refusals.total())
     }
 
     #[tokio::test]
     async fn http2_is_admitted_and_other_traffic_is_counted() {
-        let good = [PREFACE, &[7; 100][..]].concat();
-        let (got, num) = read(&good).await;
-        assert_eq!((got.unwrap(), num), (good, 0));
-        for bad in [
+        let valid = [PREFACE, &[7; 100][..]].concat();
+        let (received, num) = read(&valid).await;
+        assert_eq!((received.unwrap(), num), (valid, 0));
+        for invalid in [
             &b"GET / HTTP/1.1\r\n\r\n"[..],
             &[0xff; 64],
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r!",
         ] {
-            let (got, num) = read(bad).await;
+            let (received, num) = read(invalid).await;
             assert_eq!(
-                (got.unwrap_err().kind(), num),
+                (received.unwrap_err().kind(), num),
                 (io::ErrorKind::InvalidData, 1)
             );
         }
@@ -230,12 +230,12 @@ mod tests {
     }
 
     /// Returns the message with which a call on this connection would be refused.
-    fn refusal_of(connection: io::Result<GuardedConnection>) -> Option<String> {
+    fn refusal_for(connection: io::Result<GuardedConnection>) -> Option<String> {
         let mut request = Request::new(());
         request
             .extensions_mut()
             .insert(connection.unwrap().connect_info());
-        let refused = refuse_unserved(request).err();
+        let refused = reject_refused_calls(request).err();
         refused.map(|refused| refused.message().to_owned())
     }
 
@@ -257,10 +257,10 @@ mod tests {
         let mut third = next().await.unwrap();
         // The guard closes a refused connection automatically.
         assert_eq!(third.read(&mut [0; 8]).await.unwrap(), 0);
-        let refusal = refusal_of(Ok(third)).unwrap();
+        let refusal = refusal_for(Ok(third)).unwrap();
         assert!(refusal.contains("only 4 files"), "{refusal}");
         drop(first);
         let fourth = next().await;
-        assert_eq!((refusal_of(second), refusal_of(fourth)), (None, None));
+        assert_eq!((refusal_for(second), refusal_for(fourth)), (None, None));
     }
 }

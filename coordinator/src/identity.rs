@@ -10,12 +10,12 @@ use hex::FromHex;
 use muster_coordinator_core::consensus::ReplicaId;
 use serde::{Deserialize, Serialize};
 
-use crate::store::RECOVERY_ADVICE;
+use crate::store::RECOVERY_HINT;
 
 /// The file format version that this build reads and writes.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
-const NAME: &str = "identity.json";
+const FILE_NAME: &str = "identity.json";
 
 /// A coordinator's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +38,7 @@ struct IdentityFile {
     cluster: String,
     member: u64,
     store: String,
+    #[serde(rename = "founders")]
     founders: BTreeMap<u64, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     address: Option<String>,
@@ -56,7 +57,7 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// The file is corrupt.
-    #[error("{}: {reason}; {}", .path.display(), RECOVERY_ADVICE)]
+    #[error("{}: {reason}; {}", .path.display(), RECOVERY_HINT)]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -64,7 +65,7 @@ pub enum IdentityError {
         reason: String,
     },
     /// The file was written by a different version of Muster.
-    #[error("{}: the file has format {found}, but this build reads format {FORMAT}; use the version \
+    #[error("{}: the file has format {found}, but this build reads format {FORMAT_VERSION}; use the version \
          that wrote it", .path.display())]
     Version {
         /// The file.
@@ -78,7 +79,7 @@ impl Identity {
     /// Reads the identity in a data directory. Returns `None` if no coordinator has used the
     /// directory yet.
     pub(crate) fn read(data: &Path) -> Result<Option<Self>, IdentityError> {
-        let path = data.join(NAME);
+        let path = data.join(FILE_NAME);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(source) if source.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -92,34 +93,34 @@ impl Identity {
             serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
         let format = value.get("format").and_then(serde_json::Value::as_u64);
         match format.and_then(|format| u32::try_from(format).ok()) {
-            Some(FORMAT) => {}
+            Some(FORMAT_VERSION) => {}
             Some(found) => return Err(IdentityError::Version { path, found }),
             None => return Err(damaged("the format field is missing or invalid".to_owned())),
         }
-        let written: IdentityFile =
+        let contents: IdentityFile =
             serde_json::from_value(value).map_err(|error| damaged(error.to_string()))?;
-        let founders = written.founders.into_iter();
+        let founders = contents.founders.into_iter();
         Ok(Some(Self {
-            cluster_id: FromHex::from_hex(&written.cluster)
+            cluster_id: FromHex::from_hex(&contents.cluster)
                 .ok()
                 .ok_or_else(|| damaged("the cluster field is not a valid id".to_owned()))?,
-            id: ReplicaId(written.member),
-            store_id: FromHex::from_hex(&written.store)
+            id: ReplicaId(contents.member),
+            store_id: FromHex::from_hex(&contents.store)
                 .ok()
                 .ok_or_else(|| damaged("the store field is not a valid id".to_owned()))?,
             founders: founders
                 .map(|(id, address)| (ReplicaId(id), address))
                 .collect(),
-            address: written.address,
+            address: contents.address,
         }))
     }
 
     /// Durably writes the identity to a data directory.
     pub(crate) fn write(&self, data: &Path) -> Result<(), IdentityError> {
-        let path = data.join(NAME);
+        let path = data.join(FILE_NAME);
         let founders = self.founders.iter();
-        let written = IdentityFile {
-            format: FORMAT,
+        let contents = IdentityFile {
+            format: FORMAT_VERSION,
             cluster: hex::encode(self.cluster_id),
             member: self.id.0,
             store: hex::encode(self.store_id),
@@ -128,10 +129,10 @@ impl Identity {
                 .collect(),
             address: self.address.clone(),
         };
-        let written = serde_json::to_vec_pretty(&written)
+        let result = serde_json::to_vec_pretty(&contents)
             .map_err(io::Error::other)
             .and_then(|text| write_durably(&path, &text));
-        written.map_err(|source| IdentityError::Io { path, source })
+        result.map_err(|source| IdentityError::Io { path, source })
     }
 }
 
@@ -148,14 +149,14 @@ pub(crate) fn write_parts_durably<T>(
 ) -> io::Result<T> {
     let temporary = path.with_extension("tmp");
     let mut file = File::create(&temporary)?;
-    let written = write(&mut file)?;
+    let result = write(&mut file)?;
     file.sync_all()?;
     drop(file);
     fs::rename(&temporary, path)?;
     if let Some(folder) = path.parent() {
         File::open(folder)?.sync_all()?;
     }
-    Ok(written)
+    Ok(result)
 }
 
 #[cfg(test)]
@@ -175,7 +176,7 @@ mod tests {
         };
         identity.write(folder.path()).unwrap();
         assert_eq!(Identity::read(folder.path()).unwrap(), Some(identity));
-        let path = folder.path().join(NAME);
+        let path = folder.path().join(FILE_NAME);
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, text.replace("\"format\": 1", "\"format\": 2")).unwrap();
         let error = Identity::read(folder.path()).unwrap_err();

@@ -15,14 +15,14 @@ impl LazyHistory {
     /// Starts opening the store in `folder` on a blocking thread.
     pub(crate) fn open(folder: PathBuf) -> Self {
         let history = Self::default();
-        let opened = history.clone();
+        let shared = history.clone();
         tokio::task::spawn_blocking(move || {
             let result = History::open(&folder).map(Arc::new);
             let result = result.map_err(|error| {
                 tracing::warn!("metric curves are unavailable: {error}");
                 error.to_string()
             });
-            opened.0.get_or_init(|| result);
+            shared.0.get_or_init(|| result);
         });
         history
     }
@@ -31,7 +31,7 @@ impl LazyHistory {
     pub(crate) fn get(&self) -> Result<Arc<History>, Status> {
         match self.0.get() {
             Some(Ok(history)) => Ok(Arc::clone(history)),
-            Some(Err(why)) => Err(Status::failed_precondition(why.clone())),
+            Some(Err(reason)) => Err(Status::failed_precondition(reason.clone())),
             None => Err(Status::unavailable(
                 "the metrics store is still opening; try again",
             )),

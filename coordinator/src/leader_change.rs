@@ -15,17 +15,19 @@ pub(crate) struct LeaderChange {
 impl LeaderChange {
     /// Records the current leader, and returns whether it differs from the previous one.
     pub(crate) fn update(&mut self, leader: Option<ReplicaId>, term: u64, at_ms: u64) -> bool {
-        let Some(now) = leader else { return false };
+        let Some(new_leader) = leader else {
+            return false;
+        };
         if leader == self.leader {
             return false;
         }
-        let (id, last_term) = (now.0, self.term);
+        let (id, last_term) = (new_leader.0, self.term);
         let reason = match self.leader {
             None => format!("member {id} is the first leader seen by this member, in term {term}"),
-            Some(last) => format!(
-                "member {id} won term {term}: member {last}, the leader of term \
+            Some(previous) => format!(
+                "member {id} won term {term}: member {previous}, the leader of term \
                  {last_term}, stopped responding or transferred leadership",
-                last = last.0
+                previous = previous.0
             ),
         };
         *self = Self {

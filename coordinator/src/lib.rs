@@ -7,7 +7,7 @@
 //!
 //! Internal modules:
 //!
-//! - `founding` and `identity` determine a coordinator's group and member id.
+//! - `bootstrap` and `identity` determine a coordinator's group and member id.
 //! - `driver` owns the state machine. Services call it through `driver_handle`, and background
 //!   threads report to it through `background_report`.
 //! - `http2_guard` admits connections to the gRPC services: `workers`, `clients` (with its reply
@@ -24,11 +24,11 @@
 
 mod background_report;
 mod backup;
+mod bootstrap;
 mod clients;
 mod driver;
 mod driver_handle;
 mod event_files;
-mod founding;
 mod hooks;
 mod http2_guard;
 mod identity;
@@ -48,10 +48,10 @@ mod traces;
 mod workers;
 
 pub use backup::{BackupError, receive as receive_backup, restore};
+pub use bootstrap::{BootstrapError, listens_on};
 pub use driver::DriverError;
 pub use event_files::EventFilesError;
-pub use founding::{FoundingError, listens_on};
-pub use hooks::{Hook, When};
+pub use hooks::{Hook, Trigger};
 pub use http2_guard::{Users, admits};
 pub use identity::IdentityError;
 pub use options::{Group, Options};

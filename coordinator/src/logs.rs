@@ -112,8 +112,8 @@ impl Logs {
             return;
         }
         let mut files = self.0.files.lock().await;
-        if let Some(open) = files.get_mut(&line.job) {
-            open.next_seq = open.next_seq.max(record.seq);
+        if let Some(log_file) = files.get_mut(&line.job) {
+            log_file.next_seq = log_file.next_seq.max(record.seq);
         }
         if let Err(error) = self.write(&mut files, &line.job, &mut record).await {
             tracing::warn!("dropped a rank log line of job {}: {error}", line.job);
@@ -128,26 +128,30 @@ impl Logs {
         job: &str,
         record: &mut v1::LogRecord,
     ) -> io::Result<()> {
-        if let Some(full) = files
+        if let Some(full_file) = files
             .get_mut(job)
-            .filter(|open| open.num_bytes > MAX_FILE_BYTES)
+            .filter(|log_file| log_file.num_bytes > MAX_FILE_BYTES)
         {
             fs::rename(self.path(job, "jsonl"), self.path(job, "1.jsonl")).await?;
-            *full = self.open_file(job, full.next_seq).await?;
+            *full_file = self.open_file(job, full_file.next_seq).await?;
         }
         if !files.contains_key(job) {
             if files.len() >= MAX_OPEN_FILES {
                 files.clear();
             }
-            let last = self.kept(job).await?.last().map_or(0, |line| line.seq);
-            let open = self.open_file(job, record.seq.max(last + 1)).await?;
-            files.insert(job.to_owned(), open);
+            let last = self
+                .stored_lines(job)
+                .await?
+                .last()
+                .map_or(0, |line| line.seq);
+            let log_file = self.open_file(job, record.seq.max(last + 1)).await?;
+            files.insert(job.to_owned(), log_file);
         }
-        let open = files
+        let log_file = files
             .get_mut(job)
             .ok_or_else(|| io::Error::other("the file was not opened"))?;
-        record.seq = open.next_seq;
-        open.next_seq += 1;
+        record.seq = log_file.next_seq;
+        log_file.next_seq += 1;
         let line = StoredLine {
             time: record.time,
             generation: record.generation,
@@ -157,9 +161,9 @@ impl Logs {
         };
         let mut text = serde_json::to_vec(&line).map_err(io::Error::other)?;
         text.push(b'\n');
-        open.file.write_all(&text).await?;
-        open.file.flush().await?;
-        open.num_bytes += text.len() as u64;
+        log_file.file.write_all(&text).await?;
+        log_file.file.flush().await?;
+        log_file.num_bytes += text.len() as u64;
         Ok(())
     }
 
@@ -192,11 +196,11 @@ impl Logs {
         // Hold the lock so that no line is missed between reading and subscribing.
         let _files = self.0.files.lock().await;
         let live = self.0.live.subscribe();
-        Ok((self.kept(job).await?, live))
+        Ok((self.stored_lines(job).await?, live))
     }
 
     /// Reads the lines in a job's files, oldest first.
-    async fn kept(&self, job: &str) -> io::Result<Vec<v1::LogRecord>> {
+    async fn stored_lines(&self, job: &str) -> io::Result<Vec<v1::LogRecord>> {
         let mut records = Vec::new();
         for extension in ["1.jsonl", "jsonl"] {
             let bytes = match fs::read(self.path(job, extension)).await {
@@ -237,9 +241,12 @@ mod tests {
         }
     }
 
-    async fn kept(logs: &Logs) -> Vec<(u64, String)> {
-        let (kept, _) = logs.read("digits").await.unwrap();
-        kept.into_iter().map(|line| (line.seq, line.text)).collect()
+    async fn stored_lines(logs: &Logs) -> Vec<(u64, String)> {
+        let (stored, _) = logs.read("digits").await.unwrap();
+        stored
+            .into_iter()
+            .map(|line| (line.seq, line.text))
+            .collect()
     }
 
     #[tokio::test]
@@ -252,17 +259,23 @@ mod tests {
         let (_, mut live) = logs.read("digits").await.unwrap();
         logs.append(&line("two")).await;
         assert_eq!(live.recv().await.unwrap().1.seq, 2);
-        let both = [(1, "one".to_owned()), (2, "two".to_owned())];
-        assert_eq!(kept(&logs).await, both);
+        let expected = [(1, "one".to_owned()), (2, "two".to_owned())];
+        assert_eq!(stored_lines(&logs).await, expected);
         // Mark the file as full so that it is rotated.
         let mut files = logs.0.files.lock().await;
         files.get_mut("digits").unwrap().num_bytes = MAX_FILE_BYTES + 1;
         drop(files);
         logs.append(&line("three")).await;
-        assert_eq!(kept(&logs).await.last(), Some(&(3, "three".to_owned())));
+        assert_eq!(
+            stored_lines(&logs).await.last(),
+            Some(&(3, "three".to_owned()))
+        );
         drop(logs);
         let logs = Logs::open(folder.path()).unwrap();
         logs.append(&line("four")).await;
-        assert_eq!(kept(&logs).await.last(), Some(&(4, "four".to_owned())));
+        assert_eq!(
+            stored_lines(&logs).await.last(),
+            Some(&(4, "four".to_owned()))
+        );
     }
 }

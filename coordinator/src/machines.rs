@@ -17,16 +17,16 @@ use crate::hooks::DeliveredUntil;
 use crate::lazy_history::LazyHistory;
 
 /// Time since a machine's last sample after which there is a gap to backfill.
-const GAP_S: u64 = 3 * SAMPLE_INTERVAL_S;
+const BACKFILL_THRESHOLD_S: u64 = 3 * SAMPLE_INTERVAL_S;
 
 /// A worker is not sampled if its last usage report is older than this.
 const MAX_REPORT_AGE_MS: u64 = 30_000;
 
 /// Number of samples between checks of the store's size.
-const TRIM_EVERY: u32 = 360;
+const SAMPLES_PER_TRIM: u32 = 360;
 
 /// Timeout for requests to the leader.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes samples periodically until the future is dropped.
 pub(crate) async fn sample(history: LazyHistory, driver: Handle, delivered: DeliveredUntil) {
@@ -37,17 +37,17 @@ pub(crate) async fn sample(history: LazyHistory, driver: Handle, delivered: Deli
         ticks.tick().await;
         let Ok(history) = history.get() else { continue };
         // There is nothing to sample without a leader; the next sample backfills the gap.
-        if let Err(status) = take(&history, &driver, &delivered).await {
+        if let Err(status) = sample_once(&history, &driver, &delivered).await {
             tracing::debug!("cannot sample the worker machines: {}", status.message());
         }
         num_samples += 1;
-        if num_samples % TRIM_EVERY == 0 {
-            let _ = in_background(move || history.trim()).await;
+        if num_samples % SAMPLES_PER_TRIM == 0 {
+            let _ = run_blocking(move || history.trim()).await;
         }
     }
 }
 
-async fn take(
+async fn sample_once(
     history: &Arc<History>,
     driver: &Handle,
     delivered: &DeliveredUntil,
@@ -55,7 +55,7 @@ async fn take(
     let leadership = driver.leadership().borrow().clone();
     let samples = if leadership.is_leader {
         let nodes = driver.read(true, Coordinator::node_views);
-        samples(nodes.await?, crate::system::wall_ms())
+        recent_samples(nodes.await?, crate::system::wall_ms())
     } else {
         let Some(leader) = leadership.leader_address else {
             return Ok(());
@@ -66,10 +66,10 @@ async fn take(
             .await?
             .into_inner();
         delivered.advance(nodes.hooks_told_ms);
-        let samples = samples(nodes.nodes, nodes.now_ms);
+        let samples = recent_samples(nodes.nodes, nodes.now_ms);
         for (worker, time, _) in &samples {
             // A failed backfill for one machine must not lose the samples of the others.
-            if let Err(status) = fill(history, &mut leader, worker, *time).await {
+            if let Err(status) = backfill(history, &mut leader, worker, *time).await {
                 tracing::debug!(
                     "cannot backfill the samples of {worker}: {}",
                     status.message()
@@ -79,12 +79,12 @@ async fn take(
         samples
     };
     let history = Arc::clone(history);
-    in_background(move || history.record_samples(samples)).await
+    run_blocking(move || history.record_samples(samples)).await
 }
 
 /// Returns the recent usage reports of connected workers, each with the time in seconds at which
 /// the leader received it.
-fn samples(nodes: Vec<v1::NodeView>, now_ms: u64) -> Vec<(String, u64, v1::MachineUse)> {
+fn recent_samples(nodes: Vec<v1::NodeView>, now_ms: u64) -> Vec<(String, u64, v1::MachineUse)> {
     let connected = nodes.into_iter().filter(|node| node.connected);
     let samples = connected.filter_map(|node| Some((node.worker, node.machine?)));
     samples
@@ -95,21 +95,21 @@ fn samples(nodes: Vec<v1::NodeView>, now_ms: u64) -> Vec<(String, u64, v1::Machi
 
 async fn connect(leader: &str) -> Result<ClientsClient<Channel>, Status> {
     let endpoint = address::endpoint(leader).map_err(Status::unavailable)?;
-    let channel = endpoint.timeout(TIMEOUT).connect().await;
+    let channel = endpoint.timeout(REQUEST_TIMEOUT).connect().await;
     let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
     Ok(ClientsClient::new(channel))
 }
 
 /// Backfills a machine's samples from the leader, starting after the last local sample.
-async fn fill(
+async fn backfill(
     history: &Arc<History>,
     leader: &mut ClientsClient<Channel>,
     worker: &str,
     now: u64,
 ) -> Result<(), Status> {
     let (store, name) = (Arc::clone(history), worker.to_owned());
-    let last = in_background(move || store.last_sample_time(&name)).await?;
-    if now.saturating_sub(last) <= GAP_S {
+    let last = run_blocking(move || store.last_sample_time(&name)).await?;
+    if now.saturating_sub(last) <= BACKFILL_THRESHOLD_S {
         return Ok(());
     }
     let request = v1::CurvesRequest {
@@ -119,13 +119,13 @@ async fn fill(
     };
     let curves = leader.curves(request).await?.into_inner();
     let (store, name) = (Arc::clone(history), worker.to_owned());
-    in_background(move || store.fill(&name, &curves)).await
+    run_blocking(move || store.backfill(&name, &curves)).await
 }
 
-async fn in_background<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Status> {
-    let done = tokio::task::spawn_blocking(work).await;
-    let done = done.map_err(|_| Status::internal("cannot write to the metrics store"))?;
-    done.map_err(|error| Status::internal(error.to_string()))
+    let result = tokio::task::spawn_blocking(work).await;
+    let result = result.map_err(|_| Status::internal("cannot write to the metrics store"))?;
+    result.map_err(|error| Status::internal(error.to_string()))
 }

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_coordinator_core::consensus::{Change, ReplicaId, Status as Replica};
+use muster_coordinator_core::consensus::{Change, ReplicaId, Status as ReplicaStatus};
 use muster_coordinator_core::{Member, Reply};
 use muster_proto::v1;
 use muster_proto::v1::operators_server::Operators;
@@ -37,7 +37,7 @@ pub(crate) struct Storage {
 }
 
 /// Maximum number of backup chunks queued for the client.
-const MAX_WAITING_PIECES: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// The implementation of the `Operators` service.
 #[derive(Debug)]
@@ -105,15 +105,15 @@ impl Operators for OperatorsService {
         &self,
         _: Request<v1::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        let taken = self
+        let captured = self
             .driver
             .read(false, |coordinator, _| coordinator.taken());
-        let taken = taken.await?;
-        self.event_files.written().await;
-        let (sender, receiver) = mpsc::channel(MAX_WAITING_PIECES);
+        let captured = captured.await?;
+        self.event_files.wait_written().await;
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let event_files = self.event_files.clone();
         tokio::spawn(async move {
-            if let Err(status) = backup::send(taken, &event_files, &sender).await {
+            if let Err(status) = backup::send(captured, &event_files, &sender).await {
                 // The client may have disconnected.
                 let _ = sender.send(Err(status)).await;
             }
@@ -124,16 +124,16 @@ impl Operators for OperatorsService {
 
 /// Returns this coordinator's local view of the group, and its disk usage.
 async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupReply, Status> {
-    let known = driver.read(true, |coordinator, _| {
+    let state = driver.read(true, |coordinator, _| {
         let options = coordinator.options();
         let (status, members) = (coordinator.status(), coordinator.members().clone());
         (options.cluster_id, options.id, status, members)
     });
-    let (cluster_id, id, status, members) = known.await?;
+    let (cluster_id, id, status, members) = state.await?;
     let last_change = driver.ask(Call::LastLeaderChange).await?;
     let measured = storage.clone();
     let index = status.snapshot;
-    let usage = tokio::task::spawn_blocking(move || DiskUsage::of(&measured, index)).await;
+    let usage = tokio::task::spawn_blocking(move || DiskUsage::measure(&measured, index)).await;
     let usage = usage.map_err(|error| Status::internal(error.to_string()))?;
     let views = members
         .iter()
@@ -154,7 +154,7 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
         snapshot_bytes: usage.snapshot_bytes,
         disk_used_bytes: usage.used_bytes,
         disk_free_bytes: usage.free_bytes,
-        num_syncs: storage.syncs.num(),
+        num_syncs: storage.syncs.count(),
         sync_us: storage.syncs.mean_us(),
         elected_ms: last_change.at_ms,
         elected_why: last_change.reason,
@@ -164,7 +164,7 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
     })
 }
 
-fn member_view(id: ReplicaId, member: &Member, status: &Replica) -> v1::MemberView {
+fn member_view(id: ReplicaId, member: &Member, status: &ReplicaStatus) -> v1::MemberView {
     let kind = if status.membership.learners.contains(&id) {
         "learner"
     } else {
@@ -193,10 +193,10 @@ struct DiskUsage {
 
 impl DiskUsage {
     /// Measures the disk usage. `index` is the log index of the newest snapshot.
-    fn of(storage: &Storage, index: u64) -> Self {
-        let snapshot = fs::metadata(snapshots::path_of(&storage.snapshots, index)).ok();
-        let written = snapshot.as_ref().and_then(|file| file.modified().ok());
-        let age = written.and_then(|written| written.elapsed().ok());
+    fn measure(storage: &Storage, index: u64) -> Self {
+        let snapshot = fs::metadata(snapshots::file_path(&storage.snapshots, index)).ok();
+        let modified = snapshot.as_ref().and_then(|file| file.modified().ok());
+        let age = modified.and_then(|modified| modified.elapsed().ok());
         Self {
             snapshot_age_ms: age
                 .map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
@@ -204,7 +204,7 @@ impl DiskUsage {
             // Rank logs are not counted, and neither are checkpoints, which may be numerous and
             // remote.
             used_bytes: ["log", "snapshots", "events"]
-                .map(|part| size_of(&storage.data.join(part)))
+                .map(|part| directory_size(&storage.data.join(part)))
                 .iter()
                 .sum(),
             free_bytes: free_bytes(&storage.data).unwrap_or_default(),
@@ -213,10 +213,10 @@ impl DiskUsage {
 }
 
 /// Returns the total size of the files under a directory, skipping any that cannot be read.
-fn size_of(folder: &Path) -> u64 {
+fn directory_size(folder: &Path) -> u64 {
     let files = fs::read_dir(folder).into_iter().flatten().flatten();
     let sizes = files.map(|file| match file.metadata() {
-        Ok(metadata) if metadata.is_dir() => size_of(&file.path()),
+        Ok(metadata) if metadata.is_dir() => directory_size(&file.path()),
         Ok(metadata) => metadata.len(),
         Err(_) => 0,
     });
@@ -228,13 +228,13 @@ async fn change_group(
     driver: &Handle,
     request: v1::ChangeGroupRequest,
 ) -> Result<v1::ChangeGroupReply, Status> {
-    use v1::change_group_request::Change as Wanted;
+    use v1::change_group_request::Change as RequestedChange;
     let (change, address) = match request.change {
-        Some(Wanted::Add(add)) => {
+        Some(RequestedChange::Add(add)) => {
             muster_proto::address::endpoint(&add.address).map_err(Status::invalid_argument)?;
             (Change::AddLearner(ReplicaId(add.id)), add.address)
         }
-        Some(Wanted::Remove(id)) => (Change::Remove(ReplicaId(id)), String::new()),
+        Some(RequestedChange::Remove(id)) => (Change::Remove(ReplicaId(id)), String::new()),
         None => {
             return Err(Status::invalid_argument(
                 "the request does not specify a change",
@@ -253,16 +253,16 @@ async fn change_group(
         return Err(Status::internal("unexpected reply to a membership change"));
     };
     let (voters, learners) = (membership.voters.len(), membership.learners.len());
-    let newest = membership.learners.iter().max().map_or(0, |id| id.0);
+    let new_id = membership.learners.iter().max().map_or(0, |id| id.0);
     let message = match change {
         Change::Remove(id) => format!(
             "member {} was removed from the group, which now has {voters} voters",
             id.0
         ),
         _ => format!(
-            "member {newest} was added to the group and will vote once it has caught up \
+            "member {new_id} was added to the group and will vote once it has caught up \
              ({voters} voters, {learners} learners); start it: muster coordinator --id \
-             {newest} --listen {new_address} --data FOLDER --join ADDRESS-OF-A-MEMBER"
+             {new_id} --listen {new_address} --data FOLDER --join ADDRESS-OF-A-MEMBER"
         ),
     };
     Ok(v1::ChangeGroupReply { message })
@@ -275,17 +275,18 @@ async fn transfer_leadership(driver: &Handle, to: u64) -> Result<v1::TransferRep
     let to = (to != 0).then_some(ReplicaId(to));
     if let Some(to) = to {
         let status = driver.read(true, |coordinator, _| coordinator.status());
-        can_lead(to, &status.await?).map_err(Status::failed_precondition)?;
+        check_transfer_target(to, &status.await?).map_err(Status::failed_precondition)?;
     }
     driver.call(Call::Transfer(to)).await?;
-    let deposed = tokio::time::timeout(TRANSFER_TIMEOUT, driver.deposed(leadership.epoch)).await;
-    if deposed.is_err() {
-        let who = to.map_or_else(
+    let leadership_lost =
+        tokio::time::timeout(TRANSFER_TIMEOUT, driver.leadership_lost(leadership.epoch)).await;
+    if leadership_lost.is_err() {
+        let subject = to.map_or_else(
             || "no other member became".to_owned(),
             |id| format!("member {} did not become", id.0),
         );
         return Err(Status::failed_precondition(format!(
-            "{who} the leader within {} ms; check with `muster coordinator status` that the \
+            "{subject} the leader within {} ms; check with `muster coordinator status` that the \
              member is running and has caught up",
             TRANSFER_TIMEOUT.as_millis()
         )));
@@ -301,7 +302,7 @@ async fn transfer_leadership(driver: &Handle, to: u64) -> Result<v1::TransferRep
 }
 
 /// Checks that member `to` can take over from this leader.
-fn can_lead(to: ReplicaId, leader: &Replica) -> Result<(), String> {
+fn check_transfer_target(to: ReplicaId, leader: &ReplicaStatus) -> Result<(), String> {
     let id = to.0;
     if leader.leader == Some(to) {
         return Err(format!("member {id} is already the leader"));

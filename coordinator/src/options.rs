@@ -1,4 +1,4 @@
-//! A coordinator's options and the fixed message size limit. `founding` checks the options against
+//! A coordinator's options and the fixed message size limit. `bootstrap` checks the options against
 //! the data directory.
 
 use std::collections::BTreeMap;

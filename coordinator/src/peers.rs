@@ -28,18 +28,18 @@ mod receive;
 mod send;
 
 pub(crate) use receive::CoordinatorsService;
-pub(crate) use send::{FilePieces, PIECE_BYTES};
+pub(crate) use send::{CHUNK_BYTES, FileChunks};
 
 /// Maximum number of messages queued for a connection. Further messages are dropped.
-const MAX_WAITING_MESSAGES: usize = 4096;
+const MAX_QUEUED_MESSAGES: usize = 4096;
 
 /// Maximum number of messages, and of their bytes, in one frame.
 const MAX_FRAME_MESSAGES: usize = 256;
 const MAX_FRAME_BYTES: usize = 4 << 20;
 
 /// Bounds of the exponential backoff between connection attempts.
-const MIN_WAIT: Duration = Duration::from_millis(20);
-const MAX_WAIT: Duration = Duration::from_millis(500);
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Timeout for connecting to another member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The gRPC metadata key that marks a refusal by another member. Its value specifies whether the
 /// refused member must exit.
-const REFUSED: &str = "muster-refused";
+const REFUSAL_METADATA_KEY: &str = "muster-refused";
 
 /// The connections to the other members.
 pub(crate) struct Peers {
@@ -107,13 +107,13 @@ impl Peers {
     }
 
     /// Returns a member's address as recorded in the log.
-    pub(crate) fn address_of(&self, id: ReplicaId) -> Option<String> {
+    pub(crate) fn member_address(&self, id: ReplicaId) -> Option<String> {
         self.addresses.get(&id).cloned()
     }
 
     /// Updates the member list: disconnects from members that left or moved, and connects to
     /// members that are new or moved.
-    pub(crate) fn set_members(&mut self, me: ReplicaId, members: &Members) {
+    pub(crate) fn set_members(&mut self, local_id: ReplicaId, members: &Members) {
         let members = members.iter();
         self.addresses = members
             .map(|(id, member)| (id, member.address.clone()))
@@ -123,8 +123,8 @@ impl Peers {
         self.peers
             .retain(|id, peer| addresses.get(id) == Some(&peer.address));
         for (id, address) in addresses {
-            if *id != me && !self.peers.contains_key(id) {
-                let (messages, receiver) = mpsc::channel(MAX_WAITING_MESSAGES);
+            if *id != local_id && !self.peers.contains_key(id) {
+                let (messages, receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
                 let connection = Connection {
                     to: *id,
                     address: address.clone(),
@@ -158,7 +158,7 @@ impl Peers {
         message: Vec<u8>,
     ) {
         let transfer = send::SnapshotTransfer {
-            address: self.address_of(to).unwrap_or_default(),
+            address: self.member_address(to).unwrap_or_default(),
             hello,
             index,
             message,
@@ -192,9 +192,9 @@ struct Connection {
 impl Connection {
     /// Keeps the connection open, reconnecting as needed, until the coordinator shuts down.
     async fn run(self, mut messages: mpsc::Receiver<Vec<u8>>) {
-        let mut wait = MIN_WAIT;
+        let mut backoff = MIN_BACKOFF;
         loop {
-            let began = tokio::time::Instant::now();
+            let start = tokio::time::Instant::now();
             match self.exchange(&mut messages).await {
                 // This coordinator is shutting down, or the member has moved.
                 Ok(()) => return,
@@ -207,12 +207,12 @@ impl Connection {
                     );
                 }
             }
-            if began.elapsed() > MAX_WAIT {
-                wait = MIN_WAIT;
+            if start.elapsed() > MAX_BACKOFF {
+                backoff = MIN_BACKOFF;
             }
             let _ = self.reports.send(BackgroundReport::Unreachable(self.to));
-            tokio::time::sleep(wait).await;
-            wait = (wait * 2).min(MAX_WAIT);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
             // Messages queued while disconnected are stale.
             while messages.try_recv().is_ok() {}
         }
@@ -241,7 +241,7 @@ impl Connection {
         let mut batch = Vec::new();
         loop {
             tokio::select! {
-                ended = &mut exchange => return Err(self.end_reason(ended)),
+                result = &mut exchange => return Err(self.close_reason(result)),
                 line = lines.recv() => {
                     // Logs are best effort, so drop lines if the connection is too slow.
                     if let Ok((job, record)) = line {
@@ -250,13 +250,13 @@ impl Connection {
                         let _ = frames.try_send(v1::PeerFrame { frame });
                     }
                 }
-                num = messages.recv_many(&mut batch, MAX_FRAME_MESSAGES) => {
-                    if num == 0 {
+                count = messages.recv_many(&mut batch, MAX_FRAME_MESSAGES) => {
+                    if count == 0 {
                         return Ok(());
                     }
-                    for frame in frames_of(batch.drain(..)) {
+                    for frame in pack_frames(batch.drain(..)) {
                         tokio::select! {
-                            ended = &mut exchange => return Err(self.end_reason(ended)),
+                            result = &mut exchange => return Err(self.close_reason(result)),
                             _ = frames.send(frame) => {}
                         }
                     }
@@ -266,21 +266,21 @@ impl Connection {
     }
 
     /// Returns the reason why the connection closed, and reports a refusal to the driver.
-    fn end_reason(&self, outcome: Result<Response<v1::PeerReply>, Status>) -> String {
+    fn close_reason(&self, outcome: Result<Response<v1::PeerReply>, Status>) -> String {
         let Err(status) = outcome else {
             return "the connection was closed".to_owned();
         };
-        if let Some(refusal) = refusal_of(&status) {
+        if let Some(refusal) = parse_refusal(&status) {
             let _ = self
                 .reports
                 .send(BackgroundReport::Refused(self.to, refusal));
         }
-        reason_of(&status)
+        status_message(&status)
     }
 }
 
 /// Packs messages into frames of at most `MAX_FRAME_BYTES`. A larger message gets its own frame.
-fn frames_of(messages: impl Iterator<Item = Vec<u8>>) -> Vec<v1::PeerFrame> {
+fn pack_frames(messages: impl Iterator<Item = Vec<u8>>) -> Vec<v1::PeerFrame> {
     let mut frames: Vec<(usize, Vec<Vec<u8>>)> = Vec::new();
     for message in messages {
         match frames.last_mut() {
@@ -309,15 +309,15 @@ async fn connect(to: &str) -> Result<CoordinatorsClient<Channel>, String> {
     Ok(CoordinatorsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
-fn reason_of(status: &Status) -> String {
+fn status_message(status: &Status) -> String {
     status.message().to_owned()
 }
 
 /// Extracts a member's refusal from a status. Returns `None` for an ordinary connection failure.
-fn refusal_of(status: &Status) -> Option<PeerRefusal> {
-    let is_final = status.metadata().get(REFUSED)? == "final";
+fn parse_refusal(status: &Status) -> Option<PeerRefusal> {
+    let is_fatal = status.metadata().get(REFUSAL_METADATA_KEY)? == "final";
     Some(PeerRefusal {
         reason: status.message().to_owned(),
-        is_final,
+        is_fatal,
     })
 }

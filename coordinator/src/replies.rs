@@ -6,8 +6,8 @@ use muster_proto::v1;
 
 /// Summarizes a job event for the coordinator's log. Returns `None` for routine events, such as
 /// steps.
-pub(crate) fn event_summary(what: &What) -> Option<String> {
-    Some(match what {
+pub(crate) fn event_summary(event: &What) -> Option<String> {
+    Some(match event {
         What::Submitted { from_step: 0, .. } => "submitted".to_owned(),
         What::Submitted { from_step, .. } => {
             format!("submitted; resuming from step {from_step}")
@@ -20,7 +20,7 @@ pub(crate) fn event_summary(what: &What) -> Option<String> {
             ..
         } => format!(
             "world {generation} starts with {} from step {from_step} ({reason})",
-            ranks(*world_size)
+            format_ranks(*world_size)
         ),
         What::Rank {
             rank, worker, pid, ..
@@ -67,18 +67,22 @@ pub(crate) fn event_summary(what: &What) -> Option<String> {
 }
 
 /// Returns the reply to changing a job's maximum number of ranks.
-pub(crate) fn scaled(job: &v1::JobView, max: u32) -> String {
-    let (name, now) = (&job.job, ranks(job.world_size));
+pub(crate) fn scale_reply(job: &v1::JobView, max: u32) -> String {
+    let (name, current_size) = (&job.job, format_ranks(job.world_size));
     match job.state.as_str() {
-        "queued" => format!("job {name} will start with at most {}", ranks(max)),
+        "queued" => format!("job {name} will start with at most {}", format_ranks(max)),
         "running" if job.world_size > max => {
-            format!("job {name} has {now} and will continue with {max} from the next step boundary")
+            format!(
+                "job {name} has {current_size} and will continue with {max} from the next step boundary"
+            )
         }
         "running" if job.world_size < max => {
-            let more = max - job.world_size;
-            format!("job {name} has {now} and will add {more} more when workers are free")
+            let num_added = max - job.world_size;
+            format!(
+                "job {name} has {current_size} and will add {num_added} more when workers are free"
+            )
         }
-        "running" => format!("job {name} already has {now}; nothing changes"),
+        "running" => format!("job {name} already has {current_size}; nothing changes"),
         "stopping" => format!("job {name} is stopping at the next step boundary; nothing changes"),
         state => format!(
             "job {name} has ended ({state}); set the number of workers when you submit it again"
@@ -88,14 +92,14 @@ pub(crate) fn scaled(job: &v1::JobView, max: u32) -> String {
 
 /// Returns the reply to draining a worker or returning it to service. `jobs` are the jobs with a
 /// process on it.
-pub(crate) fn drained(worker: &str, drains: bool, jobs: &[v1::JobView]) -> String {
+pub(crate) fn drain_reply(worker: &str, drains: bool, jobs: &[v1::JobView]) -> String {
     if !drains {
         return format!("worker {worker} is back in service; jobs may use it again");
     }
     if jobs.is_empty() {
         return format!("worker {worker} is free and will get no new ranks");
     }
-    let parts: Vec<String> = jobs.iter().map(|job| leaves(worker, job)).collect();
+    let parts: Vec<String> = jobs.iter().map(|job| describe_drain(worker, job)).collect();
     format!(
         "worker {worker} will get no new ranks; {}",
         parts.join("; ")
@@ -104,7 +108,7 @@ pub(crate) fn drained(worker: &str, drains: bool, jobs: &[v1::JobView]) -> Strin
 
 /// Returns the reply to abandoning the state held by a job's missing ranks. `job` is the view from
 /// before the command.
-pub(crate) fn abandoned(job: &v1::JobView, committed_step: u64) -> String {
+pub(crate) fn abandon_reply(job: &v1::JobView, committed_step: u64) -> String {
     format!(
         "job {} has stopped waiting for its missing ranks; if no other rank has its state, \
          it falls back to its checkpoint of step {committed_step} (it was at step {})",
@@ -113,32 +117,32 @@ pub(crate) fn abandoned(job: &v1::JobView, committed_step: u64) -> String {
 }
 
 /// Describes how one job will leave a draining worker.
-fn leaves(worker: &str, job: &v1::JobView) -> String {
+fn describe_drain(worker: &str, job: &v1::JobView) -> String {
     let name = &job.job;
-    let (here, elsewhere): (Vec<_>, Vec<_>) =
+    let (on_worker, elsewhere): (Vec<_>, Vec<_>) =
         job.ranks.iter().partition(|rank| rank.worker == worker);
-    let here = u32::try_from(here.len()).unwrap_or(u32::MAX);
+    let on_worker = u32::try_from(on_worker.len()).unwrap_or(u32::MAX);
     let elsewhere = u32::try_from(elsewhere.len()).unwrap_or(u32::MAX);
-    if here == 0 {
+    if on_worker == 0 {
         format!("job {name} will stop its standby process there")
     } else if job.state == "stopping" {
         format!("job {name} is stopping at the next step boundary")
     } else if elsewhere >= job.workers_min {
         format!(
             "job {name} will continue without its {} there from the next step boundary",
-            ranks(here)
+            format_ranks(on_worker)
         )
     } else {
         format!(
             "job {name} needs at least {} but has {elsewhere} elsewhere, so it keeps its {} \
              there until other workers have capacity",
-            ranks(job.workers_min),
-            ranks(here)
+            format_ranks(job.workers_min),
+            format_ranks(on_worker)
         )
     }
 }
 
-fn ranks(count: u32) -> String {
+fn format_ranks(count: u32) -> String {
     format!("{count} {}", if count == 1 { "rank" } else { "ranks" })
 }
 
@@ -165,39 +169,44 @@ mod tests {
     fn scale_reply_describes_what_the_job_does_next() {
         let running = job("running", &["a", "b"], 1);
         assert_eq!(
-            scaled(&running, 1),
+            scale_reply(&running, 1),
             "job digits has 2 ranks and will continue with 1 from the next step boundary"
         );
         assert_eq!(
-            scaled(&running, 4),
+            scale_reply(&running, 4),
             "job digits has 2 ranks and will add 2 more when workers are free"
         );
-        assert!(scaled(&running, 2).ends_with("already has 2 ranks; nothing changes"));
-        assert!(scaled(&job("queued", &[], 1), 3).ends_with("will start with at most 3 ranks"));
-        assert!(scaled(&job("completed", &[], 1), 3).contains("has ended (completed)"));
+        assert!(scale_reply(&running, 2).ends_with("already has 2 ranks; nothing changes"));
+        assert!(
+            scale_reply(&job("queued", &[], 1), 3).ends_with("will start with at most 3 ranks")
+        );
+        assert!(scale_reply(&job("completed", &[], 1), 3).contains("has ended (completed)"));
     }
 
     #[test]
     fn drain_reply_describes_when_the_worker_will_be_free() {
         assert_eq!(
-            drained("a", true, &[]),
+            drain_reply("a", true, &[]),
             "worker a is free and will get no new ranks"
         );
-        assert!(drained("a", false, &[]).contains("back in service"));
+        assert!(drain_reply("a", false, &[]).contains("back in service"));
         assert_eq!(
-            drained("a", true, &[job("running", &["a", "b"], 1)]),
+            drain_reply("a", true, &[job("running", &["a", "b"], 1)]),
             "worker a will get no new ranks; job digits will continue without its 1 rank \
              there from the next step boundary"
         );
-        let stuck = drained("a", true, &[job("running", &["a", "a"], 1)]);
+        let blocked_reply = drain_reply("a", true, &[job("running", &["a", "a"], 1)]);
         assert!(
-            stuck.ends_with(
+            blocked_reply.ends_with(
                 "job digits needs at least 1 rank but has 0 elsewhere, so it keeps its 2 \
                  ranks there until other workers have capacity"
             ),
-            "{stuck}"
+            "{blocked_reply}"
         );
-        let waits = drained("c", true, &[job("running", &["a", "b"], 1)]);
-        assert!(waits.contains("will stop its standby process"), "{waits}");
+        let standby_reply = drain_reply("c", true, &[job("running", &["a", "b"], 1)]);
+        assert!(
+            standby_reply.contains("will stop its standby process"),
+            "{standby_reply}"
+        );
     }
 }

@@ -23,11 +23,11 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::background_report::BackgroundReport;
+use crate::bootstrap::{self, BootstrapError};
 use crate::clients::ClientsService;
-use crate::driver::{Driver, DriverError, Parts};
+use crate::driver::{Components, Driver, DriverError};
 use crate::driver_handle::Handle;
-use crate::event_files::{EventFiles, EventFilesError, lengths_of};
-use crate::founding::{self, FoundingError};
+use crate::event_files::{EventFiles, EventFilesError, event_lengths};
 use crate::hooks::{self, DeliveredUntil};
 use crate::http2_guard::{self, RefusalCounter, Users};
 use crate::lazy_history::LazyHistory;
@@ -38,7 +38,7 @@ use crate::options::{MAX_MESSAGE_BYTES, Options};
 use crate::peers::{CoordinatorsService, Peers};
 use crate::snapshots::{self, SnapshotError, Snapshotter};
 use crate::store::thread::StoreThread;
-use crate::store::{RECOVERY_ADVICE, Store, StoreError};
+use crate::store::{RECOVERY_HINT, Store, StoreError};
 use crate::workers::WorkersService;
 
 /// Keepalive ping interval and timeout for idle clients. Pings are needed because a client whose
@@ -47,7 +47,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The gRPC health check service name that only the leader reports as serving.
-const LEADER: &str = "leader";
+const LEADER_SERVICE: &str = "leader";
 
 /// An error that prevents a coordinator from starting or continuing.
 #[derive(Debug, thiserror::Error)]
@@ -73,9 +73,9 @@ pub enum Error {
     Snapshot(#[from] SnapshotError),
     /// The options do not match the group or the data directory.
     #[error(transparent)]
-    Founding(#[from] FoundingError),
+    Bootstrap(#[from] BootstrapError),
     /// The log is inconsistent.
-    #[error("{}: {reason}; {}", .folder.display(), RECOVERY_ADVICE)]
+    #[error("{}: {reason}; {}", .folder.display(), RECOVERY_HINT)]
     Recover {
         /// The log store's directory.
         folder: PathBuf,
@@ -133,16 +133,16 @@ pub async fn serve_users(
         .map_err(listen_error)?;
     let address = listener.local_addr().map_err(listen_error)?;
 
-    let Opened {
-        parts,
+    let Resources {
+        components,
         logs,
         storage,
         history,
-        first,
+        initial_outputs,
     } = open(&options, address).await?;
-    let event_files = parts.event_files.clone();
-    let (ends, ended) = mpsc::unbounded_channel();
-    let (driver, handle) = Driver::new(parts, ends);
+    let event_files = components.event_files.clone();
+    let (finished_sender, finished_receiver) = mpsc::unbounded_channel();
+    let (driver, handle) = Driver::new(components, finished_sender);
     let delivered = DeliveredUntil::open(&storage.data, !options.hooks.is_empty());
     let _hooks = (!options.hooks.is_empty()).then(|| {
         let (handle, files) = (handle.clone(), event_files.clone());
@@ -152,7 +152,7 @@ pub async fn serve_users(
             files,
             storage.data.clone(),
             delivered.clone(),
-            ended,
+            finished_receiver,
         );
         AbortOnDrop(tokio::spawn(hooks))
     });
@@ -174,12 +174,15 @@ pub async fn serve_users(
         history.clone(),
         delivered.clone(),
     );
-    let sampled = machines::sample(history, handle.clone(), delivered);
-    let _sampler = AbortOnDrop(tokio::spawn(sampled));
+    let sampler = machines::sample(history, handle.clone(), delivered);
+    let _sampler = AbortOnDrop(tokio::spawn(sampler));
     let operators =
         OperatorsService::new(handle.clone(), event_files, storage, options.hooks.clone());
-    let (health, healthy) = tonic_health::server::health_reporter();
-    let _health = AbortOnDrop(tokio::spawn(report_leader_health(health, handle.clone())));
+    let (health_reporter, health_service) = tonic_health::server::health_reporter();
+    let _health = AbortOnDrop(tokio::spawn(report_leader_health(
+        health_reporter,
+        handle.clone(),
+    )));
     let reflection_builder = || {
         let builder = tonic_reflection::server::Builder::configure();
         let builder = builder.register_encoded_file_descriptor_set(muster_proto::DESCRIPTORS);
@@ -195,12 +198,12 @@ pub async fn serve_users(
     let server = Server::builder()
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
-        .layer(InterceptorLayer::new(http2_guard::refuse_unserved))
+        .layer(InterceptorLayer::new(http2_guard::reject_refused_calls))
         .add_service(CoordinatorsServer::new(members).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(WorkersServer::new(workers).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ClientsServer::new(clients).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(OperatorsServer::new(operators))
-        .add_service(healthy)
+        .add_service(health_service)
         .add_service(reflection)
         .add_service(reflection_v1alpha)
         .serve_with_incoming(http2_guard::admit(listener, refusals.clone(), users));
@@ -209,32 +212,34 @@ pub async fn serve_users(
     ready(address);
     // Spawn the driver as a task so that it is woken on the threads that run the services, usually
     // on the caller's own thread.
-    let mut driver = AbortOnDrop(tokio::spawn(driver.run(first, handle, shutdown)));
+    let mut driver = AbortOnDrop(tokio::spawn(driver.run(initial_outputs, handle, shutdown)));
     // No graceful server shutdown: it would wait forever, because streams last as long as their
     // workers.
     tokio::select! {
-        ended = &mut driver.0 => match ended {
-            Ok(ended) => Ok(ended?),
+        result = &mut driver.0 => match result {
+            Ok(result) => Ok(result?),
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
                 Err(_) => Ok(()),
             },
         },
-        ended = server => Ok(ended?),
+        result = server => Ok(result?),
     }
 }
 
 /// Keeps the `leader` health check status in sync with this coordinator's leadership.
-async fn report_leader_health(health: HealthReporter, driver: Handle) {
+async fn report_leader_health(health_reporter: HealthReporter, driver: Handle) {
     let mut leadership = driver.leadership();
     loop {
-        let leads = leadership.borrow_and_update().is_leader;
-        let status = if leads {
+        let is_leader = leadership.borrow_and_update().is_leader;
+        let status = if is_leader {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
         };
-        health.set_service_status(LEADER, status).await;
+        health_reporter
+            .set_service_status(LEADER_SERVICE, status)
+            .await;
         if leadership.changed().await.is_err() {
             return;
         }
@@ -251,23 +256,23 @@ impl<T> Drop for AbortOnDrop<T> {
 }
 
 /// The resources that are opened before the first connection is accepted.
-struct Opened {
-    parts: Parts,
+struct Resources {
+    components: Components,
     logs: Logs,
     storage: Storage,
     history: LazyHistory,
     /// The outputs that the state machine produced at startup.
-    first: Vec<muster_coordinator_core::Output>,
+    initial_outputs: Vec<muster_coordinator_core::Output>,
 }
 
 /// Opens the data directory and builds the state machine from its contents.
-async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
+async fn open(options: &Options, address: SocketAddr) -> Result<Resources, Error> {
     let io_error = |path: &Path| {
         let path = path.to_owned();
         move |source| Error::Io { path, source }
     };
     let data = std::path::absolute(&options.data).map_err(io_error(&options.data))?;
-    founding::check_first_start(options, address, &data).await?;
+    bootstrap::check_first_start(options, address, &data).await?;
     std::fs::create_dir_all(&data).map_err(io_error(&data))?;
     let checkpoints = options.checkpoints.clone();
     let checkpoints = checkpoints.unwrap_or_else(|| data.join("checkpoints"));
@@ -276,48 +281,49 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
     // Open the store first: its lock stops a second coordinator from touching anything else.
     let folder = data.join("log");
     let (mut store, recovered, meta) = Store::open(&folder)?;
-    let me = founding::member(options, address, &data, meta.cluster_id, &recovered).await?;
+    let member =
+        bootstrap::member_options(options, address, &data, meta.cluster_id, &recovered).await?;
     let snapshot_folder = data.join("snapshots");
     std::fs::create_dir_all(&snapshot_folder).map_err(io_error(&snapshot_folder))?;
     snapshots::remove_unfinished(&snapshot_folder).map_err(io_error(&snapshot_folder))?;
-    let recovered = write_genesis(&mut store, recovered, &me)?;
+    let recovered = write_genesis(&mut store, recovered, &member)?;
     let start = recovered.start.index;
     let has_snapshot = start > GENESIS_INDEX;
     let load = || snapshots::load(&snapshot_folder, start, &options.resolve_job);
     let snapshot = has_snapshot.then(load);
     let snapshot = snapshot.transpose()?;
-    let lengths = snapshot.as_ref().map(lengths_of).unwrap_or_default();
+    let lengths = snapshot.as_ref().map(event_lengths).unwrap_or_default();
 
     let (reports, receiver) = mpsc::unbounded_channel();
     // Send errors are ignored below, because the driver may have stopped.
-    let failed = reports.clone();
+    let failure_reports = reports.clone();
     let event_files = EventFiles::open(&data.join("events"), start, lengths, move |error| {
-        let _ = failed.send(BackgroundReport::EventFilesFailed(error));
+        let _ = failure_reports.send(BackgroundReport::EventFilesFailed(error));
     })?;
     let logs = data.join("logs");
     let logs = Logs::open(&logs).map_err(io_error(&logs))?;
     let core_options = CoreOptions {
         checkpoints: checkpoints.display().to_string(),
-        ..me
+        ..member
     };
-    let mut first = Vec::new();
-    let coordinator = Coordinator::new(core_options, recovered, snapshot, &mut first);
+    let mut initial_outputs = Vec::new();
+    let coordinator = Coordinator::new(core_options, recovered, snapshot, &mut initial_outputs);
     let coordinator = coordinator
         .map_err(|reason| Error::Recover {
             folder: folder.clone(),
             reason,
         })?
         .with_timeouts(options.timeouts);
-    let from_store = reports.clone();
+    let store_reports = reports.clone();
     let report = move |report| {
-        let _ = from_store.send(BackgroundReport::Store(report));
+        let _ = store_reports.send(BackgroundReport::Store(report));
     };
     let store = StoreThread::spawn(store, report).map_err(io_error(&folder))?;
-    let written = reports.clone();
-    let done = move |done| {
-        let _ = written.send(BackgroundReport::SnapshotWritten(done));
+    let snapshot_reports = reports.clone();
+    let on_written = move |result| {
+        let _ = snapshot_reports.send(BackgroundReport::SnapshotWritten(result));
     };
-    let snapshotter = Snapshotter::spawn(snapshot_folder.clone(), event_files.clone(), done);
+    let snapshotter = Snapshotter::spawn(snapshot_folder.clone(), event_files.clone(), on_written);
     let snapshotter = snapshotter.map_err(io_error(&data))?;
     let storage = Storage {
         data,
@@ -332,7 +338,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
         snapshot_folder,
         Arc::clone(&options.resolve_job),
     );
-    let parts = Parts {
+    let components = Components {
         coordinator,
         store,
         event_files,
@@ -340,12 +346,12 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
         peers,
         reports: receiver,
     };
-    Ok(Opened {
-        parts,
+    Ok(Resources {
+        components,
         logs,
         storage,
         history,
-        first,
+        initial_outputs,
     })
 }
 
@@ -354,10 +360,10 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Opened, Error> {
 fn write_genesis(
     store: &mut Store,
     recovered: Recovered,
-    me: &CoreOptions,
+    member: &CoreOptions,
 ) -> Result<Recovered, StoreError> {
     let is_new = recovered == Recovered::default();
-    let founders: Vec<ReplicaId> = me.founders.keys().copied().collect();
+    let founders: Vec<ReplicaId> = member.founders.keys().copied().collect();
     if !is_new || founders.is_empty() {
         return Ok(recovered);
     }

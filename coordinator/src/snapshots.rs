@@ -17,7 +17,7 @@ use muster_coordinator_core::{Snapshot, Taken};
 
 use crate::event_files::EventFiles;
 use crate::identity::write_parts_durably;
-use crate::store::RECOVERY_ADVICE;
+use crate::store::RECOVERY_HINT;
 
 const MAGIC: &[u8] = b"muster snapshot 2\n";
 const HASH_BYTES: usize = 32;
@@ -36,7 +36,7 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// The file is corrupt.
-    #[error("{}: the snapshot is damaged: {reason}; {}", .path.display(), RECOVERY_ADVICE)]
+    #[error("{}: the snapshot is damaged: {reason}; {}", .path.display(), RECOVERY_HINT)]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -45,7 +45,7 @@ pub enum SnapshotError {
     },
 }
 
-pub(crate) fn path_of(folder: &Path, index: u64) -> PathBuf {
+pub(crate) fn file_path(folder: &Path, index: u64) -> PathBuf {
     folder.join(format!("snapshot-{index}"))
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn load(
     index: u64,
     resolve_job: &ResolveJob,
 ) -> Result<Snapshot, SnapshotError> {
-    let path = path_of(folder, index);
+    let path = file_path(folder, index);
     match fs::read(&path) {
         Ok(bytes) => {
             parse(&bytes, resolve_job).map_err(|reason| SnapshotError::Damaged { path, reason })
@@ -79,7 +79,7 @@ pub(crate) fn parse(bytes: &[u8], resolve_job: &ResolveJob) -> Result<Snapshot, 
 }
 
 /// Encodes a snapshot in the file format.
-pub(crate) fn bytes_of(snapshot: &Snapshot) -> Vec<u8> {
+pub(crate) fn encode(snapshot: &Snapshot) -> Vec<u8> {
     let mut bytes = Vec::new();
     write_to(&mut bytes, snapshot).expect("writing to a vector cannot fail");
     bytes
@@ -87,45 +87,45 @@ pub(crate) fn bytes_of(snapshot: &Snapshot) -> Vec<u8> {
 
 /// Writes a snapshot in the file format, one part at a time, and returns the number of bytes
 /// written.
-fn write_to(to: &mut impl Write, snapshot: &Snapshot) -> io::Result<u64> {
+fn write_to(writer: &mut impl Write, snapshot: &Snapshot) -> io::Result<u64> {
     let mut hasher = blake3::Hasher::new();
     for part in std::iter::once(MAGIC.to_vec()).chain(snapshot.parts()) {
         hasher.update(&part);
-        to.write_all(&part)?;
+        writer.write_all(&part)?;
     }
-    to.write_all(hasher.finalize().as_bytes())?;
+    writer.write_all(hasher.finalize().as_bytes())?;
     Ok(hasher.count() + HASH_BYTES as u64)
 }
 
 /// Writes the snapshot at log index `index`, and returns its file size.
 pub(crate) fn write(folder: &Path, index: u64, snapshot: &Snapshot) -> Result<u64, SnapshotError> {
-    let path = path_of(folder, index);
-    let written = write_parts_durably(&path, |file| {
+    let path = file_path(folder, index);
+    let result = write_parts_durably(&path, |file| {
         let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
         let num_bytes = write_to(&mut file, snapshot)?;
         file.flush()?;
         Ok(num_bytes)
     });
-    written.map_err(|source| SnapshotError::Io { path, source })
+    result.map_err(|source| SnapshotError::Io { path, source })
 }
 
 /// Removes the snapshots older than the log's base snapshot at `index`, except the newest of them,
 /// which may still be in transfer to a member.
 fn remove_old(folder: &Path, index: u64) -> io::Result<()> {
-    let mut found = Vec::new();
+    let mut indexes = Vec::new();
     for file in fs::read_dir(folder)? {
         let file = file?;
         let name = file.file_name();
         let name = name
             .to_str()
             .and_then(|name| name.strip_prefix("snapshot-"));
-        found.extend(name.and_then(|index| index.parse::<u64>().ok()));
+        indexes.extend(name.and_then(|index| index.parse::<u64>().ok()));
     }
-    found.retain(|other| *other < index);
-    found.sort_unstable();
-    found.pop();
-    for old in found {
-        fs::remove_file(path_of(folder, old))?;
+    indexes.retain(|other| *other < index);
+    indexes.sort_unstable();
+    indexes.pop();
+    for old in indexes {
+        fs::remove_file(file_path(folder, old))?;
     }
     Ok(())
 }
@@ -145,7 +145,7 @@ enum SnapshotRequest {
 pub(crate) fn remove_unfinished(folder: &Path) -> io::Result<()> {
     for file in fs::read_dir(folder)? {
         let path = file?.path();
-        if path.extension().is_some_and(|end| end == "tmp") {
+        if path.extension().is_some_and(|extension| extension == "tmp") {
             fs::remove_file(path)?;
         }
     }
@@ -153,24 +153,24 @@ pub(crate) fn remove_unfinished(folder: &Path) -> io::Result<()> {
 }
 
 impl Snapshotter {
-    /// Starts the thread. `done` is called for each snapshot with its log position and file size in
-    /// bytes.
+    /// Starts the thread. `on_written` is called for each snapshot with its log position and file
+    /// size in bytes.
     pub(crate) fn spawn(
         folder: PathBuf,
         event_files: EventFiles,
-        done: impl Fn(Result<(Mark, u64), SnapshotError>) + Send + 'static,
+        on_written: impl Fn(Result<(Mark, u64), SnapshotError>) + Send + 'static,
     ) -> io::Result<Self> {
         let (sender, receiver) = channel();
         thread::Builder::new()
             .name("snapshots".to_owned())
-            .spawn(move || run(&folder, &event_files, &receiver, done))?;
+            .spawn(move || run(&folder, &event_files, &receiver, on_written))?;
         Ok(Self(sender))
     }
 
     /// Queues a snapshot for writing.
-    pub(crate) fn write(&self, taken: Box<Taken>) {
+    pub(crate) fn write(&self, captured: Box<Taken>) {
         // The thread exits only if writing the events fails, which the event writer thread reports.
-        let _ = self.0.send(SnapshotRequest::Write(taken));
+        let _ = self.0.send(SnapshotRequest::Write(captured));
     }
 
     /// Queues the removal of snapshots older than the log's new base snapshot at `index`.
@@ -183,11 +183,11 @@ fn run(
     folder: &Path,
     event_files: &EventFiles,
     requests: &Receiver<SnapshotRequest>,
-    done: impl Fn(Result<(Mark, u64), SnapshotError>),
+    on_written: impl Fn(Result<(Mark, u64), SnapshotError>),
 ) {
     while let Ok(request) = requests.recv() {
-        let taken = match request {
-            SnapshotRequest::Write(taken) => taken,
+        let captured = match request {
+            SnapshotRequest::Write(captured) => captured,
             SnapshotRequest::RemoveBelow(index) => {
                 if let Err(error) = remove_old(folder, index) {
                     tracing::warn!(
@@ -198,13 +198,13 @@ fn run(
                 continue;
             }
         };
-        let Taken { mark, snapshot } = *taken;
+        let Taken { mark, snapshot } = *captured;
         // The events that a snapshot covers must be durable before the snapshot is.
         if !event_files.sync() {
             return;
         }
-        let written = write(folder, mark.index, &snapshot);
+        let result = write(folder, mark.index, &snapshot);
         drop(snapshot);
-        done(written.map(|num_bytes| (mark, num_bytes)));
+        on_written(result.map(|num_bytes| (mark, num_bytes)));
     }
 }

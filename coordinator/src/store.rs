@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use muster_coordinator_core::consensus::{Entry, HardState, Mark, Recovered};
 use raft_engine::{Command, Config, LogBatch, ReadableSize};
 
-pub(crate) use error::RECOVERY_ADVICE;
+pub(crate) use error::RECOVERY_HINT;
 pub use error::StoreError;
 use file_system::CheckedFileSystem;
 use format::{Head, Value};
@@ -37,26 +37,26 @@ use watermark::Watermark;
 type Engine = raft_engine::Engine<CheckedFileSystem>;
 
 /// The Raft group id. The engine supports many groups, but this store uses only one.
-const GROUP: u64 = 1;
+const RAFT_GROUP_ID: u64 = 1;
 /// The subdirectory that holds the engine's files.
-const ENTRIES: &str = "entries";
+const ENTRIES_DIR: &str = "entries";
 
 /// Size limits for the engine's files.
 #[derive(Clone, Copy, Debug)]
-struct Sizes {
+struct SizeLimits {
     /// Size in bytes at which the engine starts a new file.
-    file: u64,
+    file_bytes: u64,
     /// Total size in bytes at which files that hold only discarded entries are removed.
-    all: u64,
+    total_bytes: u64,
 }
 
-const SIZES: Sizes = Sizes {
-    file: 8 << 20,
-    all: 32 << 20,
+const DEFAULT_LIMITS: SizeLimits = SizeLimits {
+    file_bytes: 8 << 20,
+    total_bytes: 32 << 20,
 };
 
 /// Maximum number of bytes buffered for [`Store::sync`]. Exceeding it triggers a sync.
-const MAX_WAITING_BYTES: usize = 16 << 20;
+const MAX_BUFFERED_BYTES: usize = 16 << 20;
 
 /// An open log store, which holds an exclusive lock on its directory.
 pub struct Store {
@@ -69,7 +69,7 @@ pub struct Store {
     /// Changes buffered for the next sync.
     batch: LogBatch,
     /// Whether there is anything to write.
-    is_waiting: bool,
+    is_dirty: bool,
     /// Whether entries have been discarded since files were last purged.
     has_discarded: bool,
     num_syncs: Arc<AtomicU64>,
@@ -101,27 +101,30 @@ impl Store {
     /// Returns an error if another process has the store open, a different version wrote it, a
     /// value is corrupt or missing, or the disk fails.
     pub fn open(folder: &Path) -> Result<(Self, Recovered, Meta), StoreError> {
-        Self::open_sized(folder, SIZES)
+        Self::open_with_limits(folder, DEFAULT_LIMITS)
     }
 
-    fn open_sized(folder: &Path, sizes: Sizes) -> Result<(Self, Recovered, Meta), StoreError> {
+    fn open_with_limits(
+        folder: &Path,
+        limits: SizeLimits,
+    ) -> Result<(Self, Recovered, Meta), StoreError> {
         let io_error = |source| StoreError::Io {
             folder: folder.to_owned(),
             source,
         };
         fs::create_dir_all(folder).map_err(io_error)?;
         durable::sync_parent(folder).map_err(io_error)?;
-        let lock = lock::Lock::take(folder).map_err(io_error)?;
+        let lock = lock::Lock::try_acquire(folder).map_err(io_error)?;
         let lock = lock.ok_or_else(|| StoreError::InUse {
             folder: folder.to_owned(),
         })?;
-        refuse_sled(folder)?;
-        let (engine, file_system) = open_engine(folder, sizes)?;
-        durable::sync_all(folder, ENTRIES).map_err(io_error)?;
+        reject_sled_format(folder)?;
+        let (engine, file_system) = open_engine(folder, limits)?;
+        durable::sync_all(folder, ENTRIES_DIR).map_err(io_error)?;
         let head = read_head(folder, &engine)?;
         let num_batches = head.as_ref().map_or(0, |head| head.num_batches);
         let watermark = Watermark::open(folder, num_batches).map_err(io_error)?;
-        let watermark = watermark.map_err(|reason| damaged(folder, "store", reason))?;
+        let watermark = watermark.map_err(|reason| corruption_error(folder, "store", reason))?;
         let is_new = head.is_none();
         let head = match head {
             Some(head) => head,
@@ -135,7 +138,7 @@ impl Store {
             watermark,
             head,
             batch: LogBatch::default(),
-            is_waiting: is_new,
+            is_dirty: is_new,
             has_discarded: false,
             num_syncs: Arc::new(AtomicU64::new(0)),
             _lock: lock,
@@ -184,7 +187,8 @@ impl Store {
             // Old entries after the snapshot remain until they are overwritten. They are past
             // `last`, so they are never read.
             let index = mark.index + 1;
-            self.batch.add_command(GROUP, Command::Compact { index });
+            self.batch
+                .add_command(RAFT_GROUP_ID, Command::Compact { index });
             self.has_discarded = true;
             self.head.start = mark.clone();
             self.head.last = mark.index;
@@ -192,13 +196,13 @@ impl Store {
         if !entries.is_empty() {
             let values: Vec<_> = entries.iter().map(format::encode_entry).collect();
             catch_panic(&self.folder, || {
-                self.batch.add_entries::<Value>(GROUP, &values)
+                self.batch.add_entries::<Value>(RAFT_GROUP_ID, &values)
             })?;
             self.head.last = expected - 1;
         }
         self.head.hard_state = hard_state.unwrap_or(self.head.hard_state);
-        self.is_waiting = true;
-        if self.batch.approximate_size() > MAX_WAITING_BYTES {
+        self.is_dirty = true;
+        if self.batch.approximate_size() > MAX_BUFFERED_BYTES {
             self.sync()?;
         }
         Ok(())
@@ -210,7 +214,7 @@ impl Store {
         // A newer snapshot may have been received in the meantime.
         if mark.index > self.head.start.index {
             self.head.start = mark.clone();
-            self.is_waiting = true;
+            self.is_dirty = true;
         }
     }
 
@@ -218,9 +222,10 @@ impl Store {
     /// It is harmless if they reappear after a power loss.
     pub fn discard(&mut self, through: u64) {
         let index = through.min(self.head.start.index) + 1;
-        self.batch.add_command(GROUP, Command::Compact { index });
+        self.batch
+            .add_command(RAFT_GROUP_ID, Command::Compact { index });
         self.has_discarded = true;
-        self.is_waiting = true;
+        self.is_dirty = true;
     }
 
     /// Writes all buffered changes, and returns once they are durable.
@@ -228,22 +233,23 @@ impl Store {
     /// # Errors
     /// Returns an error if the disk fails. The on-disk state is then unknown, so reopen the store.
     pub fn sync(&mut self) -> Result<(), StoreError> {
-        if !self.is_waiting {
+        if !self.is_dirty {
             return Ok(());
         }
         self.head.num_batches += 1;
         let head = format::encode_head(&self.head);
         catch_panic(&self.folder, || {
-            self.batch.put(GROUP, format::KEY_HEAD.to_vec(), head)?;
+            self.batch
+                .put(RAFT_GROUP_ID, format::KEY_HEAD.to_vec(), head)?;
             self.engine.write(&mut self.batch, true)
         })?;
         let synced = self.file_system.check();
-        let raised = synced.and_then(|()| self.watermark.raise(self.head.num_batches));
-        raised.map_err(|source| StoreError::Io {
+        let result = synced.and_then(|()| self.watermark.advance(self.head.num_batches));
+        result.map_err(|source| StoreError::Io {
             folder: self.folder.clone(),
             source,
         })?;
-        self.is_waiting = false;
+        self.is_dirty = false;
         self.num_syncs.fetch_add(1, Ordering::SeqCst);
         if std::mem::take(&mut self.has_discarded) {
             catch_panic(&self.folder, || {
@@ -261,8 +267,11 @@ impl Store {
     }
 }
 
-fn open_engine(folder: &Path, sizes: Sizes) -> Result<(Engine, CheckedFileSystem), StoreError> {
-    let entry_folder = folder.join(ENTRIES);
+fn open_engine(
+    folder: &Path,
+    limits: SizeLimits,
+) -> Result<(Engine, CheckedFileSystem), StoreError> {
+    let entry_folder = folder.join(ENTRIES_DIR);
     let dir = entry_folder.to_str().ok_or_else(|| StoreError::Io {
         folder: folder.to_owned(),
         source: io::Error::new(io::ErrorKind::InvalidInput, "the path is not valid UTF-8"),
@@ -271,8 +280,8 @@ fn open_engine(folder: &Path, sizes: Sizes) -> Result<(Engine, CheckedFileSystem
         dir: dir.to_owned(),
         // Entries are small, so compression costs more than it saves.
         batch_compression_threshold: ReadableSize(0),
-        target_file_size: ReadableSize(sizes.file),
-        purge_threshold: ReadableSize(sizes.all),
+        target_file_size: ReadableSize(limits.file_bytes),
+        purge_threshold: ReadableSize(limits.total_bytes),
         // Delete files instead of reusing them, so that a file never contains stale bytes.
         enable_log_recycle: false,
         // There are few files, and they are read in order.
@@ -288,7 +297,7 @@ fn open_engine(folder: &Path, sizes: Sizes) -> Result<(Engine, CheckedFileSystem
 }
 
 /// Rejects a directory in formats 1 to 3, which used sled.
-fn refuse_sled(folder: &Path) -> Result<(), StoreError> {
+fn reject_sled_format(folder: &Path) -> Result<(), StoreError> {
     match folder.join("db").exists() && folder.join("conf").exists() {
         true => Err(StoreError::Version {
             folder: folder.to_owned(),
@@ -300,14 +309,15 @@ fn refuse_sled(folder: &Path) -> Result<(), StoreError> {
 }
 
 fn read_head(folder: &Path, engine: &Engine) -> Result<Option<Head>, StoreError> {
-    let value = catch_panic(folder, || Ok(engine.get(GROUP, format::KEY_HEAD)))?;
+    let value = catch_panic(folder, || Ok(engine.get(RAFT_GROUP_ID, format::KEY_HEAD)))?;
     let Some(value) = value else {
-        return match catch_panic(folder, || Ok(engine.first_index(GROUP)))? {
-            Some(_) => Err(damaged(folder, "head", "it is missing".to_owned())),
+        return match catch_panic(folder, || Ok(engine.first_index(RAFT_GROUP_ID)))? {
+            Some(_) => Err(corruption_error(folder, "head", "it is missing".to_owned())),
             None => Ok(None),
         };
     };
-    let version = format::version_in(&value).map_err(|reason| damaged(folder, "head", reason))?;
+    let version = format::decode_version(&value)
+        .map_err(|reason| corruption_error(folder, "head", reason))?;
     if version != format::VERSION {
         return Err(StoreError::Version {
             folder: folder.to_owned(),
@@ -317,27 +327,27 @@ fn read_head(folder: &Path, engine: &Engine) -> Result<Option<Head>, StoreError>
     }
     let head = format::decode_head(&value);
     head.map(Some)
-        .map_err(|reason| damaged(folder, "head", reason))
+        .map_err(|reason| corruption_error(folder, "head", reason))
 }
 
 fn read_log(folder: &Path, engine: &Engine, head: &Head) -> Result<Vec<Entry>, StoreError> {
     let (start, last) = (head.start.index, head.last);
-    let first = catch_panic(folder, || Ok(engine.first_index(GROUP)))?;
+    let first = catch_panic(folder, || Ok(engine.first_index(RAFT_GROUP_ID)))?;
     // Entries past the last index are left over from before a snapshot was restored.
     let first = first.filter(|first| *first <= last).unwrap_or(last + 1);
     if first > last.min(start) + 1 {
         let reason = format!("entries {} to {} are missing", start + 1, first - 1);
-        return Err(damaged(folder, "log", reason));
+        return Err(corruption_error(folder, "log", reason));
     }
     let mut values = Vec::new();
     catch_panic(folder, || {
-        engine.fetch_entries_to::<Value>(GROUP, first, last + 1, None, &mut values)
+        engine.fetch_entries_to::<Value>(RAFT_GROUP_ID, first, last + 1, None, &mut values)
     })?;
     (first..=last)
         .zip(&values)
         .map(|(index, value)| {
             let entry = format::decode_entry(index, value);
-            entry.map_err(|reason| damaged(folder, &format!("entry {index}"), reason))
+            entry.map_err(|reason| corruption_error(folder, &format!("entry {index}"), reason))
         })
         .collect()
 }
@@ -354,10 +364,10 @@ fn generate_cluster_id() -> Result<[u8; 16], StoreError> {
     Ok(cluster_id)
 }
 
-fn damaged(folder: &Path, what: &str, reason: String) -> StoreError {
+fn corruption_error(folder: &Path, item: &str, reason: String) -> StoreError {
     StoreError::Damaged {
         folder: folder.to_owned(),
-        what: what.to_owned(),
+        item: item.to_owned(),
         reason,
     }
 }

@@ -16,26 +16,26 @@ pub(crate) fn export(coordinator: &Coordinator, event: &Event) {
     let Some(job) = coordinator.job_view(&event.job) else {
         return;
     };
-    if let Some(trace) = Trace::of(&coordinator.trace_of(&job)) {
+    if let Some(trace) = Trace::of(&coordinator.job_trace_id(&job)) {
         for span in spans(event, &job) {
             trace.export(span);
         }
     }
 }
 
-fn at(ms: u64) -> SystemTime {
+fn ms_to_time(ms: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(ms)
 }
 
 /// Returns the spans that an event of this job completes.
 fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
-    let now = at((event.time * 1000.0).round().max(0.0) as u64);
-    let submitted = at(job.submitted_ms);
+    let now = ms_to_time((event.time * 1000.0).round().max(0.0) as u64);
+    let submitted = ms_to_time(job.submitted_ms);
     let worlds = job.ledger.iter();
     let worlds: Vec<&LedgerView> = worlds
         .filter(|world| world.stamp_ms >= job.submitted_ms)
         .collect();
-    let moment = |name: String, within: Part| Span {
+    let instant_span = |name: String, within: Part| Span {
         part: Part::Leaf,
         within,
         name,
@@ -44,14 +44,14 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
         attributes: Vec::new(),
         failed: None,
     };
-    let present = worlds
+    let current_parent = worlds
         .last()
         .map_or(Part::Job, |world| Part::World(world.generation));
-    let ended = |world: &LedgerView| Span {
+    let world_span = |world: &LedgerView| Span {
         part: Part::World(world.generation),
         within: Part::Job,
         name: format!("world {}", world.generation),
-        begin: at(world.stamp_ms),
+        begin: ms_to_time(world.stamp_ms),
         end: now,
         attributes: vec![
             ("muster.ranks", Attribute::Integer(world.world_size.into())),
@@ -62,33 +62,38 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
     };
     match &event.what {
         What::Generation { generation, .. } => {
-            let before = worlds
+            let previous = worlds
                 .iter()
                 .rev()
                 .find(|world| world.generation < *generation);
-            vec![before.map_or_else(
+            vec![previous.map_or_else(
                 || Span {
                     begin: submitted,
-                    ..moment("queued".to_owned(), Part::Job)
+                    ..instant_span("queued".to_owned(), Part::Job)
                 },
-                |world| ended(world),
+                |world| world_span(world),
             )]
         }
         What::Checkpoint { step, bytes, .. } => vec![Span {
             attributes: vec![("muster.bytes", Attribute::Integer(*bytes))],
-            ..moment(format!("checkpoint of step {step} committed"), present)
+            ..instant_span(
+                format!("checkpoint of step {step} committed"),
+                current_parent,
+            )
         }],
         What::Lost { rank, reason, .. } => vec![Span {
             failed: Some(reason),
-            ..moment(format!("rank {rank} is lost"), present)
+            ..instant_span(format!("rank {rank} is lost"), current_parent)
         }],
-        What::Partition { name, .. } => vec![moment(format!("partition: {name}"), present)],
+        What::Partition { name, .. } => {
+            vec![instant_span(format!("partition: {name}"), current_parent)]
+        }
         What::Damaged { reason, .. }
         | What::Unwritten { reason, .. }
         | What::Distrusted { reason, .. } => {
             vec![Span {
                 failed: Some(reason),
-                ..moment("fault".to_owned(), present)
+                ..instant_span("fault".to_owned(), current_parent)
             }]
         }
         What::Finished {
@@ -98,7 +103,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
             goodput,
             ..
         } => {
-            let whole = Span {
+            let job_span = Span {
                 part: Part::Job,
                 begin: submitted,
                 attributes: vec![
@@ -108,13 +113,13 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
                     ("muster.owner", Attribute::Text(job.owner.clone())),
                 ],
                 failed: (state == "failed").then_some(reason),
-                ..moment(format!("job {}", event.job), Part::Job)
+                ..instant_span(format!("job {}", event.job), Part::Job)
             };
             worlds
                 .last()
-                .map(|world| ended(world))
+                .map(|world| world_span(world))
                 .into_iter()
-                .chain([whole])
+                .chain([job_span])
                 .collect()
         }
         What::Submitted { .. } | What::Step { .. } | What::Evaluated { .. } | What::Rank { .. } => {
@@ -140,16 +145,16 @@ mod tests {
             ledger: vec![world(1, 500), world(2, 1500), world(3, 4000)],
             ..JobView::default()
         };
-        let spans_at = |time: f64, what: &str| {
-            let text = format!(r#"{{"time":{time},"job":"digits","history":1,{what}}}"#);
+        let spans_at = |time: f64, fields: &str| {
+            let text = format!(r#"{{"time":{time},"job":"digits","history":1,{fields}}}"#);
             let event: Event = serde_json::from_str(&text).expect("the event is valid JSON");
             let millis = |time: SystemTime| {
                 let since = time.duration_since(SystemTime::UNIX_EPOCH);
                 since.expect("the time is after the Unix epoch").as_millis()
             };
             let spans = spans(&event, &job).into_iter();
-            let timed = spans.map(|span| (span.name, millis(span.begin), millis(span.end)));
-            timed.collect::<Vec<_>>()
+            let intervals = spans.map(|span| (span.name, millis(span.begin), millis(span.end)));
+            intervals.collect::<Vec<_>>()
         };
         let generation = |number: u64| {
             format!(

@@ -17,15 +17,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::transport::server::TcpConnectInfo;
 use tonic::{Request, Response, Status, Streaming};
-use v1::from_worker::Message as From;
-use v1::to_worker::Message as To;
+use v1::from_worker::Message as FromWorker;
+use v1::to_worker::Message as ToWorker;
 
 use crate::driver_handle::{Call, Handle, OrderSender, order_queue};
 use crate::http2_guard::RefusalCounter;
 use crate::logs::Logs;
 
 /// Maximum number of acknowledgements queued for one stream.
-const MAX_WAITING_ACKS: usize = 64;
+const MAX_QUEUED_ACKS: usize = 64;
 
 /// Maximum number of warnings remembered. At this limit the set is cleared, so warnings may repeat.
 const MAX_WARNINGS: usize = 1_000;
@@ -55,11 +55,11 @@ impl WorkersService {
     }
 
     fn warn_once(&self, warning: &str) {
-        let mut known = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= MAX_WARNINGS {
-            known.clear();
+        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        if warnings.len() >= MAX_WARNINGS {
+            warnings.clear();
         }
-        if known.insert(warning.to_owned()) {
+        if warnings.insert(warning.to_owned()) {
             tracing::warn!("{warning}");
         }
     }
@@ -112,8 +112,8 @@ impl Workers for WorkersService {
         request: Request<Streaming<v1::FromWorker>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
         let from = request.remote_addr();
-        let here = request.extensions().get::<TcpConnectInfo>();
-        let here = here.and_then(TcpConnectInfo::local_addr);
+        let local_address = request.extensions().get::<TcpConnectInfo>();
+        let local_address = local_address.and_then(TcpConnectInfo::local_addr);
         let mut messages = request.into_inner();
         let first = match messages.message().await {
             Ok(first) => first.and_then(|first| first.message),
@@ -122,7 +122,7 @@ impl Workers for WorkersService {
                 return Err(status);
             }
         };
-        let Some(From::Hello(hello)) = first else {
+        let Some(FromWorker::Hello(hello)) = first else {
             let expected =
                 "the first message of a control stream must be a hello with the worker's name";
             self.refusals.count(from, expected);
@@ -148,15 +148,16 @@ impl Workers for WorkersService {
                     ..v1::Refused::default()
                 };
                 // Cannot fail: the queue is new and empty.
-                let _ = orders.try_send(To::Refused(refused));
+                let _ = orders.try_send(ToWorker::Refused(refused));
             }
         };
-        if let Some(reason) = registration::unreachable(&worker, from, here) {
+        if let Some(reason) = registration::unreachable_reason(&worker, from, local_address) {
             refuse(reason);
-        } else if let Some(rival) = registration::rival_of(&self.driver, &worker).await {
+        } else if let Some(conflict) = registration::find_name_conflict(&self.driver, &worker).await
+        {
             let driver = self.driver.clone();
             tokio::spawn(async move {
-                let refusal = registration::wait_for_rival(rival, &driver, &worker);
+                let refusal = registration::wait_for_conflict(conflict, &driver, &worker);
                 match refusal.await {
                     Some(reason) => refuse(reason),
                     // If this coordinator has lost leadership, the stream closes with a status that
@@ -201,15 +202,15 @@ impl Workers for WorkersService {
         let (driver, logs) = (self.driver.clone(), self.logs.clone());
         let mut acks = self.driver.acks.subscribe();
         let handle = self.driver.clone();
-        let (sender, receiver) = mpsc::channel(MAX_WAITING_ACKS);
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_ACKS);
         tokio::spawn(async move {
-            let deposed = handle.deposed(epoch);
-            tokio::pin!(deposed);
+            let leadership_lost = handle.leadership_lost(epoch);
+            tokio::pin!(leadership_lost);
             loop {
                 let ack = tokio::select! {
                     ack = acks.recv() => ack,
                     () = sender.closed() => return,
-                    status = &mut deposed => {
+                    status = &mut leadership_lost => {
                         let _ = sender.send(Err(status)).await;
                         return;
                     }
@@ -232,7 +233,7 @@ impl Workers for WorkersService {
         });
         tokio::spawn(async move {
             while let Ok(Some(item)) = items.message().await {
-                let taken = match item.item {
+                let result = match item.item {
                     Some(v1::bulk_item::Item::Record(record)) => {
                         driver.call(Call::Record { epoch, record }).await
                     }
@@ -242,7 +243,7 @@ impl Workers for WorkersService {
                     }
                     None => Ok(()),
                 };
-                if taken.is_err() {
+                if result.is_err() {
                     return;
                 }
             }

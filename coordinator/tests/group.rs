@@ -24,7 +24,7 @@ async fn acknowledged_jobs_survive_leader_failure() {
     cluster.submit("after").await;
     assert_eq!(cluster.jobs().await.len(), 21);
     cluster.start(first);
-    cluster.agree(&[1, 2, 3]).await;
+    cluster.wait_for_convergence(&[1, 2, 3]).await;
     let stale = cluster.stale_jobs(first).await;
     assert_eq!(stale.len(), 21, "the restarted member has caught up");
 }
@@ -33,16 +33,16 @@ async fn acknowledged_jobs_survive_leader_failure() {
 async fn follower_refuses_requests_and_names_the_leader() {
     let cluster = Cluster::new(3);
     // A newly started member may not know the leader yet, and the leader may change.
-    let named = async |cluster: &Cluster, other: u64| {
+    let named_leader = async |cluster: &Cluster, other: u64| {
         let mut client = cluster.client(other);
         let read = client.list_jobs(v1::ListJobsRequest::default()).await;
         read.err().and_then(|status| named_by(&status))
     };
     cluster
-        .until("the followers name the leader", async |cluster| {
+        .wait_until("the followers name the leader", async |cluster| {
             let leader = cluster.leader().await;
             for other in [1, 2, 3].into_iter().filter(|id| *id != leader) {
-                if named(cluster, other).await.as_deref() != Some(cluster.address(leader)) {
+                if named_leader(cluster, other).await.as_deref() != Some(cluster.address(leader)) {
                     return false;
                 }
             }
@@ -60,13 +60,13 @@ async fn health_check_finds_the_leader_before_and_after_failover() {
     let mut cluster = Cluster::new(3);
     let first = cluster.leader().await;
     cluster
-        .until("only the leader passes the health check", async |cluster| {
+        .wait_until("only the leader passes the health check", async |cluster| {
             cluster.healthy_leaders().await == [cluster.leader().await]
         })
         .await;
     cluster.kill(first).await;
     cluster
-        .until(
+        .wait_until(
             "only the new leader passes the health check",
             async |cluster| {
                 let healthy = cluster.healthy_leaders().await;
@@ -82,9 +82,9 @@ async fn request_retried_at_a_new_leader_is_applied_once() {
     let (first, reply) = cluster.submit("once").await;
     assert_eq!(reply.status(), v1::SubmitStatus::Queued);
     cluster.kill(first).await;
-    let (_, again) = cluster.submit("once").await;
+    let (_, retry) = cluster.submit("once").await;
     assert_eq!(
-        again.status(),
+        retry.status(),
         v1::SubmitStatus::Queued,
         "the retry gets the original reply, not `already running`"
     );
@@ -97,7 +97,7 @@ async fn leader_transfers_leadership_on_shutdown() {
     let mut cluster = Cluster::new(3);
     let mut terms = Vec::new();
     while terms.len() < ATTEMPTS {
-        cluster.agree(&[1, 2, 3]).await;
+        cluster.wait_for_convergence(&[1, 2, 3]).await;
         let first = cluster.leader().await;
         let before = cluster.group(first).await.unwrap().term;
         cluster.stop(first).await;
@@ -116,12 +116,12 @@ async fn leader_transfers_leadership_on_shutdown() {
 async fn member_that_lost_its_disk_rejoins_with_a_new_id() {
     let mut cluster = Cluster::new(3);
     cluster.submit("a").await;
-    cluster.agree(&[1, 2, 3]).await;
-    cluster.known_disks().await;
+    cluster.wait_for_convergence(&[1, 2, 3]).await;
+    cluster.wait_for_store_ids().await;
     let leader = cluster.leader().await;
     let lost = [1, 2, 3].into_iter().find(|id| *id != leader).unwrap();
     cluster.kill(lost).await;
-    cluster.lose_disk(lost);
+    cluster.wipe_disk(lost);
     cluster.start(lost);
     let reason = cluster.exit_error(lost).await;
     assert!(
@@ -133,13 +133,13 @@ async fn member_that_lost_its_disk_rejoins_with_a_new_id() {
         change: Some(v1::change_group_request::Change::Remove(lost)),
     };
     cluster.change(remove).await.unwrap();
-    let old_number = v1::AddMember {
+    let reused_id = v1::AddMember {
         id: lost,
         address: "127.0.0.1:1".to_owned(),
     };
     let refused = cluster
         .change(v1::ChangeGroupRequest {
-            change: Some(v1::change_group_request::Change::Add(old_number)),
+            change: Some(v1::change_group_request::Change::Add(reused_id)),
         })
         .await
         .unwrap_err();
@@ -149,7 +149,7 @@ async fn member_that_lost_its_disk_rejoins_with_a_new_id() {
     assert_eq!(new, 4);
     let alive: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|id| *id != lost).collect();
     cluster
-        .until("member 4 is a voter", async |cluster| {
+        .wait_until("member 4 is a voter", async |cluster| {
             let leader = cluster.leader().await;
             let group = cluster.group(leader).await;
             group.is_some_and(|group| {
@@ -158,7 +158,7 @@ async fn member_that_lost_its_disk_rejoins_with_a_new_id() {
             })
         })
         .await;
-    cluster.agree(&alive).await;
+    cluster.wait_for_convergence(&alive).await;
     assert_eq!(cluster.stale_jobs(4).await.len(), 1);
 }
 
@@ -166,14 +166,14 @@ async fn member_that_lost_its_disk_rejoins_with_a_new_id() {
 async fn minority_rejects_linearizable_reads_and_membership_changes() {
     let mut cluster = Cluster::new(3);
     let (leader, _) = cluster.submit("a").await;
-    cluster.agree(&[1, 2, 3]).await;
+    cluster.wait_for_convergence(&[1, 2, 3]).await;
     for id in [1, 2, 3] {
         if id != leader {
             cluster.kill(id).await;
         }
     }
     cluster
-        .until("the remaining member has no leader", async |cluster| {
+        .wait_until("the remaining member has no leader", async |cluster| {
             let group = cluster.group(leader).await;
             group.is_some_and(|group| group.role != "leader" && group.leader == 0)
         })
@@ -200,7 +200,7 @@ async fn minority_rejects_linearizable_reads_and_membership_changes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_with_different_peer_lists_refuse_each_other() {
-    let mut cluster = Cluster::addressed(3);
+    let mut cluster = Cluster::unstarted(3);
     cluster.start(1);
     cluster.start(2);
     cluster.set_different_peers(3);

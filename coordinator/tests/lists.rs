@@ -16,12 +16,12 @@ use tonic::transport::Channel;
 /// Returns the number of jobs to submit and cancel, which the `JOBS` environment variable
 /// overrides.
 fn num_jobs() -> usize {
-    let given = std::env::var("JOBS").ok();
-    given.map_or(1_200, |number| number.parse().unwrap())
+    let value = std::env::var("JOBS").ok();
+    value.map_or(1_200, |number| number.parse().unwrap())
 }
 
 /// Number of jobs submitted concurrently.
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 
 async fn submit_and_cancel(mut client: ClientsClient<Channel>, number: usize) {
     let name = format!("job-{number:06}");
@@ -41,13 +41,13 @@ async fn submit_and_cancel(mut client: ClientsClient<Channel>, number: usize) {
 }
 
 /// Fetches all jobs page by page, and returns them with the number of pages.
-async fn all(cluster: &Cluster, leader: u64, whole: bool) -> (Vec<v1::JobView>, usize) {
+async fn list_all(cluster: &Cluster, leader: u64, with_details: bool) -> (Vec<v1::JobView>, usize) {
     let mut jobs: Vec<v1::JobView> = Vec::new();
     for num_pages in 1.. {
         let request = v1::ListJobsRequest {
             limit: 500,
             behind: jobs.last().map(|job| job.job.clone()).unwrap_or_default(),
-            whole,
+            whole: with_details,
         };
         // By default, a client accepts messages of up to 4 MiB.
         let reply = cluster.client(leader).list_jobs(request).await;
@@ -66,26 +66,28 @@ async fn thousands_of_finished_jobs_are_listed_in_pages() {
     let leader = cluster.leader().await;
     let client = cluster.client(leader);
     let numbers: Vec<usize> = (0..num_jobs()).collect();
-    for some in numbers.chunks(AT_ONCE) {
-        let some = some
+    for batch in numbers.chunks(CONCURRENCY) {
+        let batch = batch
             .iter()
             .map(|number| submit_and_cancel(client.clone(), *number));
-        join_all(some).await;
+        join_all(batch).await;
     }
     let expected: Vec<String> = numbers
         .iter()
         .map(|number| format!("job-{number:06}"))
         .collect();
-    for whole in [false, true] {
-        let (jobs, num_pages) = all(&cluster, leader, whole).await;
+    for with_details in [false, true] {
+        let (jobs, num_pages) = list_all(&cluster, leader, with_details).await;
         assert!(num_pages >= num_jobs() / 500, "{num_pages}");
         assert!(jobs.iter().all(|job| job.state == "cancelled"));
         let names: Vec<String> = jobs.into_iter().map(|job| job.job).collect();
         assert_eq!(names, expected);
     }
     // A client that does not paginate gets the whole list in one reply, if it fits.
-    let old = cluster.client(leader).max_decoding_message_size(64 << 20);
-    let reply = { old }.list_jobs(v1::ListJobsRequest::default()).await;
+    let legacy_client = cluster.client(leader).max_decoding_message_size(64 << 20);
+    let reply = { legacy_client }
+        .list_jobs(v1::ListJobsRequest::default())
+        .await;
     let reply = reply.unwrap().into_inner();
     assert_eq!((reply.jobs.len(), reply.more), (num_jobs(), false));
 }

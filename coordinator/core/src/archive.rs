@@ -33,8 +33,8 @@ struct ArchivedJob {
 pub(crate) type JobAndProgress = (Arc<Job>, Arc<JobProgress>);
 
 impl Archive {
-    pub(crate) fn put(&mut self, name: JobName, job: &Job, progress: &JobProgress) {
-        let state = state_of(&name, job, progress);
+    pub(crate) fn insert(&mut self, name: JobName, job: &Job, progress: &JobProgress) {
+        let state = job_to_proto(&name, job, progress);
         let archived = ArchivedJob {
             state: convert::job_bytes(&state).into(),
             event_bytes: progress.num_bytes,
@@ -61,7 +61,7 @@ impl Archive {
     /// # Errors
     /// Returns an error if the job was encoded by an incompatible version. The job then stays in
     /// the archive.
-    pub(crate) fn take(
+    pub(crate) fn remove(
         &mut self,
         name: &JobName,
         resolve_job: &ResolveJob,
@@ -81,7 +81,7 @@ impl Archive {
     }
 
     /// Returns the jobs as snapshot messages, sorted by name.
-    pub(crate) fn to_wire(&self) -> impl Iterator<Item = v1::EndedJob> {
+    pub(crate) fn to_proto(&self) -> impl Iterator<Item = v1::EndedJob> {
         self.jobs.iter().map(|(name, job)| v1::EndedJob {
             name: name.to_string(),
             state: job.state.to_vec(),
@@ -106,14 +106,14 @@ impl ArchivedJob {
         let mut state = convert::job_state_of(&self.state)?;
         let progress = state.account.take().unwrap_or_default();
         let (_, job) = convert::job_of(state, &|submission| resolve_job(submission, None))?;
-        Ok((Arc::new(job), Arc::new(JobProgress::of_wire(progress))))
+        Ok((Arc::new(job), Arc::new(JobProgress::from_proto(progress))))
     }
 }
 
 /// Converts a job to its snapshot message.
-pub(crate) fn state_of(name: &JobName, job: &Job, progress: &JobProgress) -> v1::JobState {
+pub(crate) fn job_to_proto(name: &JobName, job: &Job, progress: &JobProgress) -> v1::JobState {
     v1::JobState {
-        account: Some(progress.to_wire()),
+        account: Some(progress.to_proto()),
         ..convert::job_state(name, job)
     }
 }

@@ -1,7 +1,7 @@
 //! The coordinator state machine: a log replica, the state built from the log, and the leader's
-//! duties. It performs no IO.
+//! decisions. It performs no IO.
 //!
-//! Duties are derived from the current state, not from the last event. After every input, the
+//! Decisions are derived from the current state, not from the last event. After every input, the
 //! leader compares the replicated state with its observations and sends any missing orders. A new
 //! leader or a reconnected worker therefore needs no special handling.
 
@@ -27,7 +27,7 @@ use crate::snapshot::Snapshot;
 
 mod admission;
 mod compaction;
-mod duties;
+mod decisions;
 mod entries;
 mod group;
 mod io;
@@ -46,7 +46,7 @@ use compaction::Snapshots;
 pub use compaction::Thresholds;
 pub use io::{Input, Now, Output, Reply, ReplyTo};
 pub use options::{GENESIS_INDEX, Options};
-use pending::{Duty, PendingObservations, PendingReply};
+use pending::{PendingObservations, PendingReply, ProposalKind};
 use send_budget::SendBudget;
 
 /// The tick interval in milliseconds.
@@ -68,7 +68,7 @@ pub struct Coordinator {
     progress: BTreeMap<JobName, Arc<JobProgress>>,
     members: Members,
     /// The address and disk ID that each member announced when it last connected.
-    announced: BTreeMap<ReplicaId, v1::Member>,
+    announcements: BTreeMap<ReplicaId, v1::Member>,
     // Consensus state.
     options: Options,
     replica: Replica,
@@ -76,7 +76,7 @@ pub struct Coordinator {
     leader: Option<ReplicaId>,
     is_leader: bool,
     /// Whether entries that the leader must act on were applied since the last decision.
-    is_changed: bool,
+    needs_decision: bool,
     /// The number of ticks since the last periodic decision.
     num_ticks: u64,
     // Leader state. Observations are discarded when leadership changes.
@@ -101,7 +101,7 @@ pub struct Coordinator {
     pending_replies: BTreeMap<u64, PendingReply>,
     next_proposal: u64,
     /// The proposal IDs of the leader's own proposals that have not been applied yet.
-    in_flight: BTreeMap<Duty, u64>,
+    in_flight: BTreeMap<ProposalKind, u64>,
     num_stale_reports: u64,
 }
 
@@ -131,20 +131,20 @@ impl Coordinator {
         if snapshot.cluster_id != options.cluster_id {
             return Err("the snapshot belongs to another cluster".to_owned());
         }
-        let mut from_replica = Vec::new();
-        let replica = Replica::new(options.consensus(), recovered, &mut from_replica)
+        let mut replica_outputs = Vec::new();
+        let replica = Replica::new(options.consensus_options(), recovered, &mut replica_outputs)
             .map_err(|error| error.to_string())?;
         let mut coordinator = Self {
             state: snapshot.state,
             archive: snapshot.archive,
             progress: snapshot.progress,
             members: snapshot.members,
-            announced: options.announced(),
+            announcements: options.initial_announcements(),
             replica,
             snapshots: Snapshots::new(start.clone(), snapshot.num_bytes),
             leader: None,
             is_leader: false,
-            is_changed: false,
+            needs_decision: false,
             num_ticks: 0,
             timeouts: Timeouts::default(),
             last_tick_ms: None,
@@ -165,7 +165,7 @@ impl Coordinator {
             options,
         };
         coordinator.output_members(outputs);
-        coordinator.handle_replica_outputs(from_replica, outputs);
+        coordinator.handle_replica_outputs(replica_outputs, outputs);
         Ok(coordinator)
     }
 
@@ -215,8 +215,8 @@ impl Coordinator {
         self.is_leader
     }
 
-    pub(crate) fn link_of(&self, worker: &WorkerName) -> Option<&Link> {
-        self.links.of(worker).map(|(_, link)| link)
+    pub(crate) fn worker_link(&self, worker: &WorkerName) -> Option<&Link> {
+        self.links.get_by_worker(worker).map(|(_, link)| link)
     }
 
     pub(crate) fn detect_ms(&self) -> u64 {
@@ -232,32 +232,32 @@ impl Coordinator {
     }
 
     /// Returns a worker's stream, unless the worker is disconnected or silent.
-    pub(crate) fn session_of(&self, worker: &WorkerName) -> Option<Session> {
-        let (session, _) = self.links.of(worker)?;
+    pub(crate) fn worker_session(&self, worker: &WorkerName) -> Option<Session> {
+        let (session, _) = self.links.get_by_worker(worker)?;
         self.silent_since_ms(worker).is_none().then_some(session)
     }
 
-    pub(crate) fn wait_of(&self, job: &JobName) -> Option<String> {
+    pub(crate) fn wait_reason(&self, job: &JobName) -> Option<String> {
         self.waits.get(job).map(|wait| wait.why.clone())
     }
 
     /// Returns the progress of an open job.
-    pub(crate) fn progress_of(&self, job: &JobName) -> Option<&JobProgress> {
+    pub(crate) fn job_progress(&self, job: &JobName) -> Option<&JobProgress> {
         self.progress.get(job).map(Arc::as_ref)
     }
 
     /// Returns the breakdown of a job's rank time so far.
     pub(crate) fn rank_time(&self, name: &JobName, job: &Job, progress: &JobProgress) -> RankTime {
-        let now_s = seconds(self.now);
+        let now_s = wall_seconds(self.now);
         let watch = self.worlds.get(name).map(|world| &world.watch);
         let closed_ms = watch
             .filter(|watch| watch.generation == job.generation)
             .and_then(|watch| watch.closing_since_ms);
-        let ago_ms = closed_ms.map(|since| self.now.monotonic_ms.saturating_sub(since));
+        let elapsed_ms = closed_ms.map(|since| self.now.monotonic_ms.saturating_sub(since));
         progress.goodput.rank_time(LiveStatus {
             now_s,
-            wanted: job.spec.workers.min,
-            closed_s: ago_ms.map(|ms| now_s - seconds_of(ms)),
+            min_ranks: job.spec.workers.min,
+            closed_s: elapsed_ms.map(|ms| now_s - ms_to_seconds(ms)),
         })
     }
 
@@ -295,7 +295,7 @@ impl Coordinator {
             must_decide |= self.handle_one(input, outputs);
         }
         self.flush_proposals(outputs);
-        must_decide |= std::mem::take(&mut self.is_changed);
+        must_decide |= std::mem::take(&mut self.needs_decision);
         if self.is_leader {
             let is_due = self.is_decision_due();
             // Messages that exceeded the previous tick's budget are sent on this tick.
@@ -351,13 +351,13 @@ impl Coordinator {
                 reply_to,
                 request,
                 command,
-            } => self.request(reply_to, request, command, outputs),
-            Input::Read { reply_to } => self.read(reply_to, outputs),
+            } => self.handle_request(reply_to, request, command, outputs),
+            Input::Read { reply_to } => self.handle_read(reply_to, outputs),
             Input::Change {
                 reply_to,
                 change,
                 address,
-            } => self.change(reply_to, change, address, outputs),
+            } => self.handle_change(reply_to, change, address, outputs),
             Input::Hello { session, hello } if self.is_leader => {
                 self.handle_hello(session, hello, now, outputs);
                 return true;
@@ -373,7 +373,7 @@ impl Coordinator {
                 bytes,
                 snapshot,
             } => self.receive_from_peer(from, bytes, snapshot, outputs),
-            Input::PeerHello(member) => self.peer_announced(member, outputs),
+            Input::PeerHello(member) => self.on_peer_hello(member, outputs),
             Input::Unreachable(peer) => {
                 self.step_replica(muster_consensus::Input::Unreachable { peer }, outputs);
             }
@@ -381,23 +381,25 @@ impl Coordinator {
                 let sent = muster_consensus::Input::SnapshotSent { to, delivered };
                 self.step_replica(sent, outputs);
             }
-            Input::Snapshotted { mark, num_bytes } => self.snapshotted(mark, num_bytes, outputs),
-            Input::Transfer(to) => self.transfer(to, outputs),
+            Input::Snapshotted { mark, num_bytes } => {
+                self.on_snapshot_written(mark, num_bytes, outputs);
+            }
+            Input::Transfer(to) => self.transfer_leadership(to, outputs),
         }
         false
     }
 
-    fn request(
+    fn handle_request(
         &mut self,
         reply_to: ReplyTo,
         request: Option<RequestId>,
         mut command: Command,
         outputs: &mut Vec<Output>,
     ) {
-        let remembered = request.and_then(|request| self.state.answer_to(request));
-        let answer = remembered.or_else(|| self.refusal_of(&mut command, self.now).map(Err));
+        let cached_answer = request.and_then(|request| self.state.answer_to(request));
+        let answer = cached_answer.or_else(|| self.precheck(&mut command, self.now).map(Err));
         if let Some(answer) = answer {
-            self.answer(reply_to, answer, outputs);
+            self.send_answer(reply_to, answer, outputs);
             return;
         }
         let proposal = self.next_proposal();
@@ -427,39 +429,39 @@ impl Coordinator {
     }
 
     fn propose_entry(&mut self, proposal: u64, entry: LogEntry, outputs: &mut Vec<Output>) {
-        let mut from_replica = Vec::new();
+        let mut replica_outputs = Vec::new();
         self.replica
-            .propose(proposal, entry.encode(), &mut from_replica);
-        self.handle_replica_outputs(from_replica, outputs);
+            .propose(proposal, entry.encode(), &mut replica_outputs);
+        self.handle_replica_outputs(replica_outputs, outputs);
     }
 
     /// Sends all buffered proposals as one batch.
     fn flush_proposals(&mut self, outputs: &mut Vec<Output>) {
-        let mut from_replica = Vec::new();
-        self.replica.flush(&mut from_replica);
-        self.handle_replica_outputs(from_replica, outputs);
+        let mut replica_outputs = Vec::new();
+        self.replica.flush(&mut replica_outputs);
+        self.handle_replica_outputs(replica_outputs, outputs);
     }
 
     /// Starts watching a job's new world, keeping the observations of the previous world that still
     /// hold.
-    fn watch_next_world(&mut self, job: &JobName, last: Option<&World>, world: &World) {
+    fn watch_next_world(&mut self, job: &JobName, previous: Option<&World>, world: &World) {
         let now_ms = self.last_tick_ms.unwrap_or_default();
         let watch = self.worlds.remove(job).unwrap_or_default();
         self.worlds
-            .insert(job.clone(), watch.follow(last, world, now_ms));
+            .insert(job.clone(), watch.for_next_world(previous, world, now_ms));
     }
 }
 
 /// Returns the wall-clock time in seconds since the epoch.
-fn seconds(now: Now) -> f64 {
-    seconds_of(now.wall_ms)
+fn wall_seconds(now: Now) -> f64 {
+    ms_to_seconds(now.wall_ms)
 }
 
 #[expect(
     clippy::cast_precision_loss,
     reason = "milliseconds since the epoch fit in 53 bits"
 )]
-fn seconds_of(ms: u64) -> f64 {
+fn ms_to_seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }
 

@@ -35,7 +35,7 @@ use std::collections::BTreeMap;
 
 use muster_proto::event::{Event, RankTime, What};
 
-mod wire;
+mod proto;
 
 /// The rank-seconds of one submission, by world and step.
 #[derive(Clone, Debug, Default)]
@@ -46,10 +46,10 @@ pub(crate) struct Goodput {
     steps: BTreeMap<u64, RankTime>,
     /// The total time of the steps between consecutive checkpoints, keyed by the later checkpoint's
     /// step.
-    settled: BTreeMap<u64, RankTime>,
+    checkpointed: BTreeMap<u64, RankTime>,
     /// The rank-seconds of steps discarded by a fallback.
-    void_s: f64,
-    end: Option<End>,
+    discarded_s: f64,
+    end: Option<JobEnd>,
 }
 
 /// The timeline of one world. Times are in seconds since the epoch unless noted otherwise.
@@ -59,10 +59,10 @@ struct WorldTime {
     history: u64,
     size: f64,
     /// Whether this world continues from the previous world's state.
-    recovers: bool,
-    made_s: f64,
+    is_recovery: bool,
+    created_s: f64,
     /// The time at which rank 0 started working in this world.
-    begun_s: Option<f64>,
+    started_s: Option<f64>,
     /// The end of the world's last step.
     last_s: f64,
     /// The end of the evaluation after that step.
@@ -70,23 +70,23 @@ struct WorldTime {
     /// The number of that step.
     step: u64,
     /// The rank-seconds that the ranks spent waiting for each other in the first step.
-    meeting_s: f64,
+    rendezvous_s: f64,
     lost_s: Option<f64>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct End {
-    at_s: f64,
+struct JobEnd {
+    time_s: f64,
     /// Whether the job ended with a checkpoint of its last step rather than failing.
     is_clean: bool,
 }
 
-/// Facts about a running job that its events do not contain.
+/// The status of a running job that cannot be derived from its events.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LiveStatus {
     pub(crate) now_s: f64,
     /// The job's minimum number of ranks, which count as queued until the first world is created.
-    pub(crate) wanted: u32,
+    pub(crate) min_ranks: u32,
     /// The time at which the leader learned that the latest world stopped running steps, if it has.
     pub(crate) closed_s: Option<f64>,
 }
@@ -119,22 +119,22 @@ impl Goodput {
                     generation: *generation,
                     history: event.history,
                     size: f64::from(*world_size),
-                    recovers: last == Some(event.history),
-                    made_s: event.time,
-                    begun_s: None,
+                    is_recovery: last == Some(event.history),
+                    created_s: event.time,
+                    started_s: None,
                     last_s: event.time,
                     evaluated_s: event.time,
                     step: *from_step,
-                    meeting_s: 0.0,
+                    rendezvous_s: 0.0,
                     lost_s: None,
                 });
             }
             What::Step {
                 step, generation, ..
-            } => self.step(*step, *generation, event),
+            } => self.record_step(*step, *generation, event),
             What::Evaluated { step, .. } => {
                 let mut worlds = self.worlds.iter_mut().rev();
-                let world = worlds.find(|world| world.step == *step && world.begun_s.is_some());
+                let world = worlds.find(|world| world.step == *step && world.started_s.is_some());
                 if let Some(world) = world {
                     world.evaluated_s = world.evaluated_s.max(event.time);
                 }
@@ -145,11 +145,11 @@ impl Goodput {
                 }
             }
             What::Checkpoint { step, .. } => {
-                let above = self.steps.split_off(&(step + 1));
-                let below = std::mem::replace(&mut self.steps, above);
+                let later_steps = self.steps.split_off(&(step + 1));
+                let earlier_steps = std::mem::replace(&mut self.steps, later_steps);
                 add(
-                    self.settled.entry(*step).or_default(),
-                    below.into_values().fold(RankTime::default(), sum),
+                    self.checkpointed.entry(*step).or_default(),
+                    earlier_steps.into_values().fold(RankTime::default(), sum),
                 );
             }
             What::Finished { state, step, .. } => self.finish(event.time, state, *step),
@@ -162,15 +162,15 @@ impl Goodput {
     }
 
     /// Ends the job at `step`, the step of its last checkpoint. All later steps are discarded.
-    pub(crate) fn finish(&mut self, at_s: f64, state: &str, step: u64) {
+    pub(crate) fn finish(&mut self, time_s: f64, state: &str, step: u64) {
         self.discard_after(step);
-        self.end = Some(End {
-            at_s,
+        self.end = Some(JobEnd {
+            time_s,
             is_clean: state != "failed",
         });
     }
 
-    fn step(&mut self, step: u64, generation: u64, event: &Event) {
+    fn record_step(&mut self, step: u64, generation: u64, event: &Event) {
         let What::Step {
             wall_ms,
             contribute_ms,
@@ -198,23 +198,23 @@ impl Goodput {
         };
         let wall_s = seconds(*wall_ms);
         let size = world.size;
-        let mut left_s = wall_s;
-        let mut part = |ms: f64| {
-            let part_s = seconds(ms).min(left_s);
-            left_s -= part_s;
+        let mut remaining_s = wall_s;
+        let mut charge = |ms: f64| {
+            let part_s = seconds(ms).min(remaining_s);
+            remaining_s -= part_s;
             part_s * size
         };
         let mut time = RankTime {
-            waiting_for_checkpoint_s: part(*checkpoint_ms),
-            data_s: part(*data_ms),
+            waiting_for_checkpoint_s: charge(*checkpoint_ms),
+            data_s: charge(*data_ms),
             ..RankTime::default()
         };
-        if world.begun_s.is_none() {
-            world.begun_s = Some(event.time - wall_s);
+        if world.started_s.is_none() {
+            world.started_s = Some(event.time - wall_s);
             let busy_ms = contribute_ms + reduce_ms + update_ms + evaluate_ms + checkpoint_ms;
-            world.meeting_s = part(wall_ms - busy_ms);
+            world.rendezvous_s = charge(wall_ms - busy_ms);
         }
-        time.useful_s = left_s * size;
+        time.useful_s = remaining_s * size;
         world.last_s = world.last_s.max(event.time);
         world.step = step;
         self.steps.insert(step, time);
@@ -222,27 +222,30 @@ impl Goodput {
 
     fn discard_after(&mut self, step: u64) {
         let steps = self.steps.split_off(&(step + 1)).into_values();
-        let settled = self.settled.split_off(&(step + 1)).into_values();
-        self.void_s += steps.chain(settled).map(|time| time.total_s()).sum::<f64>();
+        let checkpointed = self.checkpointed.split_off(&(step + 1)).into_values();
+        self.discarded_s += steps
+            .chain(checkpointed)
+            .map(|time| time.total_s())
+            .sum::<f64>();
     }
 
     /// Returns the time breakdown. `status` is used only while the job has not ended.
     pub(crate) fn rank_time(&self, status: LiveStatus) -> RankTime {
-        let end_s = self.end.map_or(status.now_s, |end| end.at_s);
-        let steps = self.steps.values().chain(self.settled.values());
+        let end_s = self.end.map_or(status.now_s, |end| end.time_s);
+        let steps = self.steps.values().chain(self.checkpointed.values());
         let mut time = steps.copied().fold(RankTime::default(), sum);
-        time.healing_s += self.void_s;
+        time.healing_s += self.discarded_s;
         let (queued_until_s, size) = match self.worlds.first() {
-            Some(first) => (first.made_s, first.size),
-            None => (end_s, f64::from(status.wanted)),
+            Some(first) => (first.created_s, first.size),
+            None => (end_s, f64::from(status.min_ranks)),
         };
         time.queued_s = (queued_until_s - self.submitted_s).max(0.0) * size;
         for (index, world) in self.worlds.iter().enumerate() {
             let next = self.worlds.get(index + 1);
-            let until_s = next.map_or(end_s, |next| next.made_s);
-            let is_newest = next.is_none() && self.end.is_none();
-            let closed_s = if is_newest { status.closed_s } else { None };
-            world.add_rest(&mut time, until_s, next, closed_s, self.end);
+            let until_s = next.map_or(end_s, |next| next.created_s);
+            let is_current = next.is_none() && self.end.is_none();
+            let closed_s = if is_current { status.closed_s } else { None };
+            world.add_non_step_time(&mut time, until_s, next, closed_s, self.end);
         }
         time
     }
@@ -250,13 +253,13 @@ impl Goodput {
 
 impl WorldTime {
     /// Adds the time outside of steps: parts 1, 3 and 4 of the diagram in the module docs.
-    fn add_rest(
+    fn add_non_step_time(
         &self,
         time: &mut RankTime,
         until_s: f64,
         next: Option<&WorldTime>,
         closed_s: Option<f64>,
-        end: Option<End>,
+        end: Option<JobEnd>,
     ) {
         let lost_s = [self.lost_s, closed_s]
             .into_iter()
@@ -268,51 +271,51 @@ impl WorldTime {
         } else {
             lost_s.unwrap_or(self.evaluated_s)
         };
-        let (from_s, start_s) = match self.begun_s {
-            Some(begun_s) => (self.last_s, (begun_s - self.made_s).max(0.0)),
+        let (from_s, start_s) = match self.started_s {
+            Some(started_s) => (self.last_s, (started_s - self.created_s).max(0.0)),
             None => {
-                let stop_s = stop_s.clamp(self.made_s, until_s.max(self.made_s));
-                (stop_s, stop_s - self.made_s)
+                let stop_s = stop_s.clamp(self.created_s, until_s.max(self.created_s));
+                (stop_s, stop_s - self.created_s)
             }
         };
-        let start = if self.recovers {
+        let startup_bucket = if self.is_recovery {
             &mut time.healing_s
         } else {
             &mut time.waiting_for_world_s
         };
-        *start += start_s * self.size + self.meeting_s;
+        *startup_bucket += start_s * self.size + self.rendezvous_s;
         let until_s = until_s.max(from_s);
         let stop_s = stop_s.clamp(from_s, until_s);
-        let is_void = next.is_some_and(|next| next.history != self.history);
-        let interrupted = if is_void {
+        let is_discarded = next.is_some_and(|next| next.history != self.history);
+        let interrupted_bucket = if is_discarded {
             &mut time.healing_s
         } else {
             &mut time.useful_s
         };
-        *interrupted += (stop_s - from_s) * self.size;
+        *interrupted_bucket += (stop_s - from_s) * self.size;
         let ends_cleanly =
             next.is_none() && lost_s.is_none() && end.is_some_and(|end| end.is_clean);
-        let rest = if ends_cleanly && self.begun_s.is_some() {
+        let tail_bucket = if ends_cleanly && self.started_s.is_some() {
             &mut time.waiting_for_checkpoint_s
         } else {
             &mut time.waiting_for_world_s
         };
-        *rest += (until_s - stop_s) * self.size;
+        *tail_bucket += (until_s - stop_s) * self.size;
     }
 }
 
-fn sum(mut one: RankTime, other: RankTime) -> RankTime {
-    add(&mut one, other);
-    one
+fn sum(mut total: RankTime, other: RankTime) -> RankTime {
+    add(&mut total, other);
+    total
 }
 
-fn add(to: &mut RankTime, more: RankTime) {
-    to.useful_s += more.useful_s;
-    to.healing_s += more.healing_s;
-    to.waiting_for_world_s += more.waiting_for_world_s;
-    to.waiting_for_checkpoint_s += more.waiting_for_checkpoint_s;
-    to.data_s += more.data_s;
-    to.queued_s += more.queued_s;
+fn add(total: &mut RankTime, other: RankTime) {
+    total.useful_s += other.useful_s;
+    total.healing_s += other.healing_s;
+    total.waiting_for_world_s += other.waiting_for_world_s;
+    total.waiting_for_checkpoint_s += other.waiting_for_checkpoint_s;
+    total.data_s += other.data_s;
+    total.queued_s += other.queued_s;
 }
 
 #[cfg(test)]

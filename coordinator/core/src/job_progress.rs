@@ -157,7 +157,7 @@ impl JobProgress {
     }
 
     /// Converts the progress to its snapshot message.
-    pub(crate) fn to_wire(&self) -> v1::Account {
+    pub(crate) fn to_proto(&self) -> v1::Account {
         let ranks = self.ranks.iter();
         let committed = self.committed.iter();
         v1::Account {
@@ -190,18 +190,18 @@ impl JobProgress {
             num_events: self.num_events,
             num_bytes: self.num_bytes,
             first_event: self.first_event,
-            books: Some(self.goodput.to_wire()),
+            books: Some(self.goodput.to_proto()),
         }
     }
 
     /// Restores the progress from its snapshot message.
-    pub(crate) fn of_wire(progress: v1::Account) -> Self {
+    pub(crate) fn from_proto(progress: v1::Account) -> Self {
         let ranks = progress.ranks.into_iter();
         let committed = progress.committed.into_iter();
         Self {
             submitted_s: progress.submitted_s,
             steps_run: progress.steps_run,
-            goodput: Goodput::of_wire(progress.books.unwrap_or_default()),
+            goodput: Goodput::from_proto(progress.books.unwrap_or_default()),
             skipped: progress.skipped.into_iter().collect(),
             history: progress.history,
             step: progress.step,
@@ -214,7 +214,12 @@ impl JobProgress {
             reached: progress.reached,
             worlds: progress.worlds,
             committed: committed
-                .map(|one| ((one.history, one.step), one.manifest_hash))
+                .map(|checkpoint| {
+                    (
+                        (checkpoint.history, checkpoint.step),
+                        checkpoint.manifest_hash,
+                    )
+                })
                 .collect(),
             num_events: progress.num_events,
             num_bytes: progress.num_bytes,

@@ -43,4 +43,4 @@ pub use links::Session;
 pub use members::{Member, Members};
 pub use muster_consensus as consensus;
 pub use snapshot::{Snapshot, Taken};
-pub use view::Rival;
+pub use view::NameConflict;

@@ -44,20 +44,25 @@ pub(crate) struct Link {
     pub is_leaving: bool,
     /// Whether the worker's ranks can read the job specs that this build assigns. A worker running
     /// an older build keeps its current ranks, but gets no new ones until it is restarted.
-    pub reads_jobs: bool,
+    pub supports_job_spec: bool,
     /// The machine utilization that the worker last reported.
     pub machine: Option<v1::MachineUse>,
     pub sent: BTreeMap<ProcessKey, SentOrders>,
 }
 
 impl Link {
-    pub(crate) fn new(worker: WorkerName, node: Node, reads_jobs: bool, now_ms: u64) -> Self {
+    pub(crate) fn new(
+        worker: WorkerName,
+        node: Node,
+        supports_job_spec: bool,
+        now_ms: u64,
+    ) -> Self {
         Self {
             worker,
             node,
             last_seen_ms: now_ms,
             is_leaving: false,
-            reads_jobs,
+            supports_job_spec,
             machine: None,
             sent: BTreeMap::new(),
         }
@@ -105,13 +110,13 @@ impl Links {
     }
 
     /// Returns a worker's stream.
-    pub(crate) fn of(&self, worker: &WorkerName) -> Option<(Session, &Link)> {
+    pub(crate) fn get_by_worker(&self, worker: &WorkerName) -> Option<(Session, &Link)> {
         let session = *self.by_worker.get(worker)?;
         Some((session, self.by_session.get(&session)?))
     }
 
     /// Returns a worker's stream if the worker still has the given incarnation.
-    pub(crate) fn of_incarnation(
+    pub(crate) fn get_for_incarnation(
         &mut self,
         worker: &WorkerName,
         incarnation: Incarnation,

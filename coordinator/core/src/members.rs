@@ -21,14 +21,14 @@ pub struct Member {
 /// The members, and the highest ID ever assigned.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    all: BTreeMap<ReplicaId, Member>,
-    newest: u64,
+    by_id: BTreeMap<ReplicaId, Member>,
+    highest_id: u64,
 }
 
 impl Members {
     /// Creates the founding members of a group.
     #[must_use]
-    pub fn founders(addresses: &BTreeMap<ReplicaId, String>) -> Self {
+    pub fn from_addresses(addresses: &BTreeMap<ReplicaId, String>) -> Self {
         let mut members = Self::default();
         for (id, address) in addresses {
             members.add(*id, address.clone());
@@ -38,59 +38,61 @@ impl Members {
 
     /// Iterates over the members in ID order.
     pub fn iter(&self) -> impl Iterator<Item = (ReplicaId, &Member)> {
-        self.all.iter().map(|(id, member)| (*id, member))
+        self.by_id.iter().map(|(id, member)| (*id, member))
     }
 
     /// Returns the member with this ID, if any.
     #[must_use]
     pub fn get(&self, id: ReplicaId) -> Option<&Member> {
-        self.all.get(&id)
+        self.by_id.get(&id)
     }
 
     /// Returns the highest ID ever assigned to a member.
     #[must_use]
     pub fn newest(&self) -> u64 {
-        self.newest
+        self.highest_id
     }
 
     pub(crate) fn add(&mut self, id: ReplicaId, address: String) {
-        self.newest = self.newest.max(id.0);
+        self.highest_id = self.highest_id.max(id.0);
         let store_id = None;
-        self.all.insert(id, Member { address, store_id });
+        self.by_id.insert(id, Member { address, store_id });
     }
 
     /// Sets the address of a replica, even if it is not a known member.
     pub(crate) fn set_address(&mut self, id: ReplicaId, address: String) {
-        self.all.entry(id).or_default().address = address;
+        self.by_id.entry(id).or_default().address = address;
     }
 
     /// Removes the replicas that are not in `membership`.
     pub(crate) fn retain(&mut self, membership: &Membership) {
-        self.all.retain(|id, _| membership.has(*id));
+        self.by_id.retain(|id, _| membership.has(*id));
     }
 
     /// Applies a member's announcement. The disk ID never changes once it is set.
-    pub(crate) fn seen(&mut self, seen: v1::Member) {
-        let store_id = seen.store_id.try_into().ok();
-        if let Some(member) = self.all.get_mut(&ReplicaId(seen.id)) {
-            member.address = seen.address;
+    pub(crate) fn apply_announcement(&mut self, announcement: v1::Member) {
+        let store_id = announcement.store_id.try_into().ok();
+        if let Some(member) = self.by_id.get_mut(&ReplicaId(announcement.id)) {
+            member.address = announcement.address;
             member.store_id = member.store_id.or(store_id);
         }
     }
 
-    pub(crate) fn to_wire(&self) -> Vec<v1::Member> {
-        self.iter().map(|(id, member)| wire(id, member)).collect()
+    pub(crate) fn to_proto(&self) -> Vec<v1::Member> {
+        self.iter()
+            .map(|(id, member)| member_to_proto(id, member))
+            .collect()
     }
 
-    pub(crate) fn of_wire(members: Vec<v1::Member>, newest: u64) -> Self {
+    pub(crate) fn from_proto(members: Vec<v1::Member>, highest_id: u64) -> Self {
         let member = |member: v1::Member| {
             let store_id = member.store_id.try_into().ok();
             let address = member.address;
             (ReplicaId(member.id), Member { address, store_id })
         };
         Self {
-            all: members.into_iter().map(member).collect(),
-            newest,
+            by_id: members.into_iter().map(member).collect(),
+            highest_id,
         }
     }
 }
@@ -105,7 +107,7 @@ pub fn is_wildcard_address(address: &str) -> bool {
 
 /// Converts a member to its protobuf message.
 #[must_use]
-pub fn wire(id: ReplicaId, member: &Member) -> v1::Member {
+pub fn member_to_proto(id: ReplicaId, member: &Member) -> v1::Member {
     v1::Member {
         id: id.0,
         address: member.address.clone(),

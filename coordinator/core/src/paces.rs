@@ -10,10 +10,10 @@ use muster_cluster::state::World;
 use muster_proto::v1;
 
 /// The number of recent steps that the medians cover.
-const NUM_STEPS: usize = 16;
+const WINDOW_STEPS: usize = 16;
 
 /// The interval between straggler checks, in milliseconds of step time.
-const CHECK_EVERY_MS: f64 = 5_000.0;
+const CHECK_INTERVAL_MS: f64 = 5_000.0;
 
 /// The number of checks in a minute, and how many of them must find a rank slow before it is
 /// reported. This ignores machines that are only briefly busy.
@@ -25,19 +25,19 @@ const NUM_SLOW_CHECKS: usize = 10;
 struct Window(VecDeque<u32>);
 
 impl Window {
-    fn push(&mut self, number: u32) {
-        self.0.push_back(number);
-        if self.0.len() > NUM_STEPS {
+    fn push(&mut self, value: u32) {
+        self.0.push_back(value);
+        if self.0.len() > WINDOW_STEPS {
             self.0.pop_front();
         }
     }
 
     /// Returns the lower median, or 0 if the window is empty.
     fn median(&self) -> u32 {
-        let mut numbers: Vec<u32> = self.0.iter().copied().collect();
-        numbers.sort_unstable();
-        let middle = numbers.len().saturating_sub(1) / 2;
-        numbers.get(middle).copied().unwrap_or_default()
+        let mut values: Vec<u32> = self.0.iter().copied().collect();
+        values.sort_unstable();
+        let middle = values.len().saturating_sub(1) / 2;
+        values.get(middle).copied().unwrap_or_default()
     }
 }
 
@@ -67,7 +67,7 @@ impl Paces {
         if applied.paces.len() != world.ranks.len() {
             return;
         }
-        self.steps.push(micros(applied.wall_ms));
+        self.steps.push(ms_to_us(applied.wall_ms));
         speed.step_us = self.steps.median();
         speed.num_steps = speed.num_steps.saturating_add(1);
         let ranks = (0u32..).zip(&world.ranks).zip(&applied.paces);
@@ -80,7 +80,9 @@ impl Paces {
             if pace.update_us > 0 {
                 durations.updating.push(pace.update_us);
             }
-            durations.reducing.push(awaited_us(rank, &applied.paces));
+            durations
+                .reducing
+                .push(mean_wait_caused_us(rank, &applied.paces));
             let pace = Pace {
                 computing_us: durations.computing.median(),
                 reducing_us: durations.reducing.median(),
@@ -89,13 +91,13 @@ impl Paces {
             speed.paces.insert(placement.process, pace);
         }
         self.since_check_ms += applied.wall_ms.max(0.0);
-        if self.since_check_ms >= CHECK_EVERY_MS && self.steps.0.len() == NUM_STEPS {
+        if self.since_check_ms >= CHECK_INTERVAL_MS && self.steps.0.len() == WINDOW_STEPS {
             self.since_check_ms = 0.0;
-            self.check(world, speed);
+            self.check_stragglers(world, speed);
         }
     }
 
-    fn check(&mut self, world: &World, speed: &Speed) {
+    fn check_stragglers(&mut self, world: &World, speed: &Speed) {
         let slow = plan::slow(world, speed);
         for (rank, placement) in (0u32..).map(RankId).zip(&world.ranks) {
             let checks = self.checks.entry(placement.process).or_default();
@@ -111,7 +113,7 @@ impl Paces {
     pub(crate) fn slow(&self, process: ProcessId) -> Option<Slow> {
         let checks = self.checks.get(&process)?;
         let activities = [Activity::Computing, Activity::Reducing, Activity::Updating];
-        let lasting = activities.into_iter().filter_map(|activity| {
+        let persistent = activities.into_iter().filter_map(|activity| {
             let slow = checks.iter().flatten();
             let slow = slow.filter(|slow| slow.activity == activity);
             let mut percents: Vec<u32> = slow.map(|slow| slow.percent).collect();
@@ -119,11 +121,11 @@ impl Paces {
             let percent = *percents.get(percents.len() / 2)?;
             (percents.len() >= NUM_SLOW_CHECKS).then_some(Slow { activity, percent })
         });
-        lasting.max_by_key(|slow| slow.percent)
+        persistent.max_by_key(|slow| slow.percent)
     }
 
     /// Returns the timings to carry into the next world, keeping only that world's processes.
-    pub(crate) fn follow(mut self, world: &World) -> Self {
+    pub(crate) fn for_next_world(mut self, world: &World) -> Self {
         self.by_process.retain(|process, _| world.has(*process));
         self.checks.retain(|process, _| world.has(*process));
         Self {
@@ -136,7 +138,7 @@ impl Paces {
 }
 
 /// Returns the mean time that the other ranks waited for this rank during gradient reduction.
-fn awaited_us(rank: u32, paces: &[v1::RankPace]) -> u32 {
+fn mean_wait_caused_us(rank: u32, paces: &[v1::RankPace]) -> u32 {
     let others = (0u32..).zip(paces).filter(|(other, _)| *other != rank);
     let (mut sum, mut count) = (0u64, 0u64);
     for (_, pace) in others {
@@ -154,7 +156,7 @@ fn awaited_us(rank: u32, paces: &[v1::RankPace]) -> u32 {
     clippy::cast_sign_loss,
     reason = "the cast saturates, and times above an hour need not be exact"
 )]
-fn micros(ms: f64) -> u32 {
+fn ms_to_us(ms: f64) -> u32 {
     (ms * 1000.0) as u32
 }
 
@@ -195,11 +197,11 @@ mod tests {
     fn step(ranks: &[(u32, u32, u32)]) -> v1::StepApplied {
         let paces = ranks
             .iter()
-            .map(|(shard_us, awaited, awaited_us)| v1::RankPace {
+            .map(|(shard_us, waited_for, wait_us)| v1::RankPace {
                 shard_us: *shard_us,
                 update_us: 50,
-                awaited: *awaited,
-                awaited_us: *awaited_us,
+                awaited: *waited_for,
+                awaited_us: *wait_us,
             });
         v1::StepApplied {
             wall_ms: 2.0,
@@ -211,8 +213,8 @@ mod tests {
     #[test]
     fn median_ignores_one_slow_step_but_tracks_a_lasting_change() {
         let (world, mut paces, mut speed) = (world(&[1, 2, 3]), Paces::default(), Speed::default());
-        for number in 0..20 {
-            let second = if number == 10 { 90_000 } else { 200 };
+        for index in 0..20 {
+            let second = if index == 10 { 90_000 } else { 200 };
             let step = step(&[(100, 1, 40), (second, 0, 0), (100, 1, 20)]);
             paces.record(&world, &step, &mut speed);
         }
@@ -235,7 +237,7 @@ mod tests {
     }
 
     /// Records `seconds` of steps in which the second rank takes `shard_us` per shard.
-    fn run(paces: &mut Paces, speed: &mut Speed, seconds: u32, shard_us: u32) {
+    fn record_steps(paces: &mut Paces, speed: &mut Speed, seconds: u32, shard_us: u32) {
         let world = world(&[1, 2, 3]);
         for _ in 0..seconds * 10 {
             let applied = v1::StepApplied {
@@ -249,14 +251,14 @@ mod tests {
     #[test]
     fn rank_is_reported_slow_after_a_minute() {
         let (mut paces, mut speed) = (Paces::default(), Speed::default());
-        run(&mut paces, &mut speed, 60, 10_000);
+        record_steps(&mut paces, &mut speed, 60, 10_000);
         // The second rank's machine is busy for a few seconds.
-        run(&mut paces, &mut speed, 8, 800_000);
-        run(&mut paces, &mut speed, 12, 10_000);
+        record_steps(&mut paces, &mut speed, 8, 800_000);
+        record_steps(&mut paces, &mut speed, 12, 10_000);
         assert_eq!(paces.slow(ProcessId(2)), None);
-        run(&mut paces, &mut speed, 45, 30_000);
+        record_steps(&mut paces, &mut speed, 45, 30_000);
         assert_eq!(paces.slow(ProcessId(2)), None, "not slow for long enough");
-        run(&mut paces, &mut speed, 15, 30_000);
+        record_steps(&mut paces, &mut speed, 15, 30_000);
         let slow = Slow {
             activity: Activity::Computing,
             percent: 300,
@@ -264,9 +266,9 @@ mod tests {
         assert_eq!(paces.slow(ProcessId(2)), Some(slow));
         assert_eq!(paces.slow(ProcessId(1)), None);
         // The rank stays slow across a world change, until it is as fast as the others.
-        let mut paces = paces.follow(&world(&[1, 2]));
+        let mut paces = paces.for_next_world(&world(&[1, 2]));
         assert_eq!(paces.slow(ProcessId(2)), Some(slow));
-        run(&mut paces, &mut speed, 20, 10_000);
+        record_steps(&mut paces, &mut speed, 20, 10_000);
         assert_eq!(paces.slow(ProcessId(2)), None);
     }
 

@@ -1,6 +1,6 @@
-//! The leader's observations of each job's latest world: which ranks are running, listening or
-//! done, and which checkpoint files they wrote. This state is not replicated. A new leader rebuilds
-//! it from the workers' hello messages.
+//! The leader's observations of each job's latest world (its current set of ranks): which ranks are
+//! running, listening or done, and which checkpoint files they wrote. This state is not replicated.
+//! A new leader rebuilds it from the workers' hello messages.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ pub struct WorldWatch {
     pub arrangement: Option<v1::Arrangement>,
     /// Hosts on which a process failed for a machine-specific reason after its world had run steps,
     /// so the failure may be transient. The value is the generation and step of the failure.
-    pub possibly_unable: BTreeMap<String, (Generation, Step)>,
+    pub suspect_hosts: BTreeMap<String, (Generation, Step)>,
 }
 
 impl WorldWatch {
@@ -68,13 +68,13 @@ impl WorldWatch {
     /// Returns the watch for the next world. If that world recovers from this one, the processes
     /// keep running, so the observations of them and of their checkpoints are kept.
     #[must_use]
-    pub fn follow(mut self, last: Option<&World>, world: &World, now_ms: u64) -> Self {
+    pub fn for_next_world(mut self, previous: Option<&World>, world: &World, now_ms: u64) -> Self {
         self.following.retain(|process, _| !world.has(*process));
-        let watch = self.watch.follow(last, world, now_ms);
+        let watch = self.watch.follow(previous, world, now_ms);
         if world.finish.is_none() {
             return Self {
                 watch,
-                possibly_unable: self.possibly_unable,
+                suspect_hosts: self.suspect_hosts,
                 ..Self::default()
             };
         }
@@ -86,37 +86,37 @@ impl WorldWatch {
             parts: self.parts,
             failed: self.failed,
             failed_program: self.failed_program,
-            paces: self.paces.follow(world),
-            possibly_unable: self.possibly_unable,
+            paces: self.paces.for_next_world(world),
+            suspect_hosts: self.suspect_hosts,
             ..Self::default()
         }
     }
 
     /// Records that a process exited or could not start for a reason that would also affect the
     /// next process on its machine. The failure may be transient if the world had run steps, and so
-    /// may a second failure much later. It is permanent if it `repeats` the previous process's
-    /// failure and neither process took part in a step.
-    pub fn cannot_run_on(&mut self, host: &str, why: String, repeats: bool) {
+    /// may a second failure much later. It is permanent if `is_repeat` is set: the previous
+    /// process failed in the same way, and neither took part in a step.
+    pub fn record_host_failure(&mut self, host: &str, reason: String, is_repeat: bool) {
         let generation = self.watch.generation;
         let step = self.watch.applied.unwrap_or_default();
-        let known = self.possibly_unable.get(host);
-        let may_be_transient = known.is_none_or(|(world, before)| {
-            let is_far = step.0 >= before.0.saturating_add(UNRELATED_AFTER_STEPS);
-            !repeats && (*world == generation || is_far)
+        let last_failure = self.suspect_hosts.get(host);
+        let may_be_transient = last_failure.is_none_or(|(failed_generation, failed_step)| {
+            let is_unrelated = step.0 >= failed_step.0.saturating_add(UNRELATED_AFTER_STEPS);
+            !is_repeat && (*failed_generation == generation || is_unrelated)
         });
         if self.watch.progressed && may_be_transient {
-            self.possibly_unable
+            self.suspect_hosts
                 .insert(host.to_owned(), (generation, step));
         } else {
-            self.watch.unable.insert(host.to_owned(), why);
+            self.watch.unable.insert(host.to_owned(), reason);
         }
     }
 
     /// Clears a host's failures after a worker restarts on it, because the user may have fixed the
     /// problem.
-    pub fn may_run_on(&mut self, host: &str) {
+    pub fn clear_host_failures(&mut self, host: &str) {
         self.watch.unable.remove(host);
-        self.possibly_unable.remove(host);
+        self.suspect_hosts.remove(host);
     }
 
     /// Whether any rank of the world has, or may have, the job's state.
@@ -132,7 +132,7 @@ impl WorldWatch {
 
     /// Returns the user-facing name of a rank's state.
     #[must_use]
-    pub fn state_of(&self, rank: RankId, process: ProcessId) -> &'static str {
+    pub fn rank_state_name(&self, rank: RankId, process: ProcessId) -> &'static str {
         if self.watch.gone.contains_key(&rank) {
             "gone"
         } else if self.done.contains_key(&process) {
@@ -152,7 +152,7 @@ impl WorldWatch {
 
     /// Returns the user-facing name of a standby's state.
     #[must_use]
-    pub fn state_of_standby(&self, process: ProcessId) -> &'static str {
+    pub fn standby_state_name(&self, process: ProcessId) -> &'static str {
         let following = self.following.get(&process);
         match self.watch.standbys.get(&process) {
             Some(Standby::Gone(_)) => "gone",
@@ -180,7 +180,8 @@ impl WorldWatch {
     #[must_use]
     pub fn cannot_have_started(&self, world: &World) -> bool {
         let mut processes = world.ranks.iter().map(|rank| rank.process);
-        let is_starting = |one| self.pids.contains_key(&one) && !self.addresses.contains_key(&one);
+        let is_starting =
+            |process| self.pids.contains_key(&process) && !self.addresses.contains_key(&process);
         world.finish.is_none() && processes.any(is_starting)
     }
 
@@ -188,7 +189,12 @@ impl WorldWatch {
     /// lower IDs. Standbys with higher IDs connect to it instead. Returns `None` until all ranks
     /// are listening.
     #[must_use]
-    pub fn to_follow(&self, process: ProcessId, job: &Job, world: &World) -> Option<v1::Follow> {
+    pub fn follow_targets(
+        &self,
+        process: ProcessId,
+        job: &Job,
+        world: &World,
+    ) -> Option<v1::Follow> {
         let feed = |process: &ProcessId| {
             let ready = self.addresses.get(process)?;
             Some(v1::Feed {
@@ -215,15 +221,15 @@ impl WorldWatch {
 
     /// Records a standby's progress report.
     pub fn record_following(&mut self, process: ProcessId, following: v1::Following) {
-        let seen = match following.step {
+        let standby = match following.step {
             None => Standby::Ready,
             Some(_) => Standby::Follows {
                 reached: following.reached.iter().copied().map(ProcessId).collect(),
             },
         };
-        let known = self.watch.standbys.get(&process);
-        if !matches!(known, Some(Standby::Gone(_))) {
-            self.watch.standbys.insert(process, seen);
+        let current = self.watch.standbys.get(&process);
+        if !matches!(current, Some(Standby::Gone(_))) {
+            self.watch.standbys.insert(process, standby);
             self.following.insert(process, following);
         }
     }
@@ -241,13 +247,13 @@ impl WorldWatch {
         let holdings = closed.holdings.unwrap_or_default();
         let program_exit_code = closed.program_exit_code;
         // The reason for a pause applies to the whole world, so it does not name the rank.
-        let why = if closed.paused {
+        let reason = if closed.paused {
             closed.reason
         } else {
             format!("rank {rank}: {}", closed.reason)
         };
         let closed = Closed {
-            why,
+            why: reason,
             paused: closed.paused,
             lost: closed.lost.into_iter().map(RankId).collect(),
             suspects: closed.suspects.into_iter().map(RankId).collect(),
@@ -266,7 +272,7 @@ impl WorldWatch {
 
     /// Records the arrangement that the ranks of a partitioned model agreed on. Returns whether it
     /// changed.
-    pub fn arranged(&mut self, arrangement: &v1::Arrangement) -> bool {
+    pub fn record_arrangement(&mut self, arrangement: &v1::Arrangement) -> bool {
         let shards = |field: &v1::Field| {
             Run::new(field.shards_start.min(field.shards_end), field.shards_end)
         };
@@ -279,7 +285,7 @@ impl WorldWatch {
     }
 
     /// Forgets a process that has left the job.
-    pub fn forget(&mut self, process: ProcessId) {
+    pub fn remove_process(&mut self, process: ProcessId) {
         self.watch.standbys.remove(&process);
         self.addresses.remove(&process);
         self.following.remove(&process);
@@ -294,25 +300,25 @@ impl WorldWatch {
     pub fn record_part(&mut self, part: v1::CheckpointPart) -> Result<(), String> {
         let step = Step(part.step);
         let parts = self.parts.entry(step).or_default();
-        let disagree = |what: &str, one: &str, other: &str| {
+        let disagree = |subject: &str, left: &str, right: &str| {
             Err(format!(
-                "the ranks disagree on the state after step {step}: {what} {one} and {other}"
+                "the ranks disagree on the state after step {step}: {subject} {left} and {right}"
             ))
         };
-        for known in parts.iter() {
+        for existing in parts.iter() {
             // The hash is empty if the rank did not copy any parameters.
-            let hashes = [&known.arena_hash, &part.arena_hash];
+            let hashes = [&existing.arena_hash, &part.arena_hash];
             if hashes.iter().all(|hash| !hash.is_empty()) && hashes[0] != hashes[1] {
                 return disagree("parameter hashes", hashes[0], hashes[1]);
             }
-            if known.trace != part.trace {
-                return disagree("trace", &known.trace, &part.trace);
+            if existing.trace != part.trace {
+                return disagree("trace", &existing.trace, &part.trace);
             }
             for (segment, digest) in &part.segment_digests {
-                let other = known.segment_digests.get(segment);
+                let other = existing.segment_digests.get(segment);
                 if other.is_some_and(|other| other != digest) {
-                    let what = format!("segment {segment} of the optimizer state in");
-                    return disagree(&what, &known.folder, &part.folder);
+                    let subject = format!("segment {segment} of the optimizer state in");
+                    return disagree(&subject, &existing.folder, &part.folder);
                 }
             }
         }
@@ -321,7 +327,7 @@ impl WorldWatch {
         if part.file.is_some()
             && parts
                 .iter()
-                .all(|known| content_of(known) != content_of(&part))
+                .all(|existing| file_stem(existing) != file_stem(&part))
         {
             parts.push(part);
         }
@@ -339,10 +345,10 @@ impl WorldWatch {
         };
         let mut complete = self.parts.values().filter(|parts| is_complete(parts));
         let (parts, optimizer_hash) =
-            complete.find_map(|parts| Some((parts, optimizer_hash_of(parts)?)))?;
+            complete.find_map(|parts| Some((parts, optimizer_hash_from_parts(parts)?)))?;
         let first = parts.first()?;
-        let mut arenas = parts.iter().map(|part| &part.arena_hash);
-        let arena_hash = arenas.find(|hash| !hash.is_empty())?.clone();
+        let mut arena_hashes = parts.iter().map(|part| &part.arena_hash);
+        let arena_hash = arena_hashes.find(|hash| !hash.is_empty())?.clone();
         let mut files: Vec<FileRef> = parts
             .iter()
             .filter_map(|part| part.file.clone())
@@ -376,13 +382,13 @@ impl WorldWatch {
     ///
     /// # Errors
     /// Returns an error if the ranks finished in different states.
-    pub fn end(&self, size: usize) -> Option<Result<v1::Done, String>> {
+    pub fn final_report(&self, size: usize) -> Option<Result<v1::Done, String>> {
         if self.done.len() != size {
             return None;
         }
-        let mut all = self.done.iter();
-        let (_, first) = all.next()?;
-        for (process, done) in all {
+        let mut reports = self.done.iter();
+        let (_, first) = reports.next()?;
+        for (process, done) in reports {
             if (
                 done.step,
                 &done.arena_hash,
@@ -406,7 +412,7 @@ impl WorldWatch {
 }
 
 /// Returns the name of a checkpoint file without its hash suffix.
-fn content_of(part: &v1::CheckpointPart) -> Option<&str> {
+fn file_stem(part: &v1::CheckpointPart) -> Option<&str> {
     let name = &part.file.as_ref()?.name;
     let hashed = name
         .strip_suffix(".safetensors")
@@ -416,7 +422,7 @@ fn content_of(part: &v1::CheckpointPart) -> Option<&str> {
 
 /// Computes the optimizer state hash from the segment digests in the file reports. Returns `None`
 /// if a digest is missing.
-fn optimizer_hash_of(parts: &[v1::CheckpointPart]) -> Option<String> {
+fn optimizer_hash_from_parts(parts: &[v1::CheckpointPart]) -> Option<String> {
     let digest = |segment: u32| {
         let mut parts = parts.iter();
         let digest = parts.find_map(|part| part.segment_digests.get(&segment))?;

@@ -11,7 +11,7 @@ use muster_cluster::state::ClusterState;
 use muster_consensus::{Mark, ReplicaId};
 use muster_proto::{convert, v1};
 
-use crate::archive::{Archive, state_of};
+use crate::archive::{Archive, job_to_proto};
 use crate::job_progress::JobProgress;
 use crate::members::Members;
 
@@ -47,32 +47,32 @@ impl Snapshot {
 
     /// Encodes the snapshot lazily in chunks, so that the whole file does not have to be in memory.
     pub fn parts(&self) -> impl Iterator<Item = Vec<u8>> {
-        let head = std::iter::once_with(|| self.head());
-        let open = self.state.jobs.iter().map(|(name, job)| v1::Snapshot {
-            jobs: vec![state_of(
+        let header = std::iter::once_with(|| self.header());
+        let open_jobs = self.state.jobs.iter().map(|(name, job)| v1::Snapshot {
+            jobs: vec![job_to_proto(
                 name,
                 job,
                 self.progress.get(name).unwrap_or(&Arc::default()),
             )],
             ..v1::Snapshot::default()
         });
-        let ended = self.archive.to_wire().map(|job| v1::Snapshot {
+        let ended_jobs = self.archive.to_proto().map(|job| v1::Snapshot {
             ended: vec![job],
             ..v1::Snapshot::default()
         });
-        let parts = head.chain(open).chain(ended);
+        let parts = header.chain(open_jobs).chain(ended_jobs);
         parts.map(|part| convert::snapshot_bytes(&part))
     }
 
     /// Returns the snapshot message without its jobs.
-    fn head(&self) -> v1::Snapshot {
+    fn header(&self) -> v1::Snapshot {
         let nodes = self.state.nodes.iter();
         let answered = self.state.answered.iter();
         let draining = self.state.draining.iter();
         v1::Snapshot {
             cluster_id: self.cluster_id.to_vec(),
             stamp_ms: self.state.stamp_ms,
-            members: self.members.to_wire(),
+            members: self.members.to_proto(),
             newest_member: self.members.newest(),
             nodes: nodes
                 .map(|(worker, node)| convert::register(worker, node))
@@ -94,7 +94,7 @@ impl Snapshot {
     pub fn decode(bytes: &[u8], resolve_job: &ResolveJob) -> Result<Self, String> {
         let mut archive = Archive::default();
         let message = convert::snapshot(bytes, |job| archive.insert_encoded(job));
-        let snapshot = message.and_then(|message| Self::of_wire(message, archive, resolve_job));
+        let snapshot = message.and_then(|message| Self::from_proto(message, archive, resolve_job));
         let snapshot = snapshot.map_err(|error| error.to_string())?;
         Ok(Self {
             num_bytes: bytes.len() as u64,
@@ -102,7 +102,7 @@ impl Snapshot {
         })
     }
 
-    fn of_wire(
+    fn from_proto(
         message: v1::Snapshot,
         archive: Archive,
         resolve_job: &ResolveJob,
@@ -122,7 +122,7 @@ impl Snapshot {
             state.answered.restore(stamp_ms, request, answer);
         }
         for mut job in message.jobs {
-            let job_progress = JobProgress::of_wire(job.account.take().unwrap_or_default());
+            let job_progress = JobProgress::from_proto(job.account.take().unwrap_or_default());
             let (name, job) = convert::job_of(job, &|submission| resolve_job(submission, None))?;
             progress.insert(name.clone(), Arc::new(job_progress));
             state.restore_job(name, job);
@@ -130,7 +130,7 @@ impl Snapshot {
         let cluster_id = message.cluster_id.try_into();
         Ok(Self {
             cluster_id: cluster_id.map_err(|_| convert::BadMessage::Missing("cluster id"))?,
-            members: Members::of_wire(message.members, message.newest_member),
+            members: Members::from_proto(message.members, message.newest_member),
             state,
             archive,
             progress,
@@ -144,7 +144,7 @@ impl Snapshot {
     pub fn in_group(self, cluster_id: [u8; 16], addresses: &BTreeMap<ReplicaId, String>) -> Self {
         Self {
             cluster_id,
-            members: Members::founders(addresses),
+            members: Members::from_addresses(addresses),
             ..self
         }
     }
@@ -152,8 +152,8 @@ impl Snapshot {
     /// Returns the size of each job's event file.
     pub fn event_bytes(&self) -> impl Iterator<Item = (&JobName, u64)> {
         let progress = self.progress.iter();
-        let open = progress.map(|(name, progress)| (name, progress.num_bytes));
-        open.chain(self.archive.event_bytes())
+        let open_jobs = progress.map(|(name, progress)| (name, progress.num_bytes));
+        open_jobs.chain(self.archive.event_bytes())
     }
 
     /// Returns the group's members and their addresses as of this snapshot.

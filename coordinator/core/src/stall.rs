@@ -19,41 +19,45 @@ pub(crate) type BusyReports = BTreeMap<ProcessId, (v1::Busy, u64)>;
 
 /// Describes a rank's activity and its duration as a sentence fragment, and returns whether the
 /// rank is waiting for others. Returns `None` if the rank is making progress or may just be slow.
-pub(crate) fn busy(
+pub(crate) fn describe_activity(
     reports: &BusyReports,
     process: ProcessId,
     (step, step_us, now_ms): (u64, u32, u64),
 ) -> Option<(String, bool)> {
-    let (busy, at) = reports.get(&process)?;
-    let ago_ms = now_ms.saturating_sub(*at);
+    let (busy, received_ms) = reports.get(&process)?;
+    let age_ms = now_ms.saturating_sub(*received_ms);
     // A rank repeats its report for as long as the activity lasts.
-    if ago_ms > REPORT_TTL_MS {
+    if age_ms > REPORT_TTL_MS {
         return None;
     }
-    let for_ms = busy.for_ms.saturating_add(ago_ms);
-    let is_long = for_ms > STALL_STEPS * u64::from(step_us) / 1000;
+    let duration_ms = busy.for_ms.saturating_add(age_ms);
+    let is_long = duration_ms > STALL_STEPS * u64::from(step_us) / 1000;
     (is_long && busy.step >= step).then(|| {
-        let seconds = for_ms / 1000;
+        let seconds = duration_ms / 1000;
         (format!("{} for {seconds} s", busy.doing), busy.waits)
     })
 }
 
 /// Explains in one sentence why the job is stalled, or returns `None` if it is not.
-pub(crate) fn why(world: &World, reports: &BusyReports, now: (u64, u32, u64)) -> Option<String> {
+pub(crate) fn explain(
+    world: &World,
+    reports: &BusyReports,
+    now: (u64, u32, u64),
+) -> Option<String> {
     let ranks = (0u32..).zip(&world.ranks);
     let ranks = ranks.map(|(rank, placement)| {
         let name = format!("rank {rank} on {}", placement.seat.worker);
-        (name, busy(reports, placement.process, now))
+        (name, describe_activity(reports, placement.process, now))
     });
     let ranks: Vec<_> = ranks.collect();
-    let waiting = ranks
+    let num_waiting = ranks
         .iter()
         .filter(|(_, busy)| matches!(busy, Some((_, true))))
         .count();
-    let culprits: Vec<String> = ranks
+    let blockers: Vec<String> = ranks
         .iter()
         .filter_map(|(name, busy)| match busy {
-            Some((doing, false)) => Some(format!("{name} {doing}")),
+            Some((activity, false)) => Some(format!("{name} {activity}")),
             _ => None,
         })
         .collect();
@@ -62,14 +66,14 @@ pub(crate) fn why(world: &World, reports: &BusyReports, now: (u64, u32, u64)) ->
         .filter(|(_, busy)| busy.is_none())
         .map(|(name, _)| name.as_str())
         .collect();
-    let others = match waiting {
+    let others = match num_waiting {
         0 => String::new(),
         1 => "; 1 other rank is waiting".to_owned(),
-        waiting => format!("; {waiting} other ranks are waiting"),
+        num_waiting => format!("; {num_waiting} other ranks are waiting"),
     };
     let next = now.0 + 1;
-    match (culprits.as_slice(), silent.as_slice()) {
-        ([], _) if waiting == 0 => None,
+    match (blockers.as_slice(), silent.as_slice()) {
+        ([], _) if num_waiting == 0 => None,
         ([], []) => Some(format!(
             "step {next} is stalled: all ranks are waiting for each other; check the \
              network between them"
@@ -78,9 +82,9 @@ pub(crate) fn why(world: &World, reports: &BusyReports, now: (u64, u32, u64)) ->
             "step {next} is stalled: {} has not finished its work{others}",
             silent.join(", ")
         )),
-        (culprits, _) => Some(format!(
+        (blockers, _) => Some(format!(
             "step {next} is stalled: {}{others}",
-            culprits.join(", ")
+            blockers.join(", ")
         )),
     }
 }
@@ -113,49 +117,58 @@ mod tests {
         }
     }
 
-    fn reports(of: &[(u64, &str, bool, u64)]) -> BusyReports {
-        let busy = of.iter().map(|(process, doing, waits, step)| {
-            let busy = v1::Busy {
-                doing: (*doing).to_owned(),
-                step: *step,
-                for_ms: 20_000,
-                waits: *waits,
-            };
-            (ProcessId(*process), (busy, 1000))
-        });
+    fn reports(activities: &[(u64, &str, bool, u64)]) -> BusyReports {
+        let busy = activities
+            .iter()
+            .map(|(process, activity, is_waiting, step)| {
+                let busy = v1::Busy {
+                    doing: (*activity).to_owned(),
+                    step: *step,
+                    for_ms: 20_000,
+                    waits: *is_waiting,
+                };
+                (ProcessId(*process), (busy, 1000))
+            });
         busy.collect()
     }
 
     #[test]
     fn reason_names_the_rank_that_blocks_the_others() {
-        let sum = "has been waiting in an all-reduce";
+        let all_reduce = "has been waiting in an all-reduce";
         let now = (7, 1000, 5000);
-        let all = reports(&[
-            (0, sum, true, 7),
+        let all_reports = reports(&[
+            (0, all_reduce, true, 7),
             (1, "has been computing shard 3", false, 7),
-            (2, sum, true, 7),
+            (2, all_reduce, true, 7),
         ]);
-        let why_now = |reports: &BusyReports| why(&world(3), reports, now);
+        let explain_now = |reports: &BusyReports| explain(&world(3), reports, now);
         assert_eq!(
-            why_now(&all).expect("the job is stalled"),
+            explain_now(&all_reports).expect("the job is stalled"),
             "step 8 is stalled: rank 1 on w1 has been computing shard 3 for 24 s; 2 other ranks \
              are waiting"
         );
-        let silent = reports(&[(0, sum, true, 7), (2, sum, true, 7)]);
+        let silent = reports(&[(0, all_reduce, true, 7), (2, all_reduce, true, 7)]);
         assert_eq!(
-            why_now(&silent).expect("the job is stalled"),
+            explain_now(&silent).expect("the job is stalled"),
             "step 8 is stalled: rank 1 on w1 has not finished its work; 2 other ranks are \
              waiting"
         );
-        let cut = reports(&[(0, sum, true, 7), (1, sum, true, 7), (2, sum, true, 7)]);
+        let partitioned = reports(&[
+            (0, all_reduce, true, 7),
+            (1, all_reduce, true, 7),
+            (2, all_reduce, true, 7),
+        ]);
         assert!(
-            why_now(&cut)
+            explain_now(&partitioned)
                 .expect("the job is stalled")
                 .contains("all ranks are waiting for each other")
         );
         // No stall if the job has advanced, or if its steps are always this slow.
-        assert_eq!(why(&world(3), &all, (8, 1000, 5000)), None);
-        assert_eq!(why(&world(3), &all, (7, 10_000_000, 5000)), None);
-        assert_eq!(why_now(&BusyReports::new()), None);
+        assert_eq!(explain(&world(3), &all_reports, (8, 1000, 5000)), None);
+        assert_eq!(
+            explain(&world(3), &all_reports, (7, 10_000_000, 5000)),
+            None
+        );
+        assert_eq!(explain_now(&BusyReports::new()), None);
     }
 }

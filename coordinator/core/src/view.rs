@@ -21,7 +21,7 @@ const RECONNECT_WINDOW_MS: u64 = 10_000;
 
 /// An existing worker that holds the name that another worker is trying to register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rival {
+pub struct NameConflict {
     /// The host that the existing worker registered with.
     pub host: String,
     /// The time of the worker's last message on the leader's monotonic clock. If its stream has
@@ -31,10 +31,10 @@ pub struct Rival {
     pub is_connected: bool,
 }
 
-impl Rival {
+impl NameConflict {
     /// Returns the error message for the worker that is refused.
     #[must_use]
-    pub fn refusal(&self, name: &str) -> String {
+    pub fn error_message(&self, name: &str) -> String {
         format!(
             "a worker named {name} is already running at {}, and worker names must be \
              unique: choose another name with --name, or stop that worker first",
@@ -49,7 +49,7 @@ impl Coordinator {
     pub fn job_view(&self, name: &str) -> Option<v1::JobView> {
         let name = JobName::new(name).ok()?;
         let (job, progress) = self.job_and_progress(&name)?;
-        Some(self.view(&name, &job, &progress))
+        Some(self.build_job_view(&name, &job, &progress))
     }
 
     /// Returns a job's ledger: which worlds ran which steps, with the hashes to verify it. Returns
@@ -85,11 +85,11 @@ impl Coordinator {
         });
         Some(v1::LedgerReply {
             worlds: job.ledger.iter().map(world).collect(),
-            manifests: self.manifests_of(&name, &job),
+            manifests: self.current_manifests(&name, &job),
             job_spec: Some(convert::job_to(&job.spec)),
             identity: job.spec.work.identity.clone(),
             history: job.history.0,
-            step: step_of(&job, &progress),
+            step: applied_steps(&job, &progress),
             outcome,
             committed: committed.collect(),
         })
@@ -99,20 +99,22 @@ impl Coordinator {
     #[must_use]
     pub fn jobs_after(&self, name: &str, limit: usize) -> (Vec<String>, bool) {
         let names = self.job_names();
-        let mut names = names.into_iter().filter(|one| one.as_str() > name);
-        let found = names.by_ref().take(limit).map(ToString::to_string);
-        (found.collect(), names.next().is_some())
+        let mut names = names
+            .into_iter()
+            .filter(|candidate| candidate.as_str() > name);
+        let page = names.by_ref().take(limit).map(ToString::to_string);
+        (page.collect(), names.next().is_some())
     }
 
     /// Returns another worker that has the same name as the connecting one and may still be
     /// running. Returns `None` if there is no such worker, or if it has been silent for longer than
     /// a reconnect takes.
     #[must_use]
-    pub fn rival_of(&self, hello: &v1::RegisterWorker, now: Now) -> Option<Rival> {
+    pub fn find_name_conflict(&self, hello: &v1::RegisterWorker, now: Now) -> Option<NameConflict> {
         let name = WorkerName::new(&hello.worker).ok()?;
         let is_other =
             |node: &Node| (node.incarnation.0, &node.host) != (hello.incarnation, &hello.host);
-        let link = self.link_of(&name);
+        let link = self.worker_link(&name);
         let (host, last_seen_ms) = if let Some(link) = link {
             is_other(&link.node).then(|| (link.node.host.clone(), link.last_seen_ms))?
         } else {
@@ -126,28 +128,30 @@ impl Coordinator {
             let since = self.silent_since_ms(&name)?;
             (node.host != hello.host).then(|| (node.host.clone(), since))?
         };
-        self.may_reconnect(last_seen_ms, now).then_some(Rival {
-            host,
-            last_seen_ms,
-            is_connected: link.is_some(),
-        })
+        self.may_reconnect(last_seen_ms, now)
+            .then_some(NameConflict {
+                host,
+                last_seen_ms,
+                is_connected: link.is_some(),
+            })
     }
 
     /// Returns a worker on another machine that has just taken this name, which happens if both
     /// connect at the same time.
-    pub(crate) fn concurrent_rival(
+    pub(crate) fn concurrent_name_conflict(
         &self,
         name: &WorkerName,
         node: &Node,
         now: Now,
-    ) -> Option<Rival> {
-        let link = self.link_of(name);
+    ) -> Option<NameConflict> {
+        let link = self.worker_link(name);
         let link = link.filter(|link| link.node.host != node.host)?;
-        self.may_reconnect(link.last_seen_ms, now).then(|| Rival {
-            host: link.node.host.clone(),
-            last_seen_ms: link.last_seen_ms,
-            is_connected: true,
-        })
+        self.may_reconnect(link.last_seen_ms, now)
+            .then(|| NameConflict {
+                host: link.node.host.clone(),
+                last_seen_ms: link.last_seen_ms,
+                is_connected: true,
+            })
     }
 
     /// Whether a worker whose last message arrived at `last_seen_ms` may still reconnect.
@@ -165,7 +169,7 @@ impl Coordinator {
         let mut jobs = self.jobs_by_worker();
         nodes
             .map(|(worker, node)| {
-                let link: Option<&Link> = self.link_of(worker);
+                let link: Option<&Link> = self.worker_link(worker);
                 let last_seen_ms = link
                     .map(|link| link.last_seen_ms)
                     .or_else(|| self.silent_since_ms(worker));
@@ -197,12 +201,12 @@ impl Coordinator {
     /// reachable ranks and those on silent workers. Returns `None` if the job does not exist or has
     /// no world.
     #[must_use]
-    pub fn reach(&self, name: &str) -> Option<(BTreeSet<Session>, v1::TellStacksReply)> {
+    pub fn reachable_ranks(&self, name: &str) -> Option<(BTreeSet<Session>, v1::TellStacksReply)> {
         let name = JobName::new(name).ok()?;
         let world = self.state().jobs.get(&name)?.world.as_ref()?;
         let (mut sessions, mut reply) = (BTreeSet::new(), v1::TellStacksReply::default());
         for (rank, placement) in (0u32..).zip(&world.ranks) {
-            match self.session_of(&placement.seat.worker) {
+            match self.worker_session(&placement.seat.worker) {
                 Some(session) => {
                     sessions.insert(session);
                     reply.ranks.push(rank);
@@ -230,13 +234,13 @@ impl Coordinator {
         jobs
     }
 
-    fn view(&self, name: &JobName, job: &Job, progress: &JobProgress) -> v1::JobView {
+    fn build_job_view(&self, name: &JobName, job: &Job, progress: &JobProgress) -> v1::JobView {
         let latest = progress.latest_step();
         let reason = match &job.phase {
             Phase::Ended(outcome) => outcome.reason.clone(),
             _ => {
-                let stall = || self.stall(name, job, progress);
-                self.wait_of(name).or_else(stall).unwrap_or_default()
+                let stall = || self.stall_reason(name, job, progress);
+                self.wait_reason(name).or_else(stall).unwrap_or_default()
             }
         };
         let outcome = match &job.phase {
@@ -249,55 +253,55 @@ impl Coordinator {
             reason,
             history: job.history.0,
             generation: job.generation.0,
-            step: step_of(job, progress),
+            step: applied_steps(job, progress),
             total_steps: latest.total_steps,
             world_size: job
                 .world
                 .as_ref()
-                .map_or(0, |world| size(world.ranks.len())),
+                .map_or(0, |world| saturating_u32(world.ranks.len())),
             workers_min: job.spec.workers.min,
             workers_max: job.spec.workers.max,
             submitted_ms: job.submitted_ms,
             loss: latest.loss,
             identity: job.spec.work.identity.clone(),
-            ranks: self.ranks(name, job, step_of(job, progress)),
+            ranks: self.rank_views(name, job, applied_steps(job, progress)),
             manifests: job.manifests.iter().map(Into::into).collect(),
-            ledger: job.ledger.iter().map(ledger).collect(),
+            ledger: job.ledger.iter().map(ledger_view).collect(),
             outcome,
             // A program that manages its own state reports no steps, so its time cannot be broken
             // down.
             rank_time: (job.spec.restarts.is_none())
                 .then(|| self.rank_time(name, job, progress).into()),
-            distrusted: distrusted(job),
-            standbys: self.standbys(name, job),
+            distrusted: distrusted_views(job),
+            standbys: self.standby_views(name, job),
             arrangement: self.arrangement(name, job).cloned(),
             owner: job.spec.owner.clone(),
             step_us: self
-                .watch_of(name, job)
+                .current_watch(name, job)
                 .map_or(0, |watch| watch.watch.speed.step_us),
         }
     }
 
     /// Returns the leader's observations of a job's current world.
-    fn watch_of(&self, name: &JobName, job: &Job) -> Option<&WorldWatch> {
+    fn current_watch(&self, name: &JobName, job: &Job) -> Option<&WorldWatch> {
         self.world_watch(name)
             .filter(|watch| watch.watch.generation == job.generation)
     }
 
     fn arrangement(&self, name: &JobName, job: &Job) -> Option<&v1::Arrangement> {
-        self.watch_of(name, job)?.arrangement.as_ref()
+        self.current_watch(name, job)?.arrangement.as_ref()
     }
 
     /// Returns the reason that a job with running ranks is stalled, if it is.
-    fn stall(&self, name: &JobName, job: &Job, progress: &JobProgress) -> Option<String> {
-        let watch = self.watch_of(name, job)?;
-        let step = step_of(job, progress);
+    fn stall_reason(&self, name: &JobName, job: &Job, progress: &JobProgress) -> Option<String> {
+        let watch = self.current_watch(name, job)?;
+        let step = applied_steps(job, progress);
         let now = (step, watch.watch.speed.step_us, self.now.monotonic_ms);
-        stall::why(job.world.as_ref()?, &watch.busy, now)
+        stall::explain(job.world.as_ref()?, &watch.busy, now)
     }
 
-    fn standbys(&self, name: &JobName, job: &Job) -> Vec<v1::StandbyView> {
-        let watch = self.watch_of(name, job);
+    fn standby_views(&self, name: &JobName, job: &Job) -> Vec<v1::StandbyView> {
+        let watch = self.current_watch(name, job);
         let standbys = job.standbys.iter().map(|(process, seat)| {
             let following = watch.and_then(|watch| watch.following.get(process));
             let following = following.cloned().unwrap_or_default();
@@ -309,9 +313,9 @@ impl Coordinator {
                     .copied()
                     .unwrap_or_default(),
                 state: watch
-                    .map_or("assigned", |watch| watch.state_of_standby(*process))
+                    .map_or("assigned", |watch| watch.standby_state_name(*process))
                     .to_owned(),
-                reason: unreached(job, &following),
+                reason: describe_unreachable(job, &following),
                 bytes_taken: following.bytes_taken,
                 bytes_total: following.bytes_total,
                 device: seat.device.to_string(),
@@ -320,8 +324,8 @@ impl Coordinator {
         standbys.collect()
     }
 
-    fn ranks(&self, name: &JobName, job: &Job, step: u64) -> Vec<v1::RankView> {
-        let watch = self.watch_of(name, job);
+    fn rank_views(&self, name: &JobName, job: &Job, step: u64) -> Vec<v1::RankView> {
+        let watch = self.current_watch(name, job);
         let pace = |process| {
             let pace = watch.and_then(|watch| watch.watch.speed.paces.get(&process));
             pace.copied().unwrap_or_default()
@@ -329,7 +333,7 @@ impl Coordinator {
         let busy = |process| {
             let watch = watch?;
             let now = (step, watch.watch.speed.step_us, self.now.monotonic_ms);
-            stall::busy(&watch.busy, process, now).map(|(doing, _)| doing)
+            stall::describe_activity(&watch.busy, process, now).map(|(activity, _)| activity)
         };
         let placements = job.world.iter().flat_map(|world| &world.ranks);
         let field = |rank: u32| self.arrangement(name, job)?.fields.get(rank as usize);
@@ -354,7 +358,7 @@ impl Coordinator {
                     .unwrap_or_default(),
                 state: watch
                     .map_or("assigned", |watch| {
-                        watch.state_of(RankId(rank), placement.process)
+                        watch.rank_state_name(RankId(rank), placement.process)
                     })
                     .to_owned(),
                 shards_start: field(rank)
@@ -374,14 +378,14 @@ fn gpu_view(gpu: &Gpu, job: Option<&JobName>) -> v1::GpuView {
 }
 
 /// Returns the number of steps that a job is known to have applied.
-fn step_of(job: &Job, progress: &JobProgress) -> u64 {
+fn applied_steps(job: &Job, progress: &JobProgress) -> u64 {
     match &job.phase {
         Phase::Ended(outcome) => outcome.step.0,
         _ => progress.latest_step().step.max(job.committed_step().0),
     }
 }
 
-fn distrusted(job: &Job) -> Vec<v1::DistrustedView> {
+fn distrusted_views(job: &Job) -> Vec<v1::DistrustedView> {
     let view = |(worker, reason): (&WorkerName, &String)| v1::DistrustedView {
         worker: worker.to_string(),
         reason: reason.clone(),
@@ -391,9 +395,9 @@ fn distrusted(job: &Job) -> Vec<v1::DistrustedView> {
 
 /// Describes the workers that a standby cannot reach. Returns an empty string if it reaches all of
 /// them.
-fn unreached(job: &Job, following: &v1::Following) -> String {
-    let places = job.world.iter().flat_map(|world| &world.ranks);
-    let ranks = places.map(|rank| (rank.process, &rank.seat.worker));
+fn describe_unreachable(job: &Job, following: &v1::Following) -> String {
+    let placements = job.world.iter().flat_map(|world| &world.ranks);
+    let ranks = placements.map(|rank| (rank.process, &rank.seat.worker));
     let standbys = job.standbys.iter();
     let standbys = standbys.map(|(process, seat)| (*process, &seat.worker));
     let workers: BTreeMap<ProcessId, &WorkerName> = ranks.chain(standbys).collect();
@@ -404,17 +408,17 @@ fn unreached(job: &Job, following: &v1::Following) -> String {
     unreached.collect::<Vec<_>>().join("; ")
 }
 
-fn ledger(entry: &LedgerEntry) -> v1::LedgerView {
+fn ledger_view(entry: &LedgerEntry) -> v1::LedgerView {
     v1::LedgerView {
         history: entry.history.0,
         generation: entry.generation.0,
         first_step: entry.first_step.0,
-        world_size: size(entry.ranks.len()),
+        world_size: saturating_u32(entry.ranks.len()),
         reason: entry.reason.clone(),
         stamp_ms: entry.stamp_ms,
     }
 }
 
-fn size(count: usize) -> u32 {
+fn saturating_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }

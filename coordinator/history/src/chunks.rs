@@ -10,7 +10,7 @@ use crate::error::Error;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Point {
     /// The position of the first value: a step or a time.
-    pub(crate) at: u64,
+    pub(crate) position: u64,
     pub(crate) mean: f32,
     /// The number of values averaged.
     pub(crate) count: u32,
@@ -31,21 +31,21 @@ type Load<'a> = dyn Fn(Key) -> Result<Vec<Point>, Error> + 'a;
 pub(crate) struct Chunks<'a> {
     load: Box<Load<'a>>,
     /// The loaded or modified chunks, each with a dirty flag. An empty dirty chunk is deleted.
-    known: BTreeMap<Key, (Vec<Point>, bool)>,
+    cache: BTreeMap<Key, (Vec<Point>, bool)>,
 }
 
 impl<'a> Chunks<'a> {
     pub(crate) fn new(load: impl Fn(Key) -> Result<Vec<Point>, Error> + 'a) -> Self {
         Self {
             load: Box::new(load),
-            known: BTreeMap::new(),
+            cache: BTreeMap::new(),
         }
     }
 
     fn entry(&mut self, key: Key) -> Result<&mut (Vec<Point>, bool), Error> {
-        Ok(match self.known.entry(key) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => unknown.insert(((self.load)(key)?, false)),
+        Ok(match self.cache.entry(key) {
+            Entry::Occupied(occupied) => occupied.into_mut(),
+            Entry::Vacant(vacant) => vacant.insert(((self.load)(key)?, false)),
         })
     }
 
@@ -53,33 +53,33 @@ impl<'a> Chunks<'a> {
         Ok(&self.entry(key)?.0)
     }
 
-    pub(crate) fn change(&mut self, key: Key) -> Result<&mut Vec<Point>, Error> {
-        let (points, is_changed) = self.entry(key)?;
-        *is_changed = true;
+    pub(crate) fn get_mut(&mut self, key: Key) -> Result<&mut Vec<Point>, Error> {
+        let (points, is_dirty) = self.entry(key)?;
+        *is_dirty = true;
         Ok(points)
     }
 
     /// Marks a chunk for deletion without loading it.
     pub(crate) fn remove(&mut self, key: Key) {
-        self.known.insert(key, (Vec::new(), true));
+        self.cache.insert(key, (Vec::new(), true));
     }
 
     /// Returns the modified chunks.
     pub(crate) fn into_changes(self) -> impl Iterator<Item = (Key, Vec<Point>)> {
-        let known = self.known.into_iter();
-        known.filter_map(|(key, (points, is_changed))| is_changed.then_some((key, points)))
+        let cache = self.cache.into_iter();
+        cache.filter_map(|(key, (points, is_dirty))| is_dirty.then_some((key, points)))
     }
 }
 
 /// Encodes points as 16 bytes each.
 pub(crate) fn encode(points: &[Point]) -> Vec<u8> {
     let bytes = points.iter().flat_map(|point| {
-        let (at, mean, count) = (
-            point.at.to_le_bytes(),
+        let (position, mean, count) = (
+            point.position.to_le_bytes(),
             point.mean.to_le_bytes(),
             point.count.to_le_bytes(),
         );
-        at.into_iter().chain(mean).chain(count)
+        position.into_iter().chain(mean).chain(count)
     });
     bytes.collect()
 }
@@ -90,10 +90,10 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<Vec<Point>> {
         return None;
     };
     let point = |bytes: &[u8; 16]| {
-        let (at, rest) = bytes.split_first_chunk::<8>()?;
+        let (position, rest) = bytes.split_first_chunk::<8>()?;
         let (mean, count) = rest.split_first_chunk::<4>()?;
         Some(Point {
-            at: u64::from_le_bytes(*at),
+            position: u64::from_le_bytes(*position),
             mean: f32::from_le_bytes(*mean),
             count: u32::from_le_bytes(count.try_into().ok()?),
         })

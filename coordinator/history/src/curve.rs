@@ -8,7 +8,7 @@ use crate::chunks::{Chunks, Key, Point};
 use crate::error::Error;
 
 /// The number of points of one level that are averaged into one point of the next.
-const FACTOR: u64 = 4;
+const DOWNSAMPLE_FACTOR: u64 = 4;
 
 /// The number of point positions in a chunk.
 const CHUNK_LEN: u64 = 64;
@@ -24,18 +24,20 @@ const MAX_TOP_LEVEL_POINTS: u64 = 1024;
 pub(crate) struct Curve {
     pub(crate) name: String,
     /// The positions of the first and last value, or `None` if the curve is empty.
-    ends: Option<(u64, u64)>,
+    #[serde(rename = "ends")]
+    extent: Option<(u64, u64)>,
     /// For each level, the first position that is still retained.
-    begins: Vec<u64>,
+    #[serde(rename = "begins")]
+    retained_from: Vec<u64>,
 }
 
 /// Returns the number of positions that one point covers at `level`.
 fn stride(level: u8) -> u64 {
-    FACTOR.saturating_pow(u32::from(level))
+    DOWNSAMPLE_FACTOR.saturating_pow(u32::from(level))
 }
 
-fn key(curve: u8, level: u8, at: u64) -> Key {
-    let number = at / stride(level) / CHUNK_LEN;
+fn key(curve: u8, level: u8, position: u64) -> Key {
+    let number = position / stride(level) / CHUNK_LEN;
     Key {
         curve,
         level,
@@ -53,106 +55,110 @@ impl Curve {
     pub(crate) fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
-            ends: None,
-            begins: vec![0],
+            extent: None,
+            retained_from: vec![0],
         }
     }
 
     /// Returns the position of the last value.
     pub(crate) fn last(&self) -> Option<u64> {
-        self.ends.map(|(_, last)| last)
+        self.extent.map(|(_, last)| last)
     }
 
     fn num_levels(&self) -> u8 {
-        u8::try_from(self.begins.len()).unwrap_or(u8::MAX)
+        u8::try_from(self.retained_from.len()).unwrap_or(u8::MAX)
     }
 
     /// Returns the coarsest level.
-    pub(crate) fn top(&self) -> u8 {
+    pub(crate) fn top_level(&self) -> u8 {
         self.num_levels().saturating_sub(1)
     }
 
     /// Returns the first position that is still retained at `level`.
-    fn begin(&self, level: u8) -> u64 {
-        self.begins
+    fn retained_start(&self, level: u8) -> u64 {
+        self.retained_from
             .get(usize::from(level))
             .copied()
             .unwrap_or_default()
     }
 
-    /// Appends a value, unless it is non-finite or not after the last one. `number` is the curve's
-    /// index within its job or worker.
+    /// Appends a value, unless it is non-finite or not after the last one. `curve_index` is the
+    /// curve's index within its job or worker.
     pub(crate) fn add(
         &mut self,
         chunks: &mut Chunks<'_>,
-        number: u8,
-        at: u64,
+        curve_index: u8,
+        position: u64,
         value: f64,
     ) -> Result<(), Error> {
-        if !value.is_finite() || self.last().is_some_and(|last| at <= last) {
+        if !value.is_finite() || self.last().is_some_and(|last| position <= last) {
             return Ok(());
         }
-        if self.ends.is_none() {
-            self.begins = vec![at / CHUNK_LEN * CHUNK_LEN];
+        if self.extent.is_none() {
+            self.retained_from = vec![position / CHUNK_LEN * CHUNK_LEN];
         }
-        let (first, last) = self.ends.unwrap_or((at, at));
+        let (first, last) = self.extent.unwrap_or((position, position));
         for level in 1..self.num_levels() {
             // Positions that share a point at this level also share one at every coarser level.
-            if last / stride(level) == at / stride(level) {
+            if last / stride(level) == position / stride(level) {
                 break;
             }
-            let begin = last / stride(level) * stride(level);
-            let below = self.kept(chunks, number, level - 1, begin, last)?;
-            if let Some(merged) = below.into_iter().reduce(merge) {
-                chunks.change(key(number, level, merged.at))?.push(merged);
+            let start = last / stride(level) * stride(level);
+            let finer = self.stored_points(chunks, curve_index, level - 1, start, last)?;
+            if let Some(merged) = finer.into_iter().reduce(merge) {
+                chunks
+                    .get_mut(key(curve_index, level, merged.position))?
+                    .push(merged);
             }
         }
         // Build new levels before the finer levels evict the points that they are computed from.
-        while (at - first) / stride(self.top()) >= MAX_TOP_LEVEL_POINTS {
-            let (below, level) = (self.top(), self.num_levels());
-            for merged in grouped(
-                self.kept(chunks, number, below, first, last)?,
+        while (position - first) / stride(self.top_level()) >= MAX_TOP_LEVEL_POINTS {
+            let (finer, level) = (self.top_level(), self.num_levels());
+            for merged in downsample(
+                self.stored_points(chunks, curve_index, finer, first, last)?,
                 stride(level),
             ) {
-                if merged.at / stride(level) != at / stride(level) {
-                    chunks.change(key(number, level, merged.at))?.push(merged);
+                if merged.position / stride(level) != position / stride(level) {
+                    chunks
+                        .get_mut(key(curve_index, level, merged.position))?
+                        .push(merged);
                 }
             }
-            self.begins
-                .push(self.begin(below) / stride(level) * stride(level));
+            self.retained_from
+                .push(self.retained_start(finer) / stride(level) * stride(level));
         }
         let point = Point {
-            at,
+            position,
             mean: value as f32,
             count: 1,
         };
-        chunks.change(key(number, 0, at))?.push(point);
-        if self.ends.is_some() {
-            self.evict(chunks, number, last, at);
+        chunks.get_mut(key(curve_index, 0, position))?.push(point);
+        if self.extent.is_some() {
+            self.evict(chunks, curve_index, last, position);
         }
-        self.ends = Some((first, at));
+        self.extent = Some((first, position));
         Ok(())
     }
 
     /// Evicts the chunks that become too old when the end of the curve advances from `from` to
     /// `to`.
     fn evict(&mut self, chunks: &mut Chunks<'_>, curve: u8, from: u64, to: u64) {
-        for (level, begin) in (0u8..).zip(&mut self.begins) {
-            let (last, now) = (key(curve, level, from).number, key(curve, level, to).number);
-            if last == now {
+        for (level, start) in (0u8..).zip(&mut self.retained_from) {
+            let (last, newest) = (key(curve, level, from).number, key(curve, level, to).number);
+            if last == newest {
                 return;
             }
-            let oldest = (now + 1).saturating_sub(RETAINED_CHUNKS);
-            for key in chunk_keys(curve, level, *begin, from).take_while(|key| key.number < oldest)
+            let oldest = (newest + 1).saturating_sub(RETAINED_CHUNKS);
+            for key in chunk_keys(curve, level, *start, from).take_while(|key| key.number < oldest)
             {
                 chunks.remove(key);
             }
-            *begin = (*begin).max(oldest * CHUNK_LEN * stride(level));
+            *start = (*start).max(oldest * CHUNK_LEN * stride(level));
         }
     }
 
     /// Returns the stored points of `level` in `from..=to`.
-    fn kept(
+    fn stored_points(
         &self,
         chunks: &mut Chunks<'_>,
         curve: u8,
@@ -160,15 +166,15 @@ impl Curve {
         from: u64,
         to: u64,
     ) -> Result<Vec<Point>, Error> {
-        let Some((first, last)) = self.ends else {
+        let Some((first, last)) = self.extent else {
             return Ok(Vec::new());
         };
         let from = from.max(first / stride(level) * stride(level));
-        let (from, to) = (from.max(self.begin(level)), to.min(last));
+        let (from, to) = (from.max(self.retained_start(level)), to.min(last));
         let mut points = Vec::new();
         for key in chunk_keys(curve, level, from, to) {
             let chunk = chunks.read(key)?.iter();
-            points.extend(chunk.filter(|point| (from..=to).contains(&point.at)));
+            points.extend(chunk.filter(|point| (from..=to).contains(&point.position)));
         }
         Ok(points)
     }
@@ -176,14 +182,14 @@ impl Curve {
     /// Returns the finest level that covers `from..=to` in at most about `max_points` points, and
     /// that level's stride.
     pub(crate) fn level(&self, from: u64, to: u64, max_points: u64) -> (u8, u64) {
-        let (first, last) = self.ends.unwrap_or_default();
+        let (first, last) = self.extent.unwrap_or_default();
         let (from, to) = (from.max(first), to.min(last));
         let fits = |level: &u8| {
             let num_points = to.saturating_sub(from) / stride(*level);
-            num_points < max_points && (self.begin(*level) <= from)
+            num_points < max_points && (self.retained_start(*level) <= from)
         };
         let level = (0..self.num_levels()).find(fits);
-        let level = level.unwrap_or(self.top());
+        let level = level.unwrap_or(self.top_level());
         (level, stride(level))
     }
 
@@ -198,15 +204,15 @@ impl Curve {
         to: u64,
     ) -> Result<Vec<Point>, Error> {
         let from = from / stride(level) * stride(level);
-        let mut points = self.kept(chunks, curve, level, from, to)?;
-        let (Some(below), Some(last)) = (level.checked_sub(1), self.last()) else {
+        let mut points = self.stored_points(chunks, curve, level, from, to)?;
+        let (Some(finer), Some(last)) = (level.checked_sub(1), self.last()) else {
             return Ok(points);
         };
         // The last point is stored only once a later point begins, so compute it from the level
         // below.
-        let open = last / stride(level) * stride(level);
-        if open <= to {
-            let parts = self.points(chunks, curve, below, open.max(from), to)?;
+        let open_start = last / stride(level) * stride(level);
+        if open_start <= to {
+            let parts = self.points(chunks, curve, finer, open_start.max(from), to)?;
             points.extend(parts.into_iter().reduce(merge));
         }
         Ok(points)
@@ -219,7 +225,7 @@ impl Curve {
         curve: u8,
         after: u64,
     ) -> Result<bool, Error> {
-        let Some((first, last)) = self.ends.filter(|(_, last)| *last > after) else {
+        let Some((first, last)) = self.extent.filter(|(_, last)| *last > after) else {
             return Ok(false);
         };
         for level in 0..self.num_levels() {
@@ -228,43 +234,45 @@ impl Curve {
                 0 => after + 1,
                 _ => after / stride(level) * stride(level),
             };
-            let stale = chunk_keys(curve, level, end.max(self.begin(level)), last);
-            // If the retained range starts after the cut, move it back so that new points are
-            // visible.
-            if let Some(begin) = self.begins.get_mut(usize::from(level)) {
-                *begin = (*begin).min(end);
+            let stale = chunk_keys(curve, level, end.max(self.retained_start(level)), last);
+            // If the retained range starts after the truncation point, move it back so that new
+            // points are visible.
+            if let Some(start) = self.retained_from.get_mut(usize::from(level)) {
+                *start = (*start).min(end);
             }
             for key in stale {
-                chunks.change(key)?.retain(|point| point.at < end);
+                chunks.get_mut(key)?.retain(|point| point.position < end);
             }
         }
         if first <= after {
-            self.ends = Some((first, after));
+            self.extent = Some((first, after));
         } else {
-            (self.ends, self.begins) = (None, vec![0]);
+            (self.extent, self.retained_from) = (None, vec![0]);
         }
         Ok(true)
     }
 }
 
 /// Merges the points that fall into the same interval of `stride` positions.
-fn grouped(points: Vec<Point>, stride: u64) -> Vec<Point> {
+fn downsample(points: Vec<Point>, stride: u64) -> Vec<Point> {
     let mut groups: Vec<Point> = Vec::new();
     for point in points {
         match groups.last_mut() {
-            Some(last) if last.at / stride == point.at / stride => *last = merge(*last, point),
+            Some(last) if last.position / stride == point.position / stride => {
+                *last = merge(*last, point);
+            }
             _ => groups.push(point),
         }
     }
     groups
 }
 
-fn merge(one: Point, other: Point) -> Point {
-    let count = one.count.saturating_add(other.count);
-    let share = f64::from(other.count) / f64::from(count);
-    let (mean, next) = (f64::from(one.mean), f64::from(other.mean));
+fn merge(left: Point, right: Point) -> Point {
+    let count = left.count.saturating_add(right.count);
+    let share = f64::from(right.count) / f64::from(count);
+    let (mean, next) = (f64::from(left.mean), f64::from(right.mean));
     Point {
-        at: one.at,
+        position: left.position,
         mean: (mean + (next - mean) * share) as f32,
         count,
     }
@@ -282,8 +290,8 @@ mod tests {
             Self(Curve::new("loss"), Chunks::new(|_| Ok(Vec::new())))
         }
 
-        fn add(&mut self, at: u64, value: f64) {
-            self.0.add(&mut self.1, 0, at, value).unwrap();
+        fn add(&mut self, position: u64, value: f64) {
+            self.0.add(&mut self.1, 0, position, value).unwrap();
         }
 
         fn read(&mut self, from: u64, to: u64, max_points: u64) -> Vec<Point> {
@@ -298,55 +306,68 @@ mod tests {
         for step in 1..=100_000 {
             curve.add(step, step as f64);
         }
-        let all = curve.read(0, u64::MAX, 1500);
-        assert!((300..=1500).contains(&all.len()), "{}", all.len());
-        assert_eq!(all.iter().map(|point| point.count).sum::<u32>(), 100_000);
-        let sum: f64 = all
+        let all_points = curve.read(0, u64::MAX, 1500);
+        assert!(
+            (300..=1500).contains(&all_points.len()),
+            "{}",
+            all_points.len()
+        );
+        assert_eq!(
+            all_points.iter().map(|point| point.count).sum::<u32>(),
+            100_000
+        );
+        let sum: f64 = all_points
             .iter()
             .map(|point| f64::from(point.mean) * f64::from(point.count))
             .sum();
         assert!((sum / 100_000.0 - 50_000.5).abs() < 0.1, "{sum}");
-        assert_eq!(all[0].at, 1);
+        assert_eq!(all_points[0].position, 1);
 
         let newest = curve.read(99_000, 99_999, 1500);
         assert_eq!(newest.len(), 1000);
         assert!(newest.iter().all(|point| point.count == 1));
         let old = curve.read(10_000, 11_000, 1500);
         assert!((2..1000).contains(&old.len()), "{}", old.len());
-        let kept = curve
+        let retained = curve
             .1
             .into_changes()
             .filter(|(_, points)| !points.is_empty());
         assert!(
-            kept.count() < 6 * 40,
+            retained.count() < 6 * 40,
             "the number of retained chunks is bounded"
         );
     }
 
     #[test]
     fn truncated_values_leave_no_trace_at_any_level() {
-        let (mut once, mut again) = (InMemory::new(), InMemory::new());
+        let (mut reference, mut rolled_back) = (InMemory::new(), InMemory::new());
         for step in 1..=5000 {
-            once.add(step, f64::from(step as u32).sin());
-            again.add(step, f64::from(step as u32).sin());
+            reference.add(step, f64::from(step as u32).sin());
+            rolled_back.add(step, f64::from(step as u32).sin());
         }
         for step in 5001..=5600 {
-            again.add(step, 1e6);
+            rolled_back.add(step, 1e6);
         }
-        let num_levels = again.0.num_levels();
-        assert!(again.0.truncate(&mut again.1, 0, 5000).unwrap());
-        assert!(!again.0.truncate(&mut again.1, 0, 5000).unwrap());
+        let num_levels = rolled_back.0.num_levels();
+        assert!(rolled_back.0.truncate(&mut rolled_back.1, 0, 5000).unwrap());
+        assert!(!rolled_back.0.truncate(&mut rolled_back.1, 0, 5000).unwrap());
         for step in 5001..=5700 {
-            once.add(step, 0.5);
-            again.add(step, 0.5);
+            reference.add(step, 0.5);
+            rolled_back.add(step, 0.5);
         }
         for level in 0..num_levels {
-            let one = once.0.points(&mut once.1, 0, level, 4000, 5700).unwrap();
-            let other = again.0.points(&mut again.1, 0, level, 4000, 5700).unwrap();
-            assert_eq!(one.len(), other.len());
-            for (one, other) in one.iter().zip(&other) {
-                assert_eq!((one.at, one.count), (other.at, other.count));
-                assert!((one.mean - other.mean).abs() < 1e-5, "{one:?} {other:?}");
+            let left = reference
+                .0
+                .points(&mut reference.1, 0, level, 4000, 5700)
+                .unwrap();
+            let right = rolled_back
+                .0
+                .points(&mut rolled_back.1, 0, level, 4000, 5700)
+                .unwrap();
+            assert_eq!(left.len(), right.len());
+            for (left, right) in left.iter().zip(&right) {
+                assert_eq!((left.position, left.count), (right.position, right.count));
+                assert!((left.mean - right.mean).abs() < 1e-5, "{left:?} {right:?}");
             }
         }
     }
@@ -364,26 +385,32 @@ mod tests {
             }
             let newest = curve.read(after + 1, u64::MAX, 1500);
             assert_eq!(newest.len(), 100, "after step {after}");
-            let all = curve.read(0, u64::MAX, 1500);
-            let last = all.last().unwrap();
-            assert!((last.mean - 2.0).abs() < 0.3 && last.at > after, "{last:?}");
+            let all_points = curve.read(0, u64::MAX, 1500);
+            let last = all_points.last().unwrap();
+            assert!(
+                (last.mean - 2.0).abs() < 0.3 && last.position > after,
+                "{last:?}"
+            );
             curve.0.truncate(&mut curve.1, 0, 0).unwrap();
         }
-        let kept = curve
+        let retained = curve
             .1
             .into_changes()
             .filter(|(_, points)| !points.is_empty());
-        assert_eq!(kept.count(), 0, "truncation removes all chunks");
+        assert_eq!(retained.count(), 0, "truncation removes all chunks");
     }
 
     #[test]
     fn non_finite_and_out_of_order_values_are_ignored() {
         let mut curve = InMemory::new();
-        for (at, value) in [(5, 1.0), (4, 2.0), (5, 2.0), (6, f64::NAN), (900_000, 3.0)] {
-            curve.add(at, value);
+        for (position, value) in [(5, 1.0), (4, 2.0), (5, 2.0), (6, f64::NAN), (900_000, 3.0)] {
+            curve.add(position, value);
         }
         let points = curve.read(0, u64::MAX, 1500);
-        let values: Vec<(u64, f32)> = points.iter().map(|point| (point.at, point.mean)).collect();
+        let values: Vec<(u64, f32)> = points
+            .iter()
+            .map(|point| (point.position, point.mean))
+            .collect();
         assert_eq!(values, [(5, 1.0), (900_000, 3.0)]);
     }
 }

@@ -20,13 +20,13 @@ pub enum Error {
     },
     /// The stored data is corrupt.
     #[error("the metrics store is corrupt")]
-    Damaged,
+    Corrupt,
 }
 
 impl From<sled::Error> for Error {
     fn from(error: sled::Error) -> Self {
         match error {
-            sled::Error::Corruption { .. } => Self::Damaged,
+            sled::Error::Corruption { .. } => Self::Corrupt,
             other => Self::Store(other.to_string()),
         }
     }

@@ -18,18 +18,18 @@ const MAX_READ_BYTES: u64 = 8 << 20;
 
 /// Ingests the next events from a job's log, up to byte offset `end`. Returns whether more remain.
 pub(crate) fn ingest(owner: &mut Owner<'_>, events: &Path, end: u64) -> Result<bool, Error> {
-    let unreadable = |source| Error::Events {
+    let read_error = |source| Error::Events {
         path: events.to_owned(),
         source,
     };
-    let mut file = File::open(events).map_err(unreadable)?;
+    let mut file = File::open(events).map_err(read_error)?;
     let from = owner.metadata.position;
-    file.seek(SeekFrom::Start(from)).map_err(unreadable)?;
+    file.seek(SeekFrom::Start(from)).map_err(read_error)?;
     let mut lines = BufReader::new(file.take(end - from));
     let mut line = Vec::new();
     while owner.metadata.position - from < MAX_READ_BYTES {
         line.clear();
-        let num_bytes = lines.read_until(b'\n', &mut line).map_err(unreadable)?;
+        let num_bytes = lines.read_until(b'\n', &mut line).map_err(read_error)?;
         if num_bytes == 0 {
             return Ok(false);
         }
@@ -39,7 +39,7 @@ pub(crate) fn ingest(owner: &mut Owner<'_>, events: &Path, end: u64) -> Result<b
         {
             add_step(owner, &step)?;
         } else if let Ok(event) = serde_json::from_slice(&line) {
-            add(owner, &event)?;
+            add_event(owner, &event)?;
         }
         // Other lines are skipped: a newer version may have written an unknown kind of event.
     }
@@ -69,7 +69,7 @@ fn add_step(owner: &mut Owner<'_>, step: &Step<'_>) -> Result<(), Error> {
         return Ok(());
     }
     owner.metadata.step = step.step;
-    let known = [
+    let builtin = [
         ("loss", step.loss),
         ("ranks", Some(f64::from(owner.metadata.num_ranks))),
         ("samples/s", step.samples_per_s),
@@ -80,14 +80,14 @@ fn add_step(owner: &mut Owner<'_>, step: &Step<'_>) -> Result<(), Error> {
         ("update ms", step.update_ms),
     ];
     let custom = step.metrics.iter().map(|(name, value)| (&**name, *value));
-    for (name, value) in known.into_iter().chain(custom) {
+    for (name, value) in builtin.into_iter().chain(custom) {
         // Non-finite numbers are written as JSON null.
-        owner.put(name, step.step, value.unwrap_or(f64::NAN))?;
+        owner.append(name, step.step, value.unwrap_or(f64::NAN))?;
     }
     Ok(())
 }
 
-fn add(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
+fn add_event(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
     let mark = |kind: &str, step: u64, text: String| Mark {
         time: event.time,
         kind: kind.to_owned(),
@@ -99,11 +99,11 @@ fn add(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
         What::Evaluated { .. } if event.history < owner.metadata.history => {}
         What::Evaluated { step, metrics } => {
             for (name, value) in metrics {
-                owner.put(&format!("held-out {name}"), *step, *value)?;
+                owner.append(&format!("held-out {name}"), *step, *value)?;
             }
         }
         What::Submitted { from_step, .. } => {
-            begin_history(owner, event.history, *from_step)?;
+            start_history(owner, event.history, *from_step)?;
             owner.mark(mark("begin", *from_step, "submitted".to_owned()));
         }
         What::Generation {
@@ -112,7 +112,7 @@ fn add(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
             reason,
             ..
         } => {
-            begin_history(owner, event.history, *from_step)?;
+            start_history(owner, event.history, *from_step)?;
             owner.metadata.num_ranks = *world_size;
             let ranks = if *world_size == 1 { "rank" } else { "ranks" };
             let text = format!("{world_size} {ranks}: {reason}");
@@ -151,7 +151,7 @@ fn add(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
 
 /// Switches to a newer history (line of committed steps) and discards the values that the previous
 /// one recorded after `from_step`.
-fn begin_history(owner: &mut Owner<'_>, history: u64, from_step: u64) -> Result<(), Error> {
+fn start_history(owner: &mut Owner<'_>, history: u64, from_step: u64) -> Result<(), Error> {
     if history > owner.metadata.history {
         owner.metadata.history = history;
         owner.truncate(from_step)?;

@@ -10,15 +10,18 @@ pub const SAMPLE_INTERVAL_S: u64 = 10;
 
 /// The number of intervals by which stored samples may be ahead of a new one, to allow for clock
 /// skew between coordinators.
-const MAX_AHEAD: u64 = 6;
+const MAX_SKEW_INTERVALS: u64 = 6;
 
 /// A machine usage sample with its timestamp, in sample intervals since the Unix epoch.
 pub(crate) type Sample = (u64, MachineUse);
 
-pub(crate) fn add(owner: &mut Owner<'_>, (at, sample): &Sample) -> Result<(), Error> {
+pub(crate) fn add(owner: &mut Owner<'_>, (position, sample): &Sample) -> Result<(), Error> {
     // The clock was ahead earlier. Samples with those future timestamps would block all new ones.
-    if owner.last().is_some_and(|last| last > at + MAX_AHEAD) {
-        owner.truncate(at.saturating_sub(1))?;
+    if owner
+        .last()
+        .is_some_and(|last| last > position + MAX_SKEW_INTERVALS)
+    {
+        owner.truncate(position.saturating_sub(1))?;
     }
     let to_f64 = |bytes: u64| bytes as f64;
     let values = [
@@ -29,14 +32,14 @@ pub(crate) fn add(owner: &mut Owner<'_>, (at, sample): &Sample) -> Result<(), Er
         ("sent", sample.sent_bytes_per_s),
     ];
     for (name, value) in values {
-        owner.put(name, *at, value)?;
+        owner.append(name, *position, value)?;
     }
     for gpu in &sample.gpus {
         let index = gpu.index;
-        owner.put(&format!("GPU {index}"), *at, gpu.busy)?;
-        owner.put(
+        owner.append(&format!("GPU {index}"), *position, gpu.busy)?;
+        owner.append(
             &format!("GPU {index} memory"),
-            *at,
+            *position,
             to_f64(gpu.memory_bytes),
         )?;
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_proto::v1::{Curve as Points, CurvesKnown, CurvesReply, CurvesRequest, Mark};
+use muster_proto::v1::{Curve as CurveMessage, CurvesKnown, CurvesReply, CurvesRequest, Mark};
 use serde::{Deserialize, Serialize};
 
 use crate::chunks::Chunks;
@@ -46,7 +46,7 @@ pub(crate) struct Owner<'a> {
 
 impl Owner<'_> {
     /// Appends a value to the named curve, creating the curve if needed.
-    pub(crate) fn put(&mut self, name: &str, at: u64, value: f64) -> Result<(), Error> {
+    pub(crate) fn append(&mut self, name: &str, position: u64, value: f64) -> Result<(), Error> {
         let curves = &mut self.metadata.curves;
         let index = match curves.iter().position(|curve| curve.name == name) {
             Some(index) => index,
@@ -56,7 +56,7 @@ impl Owner<'_> {
             }
             None => return Ok(()),
         };
-        curves[index].add(&mut self.chunks, number(index), at, value)
+        curves[index].add(&mut self.chunks, curve_index(index), position, value)
     }
 
     /// Returns the position of the last value across all curves.
@@ -67,7 +67,7 @@ impl Owner<'_> {
     /// Discards all values after position `after`.
     pub(crate) fn truncate(&mut self, after: u64) -> Result<(), Error> {
         for (index, curve) in self.metadata.curves.iter_mut().enumerate() {
-            if curve.truncate(&mut self.chunks, number(index), after)? {
+            if curve.truncate(&mut self.chunks, curve_index(index), after)? {
                 self.metadata.version += 1;
             }
         }
@@ -132,11 +132,11 @@ impl Owner<'_> {
                 continue;
             }
             let from = client_last.map_or(from, |client_last| client_last / unit);
-            let level = level.min(curve.top());
-            let points = curve.points(&mut self.chunks, number(index), level, from, to)?;
-            reply.curves.push(Points {
+            let level = level.min(curve.top_level());
+            let points = curve.points(&mut self.chunks, curve_index(index), level, from, to)?;
+            reply.curves.push(CurveMessage {
                 name: curve.name.clone(),
-                at: points.iter().map(|point| point.at * unit).collect(),
+                at: points.iter().map(|point| point.position * unit).collect(),
                 mean: points.iter().map(|point| point.mean).collect(),
             });
         }
@@ -144,6 +144,6 @@ impl Owner<'_> {
     }
 }
 
-fn number(index: usize) -> u8 {
+fn curve_index(index: usize) -> u8 {
     u8::try_from(index).unwrap_or(u8::MAX)
 }

@@ -17,20 +17,20 @@ use crate::owner::{Metadata, Owner};
 use crate::{job_events, machine_samples};
 
 /// Job curves are deleted when the store grows beyond this size.
-const MAX_BYTES: u64 = 4 << 30;
+const MAX_STORE_BYTES: u64 = 4 << 30;
 
 /// The size of the in-memory cache.
 const CACHE_BYTES: u64 = 32 << 20;
 
 /// The interval between syncs. Data lost in a crash is rebuilt.
-const SYNC_EVERY_MS: u64 = 10_000;
+const SYNC_INTERVAL_MS: u64 = 10_000;
 
 /// The number of samples per machine that are buffered in memory and written as one batch.
-const MAX_BUFFERED: usize = 30;
+const MAX_BUFFERED_SAMPLES: usize = 30;
 
 /// The first byte of job keys and worker keys, respectively.
-const JOB: u8 = b'j';
-const WORKER: u8 = b'w';
+const JOB_TAG: u8 = b'j';
+const WORKER_TAG: u8 = b'w';
 
 /// Whether an IO error indicates a corrupt file.
 fn is_corruption(error: &io::Error) -> bool {
@@ -40,20 +40,20 @@ fn is_corruption(error: &io::Error) -> bool {
 
 /// The key prefix of a job or worker, derived from its name.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Name(Vec<u8>);
+struct KeyPrefix(Vec<u8>);
 
-impl Name {
+impl KeyPrefix {
     fn new(kind: u8, name: &str) -> Self {
         let name = name.bytes().filter(|byte| *byte != 0);
         Self([kind].into_iter().chain(name).chain([0]).collect())
     }
 
     fn job(name: &str) -> Self {
-        Self::new(JOB, name)
+        Self::new(JOB_TAG, name)
     }
 
     fn worker(name: &str) -> Self {
-        Self::new(WORKER, name)
+        Self::new(WORKER_TAG, name)
     }
 
     fn metadata(&self) -> Vec<u8> {
@@ -88,7 +88,7 @@ impl Drop for History {
         let buffered = std::mem::take(&mut *lock(&self.buffered));
         for (worker, samples) in buffered {
             // Ignore errors: another coordinator may have the samples that are lost here.
-            let _ = self.add(&Name::worker(&worker), &samples);
+            let _ = self.add(&KeyPrefix::worker(&worker), &samples);
         }
     }
 }
@@ -107,7 +107,7 @@ impl History {
         let open = || {
             let config = sled::Config::new().path(folder);
             let config = config.cache_capacity(CACHE_BYTES);
-            config.flush_every_ms(Some(SYNC_EVERY_MS)).open()
+            config.flush_every_ms(Some(SYNC_INTERVAL_MS)).open()
         };
         // sled panics on some kinds of corruption.
         let opened = std::panic::catch_unwind(open);
@@ -137,10 +137,10 @@ impl History {
     /// # Errors
     /// Returns an error if the store cannot be written.
     pub fn trim(&self) -> Result<(), Error> {
-        if self.db.size_on_disk()? <= MAX_BYTES {
+        if self.db.size_on_disk()? <= MAX_STORE_BYTES {
             return Ok(());
         }
-        for key in self.db.scan_prefix([JOB]).keys() {
+        for key in self.db.scan_prefix([JOB_TAG]).keys() {
             self.db.remove(key?)?;
         }
         Ok(())
@@ -158,23 +158,23 @@ impl History {
         end: u64,
         request: &CurvesRequest,
     ) -> Result<CurvesReply, Error> {
-        let name = Name::job(job);
+        let name = KeyPrefix::job(job);
         let catch_up = || {
             let has_new_events = || Ok::<_, Error>(self.metadata(&name)?.position < end);
             // Release the lock between batches of a long log, so that other requests can proceed.
-            let take = || {
-                let _locked = self.lock(&name);
+            let ingest_batch = || {
+                let _guard = self.lock(&name);
                 Ok::<_, Error>(
                     has_new_events()?
-                        && self.change(&name, |owner| job_events::ingest(owner, events, end))?,
+                        && self.update(&name, |owner| job_events::ingest(owner, events, end))?,
                 )
             };
-            while take()? {}
-            let _locked = self.lock(&name);
+            while ingest_batch()? {}
+            let _guard = self.lock(&name);
             self.read(&name, request, 1)
         };
         match catch_up() {
-            Err(Error::Damaged) => {
+            Err(Error::Corrupt) => {
                 self.clear(&name)?;
                 catch_up()
             }
@@ -187,11 +187,11 @@ impl History {
     /// # Errors
     /// Returns an error if the store cannot be read.
     pub fn worker(&self, worker: &str, request: &CurvesRequest) -> Result<CurvesReply, Error> {
-        let name = Name::worker(worker);
-        let _locked = self.lock(&name);
+        let name = KeyPrefix::worker(worker);
+        let _guard = self.lock(&name);
         self.flush_buffered(&name, worker)?;
         match self.read(&name, request, SAMPLE_INTERVAL_S) {
-            Err(Error::Damaged) => {
+            Err(Error::Corrupt) => {
                 self.clear(&name)?;
                 self.read(&name, request, SAMPLE_INTERVAL_S)
             }
@@ -208,13 +208,13 @@ impl History {
         let buffered = lock(&self.buffered);
         let buffered = buffered
             .get(worker)
-            .and_then(|known| known.last().map(|last| last.0));
+            .and_then(|pending| pending.last().map(|last| last.0));
         let last = match buffered {
             Some(last) => Some(last),
-            None => match self.metadata(&Name::worker(worker)) {
+            None => match self.metadata(&KeyPrefix::worker(worker)) {
                 Ok(metadata) => metadata.curves.iter().filter_map(Curve::last).max(),
                 // The corrupt data is reset when the next samples are stored.
-                Err(Error::Damaged) => None,
+                Err(Error::Corrupt) => None,
                 Err(error) => return Err(error),
             },
         };
@@ -227,22 +227,22 @@ impl History {
     /// # Errors
     /// Returns an error if the store cannot be written.
     pub fn record_samples(&self, samples: Vec<(String, u64, MachineUse)>) -> Result<(), Error> {
-        let mut full = Vec::new();
+        let mut full_buffers = Vec::new();
         let mut buffered = lock(&self.buffered);
         for (worker, time, sample) in samples {
-            let known = buffered.entry(worker.clone()).or_default();
-            let at = time / SAMPLE_INTERVAL_S;
-            if known.last().is_none_or(|last| last.0 != at) {
-                known.push((at, sample));
+            let pending = buffered.entry(worker.clone()).or_default();
+            let position = time / SAMPLE_INTERVAL_S;
+            if pending.last().is_none_or(|last| last.0 != position) {
+                pending.push((position, sample));
             }
-            if known.len() >= MAX_BUFFERED {
-                full.push(worker);
+            if pending.len() >= MAX_BUFFERED_SAMPLES {
+                full_buffers.push(worker);
             }
         }
         drop(buffered);
-        full.iter().try_for_each(|worker| {
-            let name = Name::worker(worker);
-            let _locked = self.lock(&name);
+        full_buffers.iter().try_for_each(|worker| {
+            let name = KeyPrefix::worker(worker);
+            let _guard = self.lock(&name);
             self.flush_buffered(&name, worker)
         })
     }
@@ -251,14 +251,14 @@ impl History {
     ///
     /// # Errors
     /// Returns an error if the store cannot be written.
-    pub fn fill(&self, worker: &str, curves: &CurvesReply) -> Result<(), Error> {
-        let name = Name::worker(worker);
-        let _locked = self.lock(&name);
+    pub fn backfill(&self, worker: &str, curves: &CurvesReply) -> Result<(), Error> {
+        let name = KeyPrefix::worker(worker);
+        let _guard = self.lock(&name);
         self.flush_buffered(&name, worker)?;
-        self.change(&name, |owner| {
+        self.update(&name, |owner| {
             for curve in &curves.curves {
-                for (at, mean) in curve.at.iter().zip(&curve.mean) {
-                    owner.put(&curve.name, at / SAMPLE_INTERVAL_S, f64::from(*mean))?;
+                for (position, mean) in curve.at.iter().zip(&curve.mean) {
+                    owner.append(&curve.name, position / SAMPLE_INTERVAL_S, f64::from(*mean))?;
                 }
             }
             Ok(())
@@ -267,7 +267,7 @@ impl History {
 
     /// Stores a worker's buffered samples. The caller must hold the lock for `name`, so that
     /// samples are added in order.
-    fn flush_buffered(&self, name: &Name, worker: &str) -> Result<(), Error> {
+    fn flush_buffered(&self, name: &KeyPrefix, worker: &str) -> Result<(), Error> {
         let buffered = lock(&self.buffered).remove(worker).unwrap_or_default();
         match buffered.is_empty() {
             true => Ok(()),
@@ -275,16 +275,16 @@ impl History {
         }
     }
 
-    fn add(&self, name: &Name, samples: &[Sample]) -> Result<(), Error> {
+    fn add(&self, name: &KeyPrefix, samples: &[Sample]) -> Result<(), Error> {
         let add = || {
-            self.change(name, |owner| {
+            self.update(name, |owner| {
                 samples
                     .iter()
                     .try_for_each(|sample| machine_samples::add(owner, sample))
             })
         };
         match add() {
-            Err(Error::Damaged) => {
+            Err(Error::Corrupt) => {
                 self.clear(name)?;
                 add()
             }
@@ -292,13 +292,13 @@ impl History {
         }
     }
 
-    fn lock(&self, name: &Name) -> MutexGuard<'_, ()> {
+    fn lock(&self, name: &KeyPrefix) -> MutexGuard<'_, ()> {
         let mut hasher = DefaultHasher::new();
         name.0.hash(&mut hasher);
         // Jobs and machines use separate locks, so that a long event log never blocks machine
         // samples.
         let (jobs, machines) = self.locks.split_at(self.locks.len() / 2);
-        let locks = if name.0.first() == Some(&JOB) {
+        let locks = if name.0.first() == Some(&JOB_TAG) {
             jobs
         } else {
             machines
@@ -307,18 +307,18 @@ impl History {
         lock(&locks[usize::try_from(index).unwrap_or_default()])
     }
 
-    fn metadata(&self, name: &Name) -> Result<Metadata, Error> {
+    fn metadata(&self, name: &KeyPrefix) -> Result<Metadata, Error> {
         let metadata = self.db.get(name.metadata())?;
         metadata.map_or_else(
             || Ok(Metadata::default()),
-            |bytes| serde_json::from_slice(&bytes).map_err(|_| Error::Damaged),
+            |bytes| serde_json::from_slice(&bytes).map_err(|_| Error::Corrupt),
         )
     }
 
-    fn owner<'a>(&'a self, name: &'a Name) -> Result<Owner<'a>, Error> {
+    fn owner<'a>(&'a self, name: &'a KeyPrefix) -> Result<Owner<'a>, Error> {
         let chunks = Chunks::new(|key| {
             let bytes = self.db.get(name.chunk(key))?;
-            let points = bytes.map(|bytes| chunks::decode(&bytes).ok_or(Error::Damaged));
+            let points = bytes.map(|bytes| chunks::decode(&bytes).ok_or(Error::Corrupt));
             Ok(points.transpose()?.unwrap_or_default())
         });
         Ok(Owner {
@@ -329,13 +329,13 @@ impl History {
     }
 
     /// Atomically updates the data stored under `name`.
-    fn change<T>(
+    fn update<T>(
         &self,
-        name: &Name,
-        change: impl FnOnce(&mut Owner<'_>) -> Result<T, Error>,
+        name: &KeyPrefix,
+        update: impl FnOnce(&mut Owner<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let mut owner = self.owner(name)?;
-        let changed = change(&mut owner)?;
+        let result = update(&mut owner)?;
         let mut batch = sled::Batch::default();
         for (key, points) in owner.chunks.into_changes() {
             match points.as_slice() {
@@ -353,20 +353,28 @@ impl History {
             serde_json::to_vec(&owner.metadata).map_err(|error| Error::Store(error.to_string()))?;
         batch.insert(name.metadata(), metadata);
         self.db.apply_batch(batch)?;
-        Ok(changed)
+        Ok(result)
     }
 
-    fn read(&self, name: &Name, request: &CurvesRequest, unit: u64) -> Result<CurvesReply, Error> {
+    fn read(
+        &self,
+        name: &KeyPrefix,
+        request: &CurvesRequest,
+        unit: u64,
+    ) -> Result<CurvesReply, Error> {
         let mut reply = self.owner(name)?.read(request, unit)?;
-        let had = request.known.as_ref().map_or(0, |known| known.num_marks);
-        for entry in self.db.range(name.mark(had)..name.mark(u64::MAX)) {
-            let mark = Mark::decode(&*entry?.1).map_err(|_| Error::Damaged)?;
+        let first_new_mark = request.known.as_ref().map_or(0, |known| known.num_marks);
+        for entry in self
+            .db
+            .range(name.mark(first_new_mark)..name.mark(u64::MAX))
+        {
+            let mark = Mark::decode(&*entry?.1).map_err(|_| Error::Corrupt)?;
             reply.marks.push(mark);
         }
         Ok(reply)
     }
 
-    fn clear(&self, name: &Name) -> Result<(), Error> {
+    fn clear(&self, name: &KeyPrefix) -> Result<(), Error> {
         tracing::warn!("part of the metrics store is corrupt and will be rebuilt");
         for key in self.db.scan_prefix(&name.0).keys() {
             self.db.remove(key?)?;

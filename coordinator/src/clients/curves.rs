@@ -18,7 +18,7 @@ impl ClientsService {
                 (job, "") => {
                     self.existing_job(is_stale, job).await?;
                     // Wait until the file contains the events of all applied entries.
-                    self.event_files.written().await;
+                    self.event_files.wait_written().await;
                     let (path, length) = self.event_files.stream(job);
                     let end = *length.borrow();
                     Box::new(move || history.job(&request.job, &path, end, &request))

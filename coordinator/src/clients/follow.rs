@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::Status;
 
 /// Limits the number of files open at once across all clients; other readers wait briefly.
-static FILES: Semaphore = Semaphore::const_new(32);
+static FILE_PERMITS: Semaphore = Semaphore::const_new(32);
 
 /// Bytes to read per batch. The last line is always read to its end.
 const MAX_READ_BYTES: u64 = 256 << 10;
@@ -24,13 +24,13 @@ pub(super) async fn send_events(
     request: &v1::EventsRequest,
     sender: &mpsc::Sender<Result<v1::EventRecord, Status>>,
 ) -> Result<(), Status> {
-    let unreadable = |error: io::Error| Status::internal(format!("{}: {error}", path.display()));
+    let read_error = |error: io::Error| Status::internal(format!("{}: {error}", path.display()));
     let (mut position, mut seq) = (0, 0);
     loop {
         // Bytes past this length may still be overwritten.
         let end = *length.borrow_and_update();
         while position < end {
-            let lines = read_lines(&path, position, end).await.map_err(unreadable)?;
+            let lines = read_lines(&path, position, end).await.map_err(read_error)?;
             if lines.is_empty() {
                 return Err(Status::internal(format!(
                     "{}: the file was truncated",
@@ -64,18 +64,18 @@ pub(super) async fn send_events(
 /// the file is too short.
 async fn read_lines(path: &Path, from: u64, to: u64) -> io::Result<Vec<String>> {
     // The semaphore is never closed.
-    let _permit = FILES.acquire().await;
+    let _permit = FILE_PERMITS.acquire().await;
     let mut file = File::open(path).await?;
     file.seek(SeekFrom::Start(from)).await?;
     let mut reader = BufReader::new(file.take(to.saturating_sub(from)));
     let (mut lines, mut num_bytes) = (Vec::new(), 0);
     while num_bytes < MAX_READ_BYTES {
         let mut line = String::new();
-        let read = reader.read_line(&mut line).await?;
-        if read == 0 {
+        let num_read = reader.read_line(&mut line).await?;
+        if num_read == 0 {
             break;
         }
-        num_bytes += read as u64;
+        num_bytes += num_read as u64;
         lines.push(line);
     }
     Ok(lines)
@@ -90,27 +90,29 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("job.jsonl");
         // More data than one batch, followed by a line that clients must not see yet.
-        let long = "x".repeat(100 << 10);
-        let seen: String = (0..9).map(|number| format!("{number}{long}\n")).collect();
-        std::fs::write(&path, format!("{seen}unfinished")).unwrap();
-        let (length, receiver) = watch::channel(seen.len() as u64);
+        let padding = "x".repeat(100 << 10);
+        let visible: String = (0..9)
+            .map(|number| format!("{number}{padding}\n"))
+            .collect();
+        std::fs::write(&path, format!("{visible}unfinished")).unwrap();
+        let (length, receiver) = watch::channel(visible.len() as u64);
         let (sender, mut events) = mpsc::channel(1);
         let request = v1::EventsRequest {
             from: 1,
             follow: true,
             ..Default::default()
         };
-        let known = path.clone();
-        let sending = async move { send_events(known, receiver, &request, &sender).await };
+        let task_path = path.clone();
+        let sending = async move { send_events(task_path, receiver, &request, &sender).await };
         let follower = tokio::spawn(sending);
         for number in 1..9 {
             let event = events.recv().await.unwrap().unwrap();
             assert_eq!(event.seq, number);
-            assert_eq!(event.json, format!("{number}{long}"));
+            assert_eq!(event.json, format!("{number}{padding}"));
         }
-        assert_eq!(FILES.available_permits(), 32);
-        std::fs::write(&path, format!("{seen}last\n")).unwrap();
-        length.send_replace(seen.len() as u64 + 5);
+        assert_eq!(FILE_PERMITS.available_permits(), 32);
+        std::fs::write(&path, format!("{visible}last\n")).unwrap();
+        length.send_replace(visible.len() as u64 + 5);
         assert_eq!(events.recv().await.unwrap().unwrap().json, "last");
         drop(length);
         follower.await.unwrap().unwrap();

@@ -10,10 +10,10 @@ use crate::driver_handle::Handle;
 
 /// Maximum number of jobs read per driver call, so that a long list does not delay the driver's
 /// ticks.
-const MAX_VIEWS_AT_ONCE: usize = 100;
+const MAX_VIEWS_PER_CALL: usize = 100;
 
 /// A page ends with the first job that takes it over this size.
-const MAX_BYTES: usize = 3 << 20;
+const MAX_PAGE_BYTES: usize = 3 << 20;
 
 /// Maximum reply size for older builds, which do not paginate.
 const MAX_LEGACY_REPLY_BYTES: usize = 60 << 20;
@@ -36,14 +36,14 @@ pub(super) async fn jobs(
     let (names, mut more) = names.await?;
     let mut jobs: Vec<v1::JobView> = Vec::new();
     let mut num_bytes = 0;
-    'list: for some in names.chunks(MAX_VIEWS_AT_ONCE) {
-        let some = some.to_vec();
+    'list: for batch in names.chunks(MAX_VIEWS_PER_CALL) {
+        let batch = batch.to_vec();
         let views = move |coordinator: &Coordinator, _| -> Vec<v1::JobView> {
-            let views = some.iter().filter_map(|job| coordinator.job_view(job));
+            let views = batch.iter().filter_map(|job| coordinator.job_view(job));
             views.collect()
         };
         for job in driver.read(true, views).await? {
-            if !is_legacy && num_bytes > MAX_BYTES {
+            if !is_legacy && num_bytes > MAX_PAGE_BYTES {
                 more = true;
                 break 'list;
             }

@@ -6,7 +6,7 @@ use muster_proto::{leader, v1};
 use tonic::Status;
 
 use super::{Driver, DriverError};
-use crate::event_files::lengths_of;
+use crate::event_files::event_lengths;
 use crate::replies;
 use crate::store::thread::Batch;
 use crate::traces;
@@ -25,9 +25,9 @@ impl Driver {
                     restore,
                 } => {
                     let restored = restore.as_ref().map_or(0, |mark| mark.index);
-                    self.restored = self.restored.max(restored);
+                    self.restored_index = self.restored_index.max(restored);
                     // If the store thread has exited, its last report contains the error.
-                    let _ = self.parts.store.write(Batch {
+                    let _ = self.components.store.write(Batch {
                         batch,
                         entries,
                         hard_state,
@@ -37,61 +37,63 @@ impl Driver {
                 Output::Reply { reply_to, reply } => self.reply(reply_to, reply),
                 Output::Readable { reply_to } => {
                     let in_flight = &mut self.reads_in_flight;
-                    if let Some((_, reads)) = in_flight.take_if(|(known, _)| *known == reply_to) {
+                    if let Some((_, reads)) = in_flight.take_if(|(id, _)| *id == reply_to) {
                         confirmed.extend(reads);
                     }
                 }
                 Output::ToWorker { session, message } => self.send_order(session, message),
                 Output::Event { event, line } => {
                     self.log_event(&event);
-                    self.parts.event_files.append(event.job, line);
+                    self.components.event_files.append(event.job, line);
                 }
                 Output::Ack(ack) => {
                     // There are no receivers while no worker is connected.
                     let _ = self.acks.send(ack);
                 }
                 Output::Send { to, bytes } => {
-                    if self.with_other_rules.contains(&to) || !self.parts.peers.send(to, bytes) {
+                    if self.incompatible_peers.contains(&to)
+                        || !self.components.peers.send(to, bytes)
+                    {
                         self.inputs.push(Input::Unreachable(to));
                     }
                 }
-                Output::SendSnapshot { to, .. } if self.with_other_rules.contains(&to) => {
+                Output::SendSnapshot { to, .. } if self.incompatible_peers.contains(&to) => {
                     let delivered = false;
                     self.inputs.push(Input::SnapshotSent { to, delivered });
                 }
                 Output::SendSnapshot { to, index, bytes } => {
-                    let hello = self.parts.coordinator.hello_to(to);
-                    self.parts.peers.send_snapshot(to, hello, index, bytes);
+                    let hello = self.components.coordinator.hello_to(to);
+                    self.components.peers.send_snapshot(to, hello, index, bytes);
                 }
-                Output::Snapshot(taken) => self.parts.snapshotter.write(taken),
+                Output::Snapshot(captured) => self.components.snapshotter.write(captured),
                 Output::Discard { through } => {
-                    let _ = self.parts.store.discard(through);
+                    let _ = self.components.store.discard(through);
                 }
                 Output::Restored { mark } => {
-                    let lengths = lengths_of(&self.parts.coordinator.snapshot());
-                    self.parts.event_files.install(mark.index, lengths);
-                    self.parts.snapshotter.remove_below(mark.index);
+                    let lengths = event_lengths(&self.components.coordinator.snapshot());
+                    self.components.event_files.install(mark.index, lengths);
+                    self.components.snapshotter.remove_below(mark.index);
                 }
-                Output::Leads(leads) => {
+                Output::Leads(is_leader) => {
                     self.epoch += 1;
-                    let now = if leads {
+                    let transition = if is_leader {
                         "is now the leader"
                     } else {
                         "is no longer the leader"
                     };
-                    tracing::info!("this coordinator {now}");
-                    if !leads {
+                    tracing::info!("this coordinator {transition}");
+                    if !is_leader {
                         // Each stream closes with a status that names the new leader; see
                         // `workers`.
                         self.sessions.clear();
                     }
                 }
                 Output::Members(members) => {
-                    let me = self.parts.coordinator.options().id;
-                    self.parts.peers.set_members(me, &members);
+                    let local_id = self.components.coordinator.options().id;
+                    self.components.peers.set_members(local_id, &members);
                 }
                 Output::Removed => {
-                    let id = self.parts.coordinator.options().id.0;
+                    let id = self.components.coordinator.options().id.0;
                     return Err(DriverError::Removed(id));
                 }
                 Output::Broken { reason } => return Err(DriverError::Broken(reason)),
@@ -99,7 +101,7 @@ impl Driver {
         }
         let now = self.now();
         for read in confirmed {
-            read(Ok((&self.parts.coordinator, now)));
+            read(Ok((&self.components.coordinator, now)));
         }
         Ok(())
     }
@@ -107,7 +109,8 @@ impl Driver {
     fn reply(&mut self, reply_to: ReplyTo, reply: Reply) {
         let answer = match reply {
             Reply::NotLeading(leader) => {
-                let address = leader.and_then(|leader| self.parts.peers.address_of(leader));
+                let address =
+                    leader.and_then(|leader| self.components.peers.member_address(leader));
                 Err(leader::not_leading(address.as_deref()))
             }
             Reply::Unavailable(reason) => Err(Status::unavailable(reason)),
@@ -115,27 +118,27 @@ impl Driver {
             reply => Ok(reply),
         };
         let in_flight = &mut self.reads_in_flight;
-        if let Some((_, reads)) = in_flight.take_if(|(known, _)| *known == reply_to) {
+        if let Some((_, reads)) = in_flight.take_if(|(id, _)| *id == reply_to) {
             for read in reads {
                 read(Err(answer.clone().err().unwrap_or_else(|| {
                     Status::internal("unexpected reply to a read")
                 })));
             }
-        } else if let Some(to) = self.answers.remove(&reply_to) {
+        } else if let Some(sender) = self.answers.remove(&reply_to) {
             // The client may have disconnected.
-            let _ = to.send(answer);
+            let _ = sender.send(answer);
         }
     }
 
     /// On the leader, logs a job event for operators and forwards it to traces and hooks.
     fn log_event(&self, event: &Event) {
-        if !self.parts.coordinator.is_leader() {
+        if !self.components.coordinator.is_leader() {
             return;
         }
-        traces::export(&self.parts.coordinator, event);
+        traces::export(&self.components.coordinator, event);
         if event.what.is_last() {
             // There is no receiver if no hooks are configured.
-            let _ = self.ends.send(event.clone());
+            let _ = self.finished_events.send(event.clone());
         }
         let job = &event.job;
         match (&event.what, replies::event_summary(&event.what)) {

@@ -7,14 +7,14 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{EventFilesError, Lengths, io_error, path_of};
+use super::{EventFilesError, Lengths, file_path, io_error};
 
 /// The name prefix of staging directories.
-const STAGING: &str = "incoming-";
+const STAGING_PREFIX: &str = "incoming-";
 
 /// Returns the staging directory for the snapshot at log index `index`.
 pub(crate) fn staging_folder(events: &Path, index: u64) -> PathBuf {
-    events.join(format!("{STAGING}{index}"))
+    events.join(format!("{STAGING_PREFIX}{index}"))
 }
 
 /// A file that continues a job's event file from the byte offset given in its name.
@@ -38,13 +38,13 @@ pub(super) fn install(folder: &Path, index: u64, lengths: &Lengths) -> Result<()
     let staging = staging_folder(folder, index);
     let staged = list(&staging).map_err(|source| io_error(&staging, source))?;
     for (job, offset) in &staged {
-        let path = path_of(folder, job);
+        let path = file_path(folder, job);
         let from = staging.join(StagedFile::name(job, *offset));
-        continue_file(&path, *offset, &from).map_err(|source| io_error(&path, source))?;
+        append_staged(&path, *offset, &from).map_err(|source| io_error(&path, source))?;
     }
     let files = fs::read_dir(folder).map_err(|source| io_error(folder, source))?;
     let mut found: BTreeMap<String, u64> = BTreeMap::new();
-    let mut old = Vec::new();
+    let mut obsolete = Vec::new();
     for file in files {
         let path = file.map_err(|source| io_error(folder, source))?.path();
         let name = path.file_name().and_then(|name| name.to_str());
@@ -52,19 +52,19 @@ pub(super) fn install(folder: &Path, index: u64, lengths: &Lengths) -> Result<()
         if let Some(job) = name.strip_suffix(".jsonl") {
             let length = fs::metadata(&path).map_err(|source| io_error(&path, source))?;
             found.insert(job.to_owned(), length.len());
-        } else if let Some(other) = name.strip_prefix(STAGING) {
+        } else if let Some(staged_index) = name.strip_prefix(STAGING_PREFIX) {
             // Keep the events of a newer snapshot, which may still be arriving.
-            let other = other.parse().unwrap_or(index);
-            if other <= index && path != staging {
-                old.push(path);
+            let staged_index = staged_index.parse().unwrap_or(index);
+            if staged_index <= index && path != staging {
+                obsolete.push(path);
             }
         }
     }
     for (job, expected) in lengths {
         let found = found.get(job).copied().unwrap_or_default();
         if found < *expected {
-            return Err(EventFilesError::Short {
-                path: path_of(folder, job),
+            return Err(EventFilesError::Truncated {
+                path: file_path(folder, job),
                 found,
                 expected: *expected,
             });
@@ -72,9 +72,9 @@ pub(super) fn install(folder: &Path, index: u64, lengths: &Lengths) -> Result<()
     }
     if !staged.is_empty() {
         sync(folder).map_err(|source| io_error(folder, source))?;
-        old.push(staging);
+        obsolete.push(staging);
     }
-    for path in old {
+    for path in obsolete {
         fs::remove_dir_all(&path).map_err(|source| io_error(&path, source))?;
     }
     Ok(())
@@ -94,7 +94,7 @@ fn list(staging: &Path) -> io::Result<Vec<(String, u64)>> {
     Ok(staged)
 }
 
-fn continue_file(path: &Path, offset: u64, staged: &Path) -> io::Result<()> {
+fn append_staged(path: &Path, offset: u64, staged: &Path) -> io::Result<()> {
     let file = OpenOptions::new().create(true).append(true).open(path)?;
     if file.metadata()?.len() < offset {
         return Err(io::Error::other(format!(

@@ -15,7 +15,7 @@ fn append(event_files: &EventFiles, job: &str, line: &str) {
 }
 
 fn text(folder: &Path, job: &str) -> String {
-    fs::read_to_string(path_of(folder, job)).unwrap()
+    fs::read_to_string(file_path(folder, job)).unwrap()
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn files_roll_back_to_snapshot_lengths() {
     append(&event_files, "b", "three\n");
     assert_eq!(event_files.lengths()["a"], 8);
     // The base snapshot covers one line; a crash corrupted the data after it.
-    fs::write(path_of(folder.path(), "a"), "one\n\0w").unwrap();
+    fs::write(file_path(folder.path(), "a"), "one\n\0w").unwrap();
     let event_files = open(folder.path(), 9, &[("a", 4)]).unwrap();
     assert_eq!(event_files.lengths(), [("a".to_owned(), 4)].into());
     assert_eq!(*event_files.stream("a").1.borrow(), 4);
@@ -67,7 +67,7 @@ fn staged_events_are_appended_to_the_files() {
     // Simulate a crash while the events were being moved into the files: the move is repeated.
     fs::create_dir(&staging).unwrap();
     fs::write(staging.join(StagedFile::name("a", 4)), "two\n").unwrap();
-    fs::write(path_of(folder.path(), "a"), "one\ntw").unwrap();
+    fs::write(file_path(folder.path(), "a"), "one\ntw").unwrap();
     open(folder.path(), 7, &[("a", 8)]).unwrap();
     assert_eq!(text(folder.path(), "a"), "one\ntwo\n");
 }

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_proto::v1;
 
-use super::hook::{Message, When};
+use super::hook::{Message, Trigger};
 
 /// Time without contact after which a worker counts as gone. A restarted worker reconnects sooner.
-const GONE_MS: u64 = 30_000;
+const WORKER_TIMEOUT_MS: u64 = 30_000;
 
 /// Low disk space thresholds: free bytes for a coordinator, and the free fraction of the disk for a
 /// worker.
@@ -25,16 +25,16 @@ type Key = (u8, String);
 
 /// Counts of the consecutive checks in which a condition was present or absent.
 #[derive(Debug, Default)]
-struct Seen {
-    in_a_row: u32,
-    missing: u32,
+struct ConditionState {
+    num_present: u32,
+    num_absent: u32,
     is_reported: bool,
 }
 
 /// Tracks the active conditions.
 #[derive(Debug, Default)]
 pub(super) struct Conditions {
-    seen: BTreeMap<Key, Seen>,
+    states: BTreeMap<Key, ConditionState>,
     /// The workers that have connected to this leader. Other workers may have left long ago.
     known_workers: BTreeSet<String>,
 }
@@ -42,73 +42,77 @@ pub(super) struct Conditions {
 impl Conditions {
     /// Runs one check and returns the messages to send. `members` holds the number of reachable
     /// voters and the total number of voters.
-    pub(super) fn changed(
+    pub(super) fn check(
         &mut self,
         nodes: &[v1::NodeView],
         members: (usize, usize),
         free_bytes: u64,
         now_ms: u64,
     ) -> Vec<Message> {
-        let mut present = self.present(nodes, members, free_bytes);
-        for (key, seen) in &mut self.seen {
-            if !present.contains_key(key) {
-                seen.in_a_row = 0;
-                seen.missing += 1;
+        let mut active = self.active_conditions(nodes, members, free_bytes);
+        for (key, state) in &mut self.states {
+            if !active.contains_key(key) {
+                state.num_present = 0;
+                state.num_absent += 1;
             }
         }
-        self.seen.retain(|_, seen| {
-            seen.missing < CHECKS_TO_CLEAR && (seen.is_reported || seen.in_a_row > 0)
+        self.states.retain(|_, state| {
+            state.num_absent < CHECKS_TO_CLEAR && (state.is_reported || state.num_present > 0)
         });
-        for key in present.keys() {
-            let seen = self.seen.entry(key.clone()).or_default();
-            seen.in_a_row += 1;
-            seen.missing = 0;
+        for key in active.keys() {
+            let state = self.states.entry(key.clone()).or_default();
+            state.num_present += 1;
+            state.num_absent = 0;
         }
         let mut messages = Vec::new();
-        for (key, seen) in &mut self.seen {
-            if seen.in_a_row >= CHECKS_TO_REPORT
-                && !seen.is_reported
-                && let Some((when, text)) = present.remove(key)
+        for (key, state) in &mut self.states {
+            if state.num_present >= CHECKS_TO_REPORT
+                && !state.is_reported
+                && let Some((condition, text)) = active.remove(key)
             {
-                seen.is_reported = true;
-                messages.push(Message::new(when, now_ms, &key.1, &text));
+                state.is_reported = true;
+                messages.push(Message::new(condition, now_ms, &key.1, &text));
             }
         }
         messages
     }
 
-    fn present(
+    fn active_conditions(
         &mut self,
         nodes: &[v1::NodeView],
         (reachable, voters): (usize, usize),
         free_bytes: u64,
-    ) -> BTreeMap<Key, (When, String)> {
-        let mut present = BTreeMap::new();
-        let mut add = |when: When, about: &str, text: String| {
-            present.insert((when as u8, about.to_owned()), (when, text));
+    ) -> BTreeMap<Key, (Trigger, String)> {
+        let mut active = BTreeMap::new();
+        let mut add = |condition: Trigger, subject: &str, text: String| {
+            active.insert((condition as u8, subject.to_owned()), (condition, text));
         };
         for node in nodes {
             let name = &node.worker;
             if node.connected {
                 self.known_workers.insert(name.clone());
             }
-            let is_missed = self.known_workers.contains(name) || !node.jobs.is_empty();
-            if !node.connected && !node.draining && is_missed && node.last_seen_ms_ago >= GONE_MS {
+            let is_expected = self.known_workers.contains(name) || !node.jobs.is_empty();
+            if !node.connected
+                && !node.draining
+                && is_expected
+                && node.last_seen_ms_ago >= WORKER_TIMEOUT_MS
+            {
                 add(
-                    When::WorkerGone,
+                    Trigger::WorkerGone,
                     name,
                     format!("worker {name} is not responding"),
                 );
             }
             let machine = node.machine.clone().unwrap_or_default();
-            let part = machine.disk_free_bytes as f64 / machine.disk_total_bytes as f64;
-            if node.connected && part < MIN_FREE_FRACTION {
+            let free_fraction = machine.disk_free_bytes as f64 / machine.disk_total_bytes as f64;
+            if node.connected && free_fraction < MIN_FREE_FRACTION {
                 add(
-                    When::Disk,
+                    Trigger::Disk,
                     name,
                     format!(
                         "worker {name} is low on disk space: {:.0}% free",
-                        100.0 * part
+                        100.0 * free_fraction
                     ),
                 );
             }
@@ -119,16 +123,16 @@ impl Conditions {
                 "the leader coordinator has {free:.1} GB of disk space left and will exit \
                  if the disk fills up"
             );
-            add(When::Disk, "coordinator", text);
+            add(Trigger::Disk, "coordinator", text);
         }
         if voters > 1 && reachable <= voters / 2 + 1 {
             let text = format!(
                 "{reachable} of {voters} coordinators are reachable: one more failure leaves \
                      the group without a leader"
             );
-            add(When::NoSpare, "group", text);
+            add(Trigger::NoSpare, "group", text);
         }
-        present
+        active
     }
 }
 
@@ -147,35 +151,35 @@ mod tests {
         let mut conditions = Conditions::default();
         let mut check = |times: u32, silent_ms: u64, reachable: usize| {
             let checks = (0..times).flat_map(|_| {
-                let messages = conditions.changed(&[node(silent_ms)], (reachable, 3), u64::MAX, 7);
+                let messages = conditions.check(&[node(silent_ms)], (reachable, 3), u64::MAX, 7);
                 messages
                     .into_iter()
-                    .map(|message| message.when)
+                    .map(|message| message.trigger)
                     .collect::<Vec<_>>()
             });
             checks.collect::<Vec<_>>()
         };
         assert_eq!(
-            check(10, GONE_MS, 3),
+            check(10, WORKER_TIMEOUT_MS, 3),
             [],
             "the worker left before this leader was elected"
         );
         assert_eq!(check(1, 0, 3), []);
-        assert_eq!(check(CHECKS_TO_REPORT - 1, GONE_MS, 2), []);
+        assert_eq!(check(CHECKS_TO_REPORT - 1, WORKER_TIMEOUT_MS, 2), []);
         assert_eq!(
-            check(1, GONE_MS, 3),
-            [When::WorkerGone],
+            check(1, WORKER_TIMEOUT_MS, 3),
+            [Trigger::WorkerGone],
             "a member was unreachable only briefly"
         );
-        assert_eq!(check(10, GONE_MS, 3), []);
+        assert_eq!(check(10, WORKER_TIMEOUT_MS, 3), []);
         assert_eq!(check(10, 0, 3), []);
         assert_eq!(
-            check(10, GONE_MS, 3),
+            check(10, WORKER_TIMEOUT_MS, 3),
             [],
             "the condition did not clear for long enough"
         );
         assert_eq!(check(CHECKS_TO_CLEAR, 0, 3), []);
-        assert_eq!(check(10, GONE_MS, 3), [When::WorkerGone]);
-        assert_eq!(check(10, 0, 2), [When::NoSpare]);
+        assert_eq!(check(10, WORKER_TIMEOUT_MS, 3), [Trigger::WorkerGone]);
+        assert_eq!(check(10, 0, 2), [Trigger::NoSpare]);
     }
 }

@@ -6,17 +6,17 @@ use muster_proto::event::{Event, What};
 use serde_json::{Value, json};
 
 /// The conditions that a hook can subscribe to, by name.
-const CONDITION_NAMES: [(&str, When); 5] = [
-    ("job-ended", When::JobEnded),
-    ("job-failed", When::JobFailed),
-    ("worker-gone", When::WorkerGone),
-    ("no-spare", When::NoSpare),
-    ("disk", When::Disk),
+const CONDITION_NAMES: [(&str, Trigger); 5] = [
+    ("job-ended", Trigger::JobEnded),
+    ("job-failed", Trigger::JobFailed),
+    ("worker-gone", Trigger::WorkerGone),
+    ("no-spare", Trigger::NoSpare),
+    ("disk", Trigger::Disk),
 ];
 
 /// A condition that triggers a hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum When {
+pub enum Trigger {
     /// A job ended, with any outcome.
     JobEnded,
     /// A job failed.
@@ -32,7 +32,7 @@ pub enum When {
 /// A command or webhook URL, and the conditions that trigger it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hook {
-    conditions: Vec<When>,
+    conditions: Vec<Trigger>,
     /// An `sh` command that receives the message on stdin, or a URL that the message is posted to.
     pub(super) target: String,
 }
@@ -50,17 +50,20 @@ impl FromStr for Hook {
             )
         };
         let (conditions, target) = text.split_once('=').ok_or_else(expected)?;
-        let when = |name: &str| {
-            let known = CONDITION_NAMES
+        let trigger = |name: &str| {
+            let entry = CONDITION_NAMES
                 .iter()
-                .find(|(known, _)| *known == name.trim());
-            known
-                .map(|(_, when)| *when)
+                .find(|(entry, _)| *entry == name.trim());
+            entry
+                .map(|(_, trigger)| *trigger)
                 .ok_or_else(|| format!("unknown condition {name:?}; {}", expected()))
         };
         let conditions = match conditions {
-            "all" => CONDITION_NAMES.map(|(_, when)| when).to_vec(),
-            conditions => conditions.split(',').map(when).collect::<Result<_, _>>()?,
+            "all" => CONDITION_NAMES.map(|(_, trigger)| trigger).to_vec(),
+            conditions => conditions
+                .split(',')
+                .map(trigger)
+                .collect::<Result<_, _>>()?,
         };
         match target.trim() {
             "" => Err(expected()),
@@ -75,36 +78,38 @@ impl FromStr for Hook {
 /// A notification sent to hooks.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Message {
-    pub(super) when: When,
+    pub(super) trigger: Trigger,
     /// Milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
     pub(super) json: Value,
 }
 
 impl Message {
-    /// Creates a message. `about` names its subject and is part of the id, which lets receivers
+    /// Creates a message. `subject` names its subject and is part of the id, which lets receivers
     /// detect duplicates.
-    pub(super) fn new(when: When, time_ms: u64, about: &str, text: &str) -> Self {
-        let name = CONDITION_NAMES.iter().find(|(_, known)| *known == when);
+    pub(super) fn new(trigger: Trigger, time_ms: u64, subject: &str, text: &str) -> Self {
+        let name = CONDITION_NAMES
+            .iter()
+            .find(|(_, condition)| *condition == trigger);
         let name = name.map_or("", |(name, _)| name);
-        let id = format!("{name}/{about}/{time_ms}");
-        let json = json!({ "event": name, "id": id, "time": time_ms as f64 / 1000.0, "about": about, "text": text });
+        let id = format!("{name}/{subject}/{time_ms}");
+        let json = json!({ "event": name, "id": id, "time": time_ms as f64 / 1000.0, "about": subject, "text": text });
         Self {
-            when,
+            trigger,
             time_ms,
             json,
         }
     }
 
     /// Returns the message for a job-finished event, or `None` for other events.
-    pub(super) fn of(event: &Event) -> Option<Self> {
+    pub(super) fn from_event(event: &Event) -> Option<Self> {
         let What::Finished { state, reason, .. } = &event.what else {
             return None;
         };
-        let when = if state == "failed" {
-            When::JobFailed
+        let trigger = if state == "failed" {
+            Trigger::JobFailed
         } else {
-            When::JobEnded
+            Trigger::JobEnded
         };
         let time_ms = (event.time * 1000.0).round().max(0.0) as u64;
         let suffix = if reason.is_empty() {
@@ -113,7 +118,7 @@ impl Message {
             format!(": {reason}")
         };
         let text = format!("job {} {state}{suffix}", event.job);
-        let mut message = Self::new(when, time_ms, &event.job, &text);
+        let mut message = Self::new(trigger, time_ms, &event.job, &text);
         message.json["state"] = state.as_str().into();
         Some(message)
     }
@@ -125,10 +130,10 @@ impl Hook {
     pub(super) fn label(&self) -> String {
         let names = CONDITION_NAMES
             .iter()
-            .filter(|(_, when)| self.conditions.contains(when));
+            .filter(|(_, trigger)| self.conditions.contains(trigger));
         let names: Vec<&str> = names.map(|(name, _)| *name).collect();
         let parts: Vec<&str> = self.target.splitn(4, '/').collect();
-        let shown = match parts.as_slice() {
+        let redacted = match parts.as_slice() {
             [scheme @ ("http:" | "https:"), "", host, ..] => format!("{scheme}//{host}/..."),
             _ => self
                 .target
@@ -138,12 +143,13 @@ impl Hook {
                 .collect::<Vec<_>>()
                 .join(" "),
         };
-        format!("{}={shown}", names.join(","))
+        format!("{}={redacted}", names.join(","))
     }
 
-    pub(super) fn wants(&self, message: &Message) -> bool {
-        let is_end = message.when == When::JobFailed && self.conditions.contains(&When::JobEnded);
-        is_end || self.conditions.contains(&message.when)
+    pub(super) fn is_subscribed_to(&self, message: &Message) -> bool {
+        let failure_counts_as_end =
+            message.trigger == Trigger::JobFailed && self.conditions.contains(&Trigger::JobEnded);
+        failure_counts_as_end || self.conditions.contains(&message.trigger)
     }
 }
 
@@ -155,9 +161,9 @@ mod tests {
     fn hook_parses_conditions_and_target() {
         let hook: Hook = "job-failed,disk=curl -d x=1 http://a".parse().unwrap();
         assert_eq!(hook.target, "curl -d x=1 http://a");
-        assert_eq!(hook.conditions, [When::JobFailed, When::Disk]);
-        for wrong in ["", "job-failed", "job-failed=", "jobs=true"] {
-            let error = wrong.parse::<Hook>().unwrap_err();
+        assert_eq!(hook.conditions, [Trigger::JobFailed, Trigger::Disk]);
+        for invalid in ["", "job-failed", "job-failed=", "jobs=true"] {
+            let error = invalid.parse::<Hook>().unwrap_err();
             assert!(error.contains("worker-gone"), "{error}");
         }
     }
@@ -168,12 +174,18 @@ mod tests {
             let text = format!(
                 r#"{{"time":2.5,"job":"a","history":1,"event":"finished","state":"{state}","step":1,"steps_run":1,"arena_hash":"","optimizer_hash":"","trace":"","metrics":{{}},"goodput":1,"wall_s":1,"reason":"NaN","path":""}}"#
             );
-            Message::of(&serde_json::from_str(&text).unwrap()).unwrap()
+            Message::from_event(&serde_json::from_str(&text).unwrap()).unwrap()
         };
         let hook = |text: &str| text.parse::<Hook>().unwrap();
         let (failed, completed) = (event("failed"), event("completed"));
-        assert!(hook("job-ended=x").wants(&failed) && hook("job-ended=x").wants(&completed));
-        assert!(hook("job-failed=x").wants(&failed) && !hook("job-failed=x").wants(&completed));
+        assert!(
+            hook("job-ended=x").is_subscribed_to(&failed)
+                && hook("job-ended=x").is_subscribed_to(&completed)
+        );
+        assert!(
+            hook("job-failed=x").is_subscribed_to(&failed)
+                && !hook("job-failed=x").is_subscribed_to(&completed)
+        );
         assert_eq!(failed.json["text"], "job a failed: NaN");
         assert_eq!(failed.json["id"], "job-failed/a/2500");
     }

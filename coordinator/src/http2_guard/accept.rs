@@ -17,7 +17,7 @@ use super::socket_owner::{self, Owner};
 use super::{GuardedConnection, RefusalCounter, Users};
 
 /// File descriptors reserved for events, rank logs, the replicated log and snapshots.
-const NUM_FILES: u64 = 320;
+const RESERVED_FILES: u64 = 320;
 
 /// Maximum number of refused connections kept open at once to deliver their error.
 const MAX_REFUSED: usize = 16;
@@ -26,16 +26,16 @@ const MAX_REFUSED: usize = 16;
 const REFUSED_LINGER: Duration = Duration::from_secs(1);
 
 /// Maximum number of accepted connections queued for the server.
-const MAX_WAITING: usize = 64;
+const MAX_QUEUED_CONNECTIONS: usize = 64;
 
 /// Delay between accept attempts, and between warnings, while the system is out of resources.
-const RETRY_WAIT: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// TCP keepalive settings: idle time, probe interval and probe count.
-const KEEP_ALIVE_AFTER: Duration = Duration::from_secs(30);
-const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(10);
-const KEEP_ALIVE_PROBES: u32 = 3;
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEPALIVE_PROBES: u32 = 3;
 
 /// Returns the process's open file limit.
 pub(super) fn max_files() -> u64 {
@@ -50,7 +50,7 @@ pub(super) async fn run(
     max_files: u64,
     sender: mpsc::Sender<io::Result<GuardedConnection>>,
 ) {
-    let max = max_files - NUM_FILES.min(max_files / 2);
+    let max = max_files - RESERVED_FILES.min(max_files / 2);
     let max = usize::try_from(max).unwrap_or(usize::MAX);
     let permits = Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS)));
     let refused_permits = Arc::new(Semaphore::new(MAX_REFUSED));
@@ -63,14 +63,14 @@ pub(super) async fn run(
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) if is_out_of_resources(&error) => {
-                if last_warning.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
+                if last_warning.is_none_or(|time| time.elapsed() > WARN_INTERVAL) {
                     last_warning = Some(Instant::now());
                     tracing::warn!(
                         "cannot accept more connections ({error}): this process may open \
                          {max_files} files; raise the limit with `ulimit -n` or LimitNOFILE="
                     );
                 }
-                tokio::time::sleep(RETRY_WAIT).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
             // The caller has already disconnected.
@@ -81,15 +81,15 @@ pub(super) async fn run(
             continue;
         }
         let (permit, refusal) = match Arc::clone(&permits).try_acquire_owned() {
-            Ok(permit) => (Ok(permit), refusal_of(&stream, users)),
+            Ok(permit) => (Ok(permit), refusal_for(&stream, users)),
             Err(_) => {
-                let full = Status::unavailable(format!(
+                let at_capacity = Status::unavailable(format!(
                     "this coordinator has reached its limit of {max} connections, because \
                      it may open only {max_files} files; raise the limit with `ulimit -n` or \
                      LimitNOFILE= when starting it"
                 ));
                 let permit = Arc::clone(&refused_permits).acquire_owned().await;
-                (permit, Some(full))
+                (permit, Some(at_capacity))
             }
         };
         let Ok(permit) = permit else { return };
@@ -111,7 +111,7 @@ pub(super) fn queue() -> (
     mpsc::Sender<io::Result<GuardedConnection>>,
     mpsc::Receiver<io::Result<GuardedConnection>>,
 ) {
-    mpsc::channel(MAX_WAITING)
+    mpsc::channel(MAX_QUEUED_CONNECTIONS)
 }
 
 fn guard(
@@ -123,10 +123,10 @@ fn guard(
     let is_refused = refusal.is_some();
     GuardedConnection {
         stream,
-        num_seen: 0,
+        preface_len: 0,
         refusals: refusals.clone(),
         refusal,
-        closes_at: is_refused.then(|| Box::pin(tokio::time::sleep(REFUSED_LINGER))),
+        close_timer: is_refused.then(|| Box::pin(tokio::time::sleep(REFUSED_LINGER))),
         _permit: permit,
     }
 }
@@ -136,9 +136,9 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     // HTTP/2 has its own pings, but they start only after the first frames.
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, KEEP_ALIVE_AFTER)?;
-    sockopt::set_tcp_keepintvl(stream, KEEP_ALIVE_EVERY)?;
-    sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_PROBES)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
     Ok(())
 }
 
@@ -151,15 +151,17 @@ fn is_out_of_resources(error: &io::Error) -> bool {
 /// Returns the reason to refuse a caller, if any. Other local users are refused. So is a caller
 /// that has already closed its socket: its owner is unknown, and its buffered calls would otherwise
 /// still be executed.
-pub(super) fn refusal_of(stream: &TcpStream, users: Users) -> Option<Status> {
+pub(super) fn refusal_for(stream: &TcpStream, users: Users) -> Option<Status> {
     if users == Users::All {
         return None;
     }
-    let own = rustix::process::geteuid().as_raw();
-    let ends = stream.peer_addr().ok().zip(stream.local_addr().ok());
-    let owner = ends.and_then(|(theirs, ours)| socket_owner::owner_of(theirs, ours));
+    let server_uid = rustix::process::geteuid().as_raw();
+    let endpoints = stream.peer_addr().ok().zip(stream.local_addr().ok());
+    let owner = endpoints.and_then(|(peer_address, local_address)| {
+        socket_owner::peer_owner(peer_address, local_address)
+    });
     let caller = match owner {
-        Some(Owner::User(user)) if is_served(user, own) => return None,
+        Some(Owner::User(user)) if is_served(user, server_uid) => return None,
         Some(Owner::User(user)) => user,
         // The kernel knows nothing about a reset connection, not even the peer address.
         None if stream.peer_addr().is_ok() => return None,
@@ -167,17 +169,21 @@ pub(super) fn refusal_of(stream: &TcpStream, users: Users) -> Option<Status> {
             return Some(Status::cancelled("the caller has closed the connection"));
         }
     };
-    let (own, caller) = (socket_owner::name_of(own), socket_owner::name_of(caller));
+    let (server_uid, caller) = (
+        socket_owner::user_name(server_uid),
+        socket_owner::user_name(caller),
+    );
     Some(Status::permission_denied(format!(
-        "this coordinator belongs to user {own} and does not serve other users on a \
+        "this coordinator belongs to user {server_uid} and does not serve other users on a \
          loopback address (you are {caller}): start your own cluster with a different \
          --port or --listen, or ask for one started with `muster coordinator --open`"
     )))
 }
 
-/// Whether a coordinator run by `own` serves `user`. Root is served because it can become any user.
-fn is_served(user: u32, own: u32) -> bool {
-    user == own || user == 0
+/// Whether a coordinator run by `server_uid` serves `user`. Root is served because it can become
+/// any user.
+fn is_served(user: u32, server_uid: u32) -> bool {
+    user == server_uid || user == 0
 }
 
 #[cfg(test)]

@@ -30,20 +30,21 @@ impl Owner {
 }
 
 /// Returns the owner of the other end of a connection, or `None` if it cannot be determined.
-pub(super) fn owner_of(theirs: SocketAddr, ours: SocketAddr) -> Option<Owner> {
-    let (theirs, ours) = (canonical(theirs), canonical(ours));
-    if !theirs.ip().is_loopback() {
+pub(super) fn peer_owner(peer_address: SocketAddr, local_address: SocketAddr) -> Option<Owner> {
+    let (peer_address, local_address) = (canonical(peer_address), canonical(local_address));
+    if !peer_address.ip().is_loopback() {
         return None;
     }
     // Prefer netlink, which looks up a single socket; the table in /proc can be very long.
-    ask_netlink(theirs, ours).or_else(|| read_table(theirs, ours))
+    query_netlink(peer_address, local_address)
+        .or_else(|| read_proc_table(peer_address, local_address))
 }
 
 /// Returns a user's name from `/etc/passwd`, or the uid if there is no entry.
-pub(super) fn name_of(user: u32) -> String {
-    let known = std::fs::read("/etc/passwd").unwrap_or_default();
-    let known = String::from_utf8_lossy(&known);
-    let mut names = known.lines().filter_map(|line| {
+pub(super) fn user_name(user: u32) -> String {
+    let passwd = std::fs::read("/etc/passwd").unwrap_or_default();
+    let passwd = String::from_utf8_lossy(&passwd);
+    let mut names = passwd.lines().filter_map(|line| {
         let mut fields = line.split(':');
         let (name, _, number) = (fields.next()?, fields.next()?, fields.next()?);
         (number.parse() == Ok(user)).then(|| name.to_owned())
@@ -58,15 +59,15 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 
 /// Looks up the socket with these endpoints through `sock_diag(7)`. The request is a header and an
 /// `inet_diag_req_v2`; the reply is a header and an `inet_diag_msg`.
-fn ask_netlink(theirs: SocketAddr, ours: SocketAddr) -> Option<Owner> {
+fn query_netlink(peer_address: SocketAddr, local_address: SocketAddr) -> Option<Owner> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const NLM_F_REQUEST: u16 = 1;
     const IPPROTO_TCP: u8 = 6;
     const HEADER_BYTES: usize = 16;
     const REQUEST_BYTES: u32 = 72;
-    const USER_AT: usize = HEADER_BYTES + 64;
-    const INODE_AT: usize = USER_AT + 4;
-    let family = if theirs.is_ipv4() {
+    const UID_OFFSET: usize = HEADER_BYTES + 64;
+    const INODE_OFFSET: usize = UID_OFFSET + 4;
+    let family = if peer_address.is_ipv4() {
         AddressFamily::INET
     } else {
         AddressFamily::INET6
@@ -81,10 +82,10 @@ fn ask_netlink(theirs: SocketAddr, ours: SocketAddr) -> Option<Owner> {
     request.extend([family, IPPROTO_TCP, 0, 0]);
     // Match sockets in any state.
     request.extend([0xff; 4]);
-    request.extend(theirs.port().to_be_bytes());
-    request.extend(ours.port().to_be_bytes());
-    request.extend(octets(theirs.ip()));
-    request.extend(octets(ours.ip()));
+    request.extend(peer_address.port().to_be_bytes());
+    request.extend(local_address.port().to_be_bytes());
+    request.extend(octets(peer_address.ip()));
+    request.extend(octets(local_address.ip()));
     // Match any interface; the last eight bytes are `INET_DIAG_NOCOOKIE`, which matches any socket
     // cookie.
     request.extend([0; 4]);
@@ -94,16 +95,16 @@ fn ask_netlink(theirs: SocketAddr, ours: SocketAddr) -> Option<Owner> {
     let protocol = Some(netlink::SOCK_DIAG);
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol).ok()?;
     send(&socket, &request, SendFlags::empty()).ok()?;
-    let mut answer = [0u8; 1024];
+    let mut reply = [0u8; 1024];
     // The kernel has already queued its reply when `send` returns.
-    let (_, num_bytes) = recv(&socket, &mut answer[..], RecvFlags::DONTWAIT).ok()?;
-    let kind = u16::from_ne_bytes([answer[4], answer[5]]);
-    let answer = &answer[..num_bytes.min(answer.len())];
-    let number = |at: usize| {
-        let bytes = answer.get(at..at + 4)?;
+    let (_, num_bytes) = recv(&socket, &mut reply[..], RecvFlags::DONTWAIT).ok()?;
+    let kind = u16::from_ne_bytes([reply[4], reply[5]]);
+    let reply = &reply[..num_bytes.min(reply.len())];
+    let number = |offset: usize| {
+        let bytes = reply.get(offset..offset + 4)?;
         Some(u32::from_ne_bytes(bytes.try_into().ok()?))
     };
-    let owner = Owner::new(number(USER_AT)?, number(INODE_AT)?);
+    let owner = Owner::new(number(UID_OFFSET)?, number(INODE_OFFSET)?);
     (kind == SOCK_DIAG_BY_FAMILY).then_some(owner)
 }
 
@@ -119,24 +120,24 @@ fn octets(address: IpAddr) -> [u8; 16] {
 }
 
 /// Finds the owner in `/proc/net/tcp`, for systems without `sock_diag`.
-fn read_table(theirs: SocketAddr, ours: SocketAddr) -> Option<Owner> {
-    let path = if theirs.is_ipv4() {
+fn read_proc_table(peer_address: SocketAddr, local_address: SocketAddr) -> Option<Owner> {
+    let path = if peer_address.is_ipv4() {
         "/proc/net/tcp"
     } else {
         "/proc/net/tcp6"
     };
     let table = std::fs::read_to_string(path).ok()?;
-    let ends = [in_table(theirs), in_table(ours)];
+    let endpoints = [proc_format(peer_address), proc_format(local_address)];
     table.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let is_ours = fields.get(1..3)? == ends;
-        let number = |at: usize| fields.get(at)?.parse::<u32>().ok();
-        is_ours.then(|| Some(Owner::new(number(7)?, number(9)?)))?
+        let is_match = fields.get(1..3)? == endpoints;
+        let number = |index: usize| fields.get(index)?.parse::<u32>().ok();
+        is_match.then(|| Some(Owner::new(number(7)?, number(9)?)))?
     })
 }
 
 /// Formats an address as in `/proc/net/tcp`: native-endian 32-bit words, followed by the port.
-fn in_table(address: SocketAddr) -> String {
+fn proc_format(address: SocketAddr) -> String {
     let octets = octets(address.ip());
     let num_words = if address.is_ipv4() { 1 } else { 4 };
     let words = octets.chunks_exact(4).take(num_words);
@@ -161,31 +162,46 @@ mod tests {
                 continue;
             };
             let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-            let (stream, theirs) = listener.accept().unwrap();
-            let ours = stream.local_addr().unwrap();
-            let me = Some(Owner::User(rustix::process::geteuid().as_raw()));
-            assert_eq!(owner_of(theirs, ours), me, "{address}");
-            assert_eq!(read_table(theirs, ours), me, "{address}, from /proc");
-            let unused_port = SocketAddr::new(theirs.ip(), 1);
-            assert_eq!(owner_of(unused_port, ours), None);
+            let (stream, peer_address) = listener.accept().unwrap();
+            let local_address = stream.local_addr().unwrap();
+            let current_user = Some(Owner::User(rustix::process::geteuid().as_raw()));
+            assert_eq!(
+                peer_owner(peer_address, local_address),
+                current_user,
+                "{address}"
+            );
+            assert_eq!(
+                read_proc_table(peer_address, local_address),
+                current_user,
+                "{address}, from /proc"
+            );
+            let unused_port = SocketAddr::new(peer_address.ip(), 1);
+            assert_eq!(peer_owner(unused_port, local_address), None);
             // A closed socket could belong to any user, and must not be attributed to root.
             drop(client);
-            assert_eq!(owner_of(theirs, ours), Some(Owner::Unknown), "{address}");
+            assert_eq!(
+                peer_owner(peer_address, local_address),
+                Some(Owner::Unknown),
+                "{address}"
+            );
         }
     }
 
     #[test]
     fn owner_is_not_looked_up_for_network_addresses() {
         // The second address is on the coordinator's own machine.
-        for theirs in ["10.0.0.2:4000", "10.0.0.1:4000"] {
-            let theirs = theirs.parse().unwrap();
-            assert_eq!(owner_of(theirs, "10.0.0.1:4600".parse().unwrap()), None);
+        for peer_address in ["10.0.0.2:4000", "10.0.0.1:4000"] {
+            let peer_address = peer_address.parse().unwrap();
+            assert_eq!(
+                peer_owner(peer_address, "10.0.0.1:4600".parse().unwrap()),
+                None
+            );
         }
     }
 
     #[test]
     fn uids_resolve_to_names() {
-        assert_eq!(name_of(0), "root");
-        assert_eq!(name_of(4_000_000_000), "uid 4000000000");
+        assert_eq!(user_name(0), "root");
+        assert_eq!(user_name(4_000_000_000), "uid 4000000000");
     }
 }

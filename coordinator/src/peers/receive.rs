@@ -18,9 +18,9 @@ use tonic::{Request, Response, Status, Streaming};
 use v1::peer_frame::Frame;
 use v1::snapshot_piece::Piece;
 
-use super::REFUSED;
-use crate::driver_handle::{DriverEnded, Handle, PeerCall};
-use crate::event_files::{EventFiles, StagedFile, lengths_of, staging_folder};
+use super::REFUSAL_METADATA_KEY;
+use crate::driver_handle::{DriverStopped, Handle, PeerCall};
+use crate::event_files::{EventFiles, StagedFile, event_lengths, staging_folder};
 use crate::identity::write_durably;
 use crate::logs::Logs;
 use crate::snapshots;
@@ -67,28 +67,28 @@ impl CoordinatorsService {
         self.driver
             .peer_call(PeerCall::Hello { hello, answer })
             .await?;
-        match receiver.await.map_err(|_| DriverEnded)? {
+        match receiver.await.map_err(|_| DriverStopped)? {
             Ok(member) => Ok(ReplicaId(member.id)),
             Err(rejection) => {
                 tracing::warn!("refused member {sender_id}: {rejection}");
-                Err(refusal(sender_id, &rejection))
+                Err(refusal_status(sender_id, &rejection))
             }
         }
     }
 }
 
 /// Builds the status returned to a member that is refused.
-fn refusal(sender_id: u64, rejection: &AdmissionError) -> Status {
-    let is_final = match rejection {
+fn refusal_status(sender_id: u64, rejection: &AdmissionError) -> Status {
+    let is_fatal = match rejection {
         AdmissionError::OtherDisk { id } | AdmissionError::NotAMember(id) => *id == sender_id,
         AdmissionError::OtherCluster { .. }
         | AdmissionError::WrongRecipient { .. }
         | AdmissionError::OtherRules { .. } => false,
     };
     let mut status = Status::failed_precondition(rejection.to_string());
-    let value = if is_final { "final" } else { "now" };
+    let value = if is_fatal { "final" } else { "now" };
     if let Ok(value) = value.parse() {
-        status.metadata_mut().insert(REFUSED, value);
+        status.metadata_mut().insert(REFUSAL_METADATA_KEY, value);
     }
     status
 }
@@ -125,14 +125,14 @@ impl Coordinators for CoordinatorsService {
     ) -> Result<Response<v1::SnapshotWants>, Status> {
         let offer = request.into_inner();
         self.admit(offer.hello).await?;
-        self.event_files.written().await;
-        let mine = self.event_files.lengths();
-        let wants = offer.events.into_iter().filter_map(|offered| {
-            let bytes = mine.get(&offered.job).copied().unwrap_or_default();
+        self.event_files.wait_written().await;
+        let local_lengths = self.event_files.lengths();
+        let missing_events = offer.events.into_iter().filter_map(|offered| {
+            let bytes = local_lengths.get(&offered.job).copied().unwrap_or_default();
             let job = offered.job;
             (bytes < offered.bytes).then_some(v1::EventBytes { job, bytes })
         });
-        let from = wants.collect();
+        let from = missing_events.collect();
         Ok(Response::new(v1::SnapshotWants { from }))
     }
 
@@ -156,26 +156,26 @@ impl Coordinators for CoordinatorsService {
             "receiving a snapshot of entry {index} from member {}",
             from.0
         );
-        let failed =
+        let store_error =
             |error: io::Error| Status::internal(format!("cannot store the snapshot: {error}"));
         let staging = staging_folder(self.event_files.folder(), index);
-        let mut arriving = IncomingSnapshot::new(staging).map_err(failed)?;
+        let mut incoming = IncomingSnapshot::new(staging).map_err(store_error)?;
         let message = loop {
             let Some(piece) = pieces.message().await? else {
                 return Err(Status::invalid_argument("the snapshot stream ended early"));
             };
             match piece.piece {
                 Some(Piece::Message(message)) => break message,
-                Some(piece) => arriving.add(piece).map_err(failed)?,
+                Some(piece) => incoming.add(piece).map_err(store_error)?,
                 None => {}
             }
         };
         let folder = self.snapshots.clone();
         let resolve_job = Arc::clone(&self.resolve_job);
-        let finish = move || arriving.finish(&folder, index, &resolve_job);
-        let kept = tokio::task::spawn_blocking(finish).await;
-        let kept = kept.map_err(|error| Status::internal(error.to_string()))?;
-        let snapshot = Box::new(kept.map_err(Status::data_loss)?);
+        let finish = move || incoming.finish(&folder, index, &resolve_job);
+        let result = tokio::task::spawn_blocking(finish).await;
+        let result = result.map_err(|error| Status::internal(error.to_string()))?;
+        let snapshot = Box::new(result.map_err(Status::data_loss)?);
         let call = PeerCall::Snapshot {
             from,
             bytes: message,
@@ -245,7 +245,7 @@ impl IncomingSnapshot {
         resolve_job: &ResolveJob,
     ) -> Result<Snapshot, String> {
         let snapshot = snapshots::parse(&self.file, resolve_job)?;
-        let lengths = lengths_of(&snapshot);
+        let lengths = event_lengths(&snapshot);
         for (job, (_, end)) in &self.events {
             if lengths.get(job) != Some(end) {
                 return Err(format!(
@@ -253,13 +253,13 @@ impl IncomingSnapshot {
                 ));
             }
         }
-        let io = |error: io::Error| error.to_string();
+        let to_message = |error: io::Error| error.to_string();
         let synced = fs::File::open(&self.staging).and_then(|staging| {
             rustix::fs::syncfs(staging)?;
             Ok(())
         });
-        synced.map_err(io)?;
-        write_durably(&snapshots::path_of(folder, index), &self.file).map_err(io)?;
+        synced.map_err(to_message)?;
+        write_durably(&snapshots::file_path(folder, index), &self.file).map_err(to_message)?;
         Ok(snapshot)
     }
 }

@@ -14,15 +14,15 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use v1::snapshot_piece::Piece;
 
-use super::{connect, reason_of};
-use crate::event_files::{self, EventFiles, lengths_of};
+use super::{connect, status_message};
+use crate::event_files::{self, EventFiles, event_lengths};
 use crate::snapshots;
 
 /// Maximum number of file bytes in one chunk.
-pub(crate) const PIECE_BYTES: usize = 256 << 10;
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
 /// Maximum number of chunks queued for the connection.
-const MAX_WAITING_PIECES: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// The transfer of one snapshot to one member.
 pub(super) struct SnapshotTransfer {
@@ -48,7 +48,7 @@ impl SnapshotTransfer {
         let snapshot = tokio::task::spawn_blocking(load);
         let snapshot = snapshot.await.map_err(|error| error.to_string())?;
         let snapshot = snapshot.map_err(|error| muster_cluster::error_chain(&error))?;
-        let lengths = lengths_of(&snapshot);
+        let lengths = event_lengths(&snapshot);
         drop(snapshot);
         let mut client = connect(&self.address).await?;
         let events = lengths.iter().map(|(job, bytes)| v1::EventBytes {
@@ -60,22 +60,25 @@ impl SnapshotTransfer {
             index,
             events: events.collect(),
         };
-        let wants = client.offer(offer).await;
-        let wants = wants.map_err(|status| reason_of(&status))?.into_inner();
-        let (pieces, receiver) = mpsc::channel(MAX_WAITING_PIECES);
+        let missing_events = client.offer(offer).await;
+        let missing_events = missing_events
+            .map_err(|status| status_message(&status))?
+            .into_inner();
+        let (pieces, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let send = client.send(ReceiverStream::new(receiver));
-        let (sent, fed) = tokio::join!(send, self.send_pieces(wants, &lengths, pieces));
-        sent.map_err(|status| reason_of(&status))?;
-        fed
+        let (sent, streamed) =
+            tokio::join!(send, self.send_chunks(missing_events, &lengths, pieces));
+        sent.map_err(|status| status_message(&status))?;
+        streamed
     }
 
-    async fn send_pieces(
+    async fn send_chunks(
         &self,
-        wants: v1::SnapshotWants,
+        missing_events: v1::SnapshotWants,
         lengths: &event_files::Lengths,
         pieces: mpsc::Sender<v1::SnapshotPiece>,
     ) -> Result<(), String> {
-        let send_piece = async |piece| {
+        let send_chunk = async |piece| {
             let piece = v1::SnapshotPiece { piece: Some(piece) };
             // The receiver's status contains the reason why it closed the stream.
             pieces
@@ -83,54 +86,58 @@ impl SnapshotTransfer {
                 .await
                 .map_err(|_| "the stream was closed".to_owned())
         };
-        let io = |error: io::Error| error.to_string();
-        send_piece(Piece::Head(v1::SnapshotHead {
+        let to_message = |error: io::Error| error.to_string();
+        send_chunk(Piece::Head(v1::SnapshotHead {
             hello: Some(self.hello.clone()),
             index: self.index,
             term: 0,
         }))
         .await?;
-        let path = snapshots::path_of(&self.snapshots, self.index);
-        let mut pieces = FilePieces::open(&path, 0..u64::MAX).await.map_err(io)?;
-        while let Some((_, bytes)) = pieces.next().await.map_err(io)? {
-            send_piece(Piece::File(bytes)).await?;
+        let path = snapshots::file_path(&self.snapshots, self.index);
+        let mut pieces = FileChunks::open(&path, 0..u64::MAX)
+            .await
+            .map_err(to_message)?;
+        while let Some((_, bytes)) = pieces.next().await.map_err(to_message)? {
+            send_chunk(Piece::File(bytes)).await?;
         }
-        for want in wants.from {
-            let end = lengths.get(&want.job).copied().unwrap_or_default();
-            let path = event_files::path_of(self.event_files.folder(), &want.job);
-            let mut pieces = FilePieces::open(&path, want.bytes..end).await.map_err(io)?;
-            while let Some((offset, bytes)) = pieces.next().await.map_err(io)? {
-                let job = want.job.clone();
-                send_piece(Piece::Events(v1::EventPiece { job, offset, bytes })).await?;
+        for request in missing_events.from {
+            let end = lengths.get(&request.job).copied().unwrap_or_default();
+            let path = event_files::file_path(self.event_files.folder(), &request.job);
+            let mut pieces = FileChunks::open(&path, request.bytes..end)
+                .await
+                .map_err(to_message)?;
+            while let Some((offset, bytes)) = pieces.next().await.map_err(to_message)? {
+                let job = request.job.clone();
+                send_chunk(Piece::Events(v1::EventPiece { job, offset, bytes })).await?;
             }
         }
-        send_piece(Piece::Message(self.message.clone())).await
+        send_chunk(Piece::Message(self.message.clone())).await
     }
 }
 
 /// Reads a byte range of a file in chunks, stopping at the end of the file.
-pub(crate) struct FilePieces {
+pub(crate) struct FileChunks {
     file: Take<File>,
     offset: u64,
 }
 
-impl FilePieces {
-    pub(crate) async fn open(path: &Path, part: Range<u64>) -> io::Result<Self> {
+impl FileChunks {
+    pub(crate) async fn open(path: &Path, range: Range<u64>) -> io::Result<Self> {
         let mut file = File::open(path).await?;
-        file.seek(io::SeekFrom::Start(part.start)).await?;
+        file.seek(io::SeekFrom::Start(range.start)).await?;
         Ok(Self {
-            file: file.take(part.end.saturating_sub(part.start)),
-            offset: part.start,
+            file: file.take(range.end.saturating_sub(range.start)),
+            offset: range.start,
         })
     }
 
     /// Returns the next chunk and its offset in the file.
     pub(crate) async fn next(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
-        let mut bytes = vec![0; PIECE_BYTES];
-        let num = self.file.read(&mut bytes).await?;
-        bytes.truncate(num);
+        let mut bytes = vec![0; CHUNK_BYTES];
+        let count = self.file.read(&mut bytes).await?;
+        bytes.truncate(count);
         let offset = self.offset;
-        self.offset += num as u64;
-        Ok((num > 0).then_some((offset, bytes)))
+        self.offset += count as u64;
+        Ok((count > 0).then_some((offset, bytes)))
     }
 }

@@ -4,10 +4,10 @@
 //! The tests run [`writer`] in a child process by starting this test binary with that test's name.
 //! The deterministic [`workload`] lets them reconstruct what it wrote.
 
+mod benchmark;
 mod damage;
 mod disk;
 mod kills;
-mod pace;
 mod power;
 mod record;
 mod workload;
@@ -19,51 +19,51 @@ use std::process::Command;
 use muster_coordinator_core::consensus::Recovered;
 
 use super::thread::{Batch, StoreReport, StoreThread};
-use super::{Meta, SIZES, Sizes, Store};
+use super::{DEFAULT_LIMITS, Meta, SizeLimits, Store};
 use workload::{Op, Workload};
 
-const FOLDER: &str = "MUSTER_TEST_STORE_FOLDER";
-const SEED: &str = "MUSTER_TEST_STORE_SEED";
-const NUM_OPS: &str = "MUSTER_TEST_STORE_NUM_OPS";
+const FOLDER_ENV_VAR: &str = "MUSTER_TEST_STORE_FOLDER";
+const SEED_ENV_VAR: &str = "MUSTER_TEST_STORE_SEED";
+const NUM_OPS_ENV_VAR: &str = "MUSTER_TEST_STORE_NUM_OPS";
 /// The prefix of the writer's output lines that report the number of acknowledged operations.
-const DURABLE: &str = "durable ";
+const ACK_PREFIX: &str = "durable ";
 
 /// Returns the command that starts a writer process.
-fn writer_of(folder: &Path, seed: u64, num_ops: u64) -> Command {
+fn writer_command(folder: &Path, seed: u64, num_ops: u64) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
         .args(["--exact", "store::durability::writer"])
         .args(["--ignored", "--nocapture"])
-        .env(FOLDER, folder)
-        .env(SEED, seed.to_string())
-        .env(NUM_OPS, num_ops.to_string());
+        .env(FOLDER_ENV_VAR, folder)
+        .env(SEED_ENV_VAR, seed.to_string())
+        .env(NUM_OPS_ENV_VAR, num_ops.to_string());
     command
 }
 
-fn number_in(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
 /// Whether the writer with this seed writes through a `StoreThread`.
-fn has_thread(seed: u64) -> bool {
+fn uses_store_thread(seed: u64) -> bool {
     seed.is_multiple_of(4)
 }
 
 /// Returns either the production file sizes, or sizes so small that the writer fills and removes
 /// many files.
-fn sizes(seed: u64) -> Sizes {
+fn limits(seed: u64) -> SizeLimits {
     match seed.is_multiple_of(3) {
-        true => SIZES,
-        false => Sizes {
-            file: 16 << 10,
-            all: 64 << 10,
+        true => DEFAULT_LIMITS,
+        false => SizeLimits {
+            file_bytes: 16 << 10,
+            total_bytes: 64 << 10,
         },
     }
 }
 
-fn workload_of(seed: u64, content: Recovered) -> Workload {
+fn workload_for(seed: u64, content: Recovered) -> Workload {
     let workload = Workload::new(seed, content);
-    match has_thread(seed) {
+    match uses_store_thread(seed) {
         true => workload.only_batches(),
         false => workload,
     }
@@ -74,19 +74,23 @@ fn workload_of(seed: u64, content: Recovered) -> Workload {
 #[test]
 #[ignore = "a child process that the durability tests start and kill"]
 fn writer() {
-    let Some(folder) = std::env::var_os(FOLDER) else {
+    let Some(folder) = std::env::var_os(FOLDER_ENV_VAR) else {
         return;
     };
-    let (seed, num_ops) = (number_in(SEED).unwrap(), number_in(NUM_OPS).unwrap());
-    let (mut store, recovered, _) = Store::open_sized(Path::new(&folder), sizes(seed)).unwrap();
+    let (seed, num_ops) = (
+        env_number(SEED_ENV_VAR).unwrap(),
+        env_number(NUM_OPS_ENV_VAR).unwrap(),
+    );
+    let (mut store, recovered, _) =
+        Store::open_with_limits(Path::new(&folder), limits(seed)).unwrap();
     // Avoid `println`, which the test harness may capture, and use one system call per line.
     let print_acknowledged = |num: u64| {
-        let line = format!("{DURABLE}{num}\n");
+        let line = format!("{ACK_PREFIX}{num}\n");
         std::io::stdout().write_all(line.as_bytes()).unwrap();
     };
     print_acknowledged(0);
-    let mut workload = workload_of(seed, recovered);
-    if has_thread(seed) {
+    let mut workload = workload_for(seed, recovered);
+    if uses_store_thread(seed) {
         let thread = StoreThread::spawn(store, move |report| match report {
             StoreReport::Durable { batch } => print_acknowledged(batch),
             StoreReport::SnapshotSet { mark } => panic!("{mark:?}"),
@@ -133,38 +137,38 @@ fn fail(error: &super::StoreError) -> ! {
 }
 
 /// Parses the number of acknowledged operations from an output line.
-fn acknowledged_in(line: &str) -> Option<u64> {
-    line.strip_prefix(DURABLE)?.parse().ok()
+fn parse_acknowledged(line: &str) -> Option<u64> {
+    line.strip_prefix(ACK_PREFIX)?.parse().ok()
 }
 
-/// Checks that `found` matches the state of a writer with this seed after between `acknowledged`
+/// Checks that `actual` matches the state of a writer with this seed after between `acknowledged`
 /// and `num_ops` operations, and returns that number of operations.
-fn find(
+fn match_workload(
     seed: u64,
     initial: &Recovered,
     acknowledged: u64,
     num_ops: u64,
-    found: &Recovered,
+    actual: &Recovered,
 ) -> Result<u64, String> {
-    let mut workload = workload_of(seed, initial.clone());
+    let mut workload = workload_for(seed, initial.clone());
     while workload.num_ops() < acknowledged {
         workload.step();
     }
     let expected = workload.content().clone();
     loop {
-        if is_same(workload.content(), found) {
+        if is_equivalent(workload.content(), actual) {
             return Ok(workload.num_ops());
         }
         if workload.num_ops() >= num_ops {
-            return Err(difference(&expected, found));
+            return Err(difference(&expected, actual));
         }
         workload.step();
     }
 }
 
 /// Whether two store contents are equivalent. Leading entries covered by the snapshot may be
-/// missing from `found`, because they are discarded incrementally.
-fn is_same(expected: &Recovered, found: &Recovered) -> bool {
+/// missing from `actual`, because they are discarded incrementally.
+fn is_equivalent(expected: &Recovered, actual: &Recovered) -> bool {
     let num_needed = |content: &Recovered| {
         let needed = content
             .entries
@@ -172,31 +176,31 @@ fn is_same(expected: &Recovered, found: &Recovered) -> bool {
             .filter(|entry| entry.index > content.start.index);
         needed.count()
     };
-    expected.hard_state == found.hard_state
-        && expected.start == found.start
-        && expected.entries.ends_with(&found.entries)
-        && num_needed(expected) == num_needed(found)
+    expected.hard_state == actual.hard_state
+        && expected.start == actual.start
+        && expected.entries.ends_with(&actual.entries)
+        && num_needed(expected) == num_needed(actual)
 }
 
 /// Describes in one line how two store contents differ.
-fn difference(expected: &Recovered, found: &Recovered) -> String {
+fn difference(expected: &Recovered, actual: &Recovered) -> String {
     let outline = |content: &Recovered| {
         let (entries, start) = (&content.entries, &content.start);
-        let ends = entries.first().zip(entries.last());
-        let ends = ends.map(|(first, last)| (first.index, last.index));
+        let index_range = entries.first().zip(entries.last());
+        let index_range = index_range.map(|(first, last)| (first.index, last.index));
         format!(
-            "{:?}, start {} in term {}, entries {ends:?}",
+            "{:?}, start {} in term {}, entries {index_range:?}",
             content.hard_state, start.index, start.term
         )
     };
-    let differs = expected
+    let first_difference = expected
         .entries
         .iter()
-        .find(|entry| !found.entries.contains(entry));
-    let differs = differs.map(|entry| (entry.index, entry.term));
+        .find(|entry| !actual.entries.contains(entry));
+    let first_difference = first_difference.map(|entry| (entry.index, entry.term));
     format!(
-        "acknowledged: {}; found: {}; index and term of the first differing entry: {differs:?}",
+        "acknowledged: {}; found: {}; index and term of the first differing entry: {first_difference:?}",
         outline(expected),
-        outline(found)
+        outline(actual)
     )
 }

@@ -7,14 +7,14 @@ use std::path::Path;
 
 /// Syncs the engine's files and the directories that contain them.
 pub(super) fn sync_all(folder: &Path, entries: &str) -> io::Result<()> {
-    for place in [&folder.join(entries), folder] {
-        for found in fs::read_dir(place)? {
-            let path = found?.path();
+    for directory in [&folder.join(entries), folder] {
+        for entry in fs::read_dir(directory)? {
+            let path = entry?.path();
             if path.is_file() {
                 File::open(path)?.sync_all()?;
             }
         }
-        File::open(place)?.sync_all()?;
+        File::open(directory)?.sync_all()?;
     }
     Ok(())
 }

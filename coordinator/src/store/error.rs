@@ -3,9 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
-/// The advice given in errors when a store is lost. Restoring an old copy is unsafe, because that
+/// The hint shown in errors when a store is lost. Restoring an old copy is unsafe, because that
 /// copy is missing later votes.
-pub(crate) const RECOVERY_ADVICE: &str = "replace this member (`muster coordinator remove`, then `add` with a new id and a new \
+pub(crate) const RECOVERY_HINT: &str = "replace this member (`muster coordinator remove`, then `add` with a new id and a new \
      directory), or restore from a backup if there is no other member";
 
 /// An error while opening or writing the log store. Every variant names the store's directory.
@@ -29,12 +29,12 @@ pub enum StoreError {
         expected: u32,
     },
     /// A stored value is corrupt.
-    #[error("{}: {what} is damaged: {reason}; {}", .folder.display(), RECOVERY_ADVICE)]
+    #[error("{}: {item} is damaged: {reason}; {}", .folder.display(), RECOVERY_HINT)]
     Damaged {
         /// The store's folder.
         folder: PathBuf,
         /// The name of the corrupt value. Entries are named by their index.
-        what: String,
+        item: String,
         /// The problem that was found, such as a checksum mismatch.
         reason: String,
     },
@@ -59,7 +59,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// The engine returned an error, usually because of corrupt files.
-    #[error("{}: the store's files are damaged or in an unknown format; {}", .folder.display(), RECOVERY_ADVICE)]
+    #[error("{}: the store's files are damaged or in an unknown format; {}", .folder.display(), RECOVERY_HINT)]
     Engine {
         /// The store's folder.
         folder: PathBuf,
@@ -68,7 +68,7 @@ pub enum StoreError {
         source: raft_engine::Error,
     },
     /// The engine panicked.
-    #[error("{}: cannot read or write the store ({text}); if its disk is healthy and has free space, {}", .folder.display(), RECOVERY_ADVICE)]
+    #[error("{}: cannot read or write the store ({text}); if its disk is healthy and has free space, {}", .folder.display(), RECOVERY_HINT)]
     Panicked {
         /// The store's folder.
         folder: PathBuf,

@@ -79,11 +79,11 @@ impl FileSystem for CheckedFileSystem {
     type Writer = <DefaultFileSystem as FileSystem>::Writer;
 
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<CheckedFile> {
-        Ok(self.checked(DefaultFileSystem.create(path)?))
+        Ok(self.wrap(DefaultFileSystem.create(path)?))
     }
 
     fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> io::Result<CheckedFile> {
-        Ok(self.checked(DefaultFileSystem.open(path, permission)?))
+        Ok(self.wrap(DefaultFileSystem.open(path, permission)?))
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
@@ -106,7 +106,7 @@ impl FileSystem for CheckedFileSystem {
 }
 
 impl CheckedFileSystem {
-    fn checked(&self, file: <DefaultFileSystem as FileSystem>::Handle) -> CheckedFile {
+    fn wrap(&self, file: <DefaultFileSystem as FileSystem>::Handle) -> CheckedFile {
         CheckedFile {
             file: Arc::new(file),
             failure: Arc::clone(&self.failure),

@@ -70,7 +70,7 @@ impl raft_engine::MessageExt for Value {
 }
 
 /// Verifies the checksum at the start of a value, and returns the bytes after it.
-fn unseal(value: &[u8]) -> Result<&[u8], String> {
+fn verify_checksum(value: &[u8]) -> Result<&[u8], String> {
     let (crc, rest) = value
         .split_first_chunk()
         .ok_or("it is too short for a checksum")?;
@@ -83,11 +83,11 @@ fn unseal(value: &[u8]) -> Result<&[u8], String> {
     Ok(rest)
 }
 
-/// Takes `N` bytes from the front of `rest`. If there are too few, the error names the part `of`.
-fn take<'a, const N: usize>(rest: &mut &'a [u8], of: &str) -> Result<&'a [u8; N], String> {
+/// Takes `N` bytes from the front of `rest`. If there are too few, the error names `field`.
+fn take<'a, const N: usize>(rest: &mut &'a [u8], field: &str) -> Result<&'a [u8; N], String> {
     let (front, after) = rest
         .split_first_chunk()
-        .ok_or_else(|| format!("it is too short for {of}"))?;
+        .ok_or_else(|| format!("it is too short for {field}"))?;
     *rest = after;
     Ok(front)
 }
@@ -113,7 +113,7 @@ pub(super) fn encode_entry(entry: &Entry) -> BytesValue {
 
 /// Decodes an entry and checks that it has the expected index.
 pub(super) fn decode_entry(index: u64, value: &BytesValue) -> Result<Entry, String> {
-    let mut rest = unseal(value.get_value())?;
+    let mut rest = verify_checksum(value.get_value())?;
     let found = u64::from_le_bytes(*take(&mut rest, "an entry")?);
     if found != index {
         return Err(format!("it contains the data of entry {found}"));
@@ -152,16 +152,16 @@ pub(super) fn encode_head(head: &Head) -> Vec<u8> {
         numbers.push(ids.len() as u64);
         numbers.extend(ids.iter().map(|id| id.0));
     }
-    let mut sealed = head.cluster_id.to_vec();
-    sealed.extend(numbers.into_iter().flat_map(u64::to_le_bytes));
+    let mut payload = head.cluster_id.to_vec();
+    payload.extend(numbers.into_iter().flat_map(u64::to_le_bytes));
     let mut bytes = VERSION.to_le_bytes().to_vec();
-    bytes.extend(crc32fast::hash(&sealed).to_le_bytes());
-    bytes.extend(sealed);
+    bytes.extend(crc32fast::hash(&payload).to_le_bytes());
+    bytes.extend(payload);
     bytes
 }
 
 /// Returns the format version of an encoded head, which may differ from this build's.
-pub(super) fn version_in(head: &[u8]) -> Result<u32, String> {
+pub(super) fn decode_version(head: &[u8]) -> Result<u32, String> {
     let mut rest = head;
     Ok(u32::from_le_bytes(*take(&mut rest, "a version")?))
 }
@@ -170,7 +170,7 @@ pub(super) fn version_in(head: &[u8]) -> Result<u32, String> {
 pub(super) fn decode_head(value: &[u8]) -> Result<Head, String> {
     let mut rest = value;
     take::<4>(&mut rest, "a version")?;
-    let mut rest = unseal(rest)?;
+    let mut rest = verify_checksum(rest)?;
     let cluster_id = *take(&mut rest, "a cluster id")?;
     let mut next = || take(&mut rest, "a head").map(|bytes| u64::from_le_bytes(*bytes));
     let (num_batches, last) = (next()?, next()?);

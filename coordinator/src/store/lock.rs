@@ -10,7 +10,7 @@ pub(super) struct Lock(#[expect(dead_code, reason = "held only to keep the lock"
 
 impl Lock {
     /// Acquires the lock. Returns `None` if it is already held.
-    pub(super) fn take(folder: &Path) -> io::Result<Option<Self>> {
+    pub(super) fn try_acquire(folder: &Path) -> io::Result<Option<Self>> {
         let file = File::options()
             .write(true)
             .create(true)

@@ -15,7 +15,9 @@ use tempfile::TempDir;
 
 use super::format::{self, Head};
 use super::thread::{Batch, Stopped, StoreReport, StoreThread};
-use super::{ENTRIES, GROUP, SIZES, Store, StoreError, open_engine, read_head, read_log};
+use super::{
+    DEFAULT_LIMITS, ENTRIES_DIR, RAFT_GROUP_ID, Store, StoreError, open_engine, read_head, read_log,
+};
 
 fn entry(index: u64, term: u64) -> Entry {
     Entry {
@@ -57,21 +59,25 @@ fn five_entries() -> TempDir {
 
 /// Modifies the encoded entries (starting at index 1) and head directly in the engine.
 fn tamper(folder: &Path, change: impl FnOnce(&mut Vec<Vec<u8>>, &mut Vec<u8>)) {
-    let (engine, _) = open_engine(folder, SIZES).unwrap();
-    let mut head = engine.get(GROUP, format::KEY_HEAD).unwrap();
+    let (engine, _) = open_engine(folder, DEFAULT_LIMITS).unwrap();
+    let mut head = engine.get(RAFT_GROUP_ID, format::KEY_HEAD).unwrap();
     let mut found = Vec::new();
-    let last = engine.last_index(GROUP).unwrap_or(0);
+    let last = engine.last_index(RAFT_GROUP_ID).unwrap_or(0);
     engine
-        .fetch_entries_to::<format::Value>(GROUP, 1, last + 1, None, &mut found)
+        .fetch_entries_to::<format::Value>(RAFT_GROUP_ID, 1, last + 1, None, &mut found)
         .unwrap();
     let mut values: Vec<_> = found.iter().map(|value| value.value.clone()).collect();
     change(&mut values, &mut head);
     let mut batch = raft_engine::LogBatch::default();
-    for (at, value) in found.iter_mut().zip(values) {
-        at.set_value(value);
+    for (slot, value) in found.iter_mut().zip(values) {
+        slot.set_value(value);
     }
-    batch.add_entries::<format::Value>(GROUP, &found).unwrap();
-    batch.put(GROUP, format::KEY_HEAD.to_vec(), head).unwrap();
+    batch
+        .add_entries::<format::Value>(RAFT_GROUP_ID, &found)
+        .unwrap();
+    batch
+        .put(RAFT_GROUP_ID, format::KEY_HEAD.to_vec(), head)
+        .unwrap();
     engine.write(&mut batch, true).unwrap();
 }
 
@@ -96,7 +102,7 @@ fn store_returns_appended_entries() {
     store.sync().unwrap();
     drop(store);
 
-    let (_, recovered, same) = Store::open(&path).unwrap();
+    let (_, recovered, reopened_meta) = Store::open(&path).unwrap();
     assert_eq!(
         recovered,
         Recovered {
@@ -105,7 +111,7 @@ fn store_returns_appended_entries() {
             ..Recovered::default()
         }
     );
-    assert_eq!(same, meta);
+    assert_eq!(reopened_meta, meta);
     let other = tempfile::tempdir().unwrap();
     assert_ne!(
         Store::open(other.path()).unwrap().2,
@@ -234,8 +240,8 @@ fn missing_entries_are_reported() {
     assert!(text.contains("EntryNotFound"), "{text}");
 
     let folder = five_entries();
-    let (engine, _) = open_engine(folder.path(), SIZES).unwrap();
-    engine.compact_to(GROUP, 3);
+    let (engine, _) = open_engine(folder.path(), DEFAULT_LIMITS).unwrap();
+    engine.compact_to(RAFT_GROUP_ID, 3);
     let head = read_head(folder.path(), &engine).unwrap().unwrap();
     let text = read_log(folder.path(), &engine, &head).unwrap_err();
     let text = text.to_string();
@@ -259,7 +265,10 @@ fn store_in_an_older_format_is_rejected() {
 fn lost_tail_is_reported() {
     let folder = five_entries();
     // The engine silently truncates data that it cannot read, as if it had never been written.
-    let file = folder.path().join(ENTRIES).join("0000000000000001.raftlog");
+    let file = folder
+        .path()
+        .join(ENTRIES_DIR)
+        .join("0000000000000001.raftlog");
     let earlier = fs::read(&file).unwrap();
     let (mut store, ..) = Store::open(folder.path()).unwrap();
     store.append(&[], Some(hard_state(2)), None).unwrap();
@@ -304,16 +313,16 @@ fn entry_with_wrong_version_or_index_is_rejected() {
         value.set_value(bytes.to_vec());
         value
     };
-    let hi = Entry {
+    let entry = Entry {
         index: 5,
         term: 6,
         kind: EntryKind::Normal,
         data: b"hi".to_vec(),
     };
-    assert_eq!(format::encode_entry(&hi), value(&recorded));
+    assert_eq!(format::encode_entry(&entry), value(&recorded));
     assert_eq!(
         format::decode_entry(5, &value(&recorded)),
-        Ok(hi),
+        Ok(entry),
         "the recorded version 1 entry decodes; its checksum was computed with zlib"
     );
     let text = format::decode_entry(4, &value(&recorded)).unwrap_err();
@@ -329,8 +338,8 @@ fn entry_with_wrong_version_or_index_is_rejected() {
 /// Copies the store's folder, with one file changed.
 fn damaged_copy(from: &Path, file: &Path, change: impl FnOnce(&mut Vec<u8>)) -> TempDir {
     let to = tempfile::tempdir().unwrap();
-    fs::create_dir(to.path().join(ENTRIES)).unwrap();
-    for name in files_of(from) {
+    fs::create_dir(to.path().join(ENTRIES_DIR)).unwrap();
+    for name in list_files(from) {
         fs::copy(from.join(&name), to.path().join(&name)).unwrap();
     }
     let mut bytes = fs::read(to.path().join(file)).unwrap();
@@ -340,7 +349,7 @@ fn damaged_copy(from: &Path, file: &Path, change: impl FnOnce(&mut Vec<u8>)) -> 
 }
 
 /// Returns the names of a store's files, including the engine's.
-fn files_of(folder: &Path) -> Vec<PathBuf> {
+fn list_files(folder: &Path) -> Vec<PathBuf> {
     let list = |part: &str| {
         let names = fs::read_dir(folder.join(part))
             .unwrap()
@@ -349,8 +358,9 @@ fn files_of(folder: &Path) -> Vec<PathBuf> {
             .map(|name| Path::new(part).join(name))
             .collect::<Vec<_>>()
     };
-    let all = [list(""), list(ENTRIES)].concat();
-    all.into_iter()
+    let paths = [list(""), list(ENTRIES_DIR)].concat();
+    paths
+        .into_iter()
         .filter(|name| folder.join(name).is_file())
         .collect()
 }
@@ -372,7 +382,7 @@ fn corrupt_files_never_cause_a_panic_or_silent_data_loss() {
     store.sync().unwrap();
     drop(store);
 
-    let files = files_of(folder.path());
+    let files = list_files(folder.path());
     let exists = |name: &str| files.iter().any(|file| file.ends_with(name));
     assert!(
         exists("0000000000000001.raftlog") && exists("watermark"),
@@ -402,7 +412,7 @@ fn corrupt_files_never_cause_a_panic_or_silent_data_loss() {
         ];
         let copies =
             lengths.map(|length| damaged_copy(folder.path(), file, |bytes| bytes.truncate(length)));
-        let flip = |at: usize| damaged_copy(folder.path(), file, |bytes| bytes[at] ^= 0x10);
+        let flip = |offset: usize| damaged_copy(folder.path(), file, |bytes| bytes[offset] ^= 0x10);
         let flips = (0..8).map(|part| flip((length - 1) * part / 7));
         for copy in copies.into_iter().chain(flips) {
             match reopen(copy.path()) {
@@ -444,73 +454,4 @@ fn gated_thread(folder: &Path) -> (StoreThread, Sender<()>, Receiver<Reported>) 
         let _ = gate.recv();
     });
     (thread.unwrap(), open_gate, reports)
-}
-
-#[test]
-fn waiting_batches_share_one_sync_and_are_reported_after_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let (thread, open_gate, reports) = gated_thread(folder.path());
-    let before = thread.syncs().num();
-    thread.write(batch(1, entries(1..=1, 1))).unwrap();
-    assert_eq!(
-        reports.recv().unwrap(),
-        (Ok(1), before + 1),
-        "one batch, one sync before its report"
-    );
-    // The thread is blocked in its report callback while these batches arrive.
-    for index in 2..=9 {
-        thread
-            .write(batch(index * 10, entries(index..=index, 1)))
-            .unwrap();
-    }
-    drop(open_gate);
-    let after: Vec<_> = reports.iter().take(8).collect();
-    assert_eq!(
-        after,
-        (2..=9)
-            .map(|index| (Ok(index * 10), before + 2))
-            .collect::<Vec<_>>()
-    );
-    assert_eq!(thread.syncs().num(), before + 2);
-    thread.shutdown();
-    assert_eq!(reopen(folder.path()).unwrap().entries, entries(1..=9, 1));
-}
-
-#[test]
-fn shutdown_writes_queued_batches_and_closes_the_store() {
-    let folder = tempfile::tempdir().unwrap();
-    let (thread, open_gate, reports) = gated_thread(folder.path());
-    drop(open_gate);
-    for index in 1..=50 {
-        thread
-            .write(batch(index, entries(index..=index, 1)))
-            .unwrap();
-    }
-    thread.shutdown();
-    assert_eq!(
-        reports
-            .iter()
-            .map(|(report, _)| report.unwrap())
-            .collect::<Vec<_>>(),
-        (1..=50).collect::<Vec<_>>()
-    );
-    assert_eq!(reopen(folder.path()).unwrap().entries, entries(1..=50, 1));
-}
-
-#[test]
-fn failure_is_reported_once_and_stops_the_thread() {
-    let folder = tempfile::tempdir().unwrap();
-    let (thread, open_gate, reports) = gated_thread(folder.path());
-    drop(open_gate);
-    thread.write(batch(1, entries(4..=4, 1))).unwrap();
-    let (report, _) = reports.recv().unwrap();
-    assert!(
-        report
-            .unwrap_err()
-            .contains("expected entry 1 but got entry 4")
-    );
-    assert!(reports.recv().is_err(), "the thread has exited");
-    assert_eq!(thread.write(batch(2, entries(1..=1, 1))), Err(Stopped));
-    // The store has been closed too.
-    assert_eq!(reopen(folder.path()).unwrap(), Recovered::default());
 }

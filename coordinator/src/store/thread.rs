@@ -16,7 +16,7 @@ use super::{Store, StoreError};
 
 /// Maximum number of queued batches. When the queue is full, [`StoreThread::write`] blocks so that
 /// consensus cannot run further ahead of the disk. Queued batches have not been acknowledged.
-const MAX_WAITING_BATCHES: usize = 1024;
+const MAX_QUEUED_BATCHES: usize = 1024;
 
 /// Changes that must become durable together.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,22 +77,22 @@ pub struct StoreThread {
 /// The number and total duration of a store's syncs.
 #[derive(Debug, Default)]
 pub struct SyncStats {
-    num: AtomicU64,
+    count: AtomicU64,
     total_us: AtomicU64,
 }
 
 impl SyncStats {
     /// Returns the number of syncs since the store was opened.
     #[must_use]
-    pub fn num(&self) -> u64 {
-        self.num.load(Ordering::Relaxed)
+    pub fn count(&self) -> u64 {
+        self.count.load(Ordering::Relaxed)
     }
 
     /// Returns the mean duration of a sync, including its preceding writes, in microseconds.
     #[must_use]
     pub fn mean_us(&self) -> u64 {
         let total_us = self.total_us.load(Ordering::Relaxed);
-        total_us.checked_div(self.num()).unwrap_or_default()
+        total_us.checked_div(self.count()).unwrap_or_default()
     }
 }
 
@@ -107,12 +107,12 @@ impl StoreThread {
         report: impl FnMut(StoreReport) + Send + 'static,
     ) -> io::Result<Self> {
         let syncs = Arc::new(SyncStats::default());
-        syncs.num.store(store.num_syncs(), Ordering::Relaxed);
-        let counted = Arc::clone(&syncs);
-        let (sender, receiver) = sync_channel(MAX_WAITING_BATCHES);
+        syncs.count.store(store.num_syncs(), Ordering::Relaxed);
+        let thread_syncs = Arc::clone(&syncs);
+        let (sender, receiver) = sync_channel(MAX_QUEUED_BATCHES);
         let thread = thread::Builder::new()
             .name("store".to_owned())
-            .spawn(move || run(store, receiver, report, &counted))?;
+            .spawn(move || run(store, receiver, report, &thread_syncs))?;
         Ok(Self {
             requests: Some(sender),
             thread: Some(thread),
@@ -179,14 +179,14 @@ fn run(
     syncs: &SyncStats,
 ) {
     while let Ok(first) = requests.recv() {
-        let began = Instant::now();
+        let start = Instant::now();
         // Limit the group size so that reports are still sent under a steady stream of requests.
-        let rest = requests.try_iter().take(MAX_WAITING_BATCHES);
-        let written = write_all(&mut store, std::iter::once(first).chain(rest));
-        let took_us = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
-        syncs.num.store(store.num_syncs(), Ordering::Relaxed);
-        syncs.total_us.fetch_add(took_us, Ordering::Relaxed);
-        match written {
+        let rest = requests.try_iter().take(MAX_QUEUED_BATCHES);
+        let result = write_all(&mut store, std::iter::once(first).chain(rest));
+        let elapsed_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
+        syncs.count.store(store.num_syncs(), Ordering::Relaxed);
+        syncs.total_us.fetch_add(elapsed_us, Ordering::Relaxed);
+        match result {
             Ok(reports) => reports.into_iter().for_each(&mut report),
             Err(error) => {
                 // Close the store and its queue before anyone can act on the report. Catch a panic

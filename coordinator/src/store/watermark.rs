@@ -14,8 +14,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-const NAME: &str = "watermark";
-const LENGTH: usize = 12;
+const FILE_NAME: &str = "watermark";
+const FILE_LEN: usize = 12;
 
 /// The open watermark file.
 #[derive(Debug)]
@@ -25,32 +25,32 @@ impl Watermark {
     /// Opens the watermark of a store that recovered `num_batches` batches, or creates it for a new
     /// store. The inner error describes an inconsistency.
     pub(super) fn open(folder: &Path, num_batches: u64) -> io::Result<Result<Self, String>> {
-        let path = folder.join(NAME);
+        let path = folder.join(FILE_NAME);
         if !path.try_exists()? {
             if num_batches > 0 {
-                return Ok(Err(format!("the file {NAME} is missing")));
+                return Ok(Err(format!("the file {FILE_NAME} is missing")));
             }
             let mut watermark = Self(File::create_new(path)?);
-            watermark.begin(folder)?;
+            watermark.initialize(folder)?;
             return Ok(Ok(watermark));
         }
         let file = File::options().read(true).write(true).open(path)?;
-        let mut bytes = [0; LENGTH];
+        let mut bytes = [0; FILE_LEN];
         match file.read_exact_at(&mut bytes, 0) {
             Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => bytes = [0; LENGTH],
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => bytes = [0; FILE_LEN],
             Err(error) => return Err(error),
         }
-        if num_batches == 0 && bytes == [0; LENGTH] {
+        if num_batches == 0 && bytes == [0; FILE_LEN] {
             // Power failed while the store was being created: the name was durable but the contents
             // were not.
             let mut watermark = Self(file);
-            watermark.begin(folder)?;
+            watermark.initialize(folder)?;
             return Ok(Ok(watermark));
         }
-        let synced = number_in(&bytes);
+        let synced = decode(&bytes);
         if bytes != encode(synced) {
-            return Ok(Err(format!("the file {NAME} is corrupt")));
+            return Ok(Err(format!("the file {FILE_NAME} is corrupt")));
         }
         if num_batches < synced {
             return Ok(Err(format!(
@@ -61,26 +61,26 @@ impl Watermark {
     }
 
     /// Makes a new store's watermark durable, before any batch is written.
-    fn begin(&mut self, folder: &Path) -> io::Result<()> {
-        self.raise(0)?;
+    fn initialize(&mut self, folder: &Path) -> io::Result<()> {
+        self.advance(0)?;
         self.0.sync_all()?;
         File::open(folder)?.sync_all()
     }
 
     /// Records that `num_batches` batches are durable.
-    pub(super) fn raise(&mut self, num_batches: u64) -> io::Result<()> {
+    pub(super) fn advance(&mut self, num_batches: u64) -> io::Result<()> {
         self.0.write_all_at(&encode(num_batches), 0)
     }
 }
 
-fn encode(num_batches: u64) -> [u8; LENGTH] {
+fn encode(num_batches: u64) -> [u8; FILE_LEN] {
     let number = num_batches.to_le_bytes();
-    let mut bytes = [0; LENGTH];
+    let mut bytes = [0; FILE_LEN];
     bytes[..4].copy_from_slice(&crc32fast::hash(&number).to_le_bytes());
     bytes[4..].copy_from_slice(&number);
     bytes
 }
 
-fn number_in(bytes: &[u8; LENGTH]) -> u64 {
+fn decode(bytes: &[u8; FILE_LEN]) -> u64 {
     u64::from_le_bytes(bytes[4..].try_into().expect("the slice has 8 bytes"))
 }

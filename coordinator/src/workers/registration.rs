@@ -5,7 +5,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use muster_coordinator_core::Rival;
+use muster_coordinator_core::NameConflict;
 use muster_proto::v1;
 
 use crate::driver_handle::Handle;
@@ -15,20 +15,20 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the reason to refuse a remote worker that advertises a loopback address, which other
 /// machines cannot reach. Returns `None` for any other worker.
-pub(super) fn unreachable(
+pub(super) fn unreachable_reason(
     worker: &v1::RegisterWorker,
-    theirs: Option<SocketAddr>,
-    ours: Option<SocketAddr>,
+    peer_address: Option<SocketAddr>,
+    local_address: Option<SocketAddr>,
 ) -> Option<String> {
-    let (theirs, ours) = (canonical(theirs?), canonical(ours?));
+    let (peer_address, local_address) = (canonical(peer_address?), canonical(local_address?));
     let host: IpAddr = worker.host.parse().ok()?;
     let is_loopback = host.to_canonical().is_loopback();
-    let is_from_here = theirs.is_loopback() || theirs == ours;
-    (is_loopback && !is_from_here).then(|| {
+    let is_local = peer_address.is_loopback() || peer_address == local_address;
+    (is_loopback && !is_local).then(|| {
         let name = &worker.worker;
         format!(
             "worker {name} advertises the loopback address {host} but connects from another \
-             machine, {theirs}: start it with --host {theirs}"
+             machine, {peer_address}: start it with --host {peer_address}"
         )
     })
 }
@@ -37,16 +37,16 @@ pub(super) fn unreachable(
 /// two networks, or on one that other machines cannot reach, such as a container network.
 pub(super) fn address_warning(
     worker: &v1::RegisterWorker,
-    theirs: Option<SocketAddr>,
+    peer_address: Option<SocketAddr>,
 ) -> Option<String> {
-    let theirs = canonical(theirs?);
+    let peer_address = canonical(peer_address?);
     let host: IpAddr = worker.host.parse().ok()?;
     let host = host.to_canonical();
-    let is_elsewhere = host != theirs && host.is_ipv4() == theirs.is_ipv4();
-    (is_elsewhere && !host.is_loopback() && !theirs.is_loopback()).then(|| {
+    let is_mismatch = host != peer_address && host.is_ipv4() == peer_address.is_ipv4();
+    (is_mismatch && !host.is_loopback() && !peer_address.is_loopback()).then(|| {
         let name = &worker.worker;
         format!(
-            "worker {name} advertises {host} but connects from {theirs}: if other machines \
+            "worker {name} advertises {host} but connects from {peer_address}: if other machines \
              cannot reach the advertised address, run its container on the host network or \
              pass --host"
         )
@@ -58,29 +58,32 @@ fn canonical(address: SocketAddr) -> IpAddr {
 }
 
 /// Returns the existing worker with the same name, unless it is known to be gone.
-pub(super) async fn rival_of(driver: &Handle, worker: &v1::RegisterWorker) -> Option<Rival> {
+pub(super) async fn find_name_conflict(
+    driver: &Handle,
+    worker: &v1::RegisterWorker,
+) -> Option<NameConflict> {
     let worker = worker.clone();
-    let rival = driver.read(true, move |coordinator, now| {
-        coordinator.rival_of(&worker, now)
+    let conflict = driver.read(true, move |coordinator, current| {
+        coordinator.find_name_conflict(&worker, current)
     });
-    rival.await.ok().flatten()
+    conflict.await.ok().flatten()
 }
 
 /// Waits for a sign of life from the existing worker with this name, and returns the reason to
 /// refuse the new one. Returns `None` if the existing worker disconnects or times out, in which
 /// case the new one is treated as its restart.
-pub(super) async fn wait_for_rival(
-    first: Rival,
+pub(super) async fn wait_for_conflict(
+    first: NameConflict,
     driver: &Handle,
     worker: &v1::RegisterWorker,
 ) -> Option<String> {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let now = rival_of(driver, worker).await?;
+        let current = find_name_conflict(driver, worker).await?;
         // For a disconnected worker, `last_seen_ms` is the time of the disconnect, not a sign of
         // life.
-        if now.is_connected && now.last_seen_ms > first.last_seen_ms {
-            return Some(now.refusal(&worker.worker));
+        if current.is_connected && current.last_seen_ms > first.last_seen_ms {
+            return Some(current.error_message(&worker.worker));
         }
     }
 }
@@ -91,18 +94,18 @@ mod tests {
 
     #[test]
     fn address_mismatch_warning_names_both_addresses() {
-        let warning = |host: &str, theirs: &str| {
+        let warning = |host: &str, peer_address: &str| {
             let worker = v1::RegisterWorker {
                 worker: "a".to_owned(),
                 host: host.to_owned(),
                 ..Default::default()
             };
-            address_warning(&worker, theirs.parse().ok())
+            address_warning(&worker, peer_address.parse().ok())
         };
-        let in_a_container = warning("172.17.0.2", "[::ffff:10.0.0.2]:5000").unwrap();
+        let container_warning = warning("172.17.0.2", "[::ffff:10.0.0.2]:5000").unwrap();
         let names_both =
-            in_a_container.contains("advertises 172.17.0.2 but connects from 10.0.0.2");
-        assert!(names_both, "{in_a_container}");
+            container_warning.contains("advertises 172.17.0.2 but connects from 10.0.0.2");
+        assert!(names_both, "{container_warning}");
         assert_eq!(warning("10.0.0.2", "[::ffff:10.0.0.2]:5000"), None);
         assert_eq!(warning("10.0.0.2", "127.0.0.1:5000"), None);
         assert_eq!(warning("127.0.0.1", "10.0.0.1:5000"), None);
@@ -110,25 +113,22 @@ mod tests {
 
     #[test]
     fn loopback_address_is_accepted_only_on_the_coordinators_machine() {
-        let refusal = |host: &str, theirs: &str| {
+        let refusal = |host: &str, peer_address: &str| {
             let worker = v1::RegisterWorker {
                 worker: "a".to_owned(),
                 host: host.to_owned(),
                 ..Default::default()
             };
-            let ours = "10.0.0.1:4600".parse().ok();
-            unreachable(&worker, theirs.parse().ok(), ours)
+            let local_address = "10.0.0.1:4600".parse().ok();
+            unreachable_reason(&worker, peer_address.parse().ok(), local_address)
         };
         assert_eq!(refusal("10.0.0.2", "10.0.0.2:5000"), None);
         assert_eq!(refusal("127.0.0.1", "127.0.0.1:5000"), None);
         assert_eq!(refusal("127.0.0.1", "10.0.0.1:5000"), None);
         for host in ["127.0.0.1", "127.0.1.1", "::1"] {
             let reason = refusal(host, "[::ffff:10.0.0.2]:5000").unwrap();
-            let advice = "start it with --host 10.0.0.2";
-            assert!(
-                reason.contains(host) && reason.ends_with(advice),
-                "{reason}"
-            );
+            let hint = "start it with --host 10.0.0.2";
+            assert!(reason.contains(host) && reason.ends_with(hint), "{reason}");
         }
     }
 }

@@ -29,7 +29,7 @@ use tonic_health::pb::health_client::HealthClient;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running coordinator.
-struct Running {
+struct RunningMember {
     task: JoinHandle<Result<(), Error>>,
     /// A dedicated runtime, so that a kill stops all of the coordinator's tasks at once.
     runtime: Option<tokio::runtime::Runtime>,
@@ -42,12 +42,12 @@ pub(crate) struct Cluster {
     addresses: BTreeMap<u64, String>,
     peers: BTreeMap<u64, BTreeMap<u64, String>>,
     joins: BTreeMap<u64, Vec<String>>,
-    running: BTreeMap<u64, Running>,
+    running: BTreeMap<u64, RunningMember>,
 }
 
 /// Returns a loopback address unique to this process, so that no other test can take a free port on
 /// it before a member binds it.
-fn own_ip() -> Ipv4Addr {
+fn unique_loopback_ip() -> Ipv4Addr {
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, high | 0x80, middle, low)
 }
@@ -60,16 +60,16 @@ fn free_address(ip: Ipv4Addr) -> String {
 
 impl Cluster {
     /// Creates a group with addresses on `localhost`, without starting any member.
-    pub(crate) fn addressed(number: u64) -> Self {
-        Self::addressed_at(number, Ipv4Addr::LOCALHOST)
+    pub(crate) fn unstarted(number: u64) -> Self {
+        Self::unstarted_on(number, Ipv4Addr::LOCALHOST)
     }
 
-    fn addressed_at(number: u64, ip: Ipv4Addr) -> Self {
+    fn unstarted_on(number: u64, ip: Ipv4Addr) -> Self {
         // Show the members' logs if the test fails.
-        let shown = tracing_subscriber::fmt()
+        let subscriber = tracing_subscriber::fmt()
             .with_test_writer()
             .with_env_filter("muster_coordinator=debug");
-        let _ = shown.try_init();
+        let _ = subscriber.try_init();
         let mut addresses = BTreeMap::new();
         while addresses.len() < usize::try_from(number).unwrap() {
             let address = free_address(ip);
@@ -93,7 +93,7 @@ impl Cluster {
 
     /// Creates a group and starts all of its members.
     pub(crate) fn new(number: u64) -> Self {
-        let mut cluster = Self::addressed_at(number, own_ip());
+        let mut cluster = Self::unstarted_on(number, unique_loopback_ip());
         for id in 1..=number {
             cluster.start(id);
         }
@@ -130,9 +130,9 @@ impl Cluster {
             .enable_all()
             .build()
             .unwrap();
-        let served = serve(options, shutdown.clone(), |_| ());
-        let running = Running {
-            task: runtime.spawn(served),
+        let server = serve(options, shutdown.clone(), |_| ());
+        let running = RunningMember {
+            task: runtime.spawn(server),
             runtime: Some(runtime),
             shutdown,
         };
@@ -144,8 +144,8 @@ impl Cluster {
         let mut running = self.running.remove(&id).unwrap();
         running.task.abort();
         let _ = (&mut running.task).await;
-        end(running.runtime.take().unwrap()).await;
-        self.until("the member's store is closed", async |cluster| {
+        shutdown_runtime(running.runtime.take().unwrap()).await;
+        self.wait_until("the member's store is closed", async |cluster| {
             let lock = std::fs::File::open(cluster.data(id).join("log/lock"));
             lock.is_ok_and(|lock| lock.try_lock().is_ok())
         })
@@ -156,21 +156,21 @@ impl Cluster {
     pub(crate) async fn stop(&mut self, id: u64) {
         let mut running = self.running.remove(&id).unwrap();
         running.shutdown.cancel();
-        let ended = tokio::time::timeout(TIMEOUT, &mut running.task).await;
-        ended.unwrap().unwrap().unwrap();
-        end(running.runtime.take().unwrap()).await;
+        let result = tokio::time::timeout(TIMEOUT, &mut running.task).await;
+        result.unwrap().unwrap().unwrap();
+        shutdown_runtime(running.runtime.take().unwrap()).await;
     }
 
     /// Waits until a member exits with an error, and returns the error message.
     pub(crate) async fn exit_error(&mut self, id: u64) -> String {
         let mut running = self.running.remove(&id).unwrap();
-        let ended = tokio::time::timeout(TIMEOUT, &mut running.task).await;
-        let reason = ended.unwrap().unwrap().unwrap_err().to_string();
-        end(running.runtime.take().unwrap()).await;
+        let result = tokio::time::timeout(TIMEOUT, &mut running.task).await;
+        let reason = result.unwrap().unwrap().unwrap_err().to_string();
+        shutdown_runtime(running.runtime.take().unwrap()).await;
         reason
     }
 
-    pub(crate) fn lose_disk(&self, id: u64) {
+    pub(crate) fn wipe_disk(&self, id: u64) {
         std::fs::remove_dir_all(self.data(id)).unwrap();
     }
 
@@ -181,7 +181,7 @@ impl Cluster {
 
     /// Adds a member to the group, starts it, and returns its id.
     pub(crate) async fn join(&mut self) -> u64 {
-        let address = free_address(own_ip());
+        let address = free_address(unique_loopback_ip());
         let add = v1::AddMember {
             id: 0,
             address: address.clone(),
@@ -232,11 +232,18 @@ impl Cluster {
         reply.ok().map(tonic::Response::into_inner)
     }
 
-    /// Waits until a condition holds. `what` describes it in the timeout message.
-    pub(crate) async fn until(&self, what: &str, condition: impl AsyncFn(&Self) -> bool) {
+    /// Waits until a condition holds. `description` describes it in the timeout message.
+    pub(crate) async fn wait_until(
+        &self,
+        description: &str,
+        condition: impl AsyncFn(&Self) -> bool,
+    ) {
         let start = Instant::now();
         while !condition(self).await {
-            assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
+            assert!(
+                start.elapsed() < TIMEOUT,
+                "timed out waiting until {description}"
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -262,14 +269,14 @@ impl Cluster {
 
     /// Sends a request to the leader, retrying if leadership changes. Returns the id of the leader
     /// that replied, and its reply.
-    async fn ask<T>(
+    async fn call_leader<T>(
         &self,
-        ask: impl AsyncFn(&Self, u64) -> Result<Response<T>, Status>,
+        call: impl AsyncFn(&Self, u64) -> Result<Response<T>, Status>,
     ) -> Result<(u64, T), Status> {
         let start = Instant::now();
         loop {
             let leader = self.leader().await;
-            match ask(self, leader).await {
+            match call(self, leader).await {
                 // This member may have lost leadership in the meantime.
                 Err(status) if status.code() == Code::Unavailable => (),
                 answer => return answer.map(|answer| (leader, answer.into_inner())),
@@ -286,7 +293,7 @@ impl Cluster {
         &self,
         change: v1::ChangeGroupRequest,
     ) -> Result<(u64, v1::ChangeGroupReply), Status> {
-        self.ask(async |cluster, leader| {
+        self.call_leader(async |cluster, leader| {
             cluster.operator(leader).change_group(change.clone()).await
         })
         .await
@@ -301,14 +308,16 @@ impl Cluster {
             request_id,
             submit: Some(submit(name)),
         };
-        self.ask(async |cluster, leader| cluster.client(leader).submit_job(request.clone()).await)
-            .await
-            .unwrap()
+        self.call_leader(async |cluster, leader| {
+            cluster.client(leader).submit_job(request.clone()).await
+        })
+        .await
+        .unwrap()
     }
 
     /// Returns the leader's list of jobs.
     pub(crate) async fn jobs(&self) -> Vec<v1::JobView> {
-        let jobs = self.ask(async |cluster, leader| {
+        let jobs = self.call_leader(async |cluster, leader| {
             let all = v1::ListJobsRequest::default();
             cluster.client(leader).list_jobs(all).await
         });
@@ -325,8 +334,8 @@ impl Cluster {
     }
 
     /// Waits until the given members have the same log length and have applied every entry.
-    pub(crate) async fn agree(&self, ids: &[u64]) {
-        self.until("all members agree", async |cluster| {
+    pub(crate) async fn wait_for_convergence(&self, ids: &[u64]) {
+        self.wait_until("all members agree", async |cluster| {
             let mut applied = Vec::new();
             for id in ids {
                 let group = cluster.group(*id).await;
@@ -334,21 +343,21 @@ impl Cluster {
             }
             let first = applied[0];
             first.is_some_and(|(applied, last)| applied == last)
-                && applied.iter().all(|one| *one == first)
+                && applied.iter().all(|status| *status == first)
         })
         .await;
     }
 
     /// Waits until every member's store id has been replicated to all members.
-    pub(crate) async fn known_disks(&self) {
-        self.until("all disks are known", async |cluster| {
+    pub(crate) async fn wait_for_store_ids(&self) {
+        self.wait_until("all disks are known", async |cluster| {
             let leader = cluster.leader().await;
             let group = cluster.group(leader).await;
             group.is_some_and(|group| group.members.iter().all(|member| member.is_known))
         })
         .await;
         let all: Vec<u64> = self.running.keys().copied().collect();
-        self.agree(&all).await;
+        self.wait_for_convergence(&all).await;
     }
 }
 
@@ -363,9 +372,9 @@ impl Drop for Cluster {
 }
 
 /// Waits until all of a member's tasks have stopped, so that it can be restarted.
-async fn end(runtime: tokio::runtime::Runtime) {
-    let ended = tokio::task::spawn_blocking(|| runtime.shutdown_timeout(TIMEOUT));
-    ended.await.unwrap();
+async fn shutdown_runtime(runtime: tokio::runtime::Runtime) {
+    let result = tokio::task::spawn_blocking(|| runtime.shutdown_timeout(TIMEOUT));
+    result.await.unwrap();
 }
 
 /// Returns a minimal submission whose job text is just its name.

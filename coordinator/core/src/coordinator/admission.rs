@@ -93,8 +93,8 @@ impl Coordinator {
         if hello.cluster_id != cluster_id {
             return Err(AdmissionError::OtherCluster {
                 from: from.id,
-                theirs: short(&hello.cluster_id),
-                ours: short(cluster_id),
+                theirs: short_id(&hello.cluster_id),
+                ours: short_id(cluster_id),
             });
         }
         if hello.to != id.0 || from.id == id.0 {
@@ -116,7 +116,7 @@ impl Coordinator {
         let has_no_members = self.members.iter().next().is_none();
         match member {
             Some(member) => match member.store_id {
-                Some(known) if from.store_id != known => {
+                Some(recorded_id) if from.store_id != recorded_id => {
                     Err(AdmissionError::OtherDisk { id: from.id })
                 }
                 _ => Ok(from),
@@ -130,6 +130,6 @@ impl Coordinator {
 }
 
 /// Returns the first bytes of an ID in hex.
-fn short(id: &[u8]) -> String {
+fn short_id(id: &[u8]) -> String {
     hex::encode(&id[..id.len().min(4)])
 }

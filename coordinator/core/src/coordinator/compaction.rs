@@ -45,7 +45,7 @@ pub(super) struct Snapshots {
     /// Whether the IO layer is writing a snapshot.
     pub(super) is_writing: bool,
     /// The members for which the latest snapshot is too old.
-    pub(super) wanted_by: BTreeSet<ReplicaId>,
+    pub(super) requested_by: BTreeSet<ReplicaId>,
     /// A snapshot received from another member that has not been restored yet.
     pub(super) received: Option<Box<Snapshot>>,
 }
@@ -58,21 +58,21 @@ impl Snapshots {
             num_bytes,
             log_bytes: 0,
             is_writing: false,
-            wanted_by: BTreeSet::new(),
+            requested_by: BTreeSet::new(),
             received: None,
         }
     }
 
-    pub(super) fn applied(&mut self, num_bytes: usize) {
+    pub(super) fn record_applied(&mut self, num_bytes: usize) {
         self.log_bytes += num_bytes as u64;
     }
 
     /// Drops a received snapshot that the consensus replica did not accept.
-    pub(super) fn forget_received(&mut self) {
+    pub(super) fn discard_received(&mut self) {
         self.received = None;
     }
 
-    pub(super) fn receive(&mut self, snapshot: Box<Snapshot>) {
+    pub(super) fn set_received(&mut self, snapshot: Box<Snapshot>) {
         self.received = Some(snapshot);
     }
 }

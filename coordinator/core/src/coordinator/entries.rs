@@ -10,7 +10,7 @@ use muster_proto::convert::{BadMessage, LogEntry};
 use super::{Coordinator, Output, PendingReply, Reply, ReplyTo};
 
 /// With at least this many open jobs, a submission does not trigger an immediate decision.
-const LONG_QUEUE: usize = 100;
+const LONG_QUEUE_THRESHOLD: usize = 100;
 
 impl Coordinator {
     pub(super) fn apply(
@@ -20,14 +20,14 @@ impl Coordinator {
         request: Option<u64>,
         outputs: &mut Vec<Output>,
     ) {
-        self.snapshots.applied(data.len());
+        self.snapshots.record_applied(data.len());
         match LogEntry::decode(data) {
             Ok(LogEntry::Command(stamped)) => self.apply_command(stamped, request, outputs),
             Ok(LogEntry::Records(records)) => self.apply_records(records, request, outputs),
             Ok(LogEntry::Seen(member)) => {
                 self.in_flight
                     .retain(|_, proposal| Some(*proposal) != request);
-                self.members.seen(member);
+                self.members.apply_announcement(member);
                 self.output_members(outputs);
             }
             Err(error) => {
@@ -69,13 +69,13 @@ impl Coordinator {
         }
         self.change_state(stamped, request, outputs);
         if let Some(name) = name {
-            self.archive_if_over(name);
+            self.archive_if_ended(name);
         }
     }
 
     /// Moves a job that a command refers to from the archive back into the state.
     fn unarchive(&mut self, name: &JobName) -> Result<(), BadMessage> {
-        if let Some((job, progress)) = self.archive.take(name, &self.options.resolve_job)? {
+        if let Some((job, progress)) = self.archive.remove(name, &self.options.resolve_job)? {
             self.state
                 .restore_job(name.clone(), Arc::unwrap_or_clone(job));
             self.progress.insert(name.clone(), progress);
@@ -84,17 +84,17 @@ impl Coordinator {
     }
 
     /// Moves a job from the state to the archive if it has ended.
-    fn archive_if_over(&mut self, name: JobName) {
+    fn archive_if_ended(&mut self, name: JobName) {
         if let Some(job) = self.state.take_ended(&name) {
             let progress = self.progress.remove(&name).unwrap_or_default();
-            self.archive.put(name, &job, &progress);
+            self.archive.insert(name, &job, &progress);
         }
     }
 
     fn change_state(&mut self, stamped: Stamped, request: Option<u64>, outputs: &mut Vec<Output>) {
         // A job added to a long queue waits for the leader's next decision.
         let is_submission = matches!(stamped.command, Command::Submit { .. });
-        self.is_changed |= !is_submission || self.state.num_open_jobs() < LONG_QUEUE;
+        self.needs_decision |= !is_submission || self.state.num_open_jobs() < LONG_QUEUE_THRESHOLD;
         // The events of a submission need only its answer, so the command is not cloned.
         let command = (!is_submission).then(|| stamped.command.clone());
         let last_world = match &command {
@@ -111,7 +111,7 @@ impl Coordinator {
                 }
                 Some(Command::EndStandby { job, process, .. }) => {
                     if let Some(world) = self.worlds.get_mut(job) {
-                        world.forget(*process);
+                        world.remove_process(*process);
                     }
                 }
                 _ => {}
@@ -127,17 +127,17 @@ impl Coordinator {
         self.finish_proposal(request, answer, outputs);
     }
 
-    /// Delivers the result of an applied proposal to the local client or duty that made it.
+    /// Delivers the result of an applied proposal to the client or leader task that made it.
     fn finish_proposal(&mut self, request: Option<u64>, answer: Answer, outputs: &mut Vec<Output>) {
         let Some(proposal) = request else { return };
-        self.end_duty(proposal, &answer, outputs);
+        self.complete_leader_proposal(proposal, &answer, outputs);
         if let Some(PendingReply::Command(reply_to)) = self.pending_replies.remove(&proposal) {
-            self.answer(reply_to, answer, outputs);
+            self.send_answer(reply_to, answer, outputs);
         }
     }
 
     /// Sends a client the answer to its command.
-    pub(super) fn answer(&self, reply_to: ReplyTo, answer: Answer, outputs: &mut Vec<Output>) {
+    pub(super) fn send_answer(&self, reply_to: ReplyTo, answer: Answer, outputs: &mut Vec<Output>) {
         let first_event = match &answer {
             Ok(
                 Effect::Queued { job, .. }

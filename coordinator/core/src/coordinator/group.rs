@@ -9,14 +9,14 @@ use muster_consensus::{Change, Membership, ReplicaId, Status};
 use muster_proto::convert::LogEntry;
 use muster_proto::{convert, v1};
 
-use super::{Coordinator, Duty, Options, Output, PendingReply, Reply, ReplyTo};
+use super::{Coordinator, Options, Output, PendingReply, ProposalKind, Reply, ReplyTo};
 use crate::members::{Members, is_wildcard_address};
 use crate::ranks::WorldWatch;
 use crate::snapshot::Snapshot;
 
 /// The maximum gap between the highest member ID so far and a new one. IDs only increase, so a
 /// mistyped large ID could leave none for later members.
-const MAX_SKIPPED: u64 = 1000;
+const MAX_MEMBER_ID_GAP: u64 = 1000;
 
 impl Coordinator {
     /// Returns the status of the consensus replica.
@@ -51,11 +51,14 @@ impl Coordinator {
 
     /// Records a member's announcement when it connects. Replies go to the announced address,
     /// because the log entry that adds the member may not have arrived yet.
-    pub(super) fn peer_announced(&mut self, seen: v1::Member, outputs: &mut Vec<Output>) {
-        let id = ReplicaId(seen.id);
-        let last = self.announced.get(&id).map(|last| &last.address);
-        let is_new = last != Some(&seen.address);
-        self.announced.insert(id, seen);
+    pub(super) fn on_peer_hello(&mut self, announcement: v1::Member, outputs: &mut Vec<Output>) {
+        let id = ReplicaId(announcement.id);
+        let previous = self
+            .announcements
+            .get(&id)
+            .map(|previous| &previous.address);
+        let is_new = previous != Some(&announcement.address);
+        self.announcements.insert(id, announcement);
         if is_new {
             self.output_members(outputs);
         }
@@ -65,23 +68,24 @@ impl Coordinator {
     pub(super) fn output_members(&mut self, outputs: &mut Vec<Output>) {
         let mut members = self.members.clone();
         // A removed member stays removed, even if it announces itself again.
-        let me = self.options.id;
-        self.announced
-            .retain(|id, _| *id == me || members.get(*id).is_some() || id.0 > members.newest());
-        for (id, seen) in &self.announced {
-            members.set_address(*id, seen.address.clone());
+        let local_id = self.options.id;
+        self.announcements.retain(|id, _| {
+            *id == local_id || members.get(*id).is_some() || id.0 > members.newest()
+        });
+        for (id, announcement) in &self.announcements {
+            members.set_address(*id, announcement.address.clone());
         }
         outputs.push(Output::Members(members));
     }
 
-    pub(super) fn read(&mut self, reply_to: ReplyTo, outputs: &mut Vec<Output>) {
+    pub(super) fn handle_read(&mut self, reply_to: ReplyTo, outputs: &mut Vec<Output>) {
         let request = self.next_proposal();
         self.pending_replies
             .insert(request, PendingReply::Read(reply_to));
         self.step_replica(muster_consensus::Input::Read { request }, outputs);
     }
 
-    pub(super) fn change(
+    pub(super) fn handle_change(
         &mut self,
         reply_to: ReplyTo,
         change: Change,
@@ -92,14 +96,14 @@ impl Coordinator {
             // A repeated request, for example after a lost reply, gets the same ID.
             Change::AddLearner(ReplicaId(0)) => {
                 let mut members = self.members.iter();
-                let same = members.find(|(_, member)| member.address == address);
+                let existing = members.find(|(_, member)| member.address == address);
                 let next = || ReplicaId(self.members.newest().saturating_add(1));
-                Change::AddLearner(same.map_or_else(next, |(id, _)| id))
+                Change::AddLearner(existing.map_or_else(next, |(id, _)| id))
             }
             change => change,
         };
         if let Change::AddLearner(id) = change
-            && let Some(reply) = self.answer_to_add(id, &address)
+            && let Some(reply) = self.reply_to_add_member(id, &address)
         {
             outputs.push(Output::Reply { reply_to, reply });
             return;
@@ -112,25 +116,25 @@ impl Coordinator {
 
     /// Returns the reply to a request to add a member, or `None` if the request needs a membership
     /// change.
-    fn answer_to_add(&self, id: ReplicaId, address: &str) -> Option<Reply> {
-        let newest = self.members.newest();
+    fn reply_to_add_member(&self, id: ReplicaId, address: &str) -> Option<Reply> {
+        let highest_id = self.members.newest();
         if let Some(member) = self.members.get(id)
             && member.address == address
         {
             // The member was already added, but the reply was lost.
             return Some(Reply::Changed(self.replica.mark().membership.clone()));
         }
-        if id.0 <= newest || id.0 > newest.saturating_add(MAX_SKIPPED) {
+        if id.0 <= highest_id || id.0 > highest_id.saturating_add(MAX_MEMBER_ID_GAP) {
             let id = id.0;
-            let why = match id > newest {
+            let problem = match id > highest_id {
                 true => format!("ID {id} is far above the existing member IDs"),
                 false => {
                     format!("ID {id} was already assigned to a member, and IDs are not used twice")
                 }
             };
             return Some(Reply::Refused(format!(
-                "{why}; the next free ID is {}",
-                newest.saturating_add(1)
+                "{problem}; the next free ID is {}",
+                highest_id.saturating_add(1)
             )));
         }
         if is_wildcard_address(address) {
@@ -142,7 +146,7 @@ impl Coordinator {
         let unreachable_member = self
             .members
             .iter()
-            .find(|(_, one)| is_wildcard_address(&one.address));
+            .find(|(_, member)| is_wildcard_address(&member.address));
         unreachable_member.map(|(ReplicaId(other), member)| {
             let address = &member.address;
             Reply::Refused(format!(
@@ -177,48 +181,55 @@ impl Coordinator {
     /// Proposes membership updates: records each member whose address or disk differs from the log,
     /// and promotes a learner that has caught up.
     pub(super) fn maintain_group(&mut self, outputs: &mut Vec<Output>) {
-        let is_new = |seen: &&v1::Member| {
-            let member = self.members.get(ReplicaId(seen.id));
+        let is_new = |announcement: &&v1::Member| {
+            let member = self.members.get(ReplicaId(announcement.id));
             member.is_some_and(|member| {
-                let is_unknown = member.store_id.is_none() && seen.store_id.len() == 16;
-                is_unknown || member.address != seen.address
+                let is_unknown = member.store_id.is_none() && announcement.store_id.len() == 16;
+                is_unknown || member.address != announcement.address
             })
         };
-        let news: Vec<v1::Member> = self.announced.values().filter(is_new).cloned().collect();
-        for seen in news {
-            let duty = Duty::Seen(ReplicaId(seen.id));
-            if !self.in_flight.contains_key(&duty) {
+        let updates: Vec<v1::Member> = self
+            .announcements
+            .values()
+            .filter(is_new)
+            .cloned()
+            .collect();
+        for announcement in updates {
+            let kind = ProposalKind::RecordMember(ReplicaId(announcement.id));
+            if !self.in_flight.contains_key(&kind) {
                 let proposal = self.next_proposal();
-                self.in_flight.insert(duty, proposal);
-                self.propose_entry(proposal, LogEntry::Seen(seen), outputs);
+                self.in_flight.insert(kind, proposal);
+                self.propose_entry(proposal, LogEntry::Seen(announcement), outputs);
             }
         }
         if self.replica.mark().membership.learners.is_empty()
-            || self.in_flight.contains_key(&Duty::Promote)
+            || self.in_flight.contains_key(&ProposalKind::Promote)
         {
             return;
         }
         let status = self.replica.status();
-        let ready = status.peers.iter().find(|peer| {
+        let caught_up = status.peers.iter().find(|peer| {
             status.membership.learners.contains(&peer.id)
                 && peer.is_active
                 && peer.matched >= status.committed
         });
-        if let Some(peer) = ready.map(|peer| peer.id) {
+        if let Some(peer) = caught_up.map(|peer| peer.id) {
             let request = self.next_proposal();
-            self.in_flight.insert(Duty::Promote, request);
+            self.in_flight.insert(ProposalKind::Promote, request);
             self.propose_change(request, Change::Promote(peer), String::new(), outputs);
         }
     }
 
-    pub(super) fn transfer(&mut self, to: Option<ReplicaId>, outputs: &mut Vec<Output>) {
+    pub(super) fn transfer_leadership(&mut self, to: Option<ReplicaId>, outputs: &mut Vec<Output>) {
         let status = self.replica.status();
-        let others = status
+        let candidates = status
             .peers
             .iter()
             .filter(|peer| peer.is_active && status.membership.voters.contains(&peer.id));
-        let furthest = others.max_by_key(|peer| peer.matched).map(|peer| peer.id);
-        if let Some(to) = to.or(furthest) {
+        let most_up_to_date = candidates
+            .max_by_key(|peer| peer.matched)
+            .map(|peer| peer.id);
+        if let Some(to) = to.or(most_up_to_date) {
             self.step_replica(muster_consensus::Input::Transfer { to }, outputs);
         }
     }
@@ -235,11 +246,11 @@ impl Coordinator {
             if self.replica.is_restoring() {
                 return;
             }
-            self.snapshots.receive(snapshot);
+            self.snapshots.set_received(snapshot);
         }
         self.step_replica(muster_consensus::Input::Message { from, bytes }, outputs);
         if !self.replica.is_restoring() {
-            self.snapshots.forget_received();
+            self.snapshots.discard_received();
         }
     }
 
@@ -248,20 +259,20 @@ impl Coordinator {
         input: muster_consensus::Input,
         outputs: &mut Vec<Output>,
     ) {
-        let mut from_replica = Vec::new();
-        self.replica.handle(input, &mut from_replica);
-        self.handle_replica_outputs(from_replica, outputs);
+        let mut replica_outputs = Vec::new();
+        self.replica.handle(input, &mut replica_outputs);
+        self.handle_replica_outputs(replica_outputs, outputs);
     }
 
     pub(super) fn handle_replica_outputs(
         &mut self,
-        from_replica: Vec<muster_consensus::Output>,
+        replica_outputs: Vec<muster_consensus::Output>,
         outputs: &mut Vec<Output>,
     ) {
-        use muster_consensus::Output as From;
-        for output in from_replica {
+        use muster_consensus::Output as ReplicaOutput;
+        for output in replica_outputs {
             match output {
-                From::Persist {
+                ReplicaOutput::Persist {
                     batch,
                     entries,
                     hard_state,
@@ -272,43 +283,45 @@ impl Coordinator {
                     hard_state,
                     restore,
                 }),
-                From::Send { to, bytes } => outputs.push(Output::Send { to, bytes }),
-                From::SendSnapshot { to, index, bytes } => {
+                ReplicaOutput::Send { to, bytes } => outputs.push(Output::Send { to, bytes }),
+                ReplicaOutput::SendSnapshot { to, index, bytes } => {
                     self.send_snapshot(to, index, bytes, outputs);
                 }
-                From::Discard { through } => outputs.push(Output::Discard { through }),
-                From::Restore { mark } => self.restore(mark, outputs),
-                From::Apply {
+                ReplicaOutput::Discard { through } => outputs.push(Output::Discard { through }),
+                ReplicaOutput::Restore { mark } => self.restore(mark, outputs),
+                ReplicaOutput::Apply {
                     index,
                     data,
                     request,
                     ..
                 } => self.apply(index, &data, request, outputs),
-                From::Changed {
+                ReplicaOutput::Changed {
                     membership,
                     change,
                     data,
                     request,
                     ..
-                } => self.membership_changed(change, membership, &data, request, outputs),
-                From::Readable { request } => {
+                } => self.on_membership_changed(change, membership, &data, request, outputs),
+                ReplicaOutput::Readable { request } => {
                     if let Some(pending) = self.pending_replies.remove(&request) {
                         let reply_to = pending.reply_to();
                         outputs.push(Output::Readable { reply_to });
                     }
                 }
-                From::Dropped { request, reason } => {
-                    self.proposal_dropped(request, reason, outputs);
+                ReplicaOutput::Dropped { request, reason } => {
+                    self.on_proposal_dropped(request, reason, outputs);
                 }
-                From::Leader { leader, is_me, .. } => self.leader_changed(leader, is_me, outputs),
-                From::Broken { reason } => outputs.push(Output::Broken { reason }),
+                ReplicaOutput::Leader { leader, is_me, .. } => {
+                    self.on_leader_changed(leader, is_me, outputs);
+                }
+                ReplicaOutput::Broken { reason } => outputs.push(Output::Broken { reason }),
             }
         }
     }
 
-    fn proposal_dropped(&mut self, request: u64, reason: String, outputs: &mut Vec<Output>) {
+    fn on_proposal_dropped(&mut self, request: u64, reason: String, outputs: &mut Vec<Output>) {
         self.in_flight.retain(|_, proposal| *proposal != request);
-        self.observations.dropped(request);
+        self.observations.requeue(request);
         if let Some(pending) = self.pending_replies.remove(&request) {
             let reply_to = pending.reply_to();
             let reply = match pending {
@@ -320,7 +333,7 @@ impl Coordinator {
         }
     }
 
-    fn membership_changed(
+    fn on_membership_changed(
         &mut self,
         change: Change,
         membership: Membership,
@@ -328,7 +341,7 @@ impl Coordinator {
         request: Option<u64>,
         outputs: &mut Vec<Output>,
     ) {
-        self.snapshots.applied(data.len());
+        self.snapshots.record_applied(data.len());
         let member = convert::member(data).unwrap_or_default();
         if let Change::AddLearner(id) = change
             && membership.has(id)
@@ -352,7 +365,7 @@ impl Coordinator {
 
     /// Handles a leader change. A leader that steps down discards its leader-only state, and the
     /// workers report that state again to the next leader.
-    fn leader_changed(
+    fn on_leader_changed(
         &mut self,
         leader: Option<ReplicaId>,
         is_me: bool,
@@ -363,7 +376,7 @@ impl Coordinator {
             return;
         }
         self.is_leader = is_me;
-        self.is_changed = true;
+        self.needs_decision = true;
         self.observed = muster_cluster::plan::Observed::default();
         self.links.clear();
         self.worlds.clear();

@@ -11,7 +11,7 @@ use muster_cluster::ids::{Generation, History, JobName};
 use muster_cluster::state::{Job, Manifest, Phase};
 use muster_proto::event::{Event, What};
 
-use super::{Coordinator, Output, seconds_of};
+use super::{Coordinator, Output, ms_to_seconds};
 use crate::goodput::LiveStatus;
 
 impl Coordinator {
@@ -24,28 +24,30 @@ impl Coordinator {
         outputs: &mut Vec<Output>,
     ) {
         let Ok(effect) = answer else { return };
-        let Some(name) = job_of(effect) else { return };
+        let Some(name) = affected_job(effect) else {
+            return;
+        };
         let Some(job) = self.state.jobs.get(name) else {
             return;
         };
         let mut adopted = Vec::new();
-        let what = match (effect, command) {
+        let payload = match (effect, command) {
             (Effect::Queued { from, .. }, _) => {
                 self.worlds.remove(name);
-                adopted = self.adopted(name, job);
+                adopted = self.adopted_checkpoint_events(name, job);
                 What::Submitted {
                     from_step: from.0,
                     workers: Some(job.spec.workers.max),
                 }
             }
             (Effect::WorldStarted { .. }, Some(Command::StartWorld { world, .. })) => {
-                let last = job.ledger.last();
+                let entry = job.ledger.last();
                 What::Generation {
                     generation: world.generation.0,
                     world_size: u32::try_from(world.ranks.len()).unwrap_or(u32::MAX),
                     from_step: world.first_step.0,
-                    reason: last.map_or_else(String::new, |last| last.reason.clone()),
-                    ledger_hash: last.map_or_else(String::new, |last| last.hash.clone()),
+                    reason: entry.map_or_else(String::new, |entry| entry.reason.clone()),
+                    ledger_hash: entry.map_or_else(String::new, |entry| entry.hash.clone()),
                 }
             }
             (Effect::Distrusted { .. }, Some(Command::Distrust { worker, reason, .. })) => {
@@ -55,7 +57,7 @@ impl Coordinator {
                 }
             }
             (Effect::ManifestCommitted { .. }, Some(Command::CommitManifest { manifest, .. })) => {
-                checkpoint(manifest)
+                checkpoint_event(manifest)
             }
             (
                 Effect::ManifestRejected { step, .. },
@@ -66,22 +68,22 @@ impl Coordinator {
             },
             (Effect::Finished { .. }, _) | (Effect::Stopping { at_rest: true, .. }, _) => {
                 match &job.phase {
-                    Phase::Ended(outcome) => self.finished(name, job, outcome),
+                    Phase::Ended(outcome) => self.finished_event(name, job, outcome),
                     _ => return,
                 }
             }
             _ => return,
         };
-        let event = |history: History, what| Event {
+        let event = |history: History, payload| Event {
             time: self.time_s(),
             job: name.to_string(),
             history: history.0,
-            what,
+            what: payload,
         };
-        let present = event(job.history, what);
+        let current_event = event(job.history, payload);
         let adopted = adopted.into_iter();
-        let before = adopted.map(|(history, what)| event(history, what));
-        for event in before.chain([present]).collect::<Vec<_>>() {
+        let adopted_events = adopted.map(|(history, payload)| event(history, payload));
+        for event in adopted_events.chain([current_event]).collect::<Vec<_>>() {
             self.publish(event, outputs);
         }
     }
@@ -98,15 +100,15 @@ impl Coordinator {
             return;
         }
         progress.record(&event);
-        let line = line_of(&event);
+        let line = to_json_line(&event);
         progress.num_bytes += line.len() as u64;
         outputs.push(Output::Event { event, line });
     }
 
     /// Returns events for the checkpoints that a job resumes from but that were not committed in
     /// this log, and so have no event yet.
-    fn adopted(&self, name: &JobName, job: &Job) -> Vec<(History, What)> {
-        let published = self.progress_of(name).map(|progress| &progress.committed);
+    fn adopted_checkpoint_events(&self, name: &JobName, job: &Job) -> Vec<(History, What)> {
+        let published = self.job_progress(name).map(|progress| &progress.committed);
         let is_published = |manifest: &Manifest| {
             let key = (manifest.history.0, manifest.step.0);
             published.is_some_and(|published| published.get(&key) == Some(&manifest.hash()))
@@ -115,22 +117,22 @@ impl Coordinator {
         let adopted = adopted.filter(|manifest| manifest.generation == Generation(0));
         let adopted = adopted.filter(|manifest| !is_published(manifest));
         adopted
-            .map(|manifest| (manifest.history, checkpoint(manifest)))
+            .map(|manifest| (manifest.history, checkpoint_event(manifest)))
             .collect()
     }
 
     /// Returns the timestamp of the latest entry in seconds since the epoch.
     fn time_s(&self) -> f64 {
-        seconds_of(self.state.stamp_ms)
+        ms_to_seconds(self.state.stamp_ms)
     }
 
-    fn finished(&self, name: &JobName, job: &Job, outcome: &Outcome) -> What {
-        let progress = self.progress_of(name).cloned();
+    fn finished_event(&self, name: &JobName, job: &Job, outcome: &Outcome) -> What {
+        let progress = self.job_progress(name).cloned();
         let mut progress = progress.unwrap_or_default();
         let (now_s, state) = (self.time_s(), outcome.kind.as_str());
         progress.goodput.finish(now_s, state, outcome.step.0);
         let rank_time = progress.goodput.rank_time(LiveStatus {
-            wanted: job.spec.workers.min,
+            min_ranks: job.spec.workers.min,
             ..LiveStatus::default()
         });
         What::Finished {
@@ -158,13 +160,13 @@ impl Coordinator {
 }
 
 /// Serializes an event as a line of its job's stream, including the newline.
-fn line_of(event: &Event) -> String {
+fn to_json_line(event: &Event) -> String {
     let mut line = serde_json::to_string(event).expect("all map keys are strings");
     line.push('\n');
     line
 }
 
-fn checkpoint(manifest: &Manifest) -> What {
+fn checkpoint_event(manifest: &Manifest) -> What {
     What::Checkpoint {
         step: manifest.step.0,
         path: manifest.folder.clone(),
@@ -173,7 +175,7 @@ fn checkpoint(manifest: &Manifest) -> What {
     }
 }
 
-fn job_of(effect: &Effect) -> Option<&JobName> {
+fn affected_job(effect: &Effect) -> Option<&JobName> {
     match effect {
         Effect::Queued { job, .. }
         | Effect::Stopping { job, .. }

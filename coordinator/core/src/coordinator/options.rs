@@ -68,7 +68,7 @@ impl fmt::Debug for Options {
 }
 
 impl Options {
-    pub(super) fn consensus(&self) -> muster_consensus::Options {
+    pub(super) fn consensus_options(&self) -> muster_consensus::Options {
         let (seed, _) = self.cluster_id.split_at(8);
         muster_consensus::Options {
             id: self.id,
@@ -79,7 +79,7 @@ impl Options {
     }
 
     /// Returns the initial announcements: this member's own, and those of members that moved.
-    pub(super) fn announced(&self) -> BTreeMap<ReplicaId, v1::Member> {
+    pub(super) fn initial_announcements(&self) -> BTreeMap<ReplicaId, v1::Member> {
         let moved = self.moved.iter().map(|(id, address)| {
             let member = v1::Member {
                 id: id.0,
@@ -104,7 +104,7 @@ impl Options {
     pub(super) fn genesis(&self) -> Snapshot {
         Snapshot {
             cluster_id: self.cluster_id,
-            members: Members::founders(&self.founders),
+            members: Members::from_addresses(&self.founders),
             state: ClusterState::default(),
             archive: Archive::default(),
             progress: BTreeMap::new(),

@@ -52,7 +52,9 @@ impl Coordinator {
             };
             for (rank, placement) in (0u32..).zip(&world.ranks) {
                 let seat = &placement.seat;
-                let link = self.links.of_incarnation(&seat.worker, seat.incarnation);
+                let link = self
+                    .links
+                    .get_for_incarnation(&seat.worker, seat.incarnation);
                 if let Some((session, link)) = link {
                     let sent = link.sent_orders(name, placement.process);
                     let mut messages = Vec::new();
@@ -61,64 +63,69 @@ impl Coordinator {
                 }
             }
             for (process, seat) in &job.standbys {
-                let link = self.links.of_incarnation(&seat.worker, seat.incarnation);
+                let link = self
+                    .links
+                    .get_for_incarnation(&seat.worker, seat.incarnation);
                 if let Some((session, link)) = link {
                     let sent = link.sent_orders(name, *process);
-                    let follow = watch.and_then(|watch| watch.to_follow(*process, job, world));
+                    let follow = watch.and_then(|watch| watch.follow_targets(*process, job, world));
                     let mut messages = Vec::new();
                     reconciler.orders_to_standby(*process, follow, sent, &mut messages);
                     send(session, messages, outputs);
                 }
             }
         }
-        self.end_processes(outputs);
+        self.terminate_processes(outputs);
     }
 
     /// Dismisses ranks that have finished their job, and terminates processes that belong to no
     /// job. Neither receives any further orders.
-    fn end_processes(&mut self, outputs: &mut Vec<Output>) {
+    fn terminate_processes(&mut self, outputs: &mut Vec<Output>) {
         let mut processes = BTreeMap::new();
         // The keys of finished processes, by job. Most of these jobs are archived, so this cache
         // avoids decoding one more than once.
-        let mut last: BTreeMap<JobName, BTreeMap<ProcessId, v1::RankKey>> = BTreeMap::new();
+        let mut finished_keys: BTreeMap<JobName, BTreeMap<ProcessId, v1::RankKey>> =
+            BTreeMap::new();
         for (session, link) in self.links.iter_mut() {
             link.sent.retain(|(name, process), _| {
                 let job = self.state.jobs.get(name);
                 if !processes.contains_key(name) {
-                    processes.insert(name.clone(), job.map(|job| processes_of(job)));
+                    processes.insert(name.clone(), job.map(|job| job_processes(job)));
                 }
-                let of_job = processes.get(name).and_then(Option::as_ref);
-                if of_job.is_some_and(|of_job| of_job.contains(process)) {
+                let live_processes = processes.get(name).and_then(Option::as_ref);
+                if live_processes.is_some_and(|live_processes| live_processes.contains(process)) {
                     return true;
                 }
-                let done = self
+                let is_done = self
                     .worlds
                     .get(name)
                     .is_some_and(|watch| watch.done.contains_key(process));
-                if done && !last.contains_key(name) {
-                    let ended = || {
-                        let ended = self.archive.get(name, &self.options.resolve_job);
-                        ended.ok().flatten().map(|(job, _)| job)
+                if is_done && !finished_keys.contains_key(name) {
+                    let archived_job = || {
+                        let archived_job = self.archive.get(name, &self.options.resolve_job);
+                        archived_job.ok().flatten().map(|(job, _)| job)
                     };
-                    let job = job.cloned().or_else(ended);
-                    let keys = job.map(|job| last_keys(name, &job)).unwrap_or_default();
-                    last.insert(name.clone(), keys);
+                    let job = job.cloned().or_else(archived_job);
+                    let keys = job
+                        .map(|job| last_rank_keys(name, &job))
+                        .unwrap_or_default();
+                    finished_keys.insert(name.clone(), keys);
                 }
-                let keys = last.get(name).filter(|_| done);
+                let keys = finished_keys.get(name).filter(|_| is_done);
                 let message = match keys.and_then(|keys| keys.get(process)) {
-                    Some(key) => order(key, Order::Dismiss(v1::Dismiss {})),
-                    None => end_process(name, *process, false),
+                    Some(key) => order_message(key, Order::Dismiss(v1::Dismiss {})),
+                    None => terminate_order(name, *process, false),
                 };
                 send(session, vec![message], outputs);
                 false
             });
         }
-        self.forget_worlds();
+        self.prune_world_watches();
     }
 
     /// Returns a job's checkpoints, each with its current folder, which may differ from the one it
     /// was written to.
-    pub(crate) fn manifests_of(&self, name: &JobName, job: &Job) -> Vec<v1::Manifest> {
+    pub(crate) fn current_manifests(&self, name: &JobName, job: &Job) -> Vec<v1::Manifest> {
         let options = &self.options;
         let folder = checkpoint_folder(name, job, &options.cluster_id, &options.checkpoints);
         let manifests = job.manifests.iter();
@@ -131,7 +138,7 @@ impl Coordinator {
     }
 
     /// Drops the observations of ended jobs once no worker needs further orders about them.
-    fn forget_worlds(&mut self) {
+    fn prune_world_watches(&mut self) {
         if self.worlds.len() > self.state.num_open_jobs() {
             let sent = self.links.iter().flat_map(|(_, link)| link.sent.keys());
             let with_orders: BTreeSet<&JobName> = sent.map(|(job, _)| job).collect();
@@ -144,7 +151,7 @@ impl Coordinator {
 }
 
 /// Returns the processes of a job's ranks and standbys.
-fn processes_of(job: &Job) -> BTreeSet<ProcessId> {
+fn job_processes(job: &Job) -> BTreeSet<ProcessId> {
     let ranks = job.world.iter().flat_map(|world| &world.ranks);
     let ranks = ranks.map(|rank| rank.process);
     ranks.chain(job.standbys.keys().copied()).collect()
@@ -156,21 +163,21 @@ fn send(session: Session, messages: Vec<Message>, outputs: &mut Vec<Output>) {
 }
 
 /// Returns the rank key that each process had in the job's last world.
-fn last_keys(name: &JobName, job: &Job) -> BTreeMap<ProcessId, v1::RankKey> {
-    let Some(last) = job.ledger.last() else {
+fn last_rank_keys(name: &JobName, job: &Job) -> BTreeMap<ProcessId, v1::RankKey> {
+    let Some(last_world) = job.ledger.last() else {
         return BTreeMap::new();
     };
     let key = |(rank, placement): (u32, &Placement)| {
         let key = v1::RankKey {
             job: name.to_string(),
-            history: last.history.0,
-            generation: last.generation.0,
+            history: last_world.history.0,
+            generation: last_world.generation.0,
             rank,
             process: placement.process.0,
         };
         (placement.process, key)
     };
-    (0..).zip(&last.ranks).map(key).collect()
+    (0..).zip(&last_world.ranks).map(key).collect()
 }
 
 /// The inputs that determine the orders for one job's processes. The methods compare the required
@@ -233,36 +240,38 @@ impl Reconciler<'_> {
             && send_budget.try_spend(peers.addresses.len())
         {
             sent.peers = Some(generation);
-            messages.push(order(&key, Order::Peers(peers.clone())));
+            messages.push(order_message(&key, Order::Peers(peers.clone())));
         }
         if matches!(self.job.phase, Phase::Stopping(_)) && is_new(&mut sent.stop) {
-            messages.push(order(&key, Order::Stop(v1::StopOrder {})));
+            messages.push(order_message(&key, Order::Stop(v1::StopOrder {})));
         }
         match self.closing.filter(|_| !self.gone.contains(&RankId(rank))) {
             Some(Closing::Now(reason)) if is_new(&mut sent.close) => {
                 let reason = reason.clone();
-                messages.push(order(&key, Order::Close(v1::Close { reason })));
+                messages.push(order_message(&key, Order::Close(v1::Close { reason })));
             }
             Some(Closing::AfterStep(reason)) if is_new(&mut sent.pause) => {
                 let reason = reason.clone();
-                messages.push(order(&key, Order::Pause(v1::Pause { reason })));
+                messages.push(order_message(&key, Order::Pause(v1::Pause { reason })));
             }
             _ => {}
         }
         if self.stuck.contains(&placement.process) && is_new(&mut sent.kill) {
-            messages.push(end_process(self.name, placement.process, true));
+            messages.push(terminate_order(self.name, placement.process, true));
         }
         let committed = self.job.latest_manifest();
         let committed = committed.filter(|manifest| manifest.history == self.world.history);
         // The lowest surviving rank writes the checkpoint description.
-        let describes = (0..rank).all(|before| self.gone.contains(&RankId(before)));
+        let writes_description =
+            (0..rank).all(|lower_rank| self.gone.contains(&RankId(lower_rank)));
         if let Some(manifest) = committed
-            && sent.committed < Some((manifest.step, describes))
+            && sent.committed < Some((manifest.step, writes_description))
         {
-            sent.committed = Some((manifest.step, describes));
+            sent.committed = Some((manifest.step, writes_description));
             let mut committed = committed_order(self.job, manifest);
-            committed.note = describes.then(|| checkpoint_note(self.name, self.job, manifest));
-            messages.push(order(&key, Order::Committed(committed)));
+            committed.note =
+                writes_description.then(|| checkpoint_description(self.name, self.job, manifest));
+            messages.push(order_message(&key, Order::Committed(committed)));
         }
     }
 
@@ -294,7 +303,7 @@ impl Reconciler<'_> {
             && sent.follow.as_ref() != Some(&follow)
         {
             sent.follow = Some(follow.clone());
-            messages.push(order(&key, Order::Follow(follow)));
+            messages.push(order_message(&key, Order::Follow(follow)));
         }
     }
 
@@ -308,7 +317,7 @@ impl Reconciler<'_> {
             checkpoints,
             ..
         } = self;
-        let runs: Vec<_> = world.ranks.iter().map(|rank| rank.shards).collect();
+        let shard_ranges: Vec<_> = world.ranks.iter().map(|rank| rank.shards).collect();
         let source = job.manifests.iter().find(|manifest| {
             world.finish.is_none()
                 && world.first_step != Step(0)
@@ -334,7 +343,7 @@ impl Reconciler<'_> {
             rank: 0,
             process: 0,
             cuda: None,
-            layout: convert::layout(if is_rank { &runs } else { &[] }),
+            layout: convert::layout(if is_rank { &shard_ranges } else { &[] }),
             first_step: world.first_step.0,
             finish: world.finish.as_ref().filter(|_| is_rank).map(Into::into),
             source: source.filter(|_| is_rank),
@@ -342,9 +351,9 @@ impl Reconciler<'_> {
             job_spec: Some(convert::job_to(&job.spec)),
             class: class.map(Into::into),
             checkpoint_folder: folder,
-            world_token: token(cluster_id, &generation.0.to_le_bytes(), name),
-            feed_token: token(cluster_id, b"feed", name),
-            trace: trace(cluster_id, name, job.submitted_ms),
+            world_token: derive_token(cluster_id, &generation.0.to_le_bytes(), name),
+            feed_token: derive_token(cluster_id, b"feed", name),
+            trace: trace_id(cluster_id, name, job.submitted_ms),
             collective_timeout_ms: self.collective_timeout_ms,
             detect_ms: self.detect_ms,
             state_segments: if is_rank {
@@ -372,7 +381,7 @@ pub(super) fn rank_key(job: &JobName, world: &World, rank: u32, process: Process
     }
 }
 
-fn order(key: &v1::RankKey, order: Order) -> Message {
+fn order_message(key: &v1::RankKey, order: Order) -> Message {
     Message::Order(v1::RankOrder {
         key: Some(key.clone()),
         order: Some(order),
@@ -381,7 +390,7 @@ fn order(key: &v1::RankKey, order: Order) -> Message {
 
 /// Builds the order to terminate a process. `is_awaited` is true for an unresponsive rank, whose
 /// exit report the leader waits for.
-pub(super) fn end_process(job: &JobName, process: ProcessId, is_awaited: bool) -> Message {
+pub(super) fn terminate_order(job: &JobName, process: ProcessId, is_awaited: bool) -> Message {
     Message::End(v1::EndProcess {
         job: job.to_string(),
         process: process.0,
@@ -401,7 +410,7 @@ fn committed_order(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitted {
 
 /// Builds the description that is stored next to a checkpoint's files. The result does not depend
 /// on when it is built.
-fn checkpoint_note(name: &JobName, job: &Job, manifest: &Manifest) -> v1::CheckpointNote {
+fn checkpoint_description(name: &JobName, job: &Job, manifest: &Manifest) -> v1::CheckpointNote {
     let mut worlds = job.ledger.iter().rev();
     let world = worlds.find(|world| world.generation == manifest.generation);
     v1::CheckpointNote {
@@ -432,21 +441,21 @@ fn checkpoint_folder(
 }
 
 /// Returns the trace ID of one submission of a job.
-fn trace(cluster_id: &[u8; 16], job: &str, submitted_ms: u64) -> Vec<u8> {
-    token(cluster_id, &submitted_ms.to_le_bytes(), job)
+fn trace_id(cluster_id: &[u8; 16], job: &str, submitted_ms: u64) -> Vec<u8> {
+    derive_token(cluster_id, &submitted_ms.to_le_bytes(), job)
 }
 
 impl Coordinator {
     /// Returns the trace ID of a job's latest submission, which is also sent to its ranks.
     #[must_use]
-    pub fn trace_of(&self, job: &v1::JobView) -> Vec<u8> {
-        trace(&self.options.cluster_id, &job.job, job.submitted_ms)
+    pub fn job_trace_id(&self, job: &v1::JobView) -> Vec<u8> {
+        trace_id(&self.options.cluster_id, &job.job, job.submitted_ms)
     }
 }
 
 /// Derives the token with which a job's processes recognize each other for one purpose. The token
 /// is not secret. It only rejects accidental connections from other worlds, jobs and clusters.
-fn token(cluster_id: &[u8; 16], purpose: &[u8], job: &str) -> Vec<u8> {
+fn derive_token(cluster_id: &[u8; 16], purpose: &[u8], job: &str) -> Vec<u8> {
     let mut hasher = blake3::Hasher::new();
     hasher.update(cluster_id);
     hasher.update(purpose);

@@ -12,16 +12,16 @@ use muster_cluster::state::World;
 use muster_proto::convert::LogEntry;
 use muster_proto::event::{Event, What};
 use muster_proto::{convert, v1};
-use v1::observation::What as Seen;
+use v1::observation::What as Observed;
 
 use super::reconciler::rank_key;
-use super::{Coordinator, Output, seconds};
+use super::{Coordinator, Output, wall_seconds};
 
 impl Coordinator {
     /// Proposes the next batch of observations, unless a batch is still in flight.
     pub(super) fn propose_observations(&mut self, outputs: &mut Vec<Output>) {
-        if self.observations.proposed.is_none() && !self.observations.waiting.is_empty() {
-            let batch = self.observations.batch();
+        if self.observations.proposed.is_none() && !self.observations.queue.is_empty() {
+            let batch = self.observations.take_batch();
             let proposal = self.next_proposal();
             self.observations.proposed = Some((proposal, batch.clone()));
             let records = v1::Records {
@@ -47,47 +47,48 @@ impl Coordinator {
     /// Records that a process has become a rank.
     pub(super) fn observe_rank(&mut self, key: v1::RankKey, worker: String, pid: u32) {
         let runs = v1::RankRuns {
-            time: seconds(self.now),
+            time: wall_seconds(self.now),
             key: Some(key),
             worker,
             pid,
         };
-        self.observations.push(Seen::Runs(runs));
+        self.observations.push(Observed::Runs(runs));
     }
 
     pub(super) fn observe_loss(&mut self, key: v1::RankKey, worker: String, reason: String) {
         let lost = v1::RankLost {
-            time: seconds(self.now),
+            time: wall_seconds(self.now),
             key: Some(key),
             worker,
             reason,
         };
-        self.observations.push(Seen::Lost(lost));
+        self.observations.push(Observed::Lost(lost));
     }
 
     pub(super) fn observe_arrangement(&mut self, key: v1::RankKey, arrangement: v1::Arrangement) {
-        self.observations.push(Seen::Arranged(v1::WorldArranged {
-            time: seconds(self.now),
-            key: Some(key),
-            arrangement: Some(arrangement),
-        }));
+        self.observations
+            .push(Observed::Arranged(v1::WorldArranged {
+                time: wall_seconds(self.now),
+                key: Some(key),
+                arrangement: Some(arrangement),
+            }));
     }
 
-    pub(super) fn observe_unwritten(
+    pub(super) fn observe_write_failure(
         &mut self,
         key: v1::RankKey,
         worker: String,
         unwritten: v1::CheckpointUnwritten,
     ) {
         let unwritten = v1::FilesUnwritten {
-            time: seconds(self.now),
+            time: wall_seconds(self.now),
             key: Some(key),
             worker,
             step: unwritten.step,
             reason: unwritten.reason,
             out_of_space: unwritten.out_of_space,
         };
-        self.observations.push(Seen::Unwritten(unwritten));
+        self.observations.push(Observed::Unwritten(unwritten));
     }
 
     /// Records the ranks of a new world whose processes are already running, which happens when it
@@ -108,30 +109,31 @@ impl Coordinator {
     /// produces no event.
     pub(super) fn observe_missing_ranks(&mut self, job: &JobName, next: &World) {
         let world = self.state.jobs.get(job).and_then(|job| job.world.clone());
-        let seen = self.worlds.get(job).map(|world| &world.watch);
-        let (Some(last), Some(seen)) = (world, seen) else {
+        let watch = self.worlds.get(job).map(|world| &world.watch);
+        let (Some(previous), Some(watch)) = (world, watch) else {
             return;
         };
-        let progress = self.progress_of(job);
-        if seen.generation != last.generation || self.jobs_with_pending_events().contains(job) {
+        let progress = self.job_progress(job);
+        if watch.generation != previous.generation || self.jobs_with_pending_events().contains(job)
+        {
             return;
         }
-        let ranks = (0u32..).zip(&last.ranks);
+        let ranks = (0u32..).zip(&previous.ranks);
         let missing = ranks.filter(|(rank, placement)| {
             !next.has(placement.process)
-                && !seen.closed.contains_key(&RankId(*rank))
+                && !watch.closed.contains_key(&RankId(*rank))
                 && !progress.is_some_and(|progress| progress.has_published_loss(*rank))
         });
         let missing: Vec<_> = missing
             .map(|(rank, placement)| {
-                let how = seen.gone.get(&RankId(rank)).cloned();
-                let how = how.unwrap_or_else(|| "it stopped responding".to_owned());
-                let key = rank_key(job, &last, rank, placement.process);
-                (key, placement.seat.worker.to_string(), how)
+                let reason = watch.gone.get(&RankId(rank)).cloned();
+                let reason = reason.unwrap_or_else(|| "it stopped responding".to_owned());
+                let key = rank_key(job, &previous, rank, placement.process);
+                (key, placement.seat.worker.to_string(), reason)
             })
             .collect();
-        for (key, worker, how) in missing {
-            self.observe_loss(key, worker, how);
+        for (key, worker, reason) in missing {
+            self.observe_loss(key, worker, reason);
         }
     }
 
@@ -145,56 +147,58 @@ impl Coordinator {
     ) {
         self.state.pass(records.stamp_ms);
         if let Some(proposal) = request {
-            self.observations.applied(proposal);
+            self.observations.mark_applied(proposal);
             // Decisions that were waiting for these observations can proceed.
-            let is_step = |one: &v1::Observation| matches!(one.what, Some(Seen::Record(_)));
-            self.is_changed |= !records.observed.iter().all(is_step) || self.is_deferred;
+            let is_step = |observation: &v1::Observation| {
+                matches!(observation.what, Some(Observed::Record(_)))
+            };
+            self.needs_decision |= !records.observed.iter().all(is_step) || self.is_deferred;
         }
         for observation in records.observed {
-            let Some(what) = observation.what else {
+            let Some(payload) = observation.what else {
                 continue;
             };
-            if let Seen::Record(record) = what {
+            if let Observed::Record(record) = payload {
                 self.apply_record(&record, outputs);
                 continue;
             }
-            let event_parts = match what {
-                Seen::Record(_) => None,
-                Seen::Runs(v1::RankRuns {
+            let event_parts = match payload {
+                Observed::Record(_) => None,
+                Observed::Runs(v1::RankRuns {
                     key,
                     time,
                     worker,
                     pid,
                 }) => key.map(|key| {
                     let (rank, generation) = (key.rank, key.generation);
-                    let what = What::Rank {
+                    let payload = What::Rank {
                         rank,
                         worker,
                         pid,
                         generation,
                     };
-                    (key, time, what)
+                    (key, time, payload)
                 }),
-                Seen::Lost(v1::RankLost {
+                Observed::Lost(v1::RankLost {
                     key,
                     time,
                     worker,
                     reason,
                 }) => key.map(|key| {
                     let rank = key.rank;
-                    let what = What::Lost {
+                    let payload = What::Lost {
                         rank,
                         worker,
                         reason,
                     };
-                    (key, time, what)
+                    (key, time, payload)
                 }),
-                Seen::Arranged(v1::WorldArranged {
+                Observed::Arranged(v1::WorldArranged {
                     key,
                     time,
                     arrangement,
                 }) => key.zip(arrangement).map(|(key, arrangement)| {
-                    let what = What::Partition {
+                    let payload = What::Partition {
                         generation: key.generation,
                         name: arrangement.name,
                         reason: arrangement.reason,
@@ -205,9 +209,9 @@ impl Coordinator {
                             .map(|field| field.need_bytes)
                             .collect(),
                     };
-                    (key, time, what)
+                    (key, time, payload)
                 }),
-                Seen::Unwritten(v1::FilesUnwritten {
+                Observed::Unwritten(v1::FilesUnwritten {
                     key,
                     time,
                     worker,
@@ -216,34 +220,35 @@ impl Coordinator {
                     out_of_space,
                 }) => key.map(|key| {
                     let rank = key.rank;
-                    let what = What::Unwritten {
+                    let payload = What::Unwritten {
                         step,
                         rank,
                         worker,
                         reason,
                         out_of_space,
                     };
-                    (key, time, what)
+                    (key, time, payload)
                 }),
             };
-            if let Some((key, time, what)) = event_parts
-                && self.is_current(&key, &what)
+            if let Some((key, time, payload)) = event_parts
+                && self.is_current(&key, &payload)
             {
-                let event = event(&key, time, what);
+                let event = rank_event(&key, time, payload);
                 self.publish(event, outputs);
             }
         }
     }
 
     /// Whether an observation of a rank matches its job's state at this log entry.
-    fn is_current(&self, key: &v1::RankKey, what: &What) -> bool {
+    fn is_current(&self, key: &v1::RankKey, payload: &What) -> bool {
         let job = convert::job_name(&key.job).ok();
         let job = job.and_then(|name| self.state.jobs.get(&name));
         job.is_some_and(|job| {
-            let is_newest = job.generation.0 == key.generation;
+            let is_latest_generation = job.generation.0 == key.generation;
             job.history.0 == key.history
                 && job.has_world()
-                && (is_newest || !matches!(what, What::Lost { .. } | What::Partition { .. }))
+                && (is_latest_generation
+                    || !matches!(payload, What::Lost { .. } | What::Partition { .. }))
         })
     }
 
@@ -251,41 +256,41 @@ impl Coordinator {
     /// history is acknowledged immediately, because the rank keeps each record until it is
     /// acknowledged.
     pub(super) fn handle_record(&mut self, mut record: v1::StepRecord, outputs: &mut Vec<Output>) {
-        let Some((job, event)) = self.event_of(&record) else {
-            outputs.extend(ack_of(&record).map(Output::Ack));
+        let Some((job, event)) = self.record_to_event(&record) else {
+            outputs.extend(record_ack(&record).map(Output::Ack));
             return;
         };
-        if let (Some(key), Some(of)) = (record.key.clone(), &record.record) {
-            self.watch(&job);
-            self.observe_record(&job, &key, of);
+        if let (Some(key), Some(body)) = (record.key.clone(), &record.record) {
+            self.watch_mut(&job);
+            self.observe_record(&job, &key, body);
         }
         if self
-            .progress_of(&job)
+            .job_progress(&job)
             .is_some_and(|progress| progress.has_published(&event))
         {
-            outputs.extend(ack_of(&record).map(Output::Ack));
+            outputs.extend(record_ack(&record).map(Output::Ack));
             return;
         }
         // Per-rank timings are used only by the leader and are not stored in the log.
         if let Some(v1::step_record::Record::Applied(applied)) = &mut record.record {
             applied.paces.clear();
         }
-        self.observations.push(Seen::Record(record));
+        self.observations.push(Observed::Record(record));
     }
 
     fn apply_record(&mut self, record: &v1::StepRecord, outputs: &mut Vec<Output>) {
-        if let Some((_, event)) = self.event_of(record) {
+        if let Some((_, event)) = self.record_to_event(record) {
             self.publish(event, outputs);
         }
         // Acknowledgements go over the worker streams, which only the leader has.
         if self.is_leader {
-            outputs.extend(ack_of(record).map(Output::Ack));
+            outputs.extend(record_ack(record).map(Output::Ack));
         }
     }
 
     /// Converts a record to an event and returns it with its job. Returns `None` if the record does
     /// not belong to the job's current history.
-    fn event_of(&self, record: &v1::StepRecord) -> Option<(JobName, Event)> {
+    fn record_to_event(&self, record: &v1::StepRecord) -> Option<(JobName, Event)> {
         let key = record.key.as_ref()?;
         let name = convert::job_name(&key.job).ok()?;
         let job = self.state.jobs.get(&name)?;
@@ -295,18 +300,18 @@ impl Coordinator {
         if !is_current {
             return None;
         }
-        let what = match record.record.clone()? {
+        let payload = match record.record.clone()? {
             v1::step_record::Record::Applied(applied) => step_event(key, applied),
             v1::step_record::Record::Evaluated(evaluated) => What::Evaluated {
                 step: evaluated.step,
                 metrics: evaluated.metrics.into_iter().collect(),
             },
         };
-        Some((name, event(key, record.time, what)))
+        Some((name, rank_event(key, record.time, payload)))
     }
 }
 
-fn ack_of(record: &v1::StepRecord) -> Option<v1::RecordAck> {
+fn record_ack(record: &v1::StepRecord) -> Option<v1::RecordAck> {
     let key = record.key.as_ref()?;
     let (step, evaluated) = match record.record.as_ref()? {
         v1::step_record::Record::Applied(applied) => (applied.step, false),
@@ -320,12 +325,12 @@ fn ack_of(record: &v1::StepRecord) -> Option<v1::RecordAck> {
     })
 }
 
-fn event(key: &v1::RankKey, time: f64, what: What) -> Event {
+fn rank_event(key: &v1::RankKey, time: f64, payload: What) -> Event {
     Event {
         time,
         job: key.job.clone(),
         history: key.history,
-        what,
+        what: payload,
     }
 }
 
@@ -346,6 +351,6 @@ fn step_event(key: &v1::RankKey, applied: v1::StepApplied) -> What {
         data_ms: applied.data_ms,
         checkpoint_ms: applied.checkpoint_ms,
         evaluate_ms: applied.evaluate_ms,
-        skipped: Some(applied.skipped).filter(|why| !why.is_empty()),
+        skipped: Some(applied.skipped).filter(|reason| !reason.is_empty()),
     }
 }

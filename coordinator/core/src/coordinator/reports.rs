@@ -9,11 +9,11 @@ use muster_cluster::ids::{Generation, History, JobName, ProcessId, RankId, Step,
 use muster_cluster::plan::Suspect;
 use muster_cluster::state::ProgramFailure;
 use muster_proto::{convert, v1};
-use v1::from_worker::Message as From;
+use v1::from_worker::Message as FromWorker;
 use v1::rank_report::Report;
-use v1::to_worker::Message as To;
+use v1::to_worker::Message as ToWorker;
 
-use super::reconciler::end_process;
+use super::reconciler::terminate_order;
 use super::{Coordinator, Now, Output, Session};
 use crate::links::Link;
 use crate::ranks::WorldWatch;
@@ -34,61 +34,67 @@ impl Coordinator {
         let parsed = hello
             .worker
             .ok_or_else(|| "the hello message does not identify a worker".to_owned())
-            .and_then(|named| {
-                let worker =
-                    convert::worker_name(&named.worker).map_err(|error| error.to_string())?;
-                let node = convert::node(named).map_err(|error| error.to_string())?;
+            .and_then(|registration| {
+                let worker = convert::worker_name(&registration.worker)
+                    .map_err(|error| error.to_string())?;
+                let node = convert::node(registration).map_err(|error| error.to_string())?;
                 Ok((worker, node))
             });
         let (worker, node) = match parsed {
             Ok(parsed) => parsed,
             Err(reason) => {
-                let message = refused(reason);
+                let message = refusal_message(reason);
                 outputs.push(Output::ToWorker { session, message });
                 return;
             }
         };
-        if let Some(rival) = self.concurrent_rival(&worker, &node, now) {
-            let message = refused(rival.refusal(worker.as_str()));
+        if let Some(conflict) = self.concurrent_name_conflict(&worker, &node, now) {
+            let message = refusal_message(conflict.error_message(worker.as_str()));
             outputs.push(Output::ToWorker { session, message });
             return;
         }
-        let older = self.links.of(&worker);
-        let known = older.map(|(_, link)| link.node.incarnation);
-        let older = older.map(|(session, _)| session);
+        let previous_stream = self.links.get_by_worker(&worker);
+        let connected_incarnation = previous_stream.map(|(_, link)| link.node.incarnation);
+        let previous_stream = previous_stream.map(|(session, _)| session);
         let registered = self.state.nodes.get(&worker).map(|node| node.incarnation);
-        let newest = known.max(registered);
-        if let Some(newest) = newest.filter(|newest| *newest > node.incarnation) {
+        let newest_incarnation = connected_incarnation.max(registered);
+        if let Some(newest_incarnation) =
+            newest_incarnation.filter(|newest_incarnation| *newest_incarnation > node.incarnation)
+        {
             let reason = Refusal::OlderIncarnation {
                 worker: worker.to_string(),
             };
-            let message = To::Refused(v1::Refused {
+            let message = ToWorker::Refused(v1::Refused {
                 reason: reason.to_string(),
                 // If no other worker with this name is connected, this worker's clock moved
                 // backwards.
-                outranked_by: if known.is_none() { newest.0 } else { 0 },
+                outranked_by: if connected_incarnation.is_none() {
+                    newest_incarnation.0
+                } else {
+                    0
+                },
                 ..v1::Refused::default()
             });
             outputs.push(Output::ToWorker { session, message });
             return;
         }
-        if let Some(older) = older {
-            self.links.remove(older);
+        if let Some(previous_stream) = previous_stream {
+            self.links.remove(previous_stream);
             // The hellos of two streams can arrive in either order, so the stream closed here may
             // be the newer one.
-            let message = To::Refused(v1::Refused {
+            let message = ToWorker::Refused(v1::Refused {
                 reason: format!("worker {worker} opened another stream"),
                 superseded: true,
                 ..v1::Refused::default()
             });
             outputs.push(Output::ToWorker {
-                session: older,
+                session: previous_stream,
                 message,
             });
         }
         if registered.is_none_or(|registered| registered < node.incarnation) {
             for world in self.worlds.values_mut() {
-                world.may_run_on(&node.host);
+                world.clear_host_failures(&node.host);
             }
         }
         let link = Link::new(worker, node, hello.reads_job_spec, now.monotonic_ms);
@@ -99,17 +105,17 @@ impl Coordinator {
         };
         outputs.push(Output::ToWorker {
             session,
-            message: To::Welcome(welcome),
+            message: ToWorker::Welcome(welcome),
         });
         for running in hello.ranks {
-            self.process_runs(session, running);
+            self.on_process_running(session, running);
         }
     }
 
     /// Closes a stream with a reason.
     pub(super) fn refuse(&mut self, session: Session, reason: String, outputs: &mut Vec<Output>) {
         if self.links.remove(session).is_some() {
-            let message = refused(reason);
+            let message = refusal_message(reason);
             outputs.push(Output::ToWorker { session, message });
         }
     }
@@ -118,7 +124,7 @@ impl Coordinator {
     pub(super) fn handle_worker_message(
         &mut self,
         session: Session,
-        message: From,
+        message: FromWorker,
         now: Now,
         outputs: &mut Vec<Output>,
     ) -> bool {
@@ -128,9 +134,9 @@ impl Coordinator {
         link.last_seen_ms = now.monotonic_ms;
         match message {
             // A hello is valid only as the first message on a stream.
-            From::Hello(_) => return false,
-            From::Heartbeat(beat) => {
-                if let Some(machine) = beat.machine {
+            FromWorker::Hello(_) => return false,
+            FromWorker::Heartbeat(heartbeat) => {
+                if let Some(machine) = heartbeat.machine {
                     let heard_ms = now.wall_ms;
                     link.machine = Some(v1::MachineUse {
                         heard_ms,
@@ -139,25 +145,25 @@ impl Coordinator {
                 }
                 return false;
             }
-            From::Leaves(_) => {
+            FromWorker::Leaves(_) => {
                 link.is_leaving = true;
                 return false;
             }
-            From::Started(started) => {
+            FromWorker::Started(started) => {
                 let running = v1::RunningRank {
                     key: started.key,
                     pid: started.pid,
                     ..v1::RunningRank::default()
                 };
-                self.process_runs(session, running);
+                self.on_process_running(session, running);
             }
-            From::Report(report) => self.process_reports(session, report, now),
-            From::Exited(exited) => self.process_exited(session, exited, now, outputs),
+            FromWorker::Report(report) => self.on_process_report(session, report, now),
+            FromWorker::Exited(exited) => self.on_process_exited(session, exited, now, outputs),
         }
         true
     }
 
-    fn process_runs(&mut self, session: Session, running: v1::RunningRank) {
+    fn on_process_running(&mut self, session: Session, running: v1::RunningRank) {
         let Some(key) = running.key else { return };
         let Ok(job) = convert::job_name(&key.job) else {
             return;
@@ -166,10 +172,10 @@ impl Coordinator {
         if let Some(link) = self.links.get_mut(session) {
             link.sent_orders(&job, process).assigned = Some(Generation(key.generation));
         }
-        let Some((job, worker, role)) = self.role_of(session, &key) else {
+        let Some((job, worker, role)) = self.resolve_role(session, &key) else {
             return;
         };
-        let watch = self.watch(&job);
+        let watch = self.watch_mut(&job);
         watch.pids.insert(process, running.pid);
         if !running.address.is_empty() {
             let ready = v1::Ready {
@@ -187,11 +193,11 @@ impl Coordinator {
         }
     }
 
-    fn process_reports(&mut self, session: Session, report: v1::RankReport, now: Now) {
+    fn on_process_report(&mut self, session: Session, report: v1::RankReport, now: Now) {
         let (Some(key), Some(report)) = (report.key, report.report) else {
             return;
         };
-        let Some((job, worker, role)) = self.role_of(session, &key) else {
+        let Some((job, worker, role)) = self.resolve_role(session, &key) else {
             return;
         };
         if let (ProcessRole::Rank(rank), Report::CheckpointUnwritten(unwritten)) = (role, &report) {
@@ -199,18 +205,18 @@ impl Coordinator {
                 rank: rank.0,
                 ..key
             };
-            return self.observe_unwritten(key, worker.to_string(), unwritten.clone());
+            return self.observe_write_failure(key, worker.to_string(), unwritten.clone());
         }
         let process = ProcessId(key.process);
         let is_current = Generation(key.generation) == self.state.jobs[&job].generation;
         if let Report::Unable(unable) = report {
-            return self.process_cannot_run(&job, &worker, role, key, unable.reason, now);
+            return self.on_host_failure(&job, &worker, role, key, unable.reason, now);
         }
         let workers = match &report {
-            Report::Failed(failed) => self.workers_of(&job, &failed.ranks),
+            Report::Failed(failed) => self.describe_workers(&job, &failed.ranks),
             _ => String::new(),
         };
-        let watch = self.watch(&job);
+        let watch = self.watch_mut(&job);
         let rank = match role {
             ProcessRole::Rank(rank) => rank,
             ProcessRole::Standby => {
@@ -218,7 +224,7 @@ impl Coordinator {
                     Report::Ready(ready) => watch.record_ready(process, ready, true),
                     Report::Following(following) => watch.record_following(process, following),
                     Report::Failed(failed) => {
-                        self.standby_gone(&job, process, failed.message, now);
+                        self.on_standby_lost(&job, process, failed.message, now);
                     }
                     _ => self.num_stale_reports += 1,
                 }
@@ -263,7 +269,7 @@ impl Coordinator {
                 watch.done.insert(process, done);
             }
             Report::Arranged(arrangement) => {
-                if watch.arranged(&arrangement) {
+                if watch.record_arrangement(&arrangement) {
                     self.observe_arrangement(key, arrangement);
                 }
             }
@@ -278,46 +284,48 @@ impl Coordinator {
     }
 
     /// Marks a process as gone because its machine cannot run any process of this job.
-    fn process_cannot_run(
+    fn on_host_failure(
         &mut self,
         job: &JobName,
         worker: &WorkerName,
         role: ProcessRole,
         key: v1::RankKey,
-        why: String,
+        reason: String,
         now: Now,
     ) {
         let node = self.state.nodes.get(worker);
-        if let Some((host, life)) = node.map(|node| (node.host.clone(), node.incarnation)) {
-            let (process, watch) = (ProcessId(key.process), self.watch(job));
-            let before = watch.watch.failures.get(worker);
-            let before = before.filter(|before| before.incarnation == life);
+        if let Some((host, incarnation)) = node.map(|node| (node.host.clone(), node.incarnation)) {
+            let (process, watch) = (ProcessId(key.process), self.watch_mut(job));
+            let last_failure = watch.watch.failures.get(worker);
+            let last_failure =
+                last_failure.filter(|last_failure| last_failure.incarnation == incarnation);
             let is_standby = role == ProcessRole::Standby;
-            let repeats = is_standby && before.is_some_and(|before| before.process < process);
-            watch.cannot_run_on(&host, why.clone(), repeats);
+            let is_repeat = is_standby
+                && last_failure.is_some_and(|last_failure| last_failure.process < process);
+            watch.record_host_failure(&host, reason.clone(), is_repeat);
         }
         match role {
-            ProcessRole::Rank(rank) => self.rank_gone(job, worker, rank, key, why),
-            ProcessRole::Standby => self.standby_gone(job, ProcessId(key.process), why, now),
+            ProcessRole::Rank(rank) => self.on_rank_lost(job, worker, rank, key, reason),
+            ProcessRole::Standby => self.on_standby_lost(job, ProcessId(key.process), reason, now),
         }
     }
 
     /// Formats the workers of the given ranks as a parenthesized message suffix. Returns an empty
     /// string if there are no ranks.
-    fn workers_of(&self, job: &JobName, ranks: &[u32]) -> String {
+    fn describe_workers(&self, job: &JobName, ranks: &[u32]) -> String {
         let world = self.state.jobs.get(job).and_then(|job| job.world.as_ref());
-        let place = |rank: &u32| {
+        let location = |rank: &u32| {
             let placement = world?.ranks.get(*rank as usize)?;
             Some(format!("rank {rank} on {}", placement.seat.worker))
         };
-        let places: Vec<String> = ranks.iter().filter_map(place).collect();
-        if places.is_empty() {
+        let locations: Vec<String> = ranks.iter().filter_map(location).collect();
+        if locations.is_empty() {
             return String::new();
         }
-        format!(" ({})", places.join(", "))
+        format!(" ({})", locations.join(", "))
     }
 
-    fn process_exited(
+    fn on_process_exited(
         &mut self,
         session: Session,
         exited: v1::RankExited,
@@ -325,8 +333,8 @@ impl Coordinator {
         outputs: &mut Vec<Output>,
     ) {
         let Some(key) = exited.key else { return };
-        let Some((job, worker, role)) = self.role_of(session, &key) else {
-            return self.forget_process(session, &key, outputs);
+        let Some((job, worker, role)) = self.resolve_role(session, &key) else {
+            return self.terminate_unknown_process(session, &key, outputs);
         };
         let last_line = exited
             .log_tail
@@ -339,29 +347,29 @@ impl Coordinator {
         };
         let reason = reason[..reason.floor_char_boundary(MAX_REASON_BYTES)].to_owned();
         if !exited.repeats.is_empty() {
-            return self.process_cannot_run(&job, &worker, role, key, exited.repeats, now);
+            return self.on_host_failure(&job, &worker, role, key, exited.repeats, now);
         }
         if !exited.log_tail.trim().is_empty() {
-            self.watch(&job).watch.log_tail = exited.log_tail;
+            self.watch_mut(&job).watch.log_tail = exited.log_tail;
         }
         match role {
             ProcessRole::Rank(rank) => {
                 // Lower codes are failures of the rank itself.
                 let exit_code = Some(exited.exit_code).filter(|code| *code > 128);
-                let watch = &mut self.watch(&job).watch;
+                let watch = &mut self.watch_mut(&job).watch;
                 if watch.gone.is_empty() {
                     // A lost rank is a more likely root cause than the programs that failed after
                     // losing it.
                     watch.program_failure = ProgramFailure::new(rank, exit_code.unwrap_or(0));
                 }
-                self.rank_gone(&job, &worker, rank, key, reason);
+                self.on_rank_lost(&job, &worker, rank, key, reason);
             }
-            ProcessRole::Standby => self.standby_gone(&job, ProcessId(key.process), reason, now),
+            ProcessRole::Standby => self.on_standby_lost(&job, ProcessId(key.process), reason, now),
         }
     }
 
     /// Records that a rank of a job's latest world is gone.
-    fn rank_gone(
+    fn on_rank_lost(
         &mut self,
         job: &JobName,
         worker: &WorkerName,
@@ -369,7 +377,7 @@ impl Coordinator {
         key: v1::RankKey,
         reason: String,
     ) {
-        let watch = &mut self.watch(job).watch;
+        let watch = &mut self.watch_mut(job).watch;
         // The contributions that the rank reported holding are lost with it.
         watch.closed.remove(&rank);
         let is_new = watch.gone.insert(rank, reason.clone()).is_none();
@@ -384,23 +392,28 @@ impl Coordinator {
     }
 
     /// Orders a worker to forget a process that does not belong to any job.
-    fn forget_process(&mut self, session: Session, key: &v1::RankKey, outputs: &mut Vec<Output>) {
+    fn terminate_unknown_process(
+        &mut self,
+        session: Session,
+        key: &v1::RankKey,
+        outputs: &mut Vec<Output>,
+    ) {
         let Ok(name) = convert::job_name(&key.job) else {
             return;
         };
         let job = self.state.jobs.get(&name);
         if job.is_none_or(|job| !job.has_process(ProcessId(key.process))) {
-            let message = end_process(&name, ProcessId(key.process), false);
+            let message = terminate_order(&name, ProcessId(key.process), false);
             outputs.push(Output::ToWorker { session, message });
         }
     }
 
     /// Records that one of a job's standbys is gone.
-    fn standby_gone(&mut self, job: &JobName, process: ProcessId, how: String, now: Now) {
+    fn on_standby_lost(&mut self, job: &JobName, process: ProcessId, reason: String, now: Now) {
         let seats = self.state.jobs.get(job).map(|job| &job.standbys);
         if let Some(seat) = seats.and_then(|seats| seats.get(&process)).cloned() {
-            let watch = &mut self.watch(job).watch;
-            watch.standby_gone(process, &seat, how, now.monotonic_ms);
+            let watch = &mut self.watch_mut(job).watch;
+            watch.standby_gone(process, &seat, reason, now.monotonic_ms);
         }
     }
 
@@ -417,11 +430,11 @@ impl Coordinator {
         else {
             return;
         };
-        let is_newest = watch.generation.0 == key.generation;
-        watch.progressed |= is_newest;
+        let is_latest_generation = watch.generation.0 == key.generation;
+        watch.progressed |= is_latest_generation;
         if let v1::step_record::Record::Applied(applied) = record {
             watch.applied = watch.applied.max(Some(Step(applied.step)));
-            if is_newest {
+            if is_latest_generation {
                 paces.record(world, applied, &mut watch.speed);
             }
         }
@@ -430,7 +443,7 @@ impl Coordinator {
     /// Returns the job, worker and role of the process that a message refers to. Counts a stale
     /// report and returns `None` if the process is not part of the job, or if the stream belongs to
     /// another worker.
-    fn role_of(
+    fn resolve_role(
         &mut self,
         session: Session,
         key: &v1::RankKey,
@@ -459,12 +472,14 @@ impl Coordinator {
             (None, Some(seat)) => (ProcessRole::Standby, seat),
             (None, None) => return None,
         };
-        let is_here = seat.worker == link.worker && seat.incarnation == link.node.incarnation;
-        (is_here && key.history == job.history.0).then(|| (name, link.worker.clone(), role))
+        let is_from_assigned_worker =
+            seat.worker == link.worker && seat.incarnation == link.node.incarnation;
+        (is_from_assigned_worker && key.history == job.history.0)
+            .then(|| (name, link.worker.clone(), role))
     }
 
     /// Returns the observations of a job's latest world, which start empty on a new leader.
-    pub(super) fn watch(&mut self, job: &JobName) -> &mut WorldWatch {
+    pub(super) fn watch_mut(&mut self, job: &JobName) -> &mut WorldWatch {
         let generation = self
             .state
             .jobs
@@ -492,8 +507,8 @@ enum ProcessRole {
 }
 
 /// Builds the message that closes a worker's stream with a reason.
-fn refused(reason: String) -> To {
-    To::Refused(v1::Refused {
+fn refusal_message(reason: String) -> ToWorker {
+    ToWorker::Refused(v1::Refused {
         reason,
         ..v1::Refused::default()
     })

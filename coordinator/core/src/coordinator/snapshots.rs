@@ -28,23 +28,23 @@ impl Coordinator {
         bytes: Vec<u8>,
         outputs: &mut Vec<Output>,
     ) {
-        let newest = &self.snapshots.mark;
-        if newest.index == index && newest.membership.has(to) {
+        let latest_mark = &self.snapshots.mark;
+        if latest_mark.index == index && latest_mark.membership.has(to) {
             outputs.push(Output::SendSnapshot { to, index, bytes });
         } else {
-            self.snapshots.wanted_by.insert(to);
+            self.snapshots.requested_by.insert(to);
         }
     }
 
     /// Requests a snapshot if the log has grown enough or a member needs one.
     pub(super) fn take_snapshot(&mut self, outputs: &mut Vec<Output>) {
-        let wanted_by = std::mem::take(&mut self.snapshots.wanted_by);
-        let is_wanted = !wanted_by.is_empty();
-        for to in wanted_by {
+        let requested_by = std::mem::take(&mut self.snapshots.requested_by);
+        let is_requested = !requested_by.is_empty();
+        for to in requested_by {
             // Report the snapshot as lost, so that the replica requests it again shortly.
             let delivered = false;
-            let sent = muster_consensus::Input::SnapshotSent { to, delivered };
-            self.step_replica(sent, outputs);
+            let input = muster_consensus::Input::SnapshotSent { to, delivered };
+            self.step_replica(input, outputs);
         }
         let mark = self.replica.mark();
         let snapshots = &mut self.snapshots;
@@ -53,7 +53,7 @@ impl Coordinator {
         let max_entries = snapshots.num_bytes / BYTES_PER_ENTRY;
         let is_due = snapshots.log_bytes >= thresholds.min_log_bytes.max(snapshots.num_bytes)
             || num_entries >= thresholds.max_log_entries.max(max_entries)
-            || is_wanted && num_entries > 0;
+            || is_requested && num_entries > 0;
         if !is_due || snapshots.is_writing {
             return;
         }
@@ -82,16 +82,21 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn snapshotted(&mut self, mark: Mark, num_bytes: u64, outputs: &mut Vec<Output>) {
+    pub(super) fn on_snapshot_written(
+        &mut self,
+        mark: Mark,
+        num_bytes: u64,
+        outputs: &mut Vec<Output>,
+    ) {
         self.snapshots.is_writing = false;
         // A snapshot received in the meantime may cover more entries.
         if mark.index > self.snapshots.mark.index {
             (self.snapshots.mark, self.snapshots.num_bytes) = (mark.clone(), num_bytes);
-            let snapshotted = muster_consensus::Input::Snapshotted {
+            let input = muster_consensus::Input::Snapshotted {
                 mark,
                 num_kept: self.snapshots.thresholds.num_kept,
             };
-            self.step_replica(snapshotted, outputs);
+            self.step_replica(input, outputs);
         }
     }
 

@@ -23,12 +23,12 @@ impl Coordinator {
             Some(spec) => spec,
             None => Box::new(resolve_job(submission, None)?),
         };
-        let known = (!submission.fresh).then(|| self.job(&spec.name));
-        let other = known
+        let existing = (!submission.fresh).then(|| self.job(&spec.name));
+        let conflicting = existing
             .flatten()
-            .filter(|known| known.spec.work.table != spec.work.table);
-        match other {
-            Some(known) => resolve_job(submission, Some(&known.spec)).map(Box::new),
+            .filter(|existing| existing.spec.work.table != spec.work.table);
+        match conflicting {
+            Some(existing) => resolve_job(submission, Some(&existing.spec)).map(Box::new),
             None => Ok(spec),
         }
     }

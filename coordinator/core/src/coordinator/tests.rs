@@ -2,56 +2,59 @@
 //! resends after a restart.
 
 mod audits;
-mod bench;
 mod checkpoints;
 mod devices;
 mod exits;
-mod following;
+mod harness;
+mod host_failures;
 mod joining;
-mod late;
-mod names;
+mod late_reports;
 mod silence;
 mod snapshots;
+mod standbys;
 mod submissions;
-mod unable;
+mod worker_names;
 
 use muster_cluster::apply::Effect;
 use muster_cluster::command::StopWhy;
 use muster_proto::convert;
 use muster_proto::event::What;
-use v1::from_worker::Message as From;
+use v1::from_worker::Message as FromWorker;
 use v1::rank_order::Order;
 use v1::rank_report::Report;
-use v1::to_worker::Message as To;
+use v1::to_worker::Message as ToWorker;
 
 use super::*;
-use bench::{Bench, address_of, closed, feed_of, part, pid_of, submission, submit};
+use harness::{
+    Harness, checkpoint_part, closed_report, fake_address, fake_feed_address, fake_pid, submission,
+    submit,
+};
 
 const JOB: &str = "digits-mlp";
 
 /// Starts a job on workers a and b, and returns the ranks of its first world.
-fn running() -> (Bench, [(Session, v1::RankKey); 2]) {
-    let mut bench = Bench::new();
+fn start_running_job() -> (Harness, [(Session, v1::RankKey); 2]) {
+    let mut harness = Harness::new();
     let (a, b) = (
-        bench.hello("a", 1, Vec::new()),
-        bench.hello("b", 1, Vec::new()),
+        harness.hello("a", 1, Vec::new()),
+        harness.hello("b", 1, Vec::new()),
     );
-    bench.request(1, submit());
+    harness.request(1, submit());
     // The job can use four workers, so it waits briefly for more to join.
-    bench.pass(3_000, &[a, b]);
-    let ranks = world_on(&mut bench, [a, b]);
-    (bench, ranks)
+    harness.advance(3_000, &[a, b]);
+    let ranks = start_world_on(&mut harness, [a, b]);
+    (harness, ranks)
 }
 
-fn world_on(bench: &mut Bench, sessions: [Session; 2]) -> [(Session, v1::RankKey); 2] {
-    let ranks = sessions.map(|session| (session, bench.assigned(session).unwrap().key()));
+fn start_world_on(harness: &mut Harness, sessions: [Session; 2]) -> [(Session, v1::RankKey); 2] {
+    let ranks = sessions.map(|session| (session, harness.take_assignment(session).unwrap().key()));
     for (session, key) in &ranks {
-        bench.ready(*session, key);
+        harness.report_ready(*session, key);
     }
     ranks
 }
 
-fn done(step: u64, stopped: bool) -> Report {
+fn done_report(step: u64, stopped: bool) -> Report {
     Report::Done(v1::Done {
         step,
         stopped,
@@ -60,20 +63,22 @@ fn done(step: u64, stopped: bool) -> Report {
     })
 }
 
-fn orders(messages: Vec<To>) -> Vec<Order> {
+fn orders(messages: Vec<ToWorker>) -> Vec<Order> {
     let order = |message| match message {
-        To::Order(order) => order.order,
+        ToWorker::Order(order) => order.order,
         _ => None,
     };
     messages.into_iter().filter_map(order).collect()
 }
 
-fn is_ended(messages: &[To]) -> bool {
-    messages.iter().any(|message| matches!(message, To::End(_)))
+fn has_terminate_order(messages: &[ToWorker]) -> bool {
+    messages
+        .iter()
+        .any(|message| matches!(message, ToWorker::End(_)))
 }
 
-fn exited(key: &v1::RankKey, reason: &str) -> From {
-    From::Exited(v1::RankExited {
+fn exit_message(key: &v1::RankKey, reason: &str) -> FromWorker {
+    FromWorker::Exited(v1::RankExited {
         key: Some(key.clone()),
         reason: reason.to_owned(),
         ..v1::RankExited::default()
@@ -82,50 +87,53 @@ fn exited(key: &v1::RankKey, reason: &str) -> From {
 
 /// Kills all ranks at once, and returns the assignments for the world that restarts from the last
 /// checkpoint.
-fn all_die(bench: &mut Bench, ranks: &[(Session, v1::RankKey)]) -> Vec<(Session, v1::Assignment)> {
+fn kill_all_ranks(
+    harness: &mut Harness,
+    ranks: &[(Session, v1::RankKey)],
+) -> Vec<(Session, v1::Assignment)> {
     for (session, key) in ranks {
-        bench.sent_to(*session);
-        bench.send(*session, exited(key, "exit code 1"));
+        harness.take_sent(*session);
+        harness.send(*session, exit_message(key, "exit code 1"));
     }
     let sessions: Vec<Session> = ranks.iter().map(|(session, _)| *session).collect();
-    bench.pass(3_000, &sessions);
+    harness.advance(3_000, &sessions);
     sessions
         .into_iter()
-        .map(|session| (session, bench.assigned(session).unwrap()))
+        .map(|session| (session, harness.take_assignment(session).unwrap()))
         .collect()
 }
 
 #[test]
 fn job_runs_from_submission_to_dismissal_of_its_ranks() {
-    let (mut bench, ranks) = running();
-    let addresses: Vec<String> = ranks.iter().map(|(_, key)| address_of(key)).collect();
+    let (mut harness, ranks) = start_running_job();
+    let addresses: Vec<String> = ranks.iter().map(|(_, key)| fake_address(key)).collect();
     let peers = convert::peers(addresses.iter().map(String::as_str));
     for (session, _) in &ranks {
         assert_eq!(
-            orders(bench.sent_to(*session)),
+            orders(harness.take_sent(*session)),
             [Order::Peers(peers.clone())]
         );
     }
-    bench.step(&ranks[0].1, 1);
-    bench.step(&ranks[0].1, 2);
-    bench.checkpoint(&ranks, 2);
-    let keep = vec!["2.optimizer".to_owned(), "2.params".to_owned()];
+    harness.step(&ranks[0].1, 1);
+    harness.step(&ranks[0].1, 2);
+    harness.checkpoint(&ranks, 2);
+    let retained_files = vec!["2.optimizer".to_owned(), "2.params".to_owned()];
     for (session, key) in &ranks {
-        let sent = orders(bench.sent_to(*session));
+        let sent = orders(harness.take_sent(*session));
         let [Order::Committed(committed)] = &sent[..] else {
             panic!("{sent:?}");
         };
-        assert_eq!((committed.step, &committed.keep), (2, &keep));
+        assert_eq!((committed.step, &committed.keep), (2, &retained_files));
         // Only rank 0 writes the checkpoint description.
         let note = committed.note.as_ref();
-        let described = note.and_then(|note| note.manifest.as_ref());
-        let described = described.map(|manifest| manifest.step);
-        assert_eq!(described, (key.rank == 0).then_some(2));
-        bench.report(*session, key, done(2, false));
+        let described_step = note.and_then(|note| note.manifest.as_ref());
+        let described_step = described_step.map(|manifest| manifest.step);
+        assert_eq!(described_step, (key.rank == 0).then_some(2));
+        harness.report(*session, key, done_report(2, false));
     }
     for (session, _) in &ranks {
         assert_eq!(
-            orders(bench.sent_to(*session)),
+            orders(harness.take_sent(*session)),
             [Order::Dismiss(v1::Dismiss {})]
         );
     }
@@ -139,8 +147,8 @@ fn job_runs_from_submission_to_dismissal_of_its_ranks() {
         "checkpoint",
         "finished",
     ];
-    assert_eq!(bench.kinds(), kinds);
-    let view = bench.coordinator.job_view(JOB).unwrap();
+    assert_eq!(harness.event_kinds(), kinds);
+    let view = harness.coordinator.job_view(JOB).unwrap();
     assert_eq!(
         (view.state.as_str(), view.step, view.total_steps),
         ("completed", 2, 1000)
@@ -149,42 +157,48 @@ fn job_runs_from_submission_to_dismissal_of_its_ranks() {
 
 #[test]
 fn failed_rank_is_replaced_in_the_same_history() {
-    let (mut bench, ranks) = running();
+    let (mut harness, ranks) = start_running_job();
     let [(a, rank_a), (b, rank_b)] = &ranks;
-    bench.step(rank_a, 1);
-    bench.sent_to(*a);
-    bench.sent_to(*b);
-    bench.send(*b, exited(rank_b, "signal 9"));
+    harness.step(rank_a, 1);
+    harness.take_sent(*a);
+    harness.take_sent(*b);
+    harness.send(*b, exit_message(rank_b, "signal 9"));
     // The survivor is immediately asked what it holds, and a replacement process is started.
-    let [Order::Close(_)] = &orders(bench.sent_to(*a))[..] else {
+    let [Order::Close(_)] = &orders(harness.take_sent(*a))[..] else {
         panic!("expected an order to close the world")
     };
-    let messages = bench.sent_to(*b);
-    let [To::Assignment(standby), follow] = &messages[..] else {
+    let messages = harness.take_sent(*b);
+    let [ToWorker::Assignment(standby), follow] = &messages[..] else {
         panic!("{messages:?}")
     };
     assert_eq!((standby.generation, standby.process), (0, 3));
     let feed = |process| v1::Feed {
         process,
-        address: feed_of(process),
+        address: fake_feed_address(process),
     };
     let expected = v1::Follow {
         ranks: vec![feed(1), feed(2)],
         others: Vec::new(),
     };
     assert_eq!(orders(vec![follow.clone()]), [Order::Follow(expected)]);
-    bench.report(*a, rank_a, closed(Some(1), &[], "rank 1 is gone"));
-    let why = bench.coordinator.job_view(JOB).unwrap().reason;
-    assert!(why.contains("1 of 2 required ranks are available"), "{why}");
-    bench.ready(*b, &standby.key());
-    let next = [bench.assigned(*a).unwrap(), bench.assigned(*b).unwrap()];
+    harness.report(*a, rank_a, closed_report(Some(1), &[], "rank 1 is gone"));
+    let reason = harness.coordinator.job_view(JOB).unwrap().reason;
+    assert!(
+        reason.contains("1 of 2 required ranks are available"),
+        "{reason}"
+    );
+    harness.report_ready(*b, &standby.key());
+    let next = [
+        harness.take_assignment(*a).unwrap(),
+        harness.take_assignment(*b).unwrap(),
+    ];
     for (rank, (assignment, process)) in (0u32..).zip(next.iter().zip([1, 3])) {
-        let got = (
+        let actual = (
             assignment.generation,
             assignment.history,
             assignment.first_step,
         );
-        assert_eq!(got, (2, 1, 1), "the job resumes at the same step");
+        assert_eq!(actual, (2, 1, 1), "the job resumes at the same step");
         assert_eq!((assignment.rank, assignment.process), (rank, process));
         assert!(assignment.source.is_none(), "no checkpoint is read");
         let finish = assignment.finish.as_ref().unwrap();
@@ -196,7 +210,7 @@ fn failed_rank_is_replaced_in_the_same_history() {
         );
         assert!(finish.parts[1].heal_state);
     }
-    let lost = bench.events.iter().find_map(|event| match &event.what {
+    let lost = harness.events.iter().find_map(|event| match &event.what {
         What::Lost {
             rank,
             worker,
@@ -206,36 +220,38 @@ fn failed_rank_is_replaced_in_the_same_history() {
     });
     assert_eq!(lost, Some((1, "b".to_owned(), "signal 9".to_owned())));
     // A late report from the failed rank is counted and ignored.
-    bench.report(*b, rank_b, done(2, false));
-    assert_eq!(bench.coordinator.num_stale_reports(), 1);
-    assert_eq!(bench.acks.len(), 1);
+    harness.report(*b, rank_b, done_report(2, false));
+    assert_eq!(harness.coordinator.num_stale_reports(), 1);
+    assert_eq!(harness.acks.len(), 1);
 }
 
 #[test]
 fn records_from_the_previous_world_are_published_once() {
-    let (mut bench, ranks) = running();
+    let (mut harness, ranks) = start_running_job();
     let [(a, rank_a), (b, rank_b)] = &ranks;
-    bench.step(rank_a, 1);
-    bench.send(*b, exited(rank_b, "signal 9"));
-    bench.report(*a, rank_a, closed(Some(2), &[], "rank 1 is gone"));
-    let standby = bench.assigned(*b).unwrap();
-    bench.ready(*b, &standby.key());
-    let next = bench.assigned(*a).unwrap().key();
-    let kinds = bench.kinds();
+    harness.step(rank_a, 1);
+    harness.send(*b, exit_message(rank_b, "signal 9"));
+    harness.report(*a, rank_a, closed_report(Some(2), &[], "rank 1 is gone"));
+    let standby = harness.take_assignment(*b).unwrap();
+    harness.report_ready(*b, &standby.key());
+    let next = harness.take_assignment(*a).unwrap().key();
+    let kinds = harness.event_kinds();
     // Rank 0 sent the record of step 2 before the world closed, and then resends it.
-    bench.step(rank_a, 2);
-    bench.step(&next, 2);
-    bench.step(&next, 3);
-    assert_eq!(bench.kinds()[kinds.len()..], ["step", "step"]);
-    assert_eq!(bench.acks.len(), 4);
+    harness.step(rank_a, 2);
+    harness.step(&next, 2);
+    harness.step(&next, 3);
+    assert_eq!(harness.event_kinds()[kinds.len()..], ["step", "step"]);
+    assert_eq!(harness.acks.len(), 4);
 }
 
 #[test]
 fn job_falls_back_when_no_rank_has_its_state() {
-    let (mut bench, ranks) = running();
-    bench.step(&ranks[0].1, 1);
-    for (session, new) in all_die(&mut bench, &ranks) {
-        let old = ranks.iter().find(|(of, _)| *of == session);
+    let (mut harness, ranks) = start_running_job();
+    harness.step(&ranks[0].1, 1);
+    for (session, new) in kill_all_ranks(&mut harness, &ranks) {
+        let old = ranks
+            .iter()
+            .find(|(old_session, _)| *old_session == session);
         let (_, old) = old.unwrap();
         assert_eq!(
             (new.generation, new.history, new.first_step),
@@ -244,13 +260,13 @@ fn job_falls_back_when_no_rank_has_its_state() {
         assert!(new.finish.is_none() && new.process > 2);
     }
     // Late records and reports from the old world are ignored.
-    let num_events = bench.events.len();
-    bench.step(&ranks[0].1, 2);
-    bench.report(ranks[0].0, &ranks[0].1, done(2, false));
-    assert_eq!(bench.events.len(), num_events);
-    assert_eq!(bench.coordinator.num_stale_reports(), 1);
+    let num_events = harness.events.len();
+    harness.step(&ranks[0].1, 2);
+    harness.report(ranks[0].0, &ranks[0].1, done_report(2, false));
+    assert_eq!(harness.events.len(), num_events);
+    assert_eq!(harness.coordinator.num_stale_reports(), 1);
     assert_eq!(
-        bench.acks.len(),
+        harness.acks.len(),
         2,
         "a stale record is acknowledged so that the rank can drop it"
     );
@@ -258,13 +274,13 @@ fn job_falls_back_when_no_rank_has_its_state() {
 
 #[test]
 fn restarted_coordinator_keeps_the_running_world() {
-    let (mut bench, ranks) = running();
-    bench.step(&ranks[0].1, 1);
-    bench.checkpoint(&ranks, 1);
-    let kinds = bench.kinds();
-    let mut bench = bench.restart();
+    let (mut harness, ranks) = start_running_job();
+    harness.step(&ranks[0].1, 1);
+    harness.checkpoint(&ranks, 1);
+    let kinds = harness.event_kinds();
+    let mut harness = harness.restart();
     assert_eq!(
-        bench.kinds(),
+        harness.event_kinds(),
         kinds,
         "replaying the log publishes no duplicate events"
     );
@@ -272,24 +288,24 @@ fn restarted_coordinator_keeps_the_running_world() {
     for (_, key) in &ranks {
         let running = v1::RunningRank {
             key: Some(key.clone()),
-            pid: pid_of(key),
-            address: address_of(key),
-            feed: feed_of(key.process),
+            pid: fake_pid(key),
+            address: fake_address(key),
+            feed: fake_feed_address(key.process),
         };
         let worker = if key.rank == 0 { "a" } else { "b" };
-        sessions.push(bench.hello(worker, 1, vec![running]));
+        sessions.push(harness.hello(worker, 1, vec![running]));
     }
     // An unacknowledged record is resent, followed by the next one.
-    bench.step(&ranks[0].1, 1);
-    bench.step(&ranks[0].1, 2);
-    assert_eq!(bench.kinds()[kinds.len()..], ["step"]);
-    assert_eq!(bench.acks.len(), 2);
+    harness.step(&ranks[0].1, 1);
+    harness.step(&ranks[0].1, 2);
+    assert_eq!(harness.event_kinds()[kinds.len()..], ["step"]);
+    assert_eq!(harness.acks.len(), 2);
     for session in sessions {
-        let messages = bench.sent_to(session);
+        let messages = harness.take_sent(session);
         assert!(
             messages
                 .iter()
-                .all(|message| !matches!(message, To::Assignment(_) | To::End(_)))
+                .all(|message| !matches!(message, ToWorker::Assignment(_) | ToWorker::End(_)))
         );
         let orders = orders(messages);
         assert!(matches!(
@@ -301,21 +317,21 @@ fn restarted_coordinator_keeps_the_running_world() {
 
 #[test]
 fn orders_over_the_budget_are_sent_on_the_next_tick() {
-    let (mut bench, sessions) = {
-        let mut bench = Bench::new();
-        let sessions = ["a", "b"].map(|worker| bench.hello(worker, 1, Vec::new()));
-        (bench, sessions)
+    let (mut harness, sessions) = {
+        let mut harness = Harness::new();
+        let sessions = ["a", "b"].map(|worker| harness.hello(worker, 1, Vec::new()));
+        (harness, sessions)
     };
-    bench.request(1, submit());
-    bench.pass(3_000, &sessions);
-    let keys = sessions.map(|session| bench.assigned(session).unwrap().key());
-    bench.coordinator.send_budget.num_messages = 1;
+    harness.request(1, submit());
+    harness.advance(3_000, &sessions);
+    let keys = sessions.map(|session| harness.take_assignment(session).unwrap().key());
+    harness.coordinator.send_budget.num_messages = 1;
     for (session, key) in sessions.iter().zip(&keys) {
-        bench.ready(*session, key);
+        harness.report_ready(*session, key);
     }
     let mut num_sent = || {
-        let sent = sessions.map(|session| orders(bench.sent_to(session)).len());
-        bench.pass(TICK_MS, &sessions);
+        let sent = sessions.map(|session| orders(harness.take_sent(session)).len());
+        harness.advance(TICK_MS, &sessions);
         sent
     };
     assert_eq!(num_sent(), [1, 0]);
@@ -325,37 +341,37 @@ fn orders_over_the_budget_are_sent_on_the_next_tick() {
 
 #[test]
 fn ranks_that_disagree_on_their_state_fail_the_job() {
-    let (mut bench, ranks) = running();
+    let (mut harness, ranks) = start_running_job();
     for ((session, key), arena) in ranks.iter().zip(["this", "that"]) {
-        let part = part(1, if key.rank == 0 { "params" } else { "optimizer" }, arena);
-        bench.report(*session, key, Report::CheckpointPart(part));
+        let part = checkpoint_part(1, if key.rank == 0 { "params" } else { "optimizer" }, arena);
+        harness.report(*session, key, Report::CheckpointPart(part));
     }
-    let view = bench.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.job_view(JOB).unwrap();
     assert_eq!(view.state, "failed");
     assert!(view.reason.contains("disagree"), "{}", view.reason);
-    assert!(is_ended(&bench.sent_to(ranks[0].0)));
+    assert!(has_terminate_order(&harness.take_sent(ranks[0].0)));
 }
 
 #[test]
 fn stopped_job_resumes_when_resubmitted() {
-    let (mut bench, ranks) = running();
+    let (mut harness, ranks) = start_running_job();
     let stop = Command::Stop {
         job: JobName::new(JOB).unwrap(),
         why: StopWhy::Interrupted,
     };
-    bench.request(2, stop);
+    harness.request(2, stop);
     for (session, _) in &ranks {
-        assert!(orders(bench.sent_to(*session)).contains(&Order::Stop(v1::StopOrder {})));
+        assert!(orders(harness.take_sent(*session)).contains(&Order::Stop(v1::StopOrder {})));
     }
-    bench.checkpoint(&ranks, 5);
+    harness.checkpoint(&ranks, 5);
     for (session, key) in &ranks {
-        bench.report(*session, key, done(5, true));
+        harness.report(*session, key, done_report(5, true));
     }
     assert_eq!(
-        bench.coordinator.job_view(JOB).unwrap().state,
+        harness.coordinator.job_view(JOB).unwrap().state,
         "interrupted"
     );
-    let reply = bench.request(3, submit());
+    let reply = harness.request(3, submit());
     let Reply::Applied {
         answer: Ok(Effect::Queued { from, .. }),
         ..
@@ -364,17 +380,17 @@ fn stopped_job_resumes_when_resubmitted() {
         panic!("{reply:?}")
     };
     assert_eq!(from.0, 5);
-    bench.pass(3_000, &[ranks[0].0, ranks[1].0]);
-    assert_eq!(bench.assigned(ranks[0].0).unwrap().first_step, 5);
+    harness.advance(3_000, &[ranks[0].0, ranks[1].0]);
+    assert_eq!(harness.take_assignment(ranks[0].0).unwrap().first_step, 5);
 }
 
 #[test]
 fn retried_request_gets_the_original_answer() {
-    let mut bench = Bench::new();
-    let first = bench.request(1, submit());
-    assert_eq!(bench.request(1, submit()), first);
-    let num_submitted = bench
-        .kinds()
+    let mut harness = Harness::new();
+    let first = harness.request(1, submit());
+    assert_eq!(harness.request(1, submit()), first);
+    let num_submitted = harness
+        .event_kinds()
         .iter()
         .filter(|kind| *kind == "submitted")
         .count();
@@ -383,111 +399,63 @@ fn retried_request_gets_the_original_answer() {
 
 #[test]
 fn request_retried_before_its_answer_publishes_one_event() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     let stop = Command::Stop {
         job: JobName::new(JOB).unwrap(),
         why: StopWhy::Cancelled,
     };
     for (request, command) in [(1, submit()), (2, stop)] {
-        let twice = [(); 2].map(|()| Input::Request {
+        let duplicates = [(); 2].map(|()| Input::Request {
             reply_to: ReplyTo(9),
             request: Some([request; 16]),
             command: command.clone(),
         });
-        bench.inputs(twice);
-        let replies = std::mem::take(&mut bench.replies);
+        harness.inputs(duplicates);
+        let replies = std::mem::take(&mut harness.replies);
         assert!(
             replies.len() == 2 && replies[0] == replies[1],
             "{replies:?}"
         );
     }
-    assert_eq!(bench.kinds(), ["submitted", "finished"]);
-}
-
-#[test]
-fn second_stream_of_a_worker_supersedes_the_first() {
-    let mut bench = Bench::new();
-    let [first, second] = [(); 2].map(|()| bench.hello("a", 1, Vec::new()));
-    let refused: Vec<bool> = [first, second]
-        .into_iter()
-        .flat_map(|session| bench.sent_to(session))
-        .filter_map(|message| match message {
-            To::Refused(refused) => Some(refused.superseded),
-            _ => None,
-        })
-        .collect();
-    assert_eq!(
-        refused,
-        [true],
-        "only one stream is closed, and its worker may reconnect"
-    );
-}
-
-#[test]
-fn older_of_two_workers_with_the_same_name_is_refused() {
-    let mut bench = Bench::new();
-    let new = bench.hello("a", 2, Vec::new());
-    let old = bench.hello("a", 1, Vec::new());
-    assert!(
-        bench
-            .sent_to(old)
-            .iter()
-            .any(|message| matches!(message, To::Refused(_)))
-    );
-    assert!(
-        bench
-            .sent_to(new)
-            .iter()
-            .all(|message| !matches!(message, To::Refused(_)))
-    );
-    let anonymous = v1::WorkerHello {
-        reads_job_spec: true,
-        worker: None,
-        ranks: Vec::new(),
-    };
-    bench.input(Input::Hello {
-        session: Session(77),
-        hello: anonymous,
-    });
-    assert!(matches!(bench.sent_to(Session(77))[..], [To::Refused(_)]));
+    assert_eq!(harness.event_kinds(), ["submitted", "finished"]);
 }
 
 #[test]
 fn new_leader_completes_a_recovery_in_progress() {
-    let (mut bench, ranks) = running();
-    bench.step(&ranks[0].1, 1);
-    let mut bench = bench.restart();
+    let (mut harness, ranks) = start_running_job();
+    harness.step(&ranks[0].1, 1);
+    let mut harness = harness.restart();
     let mut sessions = Vec::new();
     for ((_, key), worker) in ranks.iter().zip(["a", "b"]) {
         let running = v1::RunningRank {
             key: Some(key.clone()),
-            pid: pid_of(key),
-            address: address_of(key),
-            feed: feed_of(key.process),
+            pid: fake_pid(key),
+            address: fake_address(key),
+            feed: fake_feed_address(key.process),
         };
-        sessions.push(bench.hello(worker, 1, vec![running]));
+        sessions.push(harness.hello(worker, 1, vec![running]));
     }
     // The workers resend the rank reports that the previous leader had received.
-    bench.report(
+    harness.report(
         sessions[0],
         &ranks[0].1,
-        closed(Some(1), &[1], "lost rank 1"),
+        closed_report(Some(1), &[1], "lost rank 1"),
     );
     assert!(
-        orders(bench.sent_to(sessions[1]))
+        orders(harness.take_sent(sessions[1]))
             .iter()
             .any(|order| matches!(order, Order::Close(_))),
         "the other rank is ordered to close"
     );
-    bench.report(
+    harness.report(
         sessions[1],
         &ranks[1].1,
-        closed(Some(0), &[], "rank 0 closed"),
+        closed_report(Some(0), &[], "rank 0 closed"),
     );
     for session in sessions {
-        let messages = bench.sent_to(session);
+        let messages = harness.take_sent(session);
         let assigned = messages.iter().find_map(|message| match message {
-            To::Assignment(assignment) => Some(assignment),
+            ToWorker::Assignment(assignment) => Some(assignment),
             _ => None,
         });
         let assigned = assigned.unwrap();

@@ -86,9 +86,9 @@ fn replies_are_incremental_unless_points_were_discarded() {
     // The curves are the same after reopening the store and after corrupting it.
     drop(history);
     let history = History::open(&store).unwrap();
-    let again = job.query(&history, &CurvesRequest::default());
-    assert_eq!(again.curves, third.curves);
-    let name = Name::job("a");
+    let reopened = job.query(&history, &CurvesRequest::default());
+    assert_eq!(reopened.curves, third.curves);
+    let name = KeyPrefix::job("a");
     history.db.insert(name.metadata(), b"{").unwrap();
     let rebuilt = job.query(&history, &CurvesRequest::default());
     assert_eq!(rebuilt.curves, third.curves);
@@ -98,7 +98,7 @@ fn replies_are_incremental_unless_points_were_discarded() {
     let recreated = job.query(&history, &CurvesRequest::default());
     assert_eq!(
         (recreated.curves, recreated.marks),
-        (third.curves, again.marks)
+        (third.curves, reopened.marks)
     );
 }
 
@@ -126,25 +126,29 @@ fn only_the_newest_consecutive_checkpoint_is_kept_and_marks_are_bounded() {
 #[test]
 fn machine_samples_are_readable_immediately_and_can_be_backfilled() {
     let folder = tempfile::tempdir().unwrap();
-    let (one, other) = (folder.path().join("1"), folder.path().join("2"));
-    let (one, other) = (History::open(&one).unwrap(), History::open(&other).unwrap());
+    let (source, replica) = (folder.path().join("1"), folder.path().join("2"));
+    let (source, replica) = (
+        History::open(&source).unwrap(),
+        History::open(&replica).unwrap(),
+    );
     for number in 0..100u32 {
         let sample = MachineUse {
             processors: f64::from(number) / 100.0,
             ..MachineUse::default()
         };
         let time = 1_800_000_000 + u64::from(number) * SAMPLE_INTERVAL_S;
-        one.record_samples(vec![("gpu-1".to_owned(), time, sample)])
+        source
+            .record_samples(vec![("gpu-1".to_owned(), time, sample)])
             .unwrap();
     }
     let last = 1_800_000_990;
-    assert_eq!(one.last_sample_time("gpu-1").unwrap(), last);
-    let all = one.worker("gpu-1", &CurvesRequest::default()).unwrap();
-    let processors = points(&all, "processors");
+    assert_eq!(source.last_sample_time("gpu-1").unwrap(), last);
+    let curves = source.worker("gpu-1", &CurvesRequest::default()).unwrap();
+    let processors = points(&curves, "processors");
     assert_eq!((processors.len(), processors[99]), (100, (last, 0.99)));
-    assert_eq!(other.last_sample_time("gpu-1").unwrap(), 0);
-    other.fill("gpu-1", &all).unwrap();
-    assert_eq!(other.last_sample_time("gpu-1").unwrap(), last);
-    let copied = other.worker("gpu-1", &CurvesRequest::default()).unwrap();
+    assert_eq!(replica.last_sample_time("gpu-1").unwrap(), 0);
+    replica.backfill("gpu-1", &curves).unwrap();
+    assert_eq!(replica.last_sample_time("gpu-1").unwrap(), last);
+    let copied = replica.worker("gpu-1", &CurvesRequest::default()).unwrap();
     assert_eq!(points(&copied, "processors"), processors);
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use super::record::{Image, image_of, write_image};
+use super::record::{Image, read_image, write_image};
 use super::workload::Random;
 use super::*;
 
@@ -25,21 +25,24 @@ struct WrittenStore {
 /// Runs a writer, then either closes the store cleanly or leaves it as after a kill.
 fn write_store(seed: u64, num_ops: u64, is_closed: bool) -> WrittenStore {
     let folder = tempfile::tempdir().unwrap();
-    let output = writer_of(folder.path(), seed, num_ops).output().unwrap();
+    let output = writer_command(folder.path(), seed, num_ops)
+        .output()
+        .unwrap();
     assert!(
         output.status.success(),
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
     let output = String::from_utf8(output.stdout).unwrap();
-    let mut acknowledged = output.lines().rev().find_map(acknowledged_in).unwrap();
+    let mut acknowledged = output.lines().rev().find_map(parse_acknowledged).unwrap();
     let mut num_ops = num_ops;
     if is_closed {
-        let (_, found, _) = Store::open(folder.path()).unwrap();
-        acknowledged = find(seed, &Recovered::default(), acknowledged, num_ops, &found).unwrap();
+        let (_, actual, _) = Store::open(folder.path()).unwrap();
+        acknowledged =
+            match_workload(seed, &Recovered::default(), acknowledged, num_ops, &actual).unwrap();
         num_ops = acknowledged;
     }
-    let image = image_of(folder.path());
+    let image = read_image(folder.path());
     WrittenStore {
         seed,
         image,
@@ -74,21 +77,21 @@ fn open_damaged(
     let (sender, opened) = channel();
     std::thread::spawn(move || {
         let opened = Store::open(&folder);
-        let _ = sender.send(opened.map(|(_, found, _)| found));
+        let _ = sender.send(opened.map(|(_, actual, _)| actual));
     });
     match opened.recv_timeout(OPEN_TIMEOUT) {
         Err(std::sync::mpsc::RecvTimeoutError::Timeout) => (Outcome::Hung, String::new()),
         Err(_) => (Outcome::Panicked, String::new()),
-        Ok(Ok(found)) => {
+        Ok(Ok(actual)) => {
             let initial = Recovered::default();
-            let checked = find(
+            let result = match_workload(
                 written.seed,
                 &initial,
                 written.acknowledged,
                 written.num_ops,
-                &found,
+                &actual,
             );
-            match checked {
+            match result {
                 Ok(_) => (Outcome::Same, String::new()),
                 Err(difference) => (Outcome::Altered, difference),
             }
@@ -112,28 +115,30 @@ fn damage(written: &WrittenStore, per_file: u64, random: &mut Random) -> BTreeMa
             continue;
         }
         // The engine's log holds all the important data, so corrupt it more often.
-        let is_log = name.extension().is_some_and(|end| end == "raftlog");
+        let is_log = name
+            .extension()
+            .is_some_and(|extension| extension == "raftlog");
         let times = if is_log { 10 * per_file } else { per_file };
         for _ in 0..times {
-            let at = random.below(bytes.len() as u64) as usize;
-            let is_cut = random.one_in(3);
+            let offset = random.below(bytes.len() as u64) as usize;
+            let truncates = random.one_in(3);
             let bit = 1 << random.below(8);
             let (outcome, text) = open_damaged(written, name, |bytes| {
-                if is_cut {
-                    bytes.truncate(at);
+                if truncates {
+                    bytes.truncate(offset);
                 } else {
-                    bytes[at] ^= bit;
+                    bytes[offset] ^= bit;
                 }
             });
             *counts.entry(outcome).or_insert(0) += 1;
             if outcome > Outcome::Refused {
-                let what = if is_cut {
+                let corruption = if truncates {
                     "truncated".to_owned()
                 } else {
                     format!("bit {bit:#x} flipped")
                 };
                 println!(
-                    "{outcome:?}: {} {what} at {at} of {}: {text}",
+                    "{outcome:?}: {} {corruption} at {offset} of {}: {text}",
                     name.display(),
                     bytes.len()
                 );
@@ -147,7 +152,7 @@ fn damage_stores(per_file: u64, seed: u64) -> BTreeMap<Outcome, u64> {
     let mut random = Random(seed);
     let mut counts = BTreeMap::new();
     for (num_ops, is_closed) in [(300, true), (300, false)] {
-        let written = write_store(random.number(), num_ops, is_closed);
+        let written = write_store(random.next_u64(), num_ops, is_closed);
         for (outcome, num) in damage(&written, per_file, &mut random) {
             *counts.entry(outcome).or_insert(0) += num;
         }
@@ -159,8 +164,8 @@ fn damage_stores(per_file: u64, seed: u64) -> BTreeMap<Outcome, u64> {
 #[test]
 fn corruption_is_detected_or_harmless() {
     let counts = damage_stores(
-        number_in("PER_FILE").unwrap_or(3),
-        number_in("SEED").unwrap_or(1),
+        env_number("PER_FILE").unwrap_or(3),
+        env_number("SEED").unwrap_or(1),
     );
     assert!(
         counts.keys().all(|outcome| *outcome <= Outcome::Refused),

@@ -7,19 +7,19 @@ use std::sync::mpsc::channel;
 
 use super::*;
 
-const DISK: &str = "MUSTER_TEST_STORE_DISK";
+const DISK_ENV_VAR: &str = "MUSTER_TEST_STORE_DISK";
 
 /// Runs one of this file's ignored tests on its own tmpfs. Returns false if mounting is not
 /// permitted.
 fn on_small_disk(test: &str) -> bool {
-    let place = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let namespace = ["--user", "--map-root-user", "--mount"];
     let mount = "mount -t tmpfs -o size=24m none \"$0\" || exit 77; exec \"$@\"";
     let mut command = Command::new("unshare");
     command
         .args(namespace)
         .args(["sh", "-c", mount])
-        .arg(place.path());
+        .arg(temp_dir.path());
     command.arg(std::env::current_exe().unwrap());
     command.args([
         "--exact",
@@ -27,7 +27,7 @@ fn on_small_disk(test: &str) -> bool {
         "--ignored",
         "--nocapture",
     ]);
-    let output = command.env(DISK, place.path()).output();
+    let output = command.env(DISK_ENV_VAR, temp_dir.path()).output();
     let output = match output {
         Ok(output) => output,
         Err(error) => {
@@ -60,7 +60,7 @@ fn remount(options: &str, disk: &Path) {
 }
 
 /// Formats an error with its source.
-fn text_of(error: &dyn std::error::Error) -> String {
+fn error_text(error: &dyn std::error::Error) -> String {
     let cause = error.source().map(|cause| format!(": {cause}"));
     format!("{error}{}", cause.unwrap_or_default())
 }
@@ -68,15 +68,15 @@ fn text_of(error: &dyn std::error::Error) -> String {
 #[test]
 #[ignore = "the child process of `full_disk_stops_the_replica_without_data_loss`"]
 fn full() {
-    let Some(disk) = std::env::var_os(DISK) else {
+    let Some(disk) = std::env::var_os(DISK_ENV_VAR) else {
         return;
     };
     let folder = Path::new(&disk).join("store");
     let seed = 11;
     let mut content = Recovered::default();
     for round in 0..10 {
-        let (store, found, _) = Store::open(&folder).unwrap();
-        assert_eq!(found, content, "round {round}");
+        let (store, actual, _) = Store::open(&folder).unwrap();
+        assert_eq!(actual, content, "round {round}");
         // Fill the disk, leaving only a little free space.
         let filler = Path::new(&disk).join("filler");
         let mut file = std::fs::File::create(&filler).unwrap();
@@ -86,7 +86,7 @@ fn full() {
         drop(file);
         let (sender, reports) = channel();
         let thread = StoreThread::spawn(store, move |report| sender.send(report).unwrap()).unwrap();
-        let mut workload = workload_of(seed + round, content.clone()).only_batches();
+        let mut workload = workload_for(seed + round, content.clone()).only_batches();
         loop {
             if let Op::Append {
                 entries,
@@ -118,7 +118,7 @@ fn full() {
                 StoreReport::Failed(error) => failure = Some(error),
             }
         }
-        let text = text_of(&failure.expect("the failure is reported"));
+        let text = error_text(&failure.expect("the failure is reported"));
         println!("round {round}, {acknowledged} acknowledged: {text}");
         assert!(
             text.contains(folder.to_str().unwrap()) && text.contains("free space"),
@@ -127,39 +127,39 @@ fn full() {
         // While the disk is full, the store either fails to open or opens with no data lost.
         match Store::open(&folder) {
             Ok(_) => println!("opened while full"),
-            Err(error) => println!("failed to open while full: {}", text_of(&error)),
+            Err(error) => println!("failed to open while full: {}", error_text(&error)),
         }
         std::fs::remove_file(filler).unwrap();
-        let (_, found, _) = Store::open(&folder).unwrap();
-        let mut checked = workload_of(seed + round, content.clone()).only_batches();
-        while checked.num_ops() < acknowledged || !is_same(checked.content(), &found) {
+        let (_, actual, _) = Store::open(&folder).unwrap();
+        let mut replay = workload_for(seed + round, content.clone()).only_batches();
+        while replay.num_ops() < acknowledged || !is_equivalent(replay.content(), &actual) {
             assert!(
-                checked.num_ops() <= workload.num_ops(),
+                replay.num_ops() <= workload.num_ops(),
                 "{}",
-                difference(checked.content(), &found)
+                difference(replay.content(), &actual)
             );
-            checked.step();
+            replay.step();
         }
-        content = found;
+        content = actual;
     }
 }
 
 #[test]
 #[ignore = "the child process of `read_only_disk_is_reported`"]
 fn read_only() {
-    let Some(disk) = std::env::var_os(DISK) else {
+    let Some(disk) = std::env::var_os(DISK_ENV_VAR) else {
         return;
     };
     let folder = Path::new(&disk).join("store");
     let (mut store, ..) = Store::open(&folder).unwrap();
-    let mut workload = workload_of(8, Recovered::default());
+    let mut workload = workload_for(8, Recovered::default());
     for _ in 0..50 {
         workload.step().apply(&mut store).unwrap();
     }
     store.sync().unwrap();
     drop(store);
     remount("remount,ro", Path::new(&disk));
-    let text = text_of(&Store::open(&folder).unwrap_err());
+    let text = error_text(&Store::open(&folder).unwrap_err());
     println!("{text}");
     assert!(
         text.contains(folder.to_str().unwrap()) && text.contains("is writable"),

@@ -27,11 +27,11 @@ struct KillStats {
 fn kill_once(
     folder: &Path,
     random: &mut Random,
-    before: Option<(Recovered, Meta)>,
+    previous: Option<(Recovered, Meta)>,
     stats: &mut KillStats,
 ) -> (Recovered, Meta) {
-    let seed = random.number();
-    let mut child = writer_of(folder, seed, u64::MAX)
+    let seed = random.next_u64();
+    let mut child = writer_command(folder, seed, u64::MAX)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -39,7 +39,7 @@ fn kill_once(
     let (sender, lines) = channel();
     let reader = std::thread::spawn(move || {
         for line in output.lines().map_while(Result::ok) {
-            if let Some(acknowledged) = acknowledged_in(&line) {
+            if let Some(acknowledged) = parse_acknowledged(&line) {
                 let _ = sender.send(acknowledged);
             }
         }
@@ -58,30 +58,30 @@ fn kill_once(
     reader.join().unwrap();
     acknowledged = lines.try_iter().last().or(acknowledged);
 
-    let (store, found, meta) = Store::open(folder).unwrap();
+    let (store, actual, meta) = Store::open(folder).unwrap();
     drop(store);
-    let first = before.is_none();
-    let (initial, known) = before.unwrap_or_else(|| (Recovered::default(), meta));
+    let is_first_run = previous.is_none();
+    let (initial, expected_meta) = previous.unwrap_or_else(|| (Recovered::default(), meta));
     assert!(
-        meta == known || (first && acknowledged.is_none()),
+        meta == expected_meta || (is_first_run && acknowledged.is_none()),
         "the store's metadata changed"
     );
     // The writer can be ahead of its last report by at most the amount it may leave unsynced.
     let at_least = acknowledged.unwrap_or(0);
-    let num_ops = match find(seed, &initial, at_least, at_least + 20_000, &found) {
+    let num_ops = match match_workload(seed, &initial, at_least, at_least + 20_000, &actual) {
         Ok(num_ops) => num_ops,
         Err(difference) => panic!("seed {seed}, {acknowledged:?} acknowledged: {difference}"),
     };
-    let again = Store::open(folder).unwrap().1;
+    let reopened = Store::open(folder).unwrap().1;
     assert_eq!(
-        again, found,
+        reopened, actual,
         "seed {seed}: opening the store again gave different contents"
     );
     stats.num_kills += 1;
     stats.num_in_open += u64::from(acknowledged.is_none());
     stats.num_acknowledged += at_least;
     stats.num_unacknowledged += num_ops - at_least;
-    (found, meta)
+    (actual, meta)
 }
 
 fn kill(num_kills: u64, seed: u64) {
@@ -89,10 +89,10 @@ fn kill(num_kills: u64, seed: u64) {
     let mut stats = KillStats::default();
     while stats.num_kills < num_kills {
         let folder = tempfile::tempdir().unwrap().keep();
-        let mut before = None;
+        let mut previous = None;
         // Reuse the store, so that its files are replaced many times.
         for _ in 0..num_kills.min(50) {
-            before = Some(kill_once(&folder, &mut random, before, &mut stats));
+            previous = Some(kill_once(&folder, &mut random, previous, &mut stats));
         }
         // Not reached if a check fails, so the directory is kept for inspection.
         std::fs::remove_dir_all(folder).unwrap();
@@ -109,7 +109,7 @@ fn acknowledged_writes_survive_kills() {
 #[ignore = "long: KILLS=500 cargo test --release -p muster-coordinator -- --ignored many_kills"]
 fn acknowledged_writes_survive_many_kills() {
     kill(
-        number_in("KILLS").unwrap_or(500),
-        number_in("SEED").unwrap_or(2),
+        env_number("KILLS").unwrap_or(500),
+        env_number("SEED").unwrap_or(2),
     );
 }

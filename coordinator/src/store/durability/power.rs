@@ -7,7 +7,7 @@
 use std::process::Output;
 
 use super::record::{
-    Event, IgnoredSyncs, Image, SimulatedDisk, Unsynced, compile, image_of, preload, read,
+    Event, IgnoredSyncs, Image, SimulatedDisk, Unsynced, compile, preload, read, read_image,
     write_image,
 };
 use super::workload::Random;
@@ -43,20 +43,20 @@ struct WriterRun {
 }
 
 /// Opens a store from a disk image and returns its contents.
-fn found_in(image: &Image) -> Result<Recovered, String> {
+fn recover_image(image: &Image) -> Result<Recovered, String> {
     let copy = tempfile::tempdir().unwrap();
     write_image(image, copy.path());
     let opened = Store::open(copy.path());
     opened
-        .map(|(_, found, _)| found)
+        .map(|(_, actual, _)| actual)
         .map_err(|error| error.to_string())
 }
 
 fn run_writer(library: &Path, folder: &Path, initial: Recovered, random: &mut Random) -> WriterRun {
-    let (seed, num_ops) = (random.number(), 20 + random.below(500));
-    let to = folder.with_extension("record");
-    let mut writer = writer_of(folder, seed, num_ops);
-    preload(&mut writer, library, folder, &to);
+    let (seed, num_ops) = (random.next_u64(), 20 + random.below(500));
+    let recording = folder.with_extension("record");
+    let mut writer = writer_command(folder, seed, num_ops);
+    preload(&mut writer, library, folder, &recording);
     let Output {
         status,
         stdout,
@@ -68,8 +68,8 @@ fn run_writer(library: &Path, folder: &Path, initial: Recovered, random: &mut Ra
             .concat()
     };
     assert!(status.success(), "seed {seed}: {}", output());
-    let events = read(&to);
-    std::fs::remove_file(to).unwrap();
+    let events = read(&recording);
+    std::fs::remove_file(recording).unwrap();
     WriterRun {
         seed,
         initial,
@@ -80,35 +80,35 @@ fn run_writer(library: &Path, folder: &Path, initial: Recovered, random: &mut Ra
 
 /// Checks that an image contains every write that this run acknowledged.
 fn check(run: &WriterRun, acknowledged: u64, image: &Image) -> Result<(Recovered, u64), String> {
-    let found = found_in(image)?;
-    let num_ops = find(run.seed, &run.initial, acknowledged, run.num_ops, &found)?;
-    Ok((found, num_ops))
+    let actual = recover_image(image)?;
+    let num_ops = match_workload(run.seed, &run.initial, acknowledged, run.num_ops, &actual)?;
+    Ok((actual, num_ops))
 }
 
 /// Simulates many power losses. The error identifies the one that lost data.
-fn cut(plan: Plan, library: &Path) -> Result<PowerStats, String> {
+fn simulate_power_loss(plan: Plan, library: &Path) -> Result<PowerStats, String> {
     let mut random = Random(plan.seed);
     let mut stats = PowerStats::default();
-    let mut begin = (Image::new(), Recovered::default());
+    let mut initial = (Image::new(), Recovered::default());
     for round in 0..plan.num_rounds {
-        let place = tempfile::tempdir().unwrap();
-        let folder = place.path().canonicalize().unwrap().join("store");
-        write_image(&begin.0, &folder);
-        let mut disk = SimulatedDisk::of(&folder, plan.ignored_syncs);
-        let first = run_writer(library, &folder, begin.1.clone(), &mut random);
-        let between = found_in(&image_of(&folder))?;
+        let temp_dir = tempfile::tempdir().unwrap();
+        let folder = temp_dir.path().canonicalize().unwrap().join("store");
+        write_image(&initial.0, &folder);
+        let mut disk = SimulatedDisk::from_folder(&folder, plan.ignored_syncs);
+        let first = run_writer(library, &folder, initial.1.clone(), &mut random);
+        let between = recover_image(&read_image(&folder))?;
         let second = run_writer(library, &folder, between, &mut random);
         let runs = [first, second];
 
         // The run with the latest acknowledgement, and its number of acknowledged operations.
         let mut acknowledged = (0, 0);
-        let mut is_created = !begin.0.is_empty();
+        let mut is_created = !initial.0.is_empty();
         for (number, run) in runs.iter().enumerate() {
             let odds = (run.events.len() as u64 / plan.num_crashes).max(1);
-            for (at, event) in run.events.iter().enumerate() {
+            for (index, event) in run.events.iter().enumerate() {
                 disk.apply(event);
                 if let Event::Output(text) = event
-                    && let Some(num) = text.lines().rev().find_map(acknowledged_in)
+                    && let Some(num) = text.lines().rev().find_map(parse_acknowledged)
                 {
                     acknowledged = (number, num);
                     is_created = true;
@@ -117,34 +117,34 @@ fn cut(plan: Plan, library: &Path) -> Result<PowerStats, String> {
                     continue;
                 }
                 let unsynced = [
-                    Unsynced::Gone,
-                    Unsynced::Until,
+                    Unsynced::AllLost,
+                    Unsynced::Prefix,
                     Unsynced::SomeWrites,
                     Unsynced::SomeSectors,
                 ];
                 let unsynced = unsynced[random.below(4) as usize];
                 let image = disk.after_power_loss(unsynced, &mut random);
-                let (of, num) = acknowledged;
+                let (acknowledged_run, num) = acknowledged;
                 stats.num_crashes += 1;
-                match check(&runs[of], num, &image) {
-                    Ok((found, num_ops)) => {
+                match check(&runs[acknowledged_run], num, &image) {
+                    Ok((actual, num_ops)) => {
                         stats.num_unacknowledged += num_ops - num;
                         if is_created && random.one_in(plan.num_crashes) {
-                            begin = (image, found);
+                            initial = (image, actual);
                         }
                     }
                     Err(_) if !is_created => stats.num_during_creation += 1,
                     Err(reason) => {
-                        let kept = tempfile::tempdir().unwrap().keep();
-                        write_image(&image, &kept);
+                        let saved_folder = tempfile::tempdir().unwrap().keep();
+                        write_image(&image, &saved_folder);
                         return Err(format!(
-                            "seed {}, round {round}, run {number}, event {at} of {} ({}), \
-                             {unsynced:?}: after {num} operations of run {of}: {reason}; \
+                            "seed {}, round {round}, run {number}, event {index} of {} ({}), \
+                             {unsynced:?}: after {num} operations of run {acknowledged_run}: {reason}; \
                              the files are in {}",
                             plan.seed,
                             run.events.len(),
                             outline(event),
-                            kept.display()
+                            saved_folder.display()
                         ));
                     }
                 }
@@ -152,7 +152,7 @@ fn cut(plan: Plan, library: &Path) -> Result<PowerStats, String> {
             stats.num_events += run.events.len();
             stats.num_acknowledged += acknowledged.1;
         }
-        let (replayed, real) = (disk.now(), image_of(&folder));
+        let (replayed, real) = (disk.current_image(), read_image(&folder));
         assert!(
             replayed == real,
             "round {round}: the recording is missing some file operations"
@@ -163,16 +163,16 @@ fn cut(plan: Plan, library: &Path) -> Result<PowerStats, String> {
 
 fn outline(event: &Event) -> String {
     match event {
-        Event::Write { at, data, .. } => format!("write of {} bytes at {at}", data.len()),
+        Event::Write { offset, data, .. } => format!("write of {} bytes at {offset}", data.len()),
         other => format!("{other:?}"),
     }
 }
 
 /// Compiles the recorder. Returns `None` if this machine has no working C compiler.
 fn recorder() -> Option<(tempfile::TempDir, std::path::PathBuf)> {
-    let place = tempfile::tempdir().unwrap();
-    match compile(place.path()) {
-        Ok(library) => Some((place, library)),
+    let temp_dir = tempfile::tempdir().unwrap();
+    match compile(temp_dir.path()) {
+        Ok(library) => Some((temp_dir, library)),
         Err(reason) => {
             println!("SKIPPED: cannot compile the write recorder: {reason}");
             None
@@ -182,25 +182,25 @@ fn recorder() -> Option<(tempfile::TempDir, std::path::PathBuf)> {
 
 fn plan() -> Plan {
     Plan {
-        seed: number_in("SEED").unwrap_or(1),
-        num_rounds: number_in("ROUNDS").unwrap_or(4),
+        seed: env_number("SEED").unwrap_or(1),
+        num_rounds: env_number("ROUNDS").unwrap_or(4),
         num_crashes: 20,
         ignored_syncs: IgnoredSyncs::Nothing,
     }
 }
 
-/// The `ROUNDS` and `SEED` environment variables set the test's length and random seed.
+/// The `ROUNDS` and `SEED_ENV_VAR` environment variables set the test's length and random seed.
 #[test]
 fn acknowledged_writes_survive_power_loss() {
-    let Some((_place, library)) = recorder() else {
+    let Some((_temp_dir, library)) = recorder() else {
         return;
     };
-    println!("{:?}", cut(plan(), &library).unwrap());
+    println!("{:?}", simulate_power_loss(plan(), &library).unwrap());
 }
 
 #[test]
 fn skipped_sync_is_detected() {
-    let Some((_place, library)) = recorder() else {
+    let Some((_temp_dir, library)) = recorder() else {
         return;
     };
     for ignored_syncs in [IgnoredSyncs::Fdatasync, IgnoredSyncs::DirectoryFsync] {
@@ -210,8 +210,9 @@ fn skipped_sync_is_detected() {
             num_crashes: 20,
             ignored_syncs,
         };
-        let lost = cut(plan, &library).expect_err(&format!("{ignored_syncs:?} was not detected"));
-        println!("{ignored_syncs:?}: {lost}");
+        let error = simulate_power_loss(plan, &library)
+            .expect_err(&format!("{ignored_syncs:?} was not detected"));
+        println!("{ignored_syncs:?}: {error}");
     }
 }
 
@@ -219,15 +220,20 @@ fn skipped_sync_is_detected() {
 /// nothing is acknowledged afterwards.
 #[test]
 fn failed_sync_stops_the_replica_without_data_loss() {
-    let Some((place, library)) = recorder() else {
+    let Some((temp_dir, library)) = recorder() else {
         return;
     };
     for seed in [4, 5, 8, 9] {
-        let folder = place.path().join(format!("store-{seed}"));
+        let folder = temp_dir.path().join(format!("store-{seed}"));
         // The store thread decides how many operations share a sync, so run the writer until a sync
         // fails.
-        let mut writer = writer_of(&folder, seed, u64::MAX);
-        preload(&mut writer, &library, &folder, &place.path().join("record"));
+        let mut writer = writer_command(&folder, seed, u64::MAX);
+        preload(
+            &mut writer,
+            &library,
+            &folder,
+            &temp_dir.path().join("record"),
+        );
         let output = writer.env("MUSTER_RECORD_EIO", "12").output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(!output.status.success(), "{text}");
@@ -239,10 +245,10 @@ fn failed_sync_stops_the_replica_without_data_loss() {
             has(folder.to_str().unwrap()) && has("cannot read or write"),
             "{failed}"
         );
-        let acknowledged = text.lines().rev().find_map(acknowledged_in).unwrap();
+        let acknowledged = text.lines().rev().find_map(parse_acknowledged).unwrap();
         assert!(acknowledged > 0, "{text}");
-        let found = Store::open(&folder).unwrap().1;
+        let actual = Store::open(&folder).unwrap().1;
         let at_most = acknowledged + 20_000;
-        find(seed, &Recovered::default(), acknowledged, at_most, &found).unwrap();
+        match_workload(seed, &Recovered::default(), acknowledged, at_most, &actual).unwrap();
     }
 }

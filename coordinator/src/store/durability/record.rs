@@ -12,10 +12,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::super::ENTRIES;
+use super::super::ENTRIES_DIR;
 use super::workload::Random;
 
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// One recorded call that changes files, or one write to standard output.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(super) enum Event {
     Folder,
     Write {
         inode: u64,
-        at: usize,
+        offset: usize,
         data: Vec<u8>,
     },
     Truncate {
@@ -82,11 +82,14 @@ pub(super) fn read(path: &Path) -> Vec<Event> {
     let mut rest = bytes.as_slice();
     let mut events = Vec::new();
     while let Some((head, body)) = rest.split_first_chunk::<25>() {
-        let long = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().unwrap());
-        let int = |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().unwrap()) as usize;
-        let (inode, number) = (long(1), long(9) as usize);
-        let (name, body) = body.split_at(int(17));
-        let (data, body) = body.split_at(int(21));
+        let read_u64 =
+            |offset: usize| u64::from_le_bytes(head[offset..offset + 8].try_into().unwrap());
+        let read_u32 = |offset: usize| {
+            u32::from_le_bytes(head[offset..offset + 4].try_into().unwrap()) as usize
+        };
+        let (inode, number) = (read_u64(1), read_u64(9) as usize);
+        let (name, body) = body.split_at(read_u32(17));
+        let (data, body) = body.split_at(read_u32(21));
         let path = |bytes: &[u8]| PathBuf::from(str::from_utf8(bytes).unwrap());
         let name = path(name);
         events.push(match head[0] {
@@ -94,7 +97,7 @@ pub(super) fn read(path: &Path) -> Vec<Event> {
             b'm' => Event::Folder,
             b'w' => Event::Write {
                 inode,
-                at: number,
+                offset: number,
                 data: data.to_vec(),
             },
             b't' => Event::Truncate {
@@ -128,9 +131,9 @@ pub(super) enum IgnoredSyncs {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Unsynced {
     /// None of them.
-    Gone,
+    AllLost,
     /// All changes before a random moment.
-    Until,
+    Prefix,
     /// Some whole writes.
     SomeWrites,
     /// Some sectors of each write.
@@ -143,13 +146,13 @@ pub(super) type Image = BTreeMap<PathBuf, Vec<u8>>;
 #[derive(Debug, Default)]
 struct File {
     durable: Vec<u8>,
-    now: Vec<u8>,
+    current: Vec<u8>,
     pending: Vec<Pending>,
 }
 
 #[derive(Debug)]
 enum Pending {
-    Write { at: usize, data: Vec<u8> },
+    Write { offset: usize, data: Vec<u8> },
     Truncate { length: usize },
 }
 
@@ -182,7 +185,7 @@ pub(super) struct SimulatedDisk {
 
 impl SimulatedDisk {
     /// Creates a disk with the contents of a directory, all of them durable.
-    pub(super) fn of(folder: &Path, ignored_syncs: IgnoredSyncs) -> Self {
+    pub(super) fn from_folder(folder: &Path, ignored_syncs: IgnoredSyncs) -> Self {
         let mut disk = Self {
             ignored_syncs,
             files: Vec::new(),
@@ -191,13 +194,13 @@ impl SimulatedDisk {
             durable_names: BTreeMap::new(),
             pending_names: Vec::new(),
         };
-        for (name, (inode, now)) in contents(folder) {
-            let durable = now.clone();
+        for (name, (inode, current)) in contents(folder) {
+            let durable = current.clone();
             disk.by_inode.insert(inode, disk.files.len());
             disk.names.insert(name, disk.files.len());
             disk.files.push(File {
                 durable,
-                now,
+                current,
                 pending: Vec::new(),
             });
         }
@@ -215,15 +218,19 @@ impl SimulatedDisk {
                 let name = name.clone();
                 self.pending_names.push(DirectoryOp::Link { name, file });
             }
-            Event::Write { inode, at, data } => {
+            Event::Write {
+                inode,
+                offset,
+                data,
+            } => {
                 let file = self.file(*inode);
-                put(&mut file.now, *at, data);
-                let (at, data) = (*at, data.clone());
-                file.pending.push(Pending::Write { at, data });
+                write_at(&mut file.current, *offset, data);
+                let (offset, data) = (*offset, data.clone());
+                file.pending.push(Pending::Write { offset, data });
             }
             Event::Truncate { inode, length } => {
                 let (file, length) = (self.file(*inode), *length);
-                file.now.resize(length, 0);
+                file.current.resize(length, 0);
                 file.pending.push(Pending::Truncate { length });
             }
             Event::Fdatasync { inode } => {
@@ -272,9 +279,10 @@ impl SimulatedDisk {
     }
 
     /// Returns all files as the process sees them.
-    pub(super) fn now(&self) -> Image {
-        let now = self.names.iter();
-        now.map(|(name, file)| (name.clone(), self.files[*file].now.clone()))
+    pub(super) fn current_image(&self) -> Image {
+        let current = self.names.iter();
+        current
+            .map(|(name, file)| (name.clone(), self.files[*file].current.clone()))
             .collect()
     }
 
@@ -283,7 +291,7 @@ impl SimulatedDisk {
         let mut names = self.durable_names.clone();
         // File systems persist directory operations in order.
         let num_names = match unsynced {
-            Unsynced::Gone => 0,
+            Unsynced::AllLost => 0,
             _ => random.below(self.pending_names.len() as u64 + 1) as usize,
         };
         for op in &self.pending_names[..num_names] {
@@ -291,47 +299,52 @@ impl SimulatedDisk {
         }
         names
             .into_iter()
-            .map(|(name, file)| (name, self.files[file].some(unsynced, random)))
+            .map(|(name, file)| (name, self.files[file].after_power_loss(unsynced, random)))
             .collect()
     }
 }
 
 impl File {
     fn sync(&mut self) {
-        self.durable = self.now.clone();
+        self.durable = self.current.clone();
         self.pending.clear();
     }
 
     /// Returns the durable contents with a random subset of the unsynced changes applied.
-    fn some(&self, unsynced: Unsynced, random: &mut Random) -> Vec<u8> {
+    fn after_power_loss(&self, unsynced: Unsynced, random: &mut Random) -> Vec<u8> {
         let mut bytes = self.durable.clone();
-        let num_kept = match unsynced {
-            Unsynced::Gone => 0,
-            Unsynced::Until => random.below(self.pending.len() as u64 + 1) as usize,
+        let num_surviving = match unsynced {
+            Unsynced::AllLost => 0,
+            Unsynced::Prefix => random.below(self.pending.len() as u64 + 1) as usize,
             Unsynced::SomeWrites | Unsynced::SomeSectors => self.pending.len(),
         };
-        for pending in &self.pending[..num_kept] {
+        for pending in &self.pending[..num_surviving] {
             if matches!(unsynced, Unsynced::SomeWrites) && random.one_in(2) {
                 continue;
             }
             match pending {
-                Pending::Write { at, data } if matches!(unsynced, Unsynced::SomeSectors) => {
+                Pending::Write { offset, data } if matches!(unsynced, Unsynced::SomeSectors) => {
                     let mut from = 0;
                     while from < data.len() {
-                        let to = data.len().min(from + SECTOR - (at + from) % SECTOR);
+                        let to = data
+                            .len()
+                            .min(from + SECTOR_BYTES - (offset + from) % SECTOR_BYTES);
                         if random.one_in(2) {
-                            put(&mut bytes, at + from, &data[from..to]);
+                            write_at(&mut bytes, offset + from, &data[from..to]);
                         }
                         from = to;
                     }
                 }
-                Pending::Write { at, data } => put(&mut bytes, *at, data),
+                Pending::Write { offset, data } => write_at(&mut bytes, *offset, data),
                 Pending::Truncate { length } => bytes.resize(*length, 0),
             }
         }
         // A file's new length may reach the disk before its data.
-        if !matches!(unsynced, Unsynced::Gone) && random.one_in(2) && bytes.len() < self.now.len() {
-            bytes.resize(self.now.len(), 0);
+        if !matches!(unsynced, Unsynced::AllLost)
+            && random.one_in(2)
+            && bytes.len() < self.current.len()
+        {
+            bytes.resize(self.current.len(), 0);
         }
         bytes
     }
@@ -357,34 +370,34 @@ impl DirectoryOp {
     }
 }
 
-fn put(bytes: &mut Vec<u8>, at: usize, data: &[u8]) {
-    let end = at + data.len();
+fn write_at(bytes: &mut Vec<u8>, offset: usize, data: &[u8]) {
+    let end = offset + data.len();
     if bytes.len() < end {
         bytes.resize(end, 0);
     }
-    bytes[at..end].copy_from_slice(data);
+    bytes[offset..end].copy_from_slice(data);
 }
 
 /// Returns the inode and contents of each file in a store's directory, including the engine's
 /// files.
 fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, Vec<u8>)> {
     use std::os::unix::fs::MetadataExt as _;
-    let mut found = BTreeMap::new();
-    for part in ["", ENTRIES] {
+    let mut actual = BTreeMap::new();
+    for part in ["", ENTRIES_DIR] {
         for file in fs::read_dir(folder.join(part)).into_iter().flatten() {
             let path = file.unwrap().path();
-            let about = fs::metadata(&path).unwrap();
-            if about.is_file() {
+            let metadata = fs::metadata(&path).unwrap();
+            if metadata.is_file() {
                 let name = path.strip_prefix(folder).unwrap().to_owned();
-                found.insert(name, (about.ino(), fs::read(&path).unwrap()));
+                actual.insert(name, (metadata.ino(), fs::read(&path).unwrap()));
             }
         }
     }
-    found
+    actual
 }
 
 /// Reads a store's directory into an image.
-pub(super) fn image_of(folder: &Path) -> Image {
+pub(super) fn read_image(folder: &Path) -> Image {
     contents(folder)
         .into_iter()
         .map(|(name, (_, bytes))| (name, bytes))
@@ -393,7 +406,7 @@ pub(super) fn image_of(folder: &Path) -> Image {
 
 /// Writes an image to a directory.
 pub(super) fn write_image(image: &Image, folder: &Path) {
-    fs::create_dir_all(folder.join(ENTRIES)).unwrap();
+    fs::create_dir_all(folder.join(ENTRIES_DIR)).unwrap();
     for (name, bytes) in image {
         fs::write(folder.join(name), bytes).unwrap();
     }

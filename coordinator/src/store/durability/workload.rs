@@ -12,7 +12,7 @@ use crate::store::{Store, StoreError};
 pub(super) struct Random(pub(super) u64);
 
 impl Random {
-    pub(super) fn number(&mut self) -> u64 {
+    pub(super) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -22,7 +22,7 @@ impl Random {
 
     /// Returns a number in `0..bound`.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
-        self.number() % bound
+        self.next_u64() % bound
     }
 
     /// Returns true with probability `1 / times`.
@@ -33,7 +33,7 @@ impl Random {
     fn bytes(&mut self, length: u64) -> Vec<u8> {
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < length {
-            bytes.extend(self.number().to_le_bytes());
+            bytes.extend(self.next_u64().to_le_bytes());
         }
         bytes.truncate(length as usize);
         bytes

@@ -1,6 +1,6 @@
 //! Tests of a log that starts from a snapshot.
 
-use super::super::Sizes;
+use super::super::SizeLimits;
 use super::*;
 
 fn mark(index: u64, term: u64) -> Mark {
@@ -85,11 +85,11 @@ fn old_entries_after_a_restored_snapshot_do_not_reappear() {
 #[test]
 fn files_of_discarded_entries_are_removed() {
     let folder = tempfile::tempdir().unwrap();
-    let sizes = Sizes {
-        file: 16 << 10,
-        all: 64 << 10,
+    let limits = SizeLimits {
+        file_bytes: 16 << 10,
+        total_bytes: 64 << 10,
     };
-    let (mut store, ..) = Store::open_sized(folder.path(), sizes).unwrap();
+    let (mut store, ..) = Store::open_with_limits(folder.path(), limits).unwrap();
     for index in 1..=3000 {
         store.append(&[entry(index, 1)], None, None).unwrap();
         if index % 100 == 0 {
@@ -99,9 +99,9 @@ fn files_of_discarded_entries_are_removed() {
         store.sync().unwrap();
     }
     drop(store);
-    let num_files = files_of(folder.path()).len();
+    let num_files = list_files(folder.path()).len();
     assert!(num_files < 12, "{num_files} files");
-    let found = reopen(folder.path()).unwrap();
-    assert_eq!(found.start, mark(2980, 1));
-    assert_eq!(found.entries, entries(2971..=3000, 1));
+    let recovered = reopen(folder.path()).unwrap();
+    assert_eq!(recovered.start, mark(2980, 1));
+    assert_eq!(recovered.entries, entries(2971..=3000, 1));
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Makes every rank of a world report that its starting checkpoint is damaged.
-fn damaged(bench: &mut Bench, world: &[(Session, v1::Assignment)]) {
+fn report_damaged(harness: &mut Harness, world: &[(Session, v1::Assignment)]) {
     for (session, assignment) in world {
         let source = assignment.source.as_ref().unwrap();
         let damaged = v1::CheckpointDamaged {
@@ -12,64 +12,64 @@ fn damaged(bench: &mut Bench, world: &[(Session, v1::Assignment)]) {
             reason: format!("{}.params is damaged", source.step),
         };
         let report = Report::CheckpointDamaged(damaged);
-        bench.report(*session, &assignment.key(), report);
+        harness.report(*session, &assignment.key(), report);
     }
 }
 
-fn num_of(bench: &Bench, kind: &str) -> usize {
-    let kinds = bench.kinds();
+fn count_events(harness: &Harness, kind: &str) -> usize {
+    let kinds = harness.event_kinds();
     kinds.iter().filter(|other| *other == kind).count()
 }
 
 #[test]
 fn damaged_checkpoint_is_rejected_and_the_previous_one_is_used() {
-    let (mut bench, ranks) = running();
-    bench.checkpoint(&ranks, 1);
-    bench.checkpoint(&ranks, 2);
-    let second = all_die(&mut bench, &ranks);
+    let (mut harness, ranks) = start_running_job();
+    harness.checkpoint(&ranks, 1);
+    harness.checkpoint(&ranks, 2);
+    let second = kill_all_ranks(&mut harness, &ranks);
     assert_eq!(second[0].1.first_step, 2);
-    damaged(&mut bench, &second);
-    bench.pass(3_000, &[ranks[0].0, ranks[1].0]);
-    assert_eq!(bench.assigned(ranks[0].0).unwrap().first_step, 1);
-    assert_eq!(num_of(&bench, "damaged"), 1);
+    report_damaged(&mut harness, &second);
+    harness.advance(3_000, &[ranks[0].0, ranks[1].0]);
+    assert_eq!(harness.take_assignment(ranks[0].0).unwrap().first_step, 1);
+    assert_eq!(count_events(&harness, "damaged"), 1);
 }
 
 #[test]
 fn job_with_its_only_checkpoint_damaged_fails_and_resumes_after_repair() {
-    let (mut bench, ranks) = running();
-    bench.checkpoint(&ranks, 1);
-    bench.checkpoint(&ranks, 2);
-    let second = all_die(&mut bench, &ranks);
-    damaged(&mut bench, &second);
+    let (mut harness, ranks) = start_running_job();
+    harness.checkpoint(&ranks, 1);
+    harness.checkpoint(&ranks, 2);
+    let second = kill_all_ranks(&mut harness, &ranks);
+    report_damaged(&mut harness, &second);
     let sessions = [ranks[0].0, ranks[1].0];
-    bench.pass(3_000, &sessions);
-    let third = sessions.map(|session| (session, bench.assigned(session).unwrap()));
-    damaged(&mut bench, &third);
-    bench.pass(3_000, &sessions);
-    let view = bench.coordinator.job_view(JOB).unwrap();
+    harness.advance(3_000, &sessions);
+    let third = sessions.map(|session| (session, harness.take_assignment(session).unwrap()));
+    report_damaged(&mut harness, &third);
+    harness.advance(3_000, &sessions);
+    let view = harness.coordinator.job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.step), ("failed", 1));
     for word in ["only checkpoint (step 1)", "1.params is damaged", "--fresh"] {
         assert!(view.reason.contains(word), "{}", view.reason);
     }
     assert_eq!(
-        num_of(&bench, "damaged"),
+        count_events(&harness, "damaged"),
         1,
         "the last checkpoint is not rejected"
     );
-    bench.request(4, submit());
-    bench.pass(3_000, &sessions);
-    assert_eq!(bench.assigned(sessions[0]).unwrap().first_step, 1);
+    harness.request(4, submit());
+    harness.advance(3_000, &sessions);
+    assert_eq!(harness.take_assignment(sessions[0]).unwrap().first_step, 1);
 }
 
 #[test]
 fn unreadable_checkpoint_eventually_fails_the_job_but_is_kept() {
-    let (mut bench, ranks) = running();
-    bench.step(&ranks[0].1, 1);
-    bench.checkpoint(&ranks, 1);
-    bench.step(&ranks[0].1, 2);
+    let (mut harness, ranks) = start_running_job();
+    harness.step(&ranks[0].1, 1);
+    harness.checkpoint(&ranks, 1);
+    harness.step(&ranks[0].1, 2);
     let mut ranks = ranks.to_vec();
     for world in 2..=6 {
-        let next = all_die(&mut bench, &ranks);
+        let next = kill_all_ranks(&mut harness, &ranks);
         assert_eq!(next[0].1.first_step, 1, "world {world}");
         ranks = next
             .into_iter()
@@ -83,9 +83,9 @@ fn unreadable_checkpoint_eventually_fails_the_job_but_is_kept() {
             log_tail: "error: could not read checkpoint file 1.params\n".to_owned(),
             ..v1::RankExited::default()
         };
-        bench.send(*session, From::Exited(exited));
+        harness.send(*session, FromWorker::Exited(exited));
     }
-    let view = bench.coordinator.job_view(JOB).unwrap();
+    let view = harness.coordinator.job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.step), ("failed", 1));
     for word in [
         "consecutive attempts",
@@ -93,21 +93,21 @@ fn unreadable_checkpoint_eventually_fails_the_job_but_is_kept() {
     ] {
         assert!(view.reason.contains(word), "{}", view.reason);
     }
-    assert_eq!(num_of(&bench, "damaged"), 0);
+    assert_eq!(count_events(&harness, "damaged"), 0);
     assert_eq!(view.manifests.len(), 1);
 }
 
 #[test]
 fn unwritable_checkpoint_is_reported_and_the_job_continues() {
-    let (mut bench, ranks) = running();
+    let (mut harness, ranks) = start_running_job();
     let (session, key) = &ranks[1];
     let unwritten = v1::CheckpointUnwritten {
         step: 1,
         reason: "disk full".to_owned(),
         out_of_space: true,
     };
-    bench.report(*session, key, Report::CheckpointUnwritten(unwritten));
-    let event = bench.events.last().map(|event| event.what.clone());
+    harness.report(*session, key, Report::CheckpointUnwritten(unwritten));
+    let event = harness.events.last().map(|event| event.what.clone());
     let expected = What::Unwritten {
         step: 1,
         rank: 1,
@@ -116,18 +116,18 @@ fn unwritable_checkpoint_is_reported_and_the_job_continues() {
         out_of_space: true,
     };
     assert_eq!(event, Some(expected));
-    bench.checkpoint(&ranks, 2);
-    let view = bench.coordinator.job_view(JOB).unwrap();
+    harness.checkpoint(&ranks, 2);
+    let view = harness.coordinator.job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.manifests.len()), ("running", 1));
 }
 
 #[test]
 fn two_files_with_the_same_content_count_as_one() {
-    let (mut bench, ranks) = running();
+    let (mut harness, ranks) = start_running_job();
     let (session, key) = ranks[0].clone();
     for (file, expected) in [("params-0a", 0), ("params-0b", 0), ("optimizer-0c", 1)] {
-        let part = part(1, &format!("{file}.safetensors"), "arena");
-        bench.report(session, &key, Report::CheckpointPart(part));
-        assert_eq!(num_of(&bench, "checkpoint"), expected, "{file}");
+        let part = checkpoint_part(1, &format!("{file}.safetensors"), "arena");
+        harness.report(session, &key, Report::CheckpointPart(part));
+        assert_eq!(count_events(&harness, "checkpoint"), expected, "{file}");
     }
 }

@@ -17,7 +17,7 @@ fn gpus() -> Vec<v1::Gpu> {
     (0..2).map(gpu).collect()
 }
 
-fn on_gpus() -> Command {
+fn submit_gpu_job() -> Command {
     let mut submission = submission();
     submission.draft = submission
         .draft
@@ -27,14 +27,14 @@ fn on_gpus() -> Command {
 
 #[test]
 fn assignment_contains_the_gpu_and_its_numerics_class() {
-    let mut bench = Bench::new();
-    let plain = bench.hello("a", 1, Vec::new());
-    let session = bench.hello_with("b", 1, gpus());
-    bench.request(1, on_gpus());
-    bench.pass(3_000, &[plain, session]);
-    let sent = bench.sent_to(session);
+    let mut harness = Harness::new();
+    let cpu_worker = harness.hello("a", 1, Vec::new());
+    let session = harness.hello_with_gpus("b", 1, gpus());
+    harness.request(1, submit_gpu_job());
+    harness.advance(3_000, &[cpu_worker, session]);
+    let sent = harness.take_sent(session);
     let assignments = sent.iter().filter_map(|message| match message {
-        To::Assignment(assignment) => Some(assignment),
+        ToWorker::Assignment(assignment) => Some(assignment),
         _ => None,
     });
     let sent: Vec<_> = assignments
@@ -49,9 +49,9 @@ fn assignment_contains_the_gpu_and_its_numerics_class() {
         [(0, Some(0), class.clone()), (1, Some(1), class)],
         "both ranks are assigned to the GPUs of worker b"
     );
-    assert_eq!(bench.assigned(plain), None);
+    assert_eq!(harness.take_assignment(cpu_worker), None);
 
-    let nodes = bench.coordinator.node_views(bench.now);
+    let nodes = harness.coordinator.node_views(harness.now);
     assert_eq!(
         (nodes[1].num_busy, nodes[1].num_devices),
         (0, 1),
@@ -60,18 +60,18 @@ fn assignment_contains_the_gpu_and_its_numerics_class() {
     let jobs: Vec<&str> = nodes[1].gpus.iter().map(|gpu| gpu.job.as_str()).collect();
     assert_eq!(jobs, [JOB, JOB]);
     assert_eq!(nodes[1].jobs, [JOB]);
-    let job = bench.coordinator.job_view(JOB).unwrap();
+    let job = harness.coordinator.job_view(JOB).unwrap();
     let devices: Vec<&str> = job.ranks.iter().map(|rank| rank.device.as_str()).collect();
     assert_eq!(devices, ["cuda:0", "cuda:1"]);
 }
 
 #[test]
 fn gpu_job_waits_with_a_reason_until_a_worker_offers_gpus() {
-    let mut bench = Bench::new();
-    let plain = bench.hello("a", 1, Vec::new());
-    bench.request(1, on_gpus());
-    bench.pass(3_000, &[plain]);
-    let job = bench.coordinator.job_view(JOB).unwrap();
+    let mut harness = Harness::new();
+    let cpu_worker = harness.hello("a", 1, Vec::new());
+    harness.request(1, submit_gpu_job());
+    harness.advance(3_000, &[cpu_worker]);
+    let job = harness.coordinator.job_view(JOB).unwrap();
     assert_eq!(
         (job.state.as_str(), job.reason.as_str()),
         (
@@ -79,24 +79,24 @@ fn gpu_job_waits_with_a_reason_until_a_worker_offers_gpus() {
             "waiting for GPUs: 0 free, 2 needed; no worker has such a GPU"
         )
     );
-    let session = bench.hello_with("b", 1, gpus());
-    bench.pass(3_000, &[plain, session]);
-    assert!(bench.assigned(session).is_some());
+    let session = harness.hello_with_gpus("b", 1, gpus());
+    harness.advance(3_000, &[cpu_worker, session]);
+    assert!(harness.take_assignment(session).is_some());
 }
 
 #[test]
 fn snapshot_preserves_gpus_and_their_allocation() {
-    let mut bench = Bench::new();
-    let session = bench.hello_with("b", 1, gpus());
-    bench.request(1, on_gpus());
-    bench.pass(3_000, &[session]);
-    let bytes = bench.coordinator.snapshot().encode();
-    let back = crate::Snapshot::decode(&bytes, &bench::options().resolve_job).unwrap();
-    let state = bench.coordinator.state();
+    let mut harness = Harness::new();
+    let session = harness.hello_with_gpus("b", 1, gpus());
+    harness.request(1, submit_gpu_job());
+    harness.advance(3_000, &[session]);
+    let bytes = harness.coordinator.snapshot().encode();
+    let decoded = crate::Snapshot::decode(&bytes, &harness::options().resolve_job).unwrap();
+    let state = harness.coordinator.state();
     assert_eq!(
-        format!("{:?}", back.state.nodes),
+        format!("{:?}", decoded.state.nodes),
         format!("{:?}", state.nodes)
     );
-    assert_eq!(back.state.busy_gpus(), state.busy_gpus());
+    assert_eq!(decoded.state.busy_gpus(), state.busy_gpus());
     assert_eq!(state.busy_gpus().len(), 2);
 }

@@ -4,14 +4,14 @@ use super::*;
 
 #[test]
 fn finished_event_has_the_rank_and_exit_code_of_a_failed_program() {
-    let (mut bench, [_, (b, rank_b)]) = running();
+    let (mut harness, [_, (b, rank_b)]) = start_running_job();
     let failed = v1::Failed {
         message: "the program failed".to_owned(),
         program_exit_code: 3,
         ..v1::Failed::default()
     };
-    bench.report(b, &rank_b, Report::Failed(failed));
-    let last = &bench.events.last().unwrap().what;
+    harness.report(b, &rank_b, Report::Failed(failed));
+    let last = &harness.events.last().unwrap().what;
     let What::Finished {
         state,
         failed_rank,
@@ -33,7 +33,7 @@ fn loss_reason_omits_the_log_tail_after_a_signal() {
         (0, "exit code 1", "exit code 1; last log line: second"),
         (9, "signal 9", "signal 9"),
     ] {
-        let (mut bench, [_, (b, rank_b)]) = running();
+        let (mut harness, [_, (b, rank_b)]) = start_running_job();
         let exited = v1::RankExited {
             key: Some(rank_b),
             reason: reason.to_owned(),
@@ -41,8 +41,8 @@ fn loss_reason_omits_the_log_tail_after_a_signal() {
             signal,
             ..v1::RankExited::default()
         };
-        bench.send(b, From::Exited(exited));
-        let lost = bench.events.iter().find_map(|event| match &event.what {
+        harness.send(b, FromWorker::Exited(exited));
+        let lost = harness.events.iter().find_map(|event| match &event.what {
             What::Lost { reason, .. } => Some(reason.as_str()),
             _ => None,
         });

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use muster_consensus::{Change, Recovered, ReplicaId};
 
 use super::super::*;
-use super::bench;
+use super::harness;
 use crate::Taken;
 
 const LEADER: ReplicaId = ReplicaId(1);
@@ -23,15 +23,15 @@ fn options(id: ReplicaId, founders: impl IntoIterator<Item = ReplicaId>) -> Opti
         address: address(id),
         store_id: [u8::try_from(id.0).unwrap(); 16],
         founders: founders.map(|id| (id, address(id))).collect(),
-        ..bench::options()
+        ..harness::options()
     }
 }
 
 /// Two coordinators with instant disks and a lossless network.
 struct Pair {
-    all: BTreeMap<ReplicaId, Coordinator>,
+    coordinators: BTreeMap<ReplicaId, Coordinator>,
     /// The members whose addresses each coordinator knows.
-    known: BTreeMap<ReplicaId, Members>,
+    known_members: BTreeMap<ReplicaId, Members>,
     snapshots: BTreeMap<u64, Snapshot>,
     replies: Vec<Reply>,
     now: Now,
@@ -40,8 +40,8 @@ struct Pair {
 impl Pair {
     fn new() -> Self {
         let mut pair = Self {
-            all: BTreeMap::new(),
-            known: BTreeMap::new(),
+            coordinators: BTreeMap::new(),
+            known_members: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             replies: Vec::new(),
             now: Now::default(),
@@ -54,18 +54,18 @@ impl Pair {
     fn start(&mut self, options: Options, recovered: Recovered) {
         let (id, mut outputs) = (options.id, Vec::new());
         let coordinator = Coordinator::new(options, recovered, None, &mut outputs).unwrap();
-        self.all.insert(id, coordinator);
-        self.settle(id, outputs);
+        self.coordinators.insert(id, coordinator);
+        self.execute(id, outputs);
     }
 
     fn input(&mut self, id: ReplicaId, input: Input) {
         let mut outputs = Vec::new();
-        let coordinator = self.all.get_mut(&id).unwrap();
+        let coordinator = self.coordinators.get_mut(&id).unwrap();
         coordinator.handle(input, self.now, &mut outputs);
-        self.settle(id, outputs);
+        self.execute(id, outputs);
     }
 
-    fn settle(&mut self, id: ReplicaId, outputs: Vec<Output>) {
+    fn execute(&mut self, id: ReplicaId, outputs: Vec<Output>) {
         let mut inputs = VecDeque::new();
         for output in outputs {
             match output {
@@ -73,17 +73,17 @@ impl Pair {
                     inputs.push_back((id, Input::Persisted { batch }));
                 }
                 Output::Members(members) => {
-                    self.known.insert(id, members);
+                    self.known_members.insert(id, members);
                 }
-                Output::Send { to, bytes } => inputs.extend(self.peer(id, to, bytes, None)),
+                Output::Send { to, bytes } => inputs.extend(self.route(id, to, bytes, None)),
                 Output::SendSnapshot { to, index, bytes } => {
                     let snapshot = Some(Box::new(self.snapshots[&index].clone()));
-                    inputs.extend(self.peer(id, to, bytes, snapshot));
+                    inputs.extend(self.route(id, to, bytes, snapshot));
                     let delivered = true;
                     inputs.push_back((id, Input::SnapshotSent { to, delivered }));
                 }
-                Output::Snapshot(taken) => {
-                    let Taken { mark, snapshot } = *taken;
+                Output::Snapshot(captured) => {
+                    let Taken { mark, snapshot } = *captured;
                     self.snapshots.insert(mark.index, snapshot);
                     let num_bytes = 1;
                     inputs.push_back((id, Input::Snapshotted { mark, num_bytes }));
@@ -100,18 +100,18 @@ impl Pair {
 
     /// Returns the inputs that a message produces at its receiver, or none if the sender does not
     /// know the receiver's address.
-    fn peer(
+    fn route(
         &self,
         from: ReplicaId,
         to: ReplicaId,
         bytes: Vec<u8>,
         snapshot: Option<Box<Snapshot>>,
     ) -> Vec<(ReplicaId, Input)> {
-        if self.known[&from].get(to).is_none() || !self.all.contains_key(&to) {
+        if self.known_members[&from].get(to).is_none() || !self.coordinators.contains_key(&to) {
             return Vec::new();
         }
-        let hello = self.all[&from].hello_to(to);
-        let member = self.all[&to].admit(hello).unwrap();
+        let hello = self.coordinators[&from].hello_to(to);
+        let member = self.coordinators[&to].admit(hello).unwrap();
         let peer = Input::Peer {
             from,
             bytes,
@@ -120,7 +120,7 @@ impl Pair {
         vec![(to, Input::PeerHello(member)), (to, peer)]
     }
 
-    fn pass(&mut self) {
+    fn tick(&mut self) {
         self.now.monotonic_ms += TICK_MS;
         self.now.wall_ms += TICK_MS;
         for id in [LEADER, JOINER] {
@@ -139,13 +139,17 @@ fn new_member_receives_the_state_from_the_leader_of_a_new_group() {
     };
     pair.input(LEADER, change);
     for _ in 0..20 {
-        pair.pass();
+        pair.tick();
     }
-    let status = pair.all[&LEADER].status();
+    let status = pair.coordinators[&LEADER].status();
     assert!(status.membership.voters.contains(&JOINER), "{status:?}");
-    assert_eq!(status.applied, pair.all[&JOINER].status().applied);
-    let [one, other] = [LEADER, JOINER].map(|id| pair.all[&id].snapshot().encode());
-    assert!(one == other, "both members have the same state");
+    assert_eq!(status.applied, pair.coordinators[&JOINER].status().applied);
+    let [leader_state, joiner_state] =
+        [LEADER, JOINER].map(|id| pair.coordinators[&id].snapshot().encode());
+    assert!(
+        leader_state == joiner_state,
+        "both members have the same state"
+    );
 }
 
 #[test]
@@ -161,35 +165,35 @@ fn member_is_added_once_and_only_with_a_valid_id_and_address() {
         pair.input(LEADER, change);
         pair.replies.pop().expect("the request is answered")
     };
-    for (id, address, words) in [
+    for (id, address, expected) in [
         (1, "10.0.0.9:4600", "not used twice; the next free ID is 2"),
         (u64::MAX, "10.0.0.9:4600", "far above"),
         (2, "0.0.0.0:4600", "is a wildcard listen address"),
         (2, "[::]:4600", "is a wildcard listen address"),
     ] {
         match add(id, address) {
-            Reply::Refused(reason) => assert!(reason.contains(words), "{reason}"),
+            Reply::Refused(reason) => assert!(reason.contains(expected), "{reason}"),
             other => panic!("{address}: {other:?}"),
         }
     }
     // Repeat the request, as a client would after a lost reply.
-    let [first, again] = [(); 2].map(|()| add(0, &address(JOINER)));
+    let [first, second] = [(); 2].map(|()| add(0, &address(JOINER)));
     let Reply::Changed(membership) = &first else {
         panic!("{first:?}");
     };
     assert!(membership.learners.contains(&JOINER), "{membership:?}");
-    assert_eq!(again, first, "the same address gets the same ID");
+    assert_eq!(second, first, "the same address gets the same ID");
     assert_eq!(add(2, &address(JOINER)), first);
 }
 
 #[test]
 fn member_with_different_rules_is_refused() {
     let pair = Pair::new();
-    let mut hello = pair.all[&JOINER].hello_to(LEADER);
-    assert!(pair.all[&LEADER].admit(hello.clone()).is_ok());
+    let mut hello = pair.coordinators[&JOINER].hello_to(LEADER);
+    assert!(pair.coordinators[&LEADER].admit(hello.clone()).is_ok());
     // The first release does not send the `rules` field, which decodes as 0.
     hello.rules = 0;
-    let refusal = pair.all[&LEADER].admit(hello).unwrap_err();
+    let refusal = pair.coordinators[&LEADER].admit(hello).unwrap_err();
     assert!(
         refusal.to_string().contains("runs a different build"),
         "{refusal}"

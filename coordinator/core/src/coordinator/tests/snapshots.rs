@@ -9,26 +9,26 @@ use crate::Snapshot;
 
 /// Builds a cluster with steps, checkpoints, rank failures, a drain, a refused request and an ended
 /// job.
-fn eventful() -> Bench {
-    let (mut bench, ranks) = running();
-    bench.step(&ranks[0].1, 1);
-    bench.step(&ranks[0].1, 2);
-    bench.checkpoint(&ranks, 2);
-    bench.step(&ranks[0].1, 3);
-    all_die(&mut bench, &ranks);
+fn populated_cluster() -> Harness {
+    let (mut harness, ranks) = start_running_job();
+    harness.step(&ranks[0].1, 1);
+    harness.step(&ranks[0].1, 2);
+    harness.checkpoint(&ranks, 2);
+    harness.step(&ranks[0].1, 3);
+    kill_all_ranks(&mut harness, &ranks);
     let drain = Command::Drain {
         worker: worker("b"),
         drains: true,
     };
-    bench.request(7, drain);
+    harness.request(7, drain);
     let unknown = Command::Stop {
         job: JobName::new("nobody").unwrap(),
         why: StopWhy::Cancelled,
     };
-    bench.request(8, unknown);
-    bench.request(9, submit_as("over"));
-    bench.request(10, cancel("over"));
-    bench
+    harness.request(8, unknown);
+    harness.request(9, submit_as("over"));
+    harness.request(10, cancel("over"));
+    harness
 }
 
 fn submit_as(name: &str) -> Command {
@@ -48,12 +48,12 @@ fn cancel(job: &str) -> Command {
 }
 
 fn decode(bytes: &[u8]) -> Snapshot {
-    Snapshot::decode(bytes, &bench::options().resolve_job).unwrap()
+    Snapshot::decode(bytes, &harness::options().resolve_job).unwrap()
 }
 
 /// Returns an archived job and its progress.
-fn archived(snapshot: &Snapshot, name: &JobName) -> JobAndProgress {
-    let job = snapshot.archive.get(name, &bench::options().resolve_job);
+fn archived_job(snapshot: &Snapshot, name: &JobName) -> JobAndProgress {
+    let job = snapshot.archive.get(name, &harness::options().resolve_job);
     job.unwrap().unwrap()
 }
 
@@ -63,26 +63,29 @@ fn worker(name: &str) -> WorkerName {
 
 #[test]
 fn snapshot_round_trips() {
-    let bench = eventful();
-    let bytes = bench.coordinator.snapshot().encode();
-    let back = decode(&bytes);
-    assert_eq!(back.encode(), bytes);
+    let harness = populated_cluster();
+    let bytes = harness.coordinator.snapshot().encode();
+    let decoded = decode(&bytes);
+    assert_eq!(decoded.encode(), bytes);
     assert_eq!(
-        format!("{:?}", back.state.jobs),
-        format!("{:?}", bench.coordinator.state().jobs)
+        format!("{:?}", decoded.state.jobs),
+        format!("{:?}", harness.coordinator.state().jobs)
     );
-    let over = JobName::new("over").unwrap();
+    let ended_job = JobName::new("over").unwrap();
     assert_eq!(
-        format!("{:?}", archived(&back, &over)),
-        format!("{:?}", bench.coordinator.job_and_progress(&over).unwrap())
+        format!("{:?}", archived_job(&decoded, &ended_job)),
+        format!(
+            "{:?}",
+            harness.coordinator.job_and_progress(&ended_job).unwrap()
+        )
     );
-    let refused = back.state.answer_to([8; 16]).unwrap().unwrap_err();
+    let refused = decoded.state.answer_to([8; 16]).unwrap().unwrap_err();
     assert!(refused.to_string().contains("no job named \"nobody\""));
 }
 
 #[test]
 fn snapshot_from_the_first_release_is_readable() {
-    let recorded = read(include_bytes!("../../../testdata/snapshot-2.bin"));
+    let recorded = decode_and_check(include_bytes!("../../../testdata/snapshot-2.bin"));
     // This snapshot stores each job as text.
     let table = &recorded.state.jobs[&JobName::new(JOB).unwrap()]
         .spec
@@ -93,15 +96,15 @@ fn snapshot_from_the_first_release_is_readable() {
 
 #[test]
 fn snapshot_with_jobs_as_tables_is_readable() {
-    let recorded = read(include_bytes!("../../../testdata/snapshot-2-tables.bin"));
-    let made = eventful();
-    let made = made.coordinator.state();
+    let recorded = decode_and_check(include_bytes!("../../../testdata/snapshot-2-tables.bin"));
+    let expected = populated_cluster();
+    let expected = expected.coordinator.state();
     let name = JobName::new(JOB).unwrap();
-    assert_eq!(recorded.state.jobs[&name].spec, made.jobs[&name].spec);
+    assert_eq!(recorded.state.jobs[&name].spec, expected.jobs[&name].spec);
 }
 
-/// Decodes and checks a recorded snapshot of the state that [`eventful`] builds.
-fn read(bytes: &[u8]) -> Snapshot {
+/// Decodes and checks a recorded snapshot of the state that [`populated_cluster`] builds.
+fn decode_and_check(bytes: &[u8]) -> Snapshot {
     let recorded = decode(bytes);
     let name = JobName::new(JOB).unwrap();
     let job = &recorded.state.jobs[&name];
@@ -110,11 +113,11 @@ fn read(bytes: &[u8]) -> Snapshot {
     assert_eq!(recorded.progress[&name].latest_step().step, 2);
     assert!(recorded.state.draining.contains(&worker("b")));
     assert_eq!(recorded.members().iter().count(), 1);
-    let over = JobName::new("over").unwrap();
-    assert!(archived(&recorded, &over).0.is_over());
-    let again = decode(&recorded.encode());
+    let ended_job = JobName::new("over").unwrap();
+    assert!(archived_job(&recorded, &ended_job).0.is_over());
+    let restored = decode(&recorded.encode());
     assert_eq!(
-        format!("{:?}", again.state.jobs),
+        format!("{:?}", restored.state.jobs),
         format!("{:?}", recorded.state.jobs)
     );
     recorded
@@ -122,22 +125,22 @@ fn read(bytes: &[u8]) -> Snapshot {
 
 #[test]
 fn archived_job_can_be_viewed_and_resubmitted() {
-    let mut bench = Bench::new();
-    bench.request(1, submit());
-    bench.request(2, cancel(JOB));
+    let mut harness = Harness::new();
+    harness.request(1, submit());
+    harness.request(2, cancel(JOB));
     let name = JobName::new(JOB).unwrap();
-    assert!(bench.coordinator.state().jobs.is_empty());
-    let view = bench.coordinator.job_view(JOB).unwrap();
+    assert!(harness.coordinator.state().jobs.is_empty());
+    let view = harness.coordinator.job_view(JOB).unwrap();
     assert_eq!((view.state.as_str(), view.history), ("cancelled", 1));
-    assert_eq!(bench.coordinator.job_names(), [&name].into());
-    assert_eq!(bench.coordinator.ledger(JOB).unwrap().history, 1);
-    let snapshot = decode(&bench.coordinator.snapshot().encode());
+    assert_eq!(harness.coordinator.job_names(), [&name].into());
+    assert_eq!(harness.coordinator.ledger(JOB).unwrap().history, 1);
+    let snapshot = decode(&harness.coordinator.snapshot().encode());
     assert_eq!(snapshot.event_bytes().count(), 1);
 
     let Reply::Applied {
         answer: Err(refusal),
         ..
-    } = bench.request(3, cancel(JOB))
+    } = harness.request(3, cancel(JOB))
     else {
         panic!("cancelling an ended job must be refused");
     };
@@ -145,37 +148,37 @@ fn archived_job_can_be_viewed_and_resubmitted() {
     let Reply::Applied {
         answer: Ok(answer),
         first_event,
-    } = bench.request(4, submit())
+    } = harness.request(4, submit())
     else {
         panic!("the resubmission must be accepted");
     };
     let from = Step(0);
     let job = name.clone();
     assert_eq!(answer, Effect::Queued { job, from });
-    assert_eq!(bench.coordinator.state().jobs[&name].num_submissions, 2);
+    assert_eq!(harness.coordinator.state().jobs[&name].num_submissions, 2);
     // Submitted, cancelled, and submitted again.
     assert_eq!(first_event, 2);
 }
 
 #[test]
 fn restoring_a_snapshot_matches_replaying_the_log() {
-    let bench = eventful();
-    let view = bench.coordinator.job_view(JOB).unwrap();
-    let taken = bench.coordinator.taken();
+    let harness = populated_cluster();
+    let view = harness.coordinator.job_view(JOB).unwrap();
+    let captured = harness.coordinator.taken();
     let recovered = Recovered {
         hard_state: muster_consensus::HardState {
-            term: taken.mark.term,
+            term: captured.mark.term,
             vote: 1,
-            commit: taken.mark.index,
+            commit: captured.mark.index,
         },
-        start: taken.mark,
+        start: captured.mark,
         entries: Vec::new(),
     };
-    let snapshot = decode(&taken.snapshot.encode());
-    let options = bench.coordinator.options().clone();
+    let snapshot = decode(&captured.snapshot.encode());
+    let options = harness.coordinator.options().clone();
     let coordinator =
         Coordinator::new(options, recovered, Some(snapshot), &mut Vec::new()).unwrap();
-    let again = coordinator.job_view(JOB).unwrap();
+    let restored = coordinator.job_view(JOB).unwrap();
     let replicated = |view: v1::JobView| {
         (
             view.state,
@@ -186,5 +189,5 @@ fn restoring_a_snapshot_matches_replaying_the_log() {
             view.history,
         )
     };
-    assert_eq!(replicated(again), replicated(view));
+    assert_eq!(replicated(restored), replicated(view));
 }

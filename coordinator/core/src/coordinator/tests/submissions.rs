@@ -10,51 +10,54 @@ fn name() -> JobName {
 }
 
 fn cancel() -> Command {
-    let why = StopWhy::Cancelled;
-    Command::Stop { job: name(), why }
+    let reason = StopWhy::Cancelled;
+    Command::Stop {
+        job: name(),
+        why: reason,
+    }
 }
 
 /// Returns the `data.reading` value in the table that the job's ranks receive.
-fn reading(bench: &Bench) -> Option<String> {
-    let job = bench.coordinator.job(&name()).unwrap();
+fn reading_setting(harness: &Harness) -> Option<String> {
+    let job = harness.coordinator.job(&name()).unwrap();
     let reading = job.spec.work.table.get("data.reading");
     reading.map(str::to_owned)
 }
 
 #[test]
 fn resubmitted_job_file_keeps_its_meaning_unless_fresh() {
-    let mut bench = Bench::new();
-    let plain = submission();
+    let mut harness = Harness::new();
+    let base = submission();
     let with_reading = Submission {
-        draft: format!("{}[data]\nreading = \"old\"\n", plain.draft),
-        ..plain.clone()
+        draft: format!("{}[data]\nreading = \"old\"\n", base.draft),
+        ..base.clone()
     };
     let fresh = Submission {
         fresh: true,
-        ..plain.clone()
+        ..base.clone()
     };
     let submissions = [
         (with_reading, Some("old")),
-        (plain, Some("old")),
+        (base, Some("old")),
         (fresh, None),
     ];
     for (request, (submission, expected)) in (1..).step_by(2).zip(submissions) {
         // The IO layer has already resolved the submission, without knowledge of existing jobs.
-        let spec = Some(Box::new(bench::resolve_job(&submission, None).unwrap()));
-        bench.request(request, Command::Submit { submission, spec });
-        assert_eq!(reading(&bench).as_deref(), expected);
-        bench.request(request + 1, cancel());
+        let spec = Some(Box::new(harness::resolve_job(&submission, None).unwrap()));
+        harness.request(request, Command::Submit { submission, spec });
+        assert_eq!(reading_setting(&harness).as_deref(), expected);
+        harness.request(request + 1, cancel());
     }
 }
 
 #[test]
 fn invalid_submission_is_refused_with_a_reason() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     let command = Command::submit(Submission::default());
     let Reply::Applied {
         answer: Err(refusal),
         ..
-    } = bench.request(1, command)
+    } = harness.request(1, command)
     else {
         panic!("a job without a name must be refused");
     };
@@ -62,25 +65,25 @@ fn invalid_submission_is_refused_with_a_reason() {
         refusal.to_string().contains("the submitted job"),
         "{refusal}"
     );
-    assert!(bench.coordinator.job_names().is_empty());
+    assert!(harness.coordinator.job_names().is_empty());
 }
 
 #[test]
 fn job_file_text_is_not_stored_in_the_log() {
-    let mut bench = Bench::new();
-    bench.request(1, submit());
+    let mut harness = Harness::new();
+    harness.request(1, submit());
     let section = b"[workers]";
     let has_text = |entry: &muster_consensus::Entry| {
         let mut parts = entry.data.windows(section.len());
         parts.any(|part| part == section)
     };
-    assert!(!bench.log.iter().any(has_text));
+    assert!(!harness.log.iter().any(has_text));
 }
 
 #[test]
 fn worker_on_an_older_build_gets_no_ranks_until_restarted() {
-    let (mut bench, old) = (Bench::new(), Session(50));
-    let a = bench.hello("a", 1, Vec::new());
+    let (mut harness, old) = (Harness::new(), Session(50));
+    let a = harness.hello("a", 1, Vec::new());
     let worker = v1::RegisterWorker {
         worker: "b".to_owned(),
         incarnation: 1,
@@ -93,22 +96,25 @@ fn worker_on_an_older_build_gets_no_ranks_until_restarted() {
         worker: Some(worker),
         ..v1::WorkerHello::default()
     };
-    bench.input(Input::Hello {
+    harness.input(Input::Hello {
         session: old,
         hello,
     });
-    bench.request(1, submit());
-    bench.pass(3_000, &[a, old]);
-    assert_eq!((bench.assigned(a), bench.assigned(old)), (None, None));
-    let b = bench.hello("b", 2, Vec::new());
-    bench.pass(3_000, &[a, b]);
-    assert!(bench.assigned(a).is_some() && bench.assigned(b).is_some());
+    harness.request(1, submit());
+    harness.advance(3_000, &[a, old]);
+    assert_eq!(
+        (harness.take_assignment(a), harness.take_assignment(old)),
+        (None, None)
+    );
+    let b = harness.hello("b", 2, Vec::new());
+    harness.advance(3_000, &[a, b]);
+    assert!(harness.take_assignment(a).is_some() && harness.take_assignment(b).is_some());
 }
 
 #[test]
 fn entry_without_a_spec_produces_the_same_state() {
     let submission = submission();
-    let spec = Some(Box::new(bench::resolve_job(&submission, None).unwrap()));
+    let spec = Some(Box::new(harness::resolve_job(&submission, None).unwrap()));
     let resolved = Command::Submit { submission, spec };
     let state_after = |submission: Command, last: Command| {
         let command = |command| {
@@ -118,9 +124,9 @@ fn entry_without_a_spec_produces_the_same_state() {
                 command,
             })
         };
-        let bench = Bench::with_log(vec![command(submission), command(last)]);
-        assert!(bench.coordinator.job(&name()).is_some());
-        bench.coordinator.snapshot().encode()
+        let harness = Harness::with_log(vec![command(submission), command(last)]);
+        assert!(harness.coordinator.job(&name()).is_some());
+        harness.coordinator.snapshot().encode()
     };
     let unknown = Command::Stop {
         job: JobName::new("unknown").unwrap(),

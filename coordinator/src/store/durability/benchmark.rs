@@ -20,27 +20,27 @@ fn entry(index: u64) -> Entry {
 }
 
 /// Times `num` rounds, and returns the median, the 99th percentile and the total.
-fn times(num: u64, mut round: impl FnMut(u64)) -> (Duration, Duration, Duration) {
+fn measure(num: u64, mut round: impl FnMut(u64)) -> (Duration, Duration, Duration) {
     let mut times: Vec<_> = (0..num)
         .map(|number| {
-            let begin = Instant::now();
+            let start = Instant::now();
             round(number);
-            begin.elapsed()
+            start.elapsed()
         })
         .collect();
     times.sort();
-    let at = |percent: usize| times[times.len() * percent / 100];
-    (at(50), at(99), times.iter().sum())
+    let percentile = |percent: usize| times[times.len() * percent / 100];
+    (percentile(50), percentile(99), times.iter().sum())
 }
 
 #[test]
-#[ignore = "benchmark: cargo test --release -p muster-coordinator -- --ignored --nocapture pace"]
-fn pace() {
+#[ignore = "benchmark: cargo test --release -p muster-coordinator -- --ignored --nocapture sync_throughput"]
+fn sync_throughput() {
     for per_sync in [1, 16, 64, 256] {
-        let num_rounds = number_in("ROUNDS").unwrap_or(1500);
+        let num_rounds = env_number("ROUNDS").unwrap_or(1500);
         let folder = tempfile::tempdir_in(std::env::current_dir().unwrap()).unwrap();
         let mut store = Store::open(&folder.path().join("store")).unwrap().0;
-        let ours = times(num_rounds, |round| {
+        let store_times = measure(num_rounds, |round| {
             for index in round * per_sync + 1..=(round + 1) * per_sync {
                 store.append(&[entry(index)], None, None).unwrap();
             }
@@ -48,13 +48,14 @@ fn pace() {
         });
         drop(store);
         let mut file = File::create(folder.path().join("plain")).unwrap();
-        let plain = times(num_rounds, |_| {
+        let baseline_times = measure(num_rounds, |_| {
             for _ in 0..per_sync {
                 file.write_all(&[7; NUM_BYTES + 22]).unwrap();
             }
             file.sync_data().unwrap();
         });
-        for (name, (median, tail, sum)) in [("store", ours), ("plain file", plain)] {
+        for (name, (median, tail, sum)) in [("store", store_times), ("plain file", baseline_times)]
+        {
             let per_s = (num_rounds * per_sync) as f64 / sum.as_secs_f64();
             println!(
                 "{per_sync:>4} entries per sync, {name:>10}: p50 {median:?}, p99 {tail:?}, {per_s:.0} entries/s"

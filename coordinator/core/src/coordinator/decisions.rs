@@ -1,7 +1,7 @@
 //! Commands that the leader proposes: starting worlds, committing checkpoints, ending jobs and
 //! registering workers. Each is derived from the replicated state and the leader's observations,
 //! and is not proposed again until the previous proposal has been applied. The planner decides
-//! which world a job gets.
+//! which world (set of ranks) a job gets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use muster_cluster::plan;
 use muster_cluster::state::{Job, Manifest, Phase, World};
 use muster_proto::v1;
 
-use super::{Coordinator, Duty, Now, Output};
+use super::{Coordinator, Now, Output, ProposalKind};
 use crate::links::{Link, Session};
 use crate::ranks::WorldWatch;
 
@@ -29,7 +29,7 @@ impl Coordinator {
         if self
             .in_flight
             .keys()
-            .any(|duty| matches!(duty, Duty::Plan(_) | Duty::End(_)))
+            .any(|kind| matches!(kind, ProposalKind::Plan(_) | ProposalKind::Finish(_)))
         {
             return;
         }
@@ -54,8 +54,8 @@ impl Coordinator {
         let names = self.state.open_jobs().map(|(name, _)| name);
         for name in names.filter(|name| !deferred.contains(*name)) {
             // A job without a world is watched only while it waits for more workers to join.
-            let gathers = plan.waits.get(name).is_some_and(|wait| wait.gathers);
-            if gathers || self.worlds.contains_key(name) {
+            let is_waiting_for_workers = plan.waits.get(name).is_some_and(|wait| wait.gathers);
+            if is_waiting_for_workers || self.worlds.contains_key(name) {
                 let world = self.worlds.entry(name.clone()).or_default();
                 plan.record_in(&mut world.watch, name, now.monotonic_ms);
             }
@@ -76,7 +76,7 @@ impl Coordinator {
             | Command::Finish { job, .. } = &command
                 && !deferred.contains(job)
             {
-                self.propose_duty(Duty::Plan(job.clone()), command, outputs);
+                self.propose_once(ProposalKind::Plan(job.clone()), command, outputs);
             }
         }
     }
@@ -84,7 +84,7 @@ impl Coordinator {
     /// Returns the reason to refuse a command before proposing it, if any: either an observation
     /// that only the leader has, or an invalid job. Also resolves a submitted job, once for all
     /// replicas and ranks.
-    pub(super) fn refusal_of(&mut self, command: &mut Command, now: Now) -> Option<Refusal> {
+    pub(super) fn precheck(&mut self, command: &mut Command, now: Now) -> Option<Refusal> {
         let job = match command {
             Command::AbandonState { job } => job,
             Command::Submit { submission, spec } => {
@@ -96,29 +96,34 @@ impl Coordinator {
             }
             _ => return None,
         };
-        let mut after = self.state.clone();
-        let changed = after.jobs.get_mut(job).map(Arc::make_mut)?;
-        changed.abandoned = Some(changed.generation);
+        let mut new_state = self.state.clone();
+        let target_job = new_state.jobs.get_mut(job).map(Arc::make_mut)?;
+        target_job.abandoned = Some(target_job.generation);
         self.observe(now);
         let plan = |state| plan::plan(state, &self.observed, self.timeouts, now.monotonic_ms);
-        let is_same = plan(&self.state) == plan(&after);
-        is_same.then(|| Refusal::NothingToAbandon(job.clone()))
+        let is_plan_unchanged = plan(&self.state) == plan(&new_state);
+        is_plan_unchanged.then(|| Refusal::NothingToAbandon(job.clone()))
     }
 
-    /// Completes the duty whose proposal was applied, so that it can be proposed again if needed.
-    pub(super) fn end_duty(&mut self, proposal: u64, answer: &Answer, outputs: &mut Vec<Output>) {
-        let duty = self
+    /// Clears an applied proposal of the leader, so that it can be proposed again if needed.
+    pub(super) fn complete_leader_proposal(
+        &mut self,
+        proposal: u64,
+        answer: &Answer,
+        outputs: &mut Vec<Output>,
+    ) {
+        let kind = self
             .in_flight
             .iter()
-            .find(|(_, known)| **known == proposal)
-            .map(|(duty, _)| duty.clone());
-        let Some(duty) = duty else { return };
-        self.in_flight.remove(&duty);
+            .find(|(_, id)| **id == proposal)
+            .map(|(kind, _)| kind.clone());
+        let Some(kind) = kind else { return };
+        self.in_flight.remove(&kind);
         let Err(refusal) = answer else { return };
-        match duty {
-            Duty::Register(session) => self.refuse(session, refusal.to_string(), outputs),
+        match kind {
+            ProposalKind::Register(session) => self.refuse(session, refusal.to_string(), outputs),
             // A checkpoint that was refused as too late must not be proposed forever.
-            Duty::Commit(job) => {
+            ProposalKind::Commit(job) => {
                 if let Some(world) = self.worlds.get_mut(&job) {
                     world.parts.clear();
                 }
@@ -131,8 +136,8 @@ impl Coordinator {
     /// so the silence of other processes is no evidence of failure.
     pub(super) fn reset_timeouts_after_stall(&mut self, now: Now) {
         let last = self.last_tick_ms.replace(now.monotonic_ms);
-        let late_ms = last.map_or(0, |last| now.monotonic_ms.saturating_sub(last));
-        if late_ms <= self.timeouts.detect_ms / 2 {
+        let elapsed_ms = last.map_or(0, |last| now.monotonic_ms.saturating_sub(last));
+        if elapsed_ms <= self.timeouts.detect_ms / 2 {
             return;
         }
         for (_, link) in self.links.iter_mut() {
@@ -163,7 +168,7 @@ impl Coordinator {
             if connected.contains_key(worker) {
                 self.observed.silent_since_ms.remove(worker);
             } else {
-                let link = self.links.of(worker).map(|(_, link)| link);
+                let link = self.links.get_by_worker(worker).map(|(_, link)| link);
                 let since = link.map_or(now.monotonic_ms, |link| link.last_seen_ms);
                 self.observed
                     .silent_since_ms
@@ -174,10 +179,11 @@ impl Coordinator {
         self.observed.connected = connected;
         // A worker whose new registration has not been applied yet may offer fewer devices than the
         // state shows.
-        let is_known = |link: &Link| self.state.nodes.get(&link.worker) == Some(&link.node);
+        let is_registered = |link: &Link| self.state.nodes.get(&link.worker) == Some(&link.node);
         let links = self.links.iter().map(|(_, link)| link);
-        let is_closed = |link: &&Link| link.is_leaving || !link.reads_jobs || !is_known(link);
-        let leaving = links.filter(is_closed);
+        let is_unavailable =
+            |link: &&Link| link.is_leaving || !link.supports_job_spec || !is_registered(link);
+        let leaving = links.filter(is_unavailable);
         self.observed.leaving = leaving.map(|link| link.worker.clone()).collect();
         let open = self.state.open_jobs();
         let watched = open.filter_map(|(job, _)| self.worlds.get_key_value(job));
@@ -201,7 +207,7 @@ impl Coordinator {
             })
             .collect();
         for (session, command) in registrations {
-            self.propose_duty(Duty::Register(session), command, outputs);
+            self.propose_once(ProposalKind::Register(session), command, outputs);
         }
     }
 
@@ -229,15 +235,16 @@ impl Coordinator {
                     job: name.clone(),
                     manifest,
                 };
-                proposals.push((Duty::Commit(name.clone()), command));
+                proposals.push((ProposalKind::Commit(name.clone()), command));
             }
             if let Some((history, step, reason)) = &watch.damaged {
-                let is_match = |known: &Manifest| (known.history, known.step) == (*history, *step);
+                let is_match =
+                    |manifest: &Manifest| (manifest.history, manifest.step) == (*history, *step);
                 if !job.manifests.iter().any(is_match) {
                     watch.watch.broken = Some(format!("the checkpoint at step {step} is damaged"));
                 } else if job.manifests.len() == 1 {
-                    let failed = only_checkpoint_damaged(*step, reason);
-                    watch.failed.get_or_insert(failed);
+                    let message = only_checkpoint_damaged_reason(*step, reason);
+                    watch.failed.get_or_insert(message);
                 } else {
                     let command = Command::RejectManifest {
                         job: name.clone(),
@@ -245,49 +252,49 @@ impl Coordinator {
                         step: *step,
                         reason: reason.clone(),
                     };
-                    proposals.push((Duty::Reject(name.clone()), command));
+                    proposals.push((ProposalKind::Reject(name.clone()), command));
                 }
             }
             if !watch.watch.unable.is_empty()
                 && !watch.may_have_state(world)
-                && let Some(why) = unable_everywhere(&watch.watch.unable, &hosts)
+                && let Some(reason) = cluster_wide_failure_reason(&watch.watch.unable, &hosts)
             {
-                watch.failed.get_or_insert(why);
+                watch.failed.get_or_insert(reason);
             }
-            if let Some(outcome) = outcome_of(job, watch, world) {
+            if let Some(outcome) = job_outcome(job, watch, world) {
                 let command = Command::Finish {
                     job: name.clone(),
                     generation: job.generation,
                     outcome,
                 };
-                proposals.push((Duty::End(name.clone()), command));
+                proposals.push((ProposalKind::Finish(name.clone()), command));
             }
         }
         // Events observed before a job ends must precede the end in the stream.
         let num_proposals = proposals.len();
-        proposals.retain(|(duty, _)| match duty {
-            Duty::End(job) => !self.has_pending_observations(job),
+        proposals.retain(|(kind, _)| match kind {
+            ProposalKind::Finish(job) => !self.has_pending_observations(job),
             _ => true,
         });
         self.is_deferred = proposals.len() < num_proposals;
-        for (duty, command) in proposals {
-            self.propose_duty(duty, command, outputs);
+        for (kind, command) in proposals {
+            self.propose_once(kind, command, outputs);
         }
     }
 
-    fn propose_duty(&mut self, duty: Duty, command: Command, outputs: &mut Vec<Output>) {
-        if self.in_flight.contains_key(&duty) {
+    fn propose_once(&mut self, kind: ProposalKind, command: Command, outputs: &mut Vec<Output>) {
+        if self.in_flight.contains_key(&kind) {
             return;
         }
         let proposal = self.next_proposal();
-        self.in_flight.insert(duty, proposal);
+        self.in_flight.insert(kind, proposal);
         self.propose(proposal, None, command, outputs);
     }
 }
 
 /// Returns the failure reason for a job whose only checkpoint is damaged. Rejecting that checkpoint
 /// would restart the job from scratch.
-fn only_checkpoint_damaged(step: Step, reason: &str) -> String {
+fn only_checkpoint_damaged_reason(step: Step, reason: &str) -> String {
     format!(
         "the job's only checkpoint (step {step}) is damaged: {reason}; restore the original \
          file and run the job again, or start over with --fresh"
@@ -295,14 +302,22 @@ fn only_checkpoint_damaged(step: Step, reason: &str) -> String {
 }
 
 /// Returns the reason reported by one machine if no connected machine can run the job.
-fn unable_everywhere(unable: &BTreeMap<String, String>, hosts: &BTreeSet<&str>) -> Option<String> {
-    let is_everywhere = !hosts.is_empty() && hosts.iter().all(|host| unable.contains_key(*host));
-    unable.values().next().filter(|_| is_everywhere).cloned()
+fn cluster_wide_failure_reason(
+    host_failures: &BTreeMap<String, String>,
+    hosts: &BTreeSet<&str>,
+) -> Option<String> {
+    let all_hosts_failed =
+        !hosts.is_empty() && hosts.iter().all(|host| host_failures.contains_key(*host));
+    host_failures
+        .values()
+        .next()
+        .filter(|_| all_hosts_failed)
+        .cloned()
 }
 
 /// Returns the job's outcome according to its ranks' reports, or `None` while it is still running.
-fn outcome_of(job: &Job, watch: &WorldWatch, world: &World) -> Option<Outcome> {
-    let reason = match (&watch.failed, watch.end(world.ranks.len())) {
+fn job_outcome(job: &Job, watch: &WorldWatch, world: &World) -> Option<Outcome> {
+    let reason = match (&watch.failed, watch.final_report(world.ranks.len())) {
         (Some(message), _) => message.clone(),
         (None, Some(Err(disagreement))) => disagreement,
         (None, Some(Ok(done))) => {
@@ -312,12 +327,12 @@ fn outcome_of(job: &Job, watch: &WorldWatch, world: &World) -> Option<Outcome> {
         (None, None) => {
             // A stopping job normally ends at a step boundary, which a world that has not started
             // never reaches.
-            let Phase::Stopping(why) = job.phase else {
+            let Phase::Stopping(stop_reason) = job.phase else {
                 return None;
             };
             return watch.cannot_have_started(world).then(|| {
                 let reason = "the job was stopped before all of its ranks were ready";
-                job.outcome_at_checkpoint(why.into(), reason.to_owned())
+                job.outcome_at_checkpoint(stop_reason.into(), reason.to_owned())
             });
         }
     };

@@ -1,5 +1,5 @@
 //! Determines a coordinator's group and member id: from its options on the first start, and from
-//! its data directory after that. The founders are the initial members of a group.
+//! its data directory after that.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,28 +8,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_coordinator_core::consensus::{Recovered, ReplicaId};
-use muster_coordinator_core::coordinator::Options as Core;
+use muster_coordinator_core::coordinator::Options as CoreOptions;
 use muster_coordinator_core::members::is_wildcard_address;
 use muster_proto::v1::operators_client::OperatorsClient;
 use muster_proto::{address, v1};
 
 use crate::identity::{Identity, IdentityError};
 use crate::options::{Group, Options};
-use crate::store::RECOVERY_ADVICE;
+use crate::store::RECOVERY_HINT;
 
 /// Total time that a joining member tries to reach the group, and the delay between attempts.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-const JOIN_RETRY: Duration = Duration::from_millis(200);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// An error while determining a coordinator's group and member id.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundingError {
+pub enum BootstrapError {
     /// `--id` differs from the id in the data directory.
     #[error(
         "--id {requested}: the data directory belongs to member {recorded}; omit --id, or specify the \
          directory of member {requested}"
     )]
-    OtherId {
+    IdMismatch {
         /// The id given in `--id`.
         requested: u64,
         /// The id in the data directory.
@@ -41,7 +41,7 @@ pub enum FoundingError {
          {recorded}: omit --peers (use `muster coordinator add` and `remove` to change a group), \
          or pass --moved if the same members have new addresses"
     )]
-    OtherPeers {
+    PeersMismatch {
         /// The members given in `--peers`.
         requested: String,
         /// The founding members recorded in the data directory.
@@ -75,10 +75,10 @@ pub enum FoundingError {
         "--peers has {0} members: a new group needs 1, 3 or 5, and a majority of them must \
          be running"
     )]
-    Number(usize),
+    InvalidMemberCount(usize),
     /// `--peers` was given without `--id`.
     #[error("--peers needs --id to specify which member this is")]
-    NoId,
+    MissingId,
     /// No member of the group confirmed that this coordinator belongs to it.
     #[error("--join {join}: {reason}")]
     Join {
@@ -93,9 +93,9 @@ pub enum FoundingError {
     /// The data directory has a log but no identity file.
     #[error(
         "{folder}: a log exists, but identity.json is missing; {}",
-        RECOVERY_ADVICE
+        RECOVERY_HINT
     )]
-    NoIdentity {
+    MissingIdentity {
         /// The data folder.
         folder: String,
     },
@@ -106,7 +106,7 @@ pub enum FoundingError {
          `muster coordinator remove {id}`, then `muster coordinator add`, and start it with \
          an empty directory"
     )]
-    OtherLog {
+    LogMismatch {
         /// The data folder.
         folder: String,
         /// The member's id.
@@ -121,67 +121,69 @@ pub fn listens_on(data: &Path) -> Option<String> {
     // A corrupt directory is reported when the coordinator starts.
     let identity = Identity::read(data).ok()??;
     let is_group = identity.founders.len() > 1;
-    let own = identity.founders.get(&identity.id).filter(|_| is_group);
-    own.or(identity.address.as_ref()).cloned()
+    let advertised = identity.founders.get(&identity.id).filter(|_| is_group);
+    advertised.or(identity.address.as_ref()).cloned()
 }
 
 /// Validates the options on a coordinator's first start, before anything is written.
 pub(crate) async fn check_first_start(
     options: &Options,
-    listens: SocketAddr,
+    listen_address: SocketAddr,
     data: &Path,
-) -> Result<(), FoundingError> {
+) -> Result<(), BootstrapError> {
     if !data.join("log").exists() {
         // The log does not exist yet, so use a placeholder for its id.
-        first_identity(options, listens, [0; 16]).await?;
+        first_identity(options, listen_address, [0; 16]).await?;
     }
     Ok(())
 }
 
 /// Returns the state machine options that identify this member. On the first start, also persists
 /// its identity.
-pub(crate) async fn member(
+pub(crate) async fn member_options(
     options: &Options,
-    listens: SocketAddr,
+    listen_address: SocketAddr,
     data: &Path,
     store_id: [u8; 16],
     recovered: &Recovered,
-) -> Result<Core, FoundingError> {
+) -> Result<CoreOptions, BootstrapError> {
     let group = &options.group;
-    let found = Identity::read(data)?;
-    let identity = match found {
+    let stored = Identity::read(data)?;
+    let identity = match stored {
         Some(identity) => {
             check_options(&identity, options, data, store_id)?;
             identity
         }
         None if *recovered != Recovered::default() => {
             let folder = data.display().to_string();
-            return Err(FoundingError::NoIdentity { folder });
+            return Err(BootstrapError::MissingIdentity { folder });
         }
         None => {
-            let identity = first_identity(options, listens, store_id).await?;
+            let identity = first_identity(options, listen_address, store_id).await?;
             identity.write(data)?;
             identity
         }
     };
-    let peers = peers_of(&group.peers);
+    let peers = to_replica_map(&group.peers);
     let moved = if group.have_moved {
         peers
     } else {
         BTreeMap::new()
     };
-    let own = moved
+    let advertised = moved
         .get(&identity.id)
         .or_else(|| identity.founders.get(&identity.id));
     // A single-member group advertises its listen address.
-    let is_alone = identity.founders.len() == 1 && group.peers.is_empty();
-    let own = own.filter(|_| !is_alone).cloned();
+    let is_single_member = identity.founders.len() == 1 && group.peers.is_empty();
+    let advertised = advertised.filter(|_| !is_single_member).cloned();
     // A member that listens on a wildcard address advertises the address that it was added with.
-    let joined = identity.address.filter(|_| listens.ip().is_unspecified());
-    let own = own.or(joined);
-    Ok(Core {
+    let join_address = identity
+        .address
+        .filter(|_| listen_address.ip().is_unspecified());
+    let advertised = advertised.or(join_address);
+    Ok(CoreOptions {
         id: identity.id,
-        address: own.unwrap_or_else(|| listens.to_string()),
+        address: advertised.unwrap_or_else(|| listen_address.to_string()),
         store_id,
         cluster_id: identity.cluster_id,
         founders: identity.founders,
@@ -197,35 +199,35 @@ fn check_options(
     options: &Options,
     data: &Path,
     store_id: [u8; 16],
-) -> Result<(), FoundingError> {
+) -> Result<(), BootstrapError> {
     let group = &options.group;
     let recorded = identity.id.0;
     if let Some(requested) = group.id.filter(|requested| *requested != recorded) {
-        return Err(FoundingError::OtherId {
+        return Err(BootstrapError::IdMismatch {
             requested,
             recorded,
         });
     }
     if identity.store_id != store_id {
         let folder = data.display().to_string();
-        return Err(FoundingError::OtherLog {
+        return Err(BootstrapError::LogMismatch {
             folder,
             id: recorded,
         });
     }
-    let peers = peers_of(&group.peers);
-    let fits = if group.have_moved {
+    let peers = to_replica_map(&group.peers);
+    let peers_match = if group.have_moved {
         peers.keys().eq(identity.founders.keys())
     } else {
         peers == identity.founders
     };
-    if !peers.is_empty() && !fits {
-        let requested = list(&peers);
+    if !peers.is_empty() && !peers_match {
+        let requested = format_peers(&peers);
         let recorded = match identity.founders.is_empty() {
             true => "none (this member joined later)".to_owned(),
-            false => list(&identity.founders),
+            false => format_peers(&identity.founders),
         };
-        return Err(FoundingError::OtherPeers {
+        return Err(BootstrapError::PeersMismatch {
             requested,
             recorded,
         });
@@ -236,46 +238,49 @@ fn check_options(
 /// Creates the identity of a coordinator on its first start.
 async fn first_identity(
     options: &Options,
-    listens: SocketAddr,
+    listen_address: SocketAddr,
     store_id: [u8; 16],
-) -> Result<Identity, FoundingError> {
+) -> Result<Identity, BootstrapError> {
     if !options.group.join.is_empty() {
         return join(options, store_id).await;
     }
-    founder(&options.group, listens, store_id)
+    initial_identity(&options.group, listen_address, store_id)
 }
 
 /// Creates the identity of a member that founds a group, alone or with others.
-pub(crate) fn founder(
+pub(crate) fn initial_identity(
     group: &Group,
-    listens: SocketAddr,
+    listen_address: SocketAddr,
     store_id: [u8; 16],
-) -> Result<Identity, FoundingError> {
+) -> Result<Identity, BootstrapError> {
     if group.peers.is_empty() {
         let id = ReplicaId(group.id.unwrap_or(1));
         return Ok(Identity {
             cluster_id: store_id,
             id,
             store_id,
-            founders: BTreeMap::from([(id, listens.to_string())]),
+            founders: BTreeMap::from([(id, listen_address.to_string())]),
             address: None,
         });
     }
-    let id = ReplicaId(group.id.ok_or(FoundingError::NoId)?);
-    let founders = peers_of(&group.peers);
+    let id = ReplicaId(group.id.ok_or(BootstrapError::MissingId)?);
+    let founders = to_replica_map(&group.peers);
     if !founders.contains_key(&id) {
-        let peers = list(&founders);
-        return Err(FoundingError::NotInPeers { id: id.0, peers });
+        let peers = format_peers(&founders);
+        return Err(BootstrapError::NotInPeers { id: id.0, peers });
     }
-    if let Some((id, address)) = founders.iter().find(|(_, one)| is_wildcard_address(one)) {
+    if let Some((id, address)) = founders
+        .iter()
+        .find(|(_, address)| is_wildcard_address(address))
+    {
         let (id, address) = (id.0, address.clone());
-        return Err(FoundingError::WildcardAddress { id, address });
+        return Err(BootstrapError::WildcardAddress { id, address });
     }
     if !matches!(founders.len(), 1 | 3 | 5) {
-        return Err(FoundingError::Number(founders.len()));
+        return Err(BootstrapError::InvalidMemberCount(founders.len()));
     }
     Ok(Identity {
-        cluster_id: cluster_id_of(&founders),
+        cluster_id: derive_cluster_id(&founders),
         id,
         store_id,
         founders,
@@ -284,21 +289,21 @@ pub(crate) fn founder(
 }
 
 /// Derives the cluster id from the founding members. A different member list gives a different id.
-fn cluster_id_of(founders: &BTreeMap<ReplicaId, String>) -> [u8; 16] {
-    let hash = blake3::hash(format!("muster cluster {}", list(founders)).as_bytes());
+fn derive_cluster_id(founders: &BTreeMap<ReplicaId, String>) -> [u8; 16] {
+    let hash = blake3::hash(format!("muster cluster {}", format_peers(founders)).as_bytes());
     let (first, _) = hash.as_bytes().split_at(16);
     first.try_into().expect("the slice has 16 bytes")
 }
 
 /// Creates the identity of a joining member by querying the group that it was added to.
-async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, FoundingError> {
+async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, BootstrapError> {
     let group = &options.group;
-    let failed = |reason: String| FoundingError::Join {
+    let join_error = |reason: String| BootstrapError::Join {
         join: group.join.join(","),
         reason,
     };
     let Some(id) = group.id else {
-        return Err(failed(
+        return Err(join_error(
             "--id is missing; pass the id that `muster coordinator add` assigned to this member"
                 .to_owned(),
         ));
@@ -306,7 +311,7 @@ async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, Foundin
     let deadline = tokio::time::Instant::now() + JOIN_TIMEOUT;
     let mut reason = String::new();
     for address in group.join.iter().cycle() {
-        match ask_group(address).await {
+        match query_group(address).await {
             Ok(reply) => {
                 let cluster_id = reply.cluster_id.clone().try_into();
                 let member = reply.members.iter().find(|member| member.id == id);
@@ -321,8 +326,8 @@ async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, Foundin
                 }
                 reason = format!(
                     "member {id} does not belong to the group at {address}; add it first: \
-                     muster coordinator add {own} --id {id}",
-                    own = match options.listen {
+                     muster coordinator add {advertised} --id {id}",
+                    advertised = match options.listen {
                         listen if listen.ip().is_unspecified() => format!("HOST:{}", listen.port()),
                         listen => listen.to_string(),
                     }
@@ -333,12 +338,12 @@ async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, Foundin
         if tokio::time::Instant::now() > deadline {
             break;
         }
-        tokio::time::sleep(JOIN_RETRY).await;
+        tokio::time::sleep(JOIN_RETRY_DELAY).await;
     }
-    Err(failed(reason))
+    Err(join_error(reason))
 }
 
-async fn ask_group(address: &str) -> Result<v1::GroupReply, String> {
+async fn query_group(address: &str) -> Result<v1::GroupReply, String> {
     let endpoint = address::endpoint(address)?;
     let channel = endpoint
         .connect()
@@ -352,14 +357,14 @@ async fn ask_group(address: &str) -> Result<v1::GroupReply, String> {
         .map_err(|status| status.message().to_owned())
 }
 
-fn peers_of(peers: &BTreeMap<u64, String>) -> BTreeMap<ReplicaId, String> {
+fn to_replica_map(peers: &BTreeMap<u64, String>) -> BTreeMap<ReplicaId, String> {
     let peers = peers.iter();
     peers
         .map(|(id, address)| (ReplicaId(*id), address.clone()))
         .collect()
 }
 
-fn list(peers: &BTreeMap<ReplicaId, String>) -> String {
+fn format_peers(peers: &BTreeMap<ReplicaId, String>) -> String {
     let peers = peers
         .iter()
         .map(|(id, address)| format!("{}={address}", id.0));

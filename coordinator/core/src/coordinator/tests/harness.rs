@@ -14,9 +14,9 @@ use muster_consensus::{Entry, HardState};
 use muster_proto::event::Event;
 
 use super::super::*;
-use v1::from_worker::Message as From;
+use v1::from_worker::Message as FromWorker;
 use v1::rank_report::Report;
-use v1::to_worker::Message as To;
+use v1::to_worker::Message as ToWorker;
 
 /// Returns the options for the only member of a group.
 pub(super) fn options() -> Options {
@@ -34,7 +34,7 @@ pub(super) fn options() -> Options {
 }
 
 /// A coordinator with a simulated disk and clock.
-pub(super) struct Bench {
+pub(super) struct Harness {
     pub(super) coordinator: Coordinator,
     pub(super) now: Now,
     pub(super) log: Vec<Entry>,
@@ -42,11 +42,11 @@ pub(super) struct Bench {
     pub(super) events: Vec<Event>,
     pub(super) acks: Vec<v1::RecordAck>,
     pub(super) replies: Vec<Reply>,
-    sent: Vec<(Session, To)>,
+    sent: Vec<(Session, ToWorker)>,
     next_session: u64,
 }
 
-impl Bench {
+impl Harness {
     pub(super) fn new() -> Self {
         let now = Now {
             monotonic_ms: 1_000,
@@ -66,7 +66,7 @@ impl Bench {
         };
         let coordinator = Coordinator::new(options(), recovered, None, &mut outputs).unwrap();
         let (acks, replies, sent) = (Vec::new(), Vec::new(), Vec::new());
-        let mut bench = Self {
+        let mut harness = Self {
             coordinator,
             now,
             log,
@@ -77,8 +77,8 @@ impl Bench {
             sent,
             next_session: 1,
         };
-        bench.execute(outputs);
-        bench
+        harness.execute(outputs);
+        harness
     }
 
     /// Starts a coordinator with these entries in its log.
@@ -156,12 +156,12 @@ impl Bench {
     }
 
     /// Advances time with regular ticks, sending heartbeats on the `alive` streams.
-    pub(super) fn pass(&mut self, ms: u64, alive: &[Session]) {
+    pub(super) fn advance(&mut self, ms: u64, alive: &[Session]) {
         for _ in 0..ms / TICK_MS {
             self.now.monotonic_ms += TICK_MS;
             self.now.wall_ms += TICK_MS;
             for session in alive {
-                self.send(*session, From::Heartbeat(v1::Heartbeat::default()));
+                self.send(*session, FromWorker::Heartbeat(v1::Heartbeat::default()));
             }
             self.input(Input::Tick);
         }
@@ -187,7 +187,7 @@ impl Bench {
     }
 
     /// Connects a worker that has GPUs in addition to its CPU slot.
-    pub(super) fn hello_with(
+    pub(super) fn hello_with_gpus(
         &mut self,
         worker: &str,
         incarnation: u64,
@@ -222,7 +222,7 @@ impl Bench {
         session
     }
 
-    pub(super) fn send(&mut self, session: Session, message: From) {
+    pub(super) fn send(&mut self, session: Session, message: FromWorker) {
         self.input(Input::FromWorker { session, message });
     }
 
@@ -231,19 +231,19 @@ impl Bench {
             key: Some(key.clone()),
             report: Some(report),
         };
-        self.send(session, From::Report(report));
+        self.send(session, FromWorker::Report(report));
     }
 
     /// Reports that a rank has started and is listening.
-    pub(super) fn ready(&mut self, session: Session, key: &v1::RankKey) {
+    pub(super) fn report_ready(&mut self, session: Session, key: &v1::RankKey) {
         self.send(
             session,
-            From::Started(v1::RankStarted {
+            FromWorker::Started(v1::RankStarted {
                 key: Some(key.clone()),
-                pid: pid_of(key),
+                pid: fake_pid(key),
             }),
         );
-        self.report(session, key, Report::Ready(ready_of(key)));
+        self.report(session, key, Report::Ready(ready_report(key)));
     }
 
     pub(super) fn step(&mut self, key: &v1::RankKey, step: u64) {
@@ -264,35 +264,36 @@ impl Bench {
     /// Reports the two files of a checkpoint, one from each rank.
     pub(super) fn checkpoint(&mut self, ranks: &[(Session, v1::RankKey)], step: u64) {
         for (file, (session, key)) in ["optimizer", "params"].iter().zip(ranks.iter().cycle()) {
-            let part = part(step, file, "arena");
+            let part = checkpoint_part(step, file, "arena");
             self.report(*session, key, Report::CheckpointPart(part));
         }
     }
 
     /// Drains the messages sent on this stream.
-    pub(super) fn sent_to(&mut self, session: Session) -> Vec<To> {
-        let (mine, rest) = std::mem::take(&mut self.sent)
+    pub(super) fn take_sent(&mut self, session: Session) -> Vec<ToWorker> {
+        let (matching, rest) = std::mem::take(&mut self.sent)
             .into_iter()
             .partition(|(to, _)| *to == session);
         self.sent = rest;
-        mine.into_iter()
-            .map(|(_, message): (Session, To)| message)
+        matching
+            .into_iter()
+            .map(|(_, message): (Session, ToWorker)| message)
             .collect()
     }
 
     /// Drains the messages sent on this stream and returns the latest assignment.
-    pub(super) fn assigned(&mut self, session: Session) -> Option<v1::Assignment> {
-        self.sent_to(session)
+    pub(super) fn take_assignment(&mut self, session: Session) -> Option<v1::Assignment> {
+        self.take_sent(session)
             .into_iter()
             .rev()
             .find_map(|message| match message {
-                To::Assignment(assignment) => Some(assignment),
+                ToWorker::Assignment(assignment) => Some(assignment),
                 _ => None,
             })
     }
 
     /// Returns the kinds of all events so far, in order.
-    pub(super) fn kinds(&self) -> Vec<String> {
+    pub(super) fn event_kinds(&self) -> Vec<String> {
         let kind = |event: &Event| {
             serde_json::to_value(event).unwrap()["event"]
                 .as_str()
@@ -304,26 +305,26 @@ impl Bench {
 }
 
 /// Returns the simulated OS process ID of a process.
-pub(super) fn pid_of(key: &v1::RankKey) -> u32 {
+pub(super) fn fake_pid(key: &v1::RankKey) -> u32 {
     100 + u32::try_from(key.process).unwrap()
 }
 
-pub(super) fn address_of(key: &v1::RankKey) -> String {
+pub(super) fn fake_address(key: &v1::RankKey) -> String {
     format!("127.0.0.1:{}", 4000 + key.process)
 }
 
-fn ready_of(key: &v1::RankKey) -> v1::Ready {
+fn ready_report(key: &v1::RankKey) -> v1::Ready {
     v1::Ready {
-        address: address_of(key),
-        feed: feed_of(key.process),
+        address: fake_address(key),
+        feed: fake_feed_address(key.process),
     }
 }
 
-pub(super) fn feed_of(process: u64) -> String {
+pub(super) fn fake_feed_address(process: u64) -> String {
     format!("127.0.0.1:{}", 5000 + process)
 }
 
-pub(super) fn part(step: u64, file: &str, arena: &str) -> v1::CheckpointPart {
+pub(super) fn checkpoint_part(step: u64, file: &str, arena: &str) -> v1::CheckpointPart {
     let digests = (0..NUM_SEGMENTS).map(|segment| (segment, vec![7; 32]));
     v1::CheckpointPart {
         step,
@@ -341,7 +342,7 @@ pub(super) fn part(step: u64, file: &str, arena: &str) -> v1::CheckpointPart {
 }
 
 /// Builds the report of a rank that closed its world at `step` and holds no contributions to it.
-pub(super) fn closed(step: Option<u64>, lost: &[u32], reason: &str) -> Report {
+pub(super) fn closed_report(step: Option<u64>, lost: &[u32], reason: &str) -> Report {
     Report::Closed(v1::Closed {
         lost: lost.to_vec(),
         reason: reason.to_owned(),
@@ -380,14 +381,14 @@ pub(super) fn submit() -> Command {
 }
 
 /// Resolves a job file with one key per line. If the file does not set `data.reading`, the value is
-/// inherited from the `known` job.
+/// inherited from the `existing` job.
 pub(super) fn resolve_job(
     submission: &Submission,
-    known: Option<&JobSpec>,
+    existing: Option<&JobSpec>,
 ) -> Result<JobSpec, Error> {
     let mut table = Table::default();
-    let known = known.and_then(|known| known.work.table.get("data.reading"));
-    if let Some(reading) = known {
+    let existing = existing.and_then(|existing| existing.work.table.get("data.reading"));
+    if let Some(reading) = existing {
         table.set("data.reading", reading, Decides::State);
     }
     let mut section = String::new();
@@ -403,7 +404,7 @@ pub(super) fn resolve_job(
         let entry = table.remove(key);
         entry.map(|entry| entry.text).unwrap_or_default()
     };
-    let name = JobName::new(&take("name")).map_err(broken)?;
+    let name = JobName::new(&take("name")).map_err(invalid_job)?;
     let workers = WorkersSpec {
         min: take("workers.min").parse().unwrap_or(1),
         max: take("workers.max").parse().unwrap_or(4),
@@ -420,8 +421,8 @@ pub(super) fn resolve_job(
     Ok(JobSpec {
         name,
         owner: submission.owner.clone(),
-        num_shards: table.value("train.logical_shards").map_err(broken)?,
-        stop: StopSpec::of(&table).map_err(broken)?,
+        num_shards: table.value("train.logical_shards").map_err(invalid_job)?,
+        stop: StopSpec::of(&table).map_err(invalid_job)?,
         workers,
         checkpoint,
         restarts: None,
@@ -432,6 +433,6 @@ pub(super) fn resolve_job(
     })
 }
 
-fn broken(error: impl Display) -> Error {
+fn invalid_job(error: impl Display) -> Error {
     Error::new("the submitted job", error)
 }

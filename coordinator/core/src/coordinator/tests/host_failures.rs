@@ -1,0 +1,120 @@
+//! Tests of machines that cannot run a job. The job fails with a single message as soon as that is
+//! certain.
+
+use super::*;
+
+const OOM_REASON: &str = "the ranks on worker a reached its memory limit of 560 MB";
+
+fn unable_report(reason: &str) -> Report {
+    Report::Unable(v1::Unable {
+        reason: reason.to_owned(),
+    })
+}
+
+/// Builds the exit report of a rank that was killed and would be killed again on this machine.
+fn oom_exit(key: &v1::RankKey) -> FromWorker {
+    FromWorker::Exited(v1::RankExited {
+        key: Some(key.clone()),
+        reason: "signal 9".to_owned(),
+        repeats: OOM_REASON.to_owned(),
+        ..v1::RankExited::default()
+    })
+}
+
+fn state(harness: &Harness) -> (String, String) {
+    let view = harness.coordinator.job_view(JOB).unwrap();
+    (view.state, view.reason)
+}
+
+fn num_worlds(harness: &Harness) -> usize {
+    let kinds = harness.event_kinds();
+    kinds.iter().filter(|kind| *kind == "generation").count()
+}
+
+#[test]
+fn job_that_no_machine_can_start_fails_in_its_first_world() {
+    let (mut harness, ranks) = start_running_job();
+    let reason = "/checkpoints does not exist";
+    for (session, key) in &ranks {
+        harness.report(*session, key, unable_report(reason));
+    }
+    let expected = ("failed".to_owned(), reason.to_owned());
+    assert_eq!((state(&harness), num_worlds(&harness)), (expected, 1));
+    // The user fixes the folder.
+    harness.request(4, submit());
+    harness.advance(3_000, &[ranks[0].0, ranks[1].0]);
+    assert_eq!(
+        (state(&harness).0.as_str(), num_worlds(&harness)),
+        ("running", 2)
+    );
+}
+
+#[test]
+fn rank_with_the_state_survives_when_no_replacement_fits_in_memory() {
+    let (mut harness, ranks) = start_running_job();
+    let [(a, rank_a), (b, rank_b)] = &ranks;
+    harness.send(*b, oom_exit(rank_b));
+    harness.report(*a, rank_a, closed_report(Some(0), &[1], "rank 1 is lost"));
+    harness.advance(3_000, &[*a, *b]);
+    let reason = harness.events.iter().find_map(|event| match &event.what {
+        What::Lost { reason, .. } => Some(reason.clone()),
+        _ => None,
+    });
+    assert_eq!(reason.as_deref(), Some(OOM_REASON));
+    let view = harness.coordinator.job_view(JOB).unwrap();
+    // No process is started on the machine where the rank was killed.
+    assert!(view.standbys.is_empty(), "{:?}", view.standbys);
+    assert_eq!(view.state, "running", "{}", view.reason);
+    harness.send(*a, oom_exit(rank_a));
+    let expected = ("failed".to_owned(), OOM_REASON.to_owned());
+    assert_eq!(state(&harness), expected);
+}
+
+#[test]
+fn machine_is_retried_after_its_worker_restarts() {
+    let (mut harness, ranks) = start_running_job();
+    let [(a, rank_a), (b, rank_b)] = &ranks;
+    harness.report(*b, rank_b, unable_report("/checkpoints does not exist"));
+    harness.report(*a, rank_a, closed_report(Some(0), &[1], "rank 1 is lost"));
+    harness.advance(3_000, &[*a, *b]);
+    let standbys = |harness: &Harness| harness.coordinator.job_view(JOB).unwrap().standbys;
+    assert!(standbys(&harness).is_empty());
+    // The user mounts the folder.
+    let b = harness.hello("b", 2, Vec::new());
+    harness.advance(100, &[*a, b]);
+    let standby_workers: Vec<String> = standbys(&harness)
+        .into_iter()
+        .map(|view| view.worker)
+        .collect();
+    assert_eq!(standby_workers, ["b"]);
+}
+
+#[test]
+fn machine_without_memory_for_a_joining_rank_is_tried_twice() {
+    let (mut harness, [(a, rank_a), (b, _)]) = start_running_job();
+    harness.step(&rank_a, 1);
+    let c = harness.hello("c", 1, Vec::new());
+    for _ in 0..2 {
+        harness.advance(3_000, &[a, b, c]);
+        let joiner = harness.take_assignment(c).unwrap().key();
+        harness.send(c, oom_exit(&joiner));
+    }
+    harness.advance(60_000, &[a, b, c]);
+    assert!(harness.take_assignment(c).is_none());
+    assert_eq!(state(&harness).0, "running");
+}
+
+#[test]
+fn rank_killed_after_running_steps_is_replaced_once() {
+    let (mut harness, ranks) = start_running_job();
+    harness.step(&ranks[0].1, 1);
+    harness.checkpoint(&ranks, 1);
+    for (session, key) in &ranks {
+        harness.send(*session, oom_exit(key));
+    }
+    harness.advance(3_000, &[ranks[0].0, ranks[1].0]);
+    assert_eq!(
+        (state(&harness).0.as_str(), num_worlds(&harness)),
+        ("running", 2)
+    );
+}

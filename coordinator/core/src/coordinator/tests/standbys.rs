@@ -1,0 +1,105 @@
+//! Tests of standbys: which processes they follow, when they join a world, and how they appear in
+//! views until then.
+
+use super::*;
+
+fn following_report(step: Option<u64>, reached: &[u64], unreached: Option<u64>) -> Report {
+    let unreached = unreached.map(|process| v1::Unreached {
+        process,
+        reason: "no response".to_owned(),
+    });
+    Report::Following(v1::Following {
+        step,
+        reached: reached.to_vec(),
+        unreached: unreached.into_iter().collect(),
+        bytes_taken: 12,
+        bytes_total: 48,
+    })
+}
+
+fn find_follow_order(messages: Vec<ToWorker>) -> Option<v1::Follow> {
+    let mut orders = orders(messages).into_iter();
+    orders.find_map(|order| match order {
+        Order::Follow(follow) => Some(follow),
+        _ => None,
+    })
+}
+
+fn process_ids(feeds: &[v1::Feed]) -> Vec<u64> {
+    feeds.iter().map(|feed| feed.process).collect()
+}
+
+#[test]
+fn standby_joins_once_it_follows_and_reaches_every_rank() {
+    let (mut harness, [(a, rank_a), (b, _)]) = start_running_job();
+    harness.step(&rank_a, 1);
+    let c = harness.hello("c", 1, Vec::new());
+    harness.advance(50, &[a, b, c]);
+    let messages = harness.take_sent(c);
+    let standby = messages.iter().find_map(|message| match message {
+        ToWorker::Assignment(assignment) => Some(assignment.key()),
+        _ => None,
+    });
+    let standby = standby.unwrap();
+    let order = find_follow_order(messages).unwrap();
+    assert_eq!(
+        (process_ids(&order.ranks), order.others),
+        (vec![1, 2], vec![])
+    );
+    assert_eq!(order.ranks[1].address, fake_feed_address(2));
+    harness.report_ready(c, &standby);
+    harness.report(c, &standby, following_report(None, &[1], Some(2)));
+    let view = harness.coordinator.job_view(JOB).unwrap().standbys;
+    let status = (view[0].state.as_str(), view[0].reason.as_str());
+    assert_eq!(status, ("takes the state", "cannot reach b: no response"));
+    assert_eq!((view[0].bytes_taken, view[0].bytes_total), (12, 48));
+    // The standby is following, but must not join because one rank could not connect to it.
+    harness.report(c, &standby, following_report(Some(1), &[1], Some(2)));
+    harness.advance(50, &[a, b, c]);
+    let is_pause = |order: &Order| matches!(order, Order::Pause(_));
+    assert!(!orders(harness.take_sent(a)).iter().any(is_pause));
+    // A later standby is ordered to connect to the earlier one.
+    let d = harness.hello("d", 1, Vec::new());
+    harness.advance(50, &[a, b, c, d]);
+    let order = find_follow_order(harness.take_sent(d)).unwrap();
+    assert_eq!(
+        (process_ids(&order.ranks), process_ids(&order.others)),
+        (vec![1, 2], vec![3])
+    );
+    harness.report(c, &standby, following_report(Some(1), &[1, 2], None));
+    let [Order::Pause(pause)] = &orders(harness.take_sent(a))[..] else {
+        panic!("expected an order to pause after the current step")
+    };
+    assert_eq!(pause.reason, "c is ready to join");
+    let view = harness.coordinator.job_view(JOB).unwrap().standbys;
+    assert_eq!(
+        (view[0].state.as_str(), view[0].reason.as_str()),
+        ("follows", "")
+    );
+}
+
+#[test]
+fn new_leader_resends_follow_orders_and_relearns_standby_progress() {
+    let (mut harness, [(a, rank_a), (b, rank_b)]) = start_running_job();
+    harness.step(&rank_a, 1);
+    let c = harness.hello("c", 1, Vec::new());
+    harness.advance(50, &[a, b, c]);
+    let standby = harness.take_assignment(c).unwrap().key();
+    harness.report_ready(c, &standby);
+    harness = harness.restart();
+    let running_rank = |key: &v1::RankKey| v1::RunningRank {
+        key: Some(key.clone()),
+        pid: fake_pid(key),
+        address: fake_address(key),
+        feed: fake_feed_address(key.process),
+    };
+    let a = harness.hello("a", 1, vec![running_rank(&rank_a)]);
+    let b = harness.hello("b", 1, vec![running_rank(&rank_b)]);
+    let c = harness.hello("c", 1, vec![running_rank(&standby)]);
+    harness.advance(50, &[a, b, c]);
+    let order = find_follow_order(harness.take_sent(c)).unwrap();
+    assert_eq!(process_ids(&order.ranks), [1, 2]);
+    harness.report(c, &standby, following_report(Some(1), &[1, 2], None));
+    let is_pause = |order: &Order| matches!(order, Order::Pause(_));
+    assert!(orders(harness.take_sent(a)).iter().any(is_pause));
+}
