@@ -20,7 +20,7 @@ use rustix::fs::{FlockOperation, flock, statvfs};
 use rustix::io::Errno;
 
 /// The cache uses at most `1 / SHARE` of its file system, not counting the newest entry.
-const SHARE: u64 = 10;
+const DISK_SHARE_DIVISOR: u64 = 10;
 
 /// The name prefix of temporary files.
 const TEMP_PREFIX: &str = "part-";
@@ -54,15 +54,15 @@ impl Entry {
 impl Cache {
     /// Returns the current user's cache: `MUSTER_CACHE`, or `muster` in the XDG cache folder.
     #[must_use]
-    pub fn of_user() -> Self {
-        let set = |name| {
+    pub fn for_user() -> Self {
+        let env_path = |name| {
             env::var_os(name)
                 .filter(|value| !value.is_empty())
                 .map(PathBuf::from)
         };
-        let folder = set("MUSTER_CACHE")
-            .or_else(|| set("XDG_CACHE_HOME").map(|folder| folder.join("muster")))
-            .or_else(|| set("HOME").map(|home| home.join(".cache/muster")))
+        let folder = env_path("MUSTER_CACHE")
+            .or_else(|| env_path("XDG_CACHE_HOME").map(|folder| folder.join("muster")))
+            .or_else(|| env_path("HOME").map(|home| home.join(".cache/muster")))
             .unwrap_or_else(|| {
                 let user = rustix::process::getuid().as_raw();
                 env::temp_dir().join(format!("muster-cache-{user}"))
@@ -72,7 +72,7 @@ impl Cache {
 
     /// Returns the cache stored in `folder`.
     #[must_use]
-    pub fn at(folder: &Path) -> Self {
+    pub fn new(folder: &Path) -> Self {
         Self {
             folder: folder.to_owned(),
         }
@@ -84,16 +84,16 @@ impl Cache {
         &self.folder
     }
 
-    /// Returns the entry `name`. If it does not exist, `make` writes it while other processes that
-    /// request it wait.
+    /// Returns the entry `name`. If it does not exist, `write_contents` writes it while other
+    /// processes that request it wait.
     ///
     /// # Errors
-    /// Returns the error from `make`, or an IO error converted by `to_error`.
+    /// Returns the error from `write_contents`, or an IO error converted by `to_error`.
     pub fn get<E>(
         &self,
         name: &str,
         to_error: impl Fn(io::Error) -> E,
-        make: impl FnOnce(&File) -> Result<(), E>,
+        write_contents: impl FnOnce(&File) -> Result<(), E>,
     ) -> Result<Entry, E> {
         if let Some(entry) = self.find(name) {
             return Ok(entry);
@@ -101,14 +101,14 @@ impl Cache {
         let Some(lock) = self.lock(name) else {
             // The folder is unusable, so use a private file that is deleted when the process exits.
             let file = tempfile::tempfile().map_err(&to_error)?;
-            make(&file)?;
-            return Entry::of(file).map_err(to_error);
+            write_contents(&file)?;
+            return Entry::from_file(file).map_err(to_error);
         };
         // Another process may have created the entry while this one waited for the lock.
-        let found = self.find(name);
-        let entry = match found {
+        let existing = self.find(name);
+        let entry = match existing {
             Some(entry) => Ok(entry),
-            None => self.make(name, &to_error, make),
+            None => self.create(name, &to_error, write_contents),
         };
         // Removing the lock file is safe: waiting processes hold it open and will find the entry.
         let _ = fs::remove_file(self.folder.join(format!("{name}.lock")));
@@ -121,27 +121,30 @@ impl Cache {
         let _ = fs::remove_file(self.folder.join(name));
     }
 
-    fn make<E>(
+    fn create<E>(
         &self,
         name: &str,
         to_error: &impl Fn(io::Error) -> E,
-        make: impl FnOnce(&File) -> Result<(), E>,
+        write_contents: impl FnOnce(&File) -> Result<(), E>,
     ) -> Result<Entry, E> {
-        let part = tempfile::Builder::new()
+        let temp_file = tempfile::Builder::new()
             .prefix(TEMP_PREFIX)
             .tempfile_in(&self.folder)
             .map_err(to_error)?;
-        let _ = flock(part.as_file(), FlockOperation::NonBlockingLockExclusive);
-        make(part.as_file())?;
+        let _ = flock(
+            temp_file.as_file(),
+            FlockOperation::NonBlockingLockExclusive,
+        );
+        write_contents(temp_file.as_file())?;
         // Sync before renaming, or a power loss could leave a partial file under the entry's name.
-        part.as_file().sync_data().map_err(to_error)?;
-        let position = self.folder.join(name);
-        let file = part
-            .persist(&position)
+        temp_file.as_file().sync_data().map_err(to_error)?;
+        let path = self.folder.join(name);
+        let file = temp_file
+            .persist(&path)
             .map_err(|error| to_error(error.error))?;
         let _ = flock(&file, FlockOperation::NonBlockingLockShared);
-        let entry = Entry::of(file).map_err(to_error)?;
-        self.evict(&position);
+        let entry = Entry::from_file(file).map_err(to_error)?;
+        self.evict(&path);
         Ok(entry)
     }
 
@@ -151,7 +154,7 @@ impl Cache {
         // Record the time of last use. If the file system does not support this, the entry is only
         // evicted somewhat earlier.
         let _ = file.set_modified(SystemTime::now());
-        Entry::of(file).ok()
+        Entry::from_file(file).ok()
     }
 
     /// Takes the lock for creating an entry. Returns `None` if the folder is unusable.
@@ -171,14 +174,14 @@ impl Cache {
 
     /// Evicts the least recently used entries until the cache fits its share of the file system.
     fn evict(&self, newest: &Path) {
-        let Ok(system) = statvfs(&self.folder) else {
+        let Ok(fs_stats) = statvfs(&self.folder) else {
             return;
         };
-        let bound = system.f_blocks.saturating_mul(system.f_frsize) / SHARE;
+        let max_bytes = fs_stats.f_blocks.saturating_mul(fs_stats.f_frsize) / DISK_SHARE_DIVISOR;
         let Ok(entries) = fs::read_dir(&self.folder) else {
             return;
         };
-        let mut others: Vec<(SystemTime, u64, PathBuf)> = entries
+        let mut candidates: Vec<(SystemTime, u64, PathBuf)> = entries
             .flatten()
             .filter(|entry| entry.path() != newest)
             .filter_map(|entry| {
@@ -186,9 +189,9 @@ impl Cache {
                 Some((metadata.modified().ok()?, metadata.len(), entry.path()))
             })
             .collect();
-        others.sort_unstable();
-        let mut total: u64 = others.iter().map(|(_, bytes, _)| bytes).sum();
-        for (modified, bytes, path) in others {
+        candidates.sort_unstable();
+        let mut total: u64 = candidates.iter().map(|(_, bytes, _)| bytes).sum();
+        for (modified, bytes, path) in candidates {
             let is_temporary = path
                 .file_name()
                 .is_some_and(|name| name.as_encoded_bytes().starts_with(TEMP_PREFIX.as_bytes()));
@@ -197,9 +200,9 @@ impl Cache {
             let should_remove = if is_temporary {
                 !is_recent
             } else {
-                total > bound
+                total > max_bytes
             };
-            if should_remove && !is_used(&path) {
+            if should_remove && !is_locked(&path) {
                 let _ = fs::remove_file(path);
                 total -= bytes;
             }
@@ -208,7 +211,7 @@ impl Cache {
 }
 
 /// Whether any process holds a lock on the file.
-fn is_used(path: &Path) -> bool {
+fn is_locked(path: &Path) -> bool {
     // Some file systems lock only files that were opened for writing.
     let file = OpenOptions::new().read(true).write(true).open(path);
     file.is_ok_and(|file| {
@@ -217,12 +220,12 @@ fn is_used(path: &Path) -> bool {
 }
 
 impl Entry {
-    fn of(file: File) -> io::Result<Self> {
+    fn from_file(file: File) -> io::Result<Self> {
         let length = file.metadata()?.len();
         // Empty files cannot be mapped, and some file systems do not support mapping at all.
         let map = match length {
             0 => None,
-            _ => Some(map(&file).or_else(|_| copy(&file, length))?),
+            _ => Some(map_file(&file).or_else(|_| copy_to_memory(&file, length))?),
         };
         Ok(Self { map, _file: file })
     }
@@ -232,14 +235,14 @@ impl Entry {
     unsafe_code,
     reason = "the compiler cannot check who else modifies a mapped file"
 )]
-fn map(file: &File) -> io::Result<Mmap> {
+fn map_file(file: &File) -> io::Result<Mmap> {
     // SAFETY: an entry is never written after it has been renamed or after the closure that created
     // it has returned. It is only removed by unlinking, which keeps existing mappings valid.
     unsafe { Mmap::map(file) }
 }
 
 /// Copies a file's contents into anonymous memory.
-fn copy(file: &File, length: u64) -> io::Result<Mmap> {
+fn copy_to_memory(file: &File, length: u64) -> io::Result<Mmap> {
     let length = usize::try_from(length).map_err(io::Error::other)?;
     let mut copy = MmapMut::map_anon(length)?;
     file.read_exact_at(&mut copy, 0)?;
@@ -262,7 +265,7 @@ mod tests {
     #[test]
     fn entry_is_created_once() {
         let folder = tempfile::tempdir().expect("a folder");
-        let cache = Cache::at(&folder.path().join("new"));
+        let cache = Cache::new(&folder.path().join("new"));
         assert_eq!(get(&cache, "a", "first"), Ok(b"first".to_vec()));
         assert_eq!(get(&cache, "a", "second"), Ok(b"first".to_vec()));
         assert_eq!(get(&cache, "b", ""), Ok(Vec::new()));
@@ -278,42 +281,45 @@ mod tests {
     #[test]
     fn failed_creation_leaves_no_files_and_can_be_retried() {
         let folder = tempfile::tempdir().expect("a folder");
-        let cache = Cache::at(folder.path());
+        let cache = Cache::new(folder.path());
         let to_error = |error: io::Error| error.to_string();
-        let failed = cache.get("a", to_error, |_| Err("no".to_owned()));
-        assert_eq!(failed.expect_err("it failed"), "no");
-        let left = fs::read_dir(cache.folder()).expect("readable").count();
-        assert_eq!(left, 0, "no lock file or temporary file remains");
+        let result = cache.get("a", to_error, |_| Err("no".to_owned()));
+        assert_eq!(result.expect_err("it failed"), "no");
+        let num_files = fs::read_dir(cache.folder()).expect("readable").count();
+        assert_eq!(num_files, 0, "no lock file or temporary file remains");
         assert_eq!(get(&cache, "a", "text"), Ok(b"text".to_vec()));
     }
 
     #[test]
     fn unusable_folder_falls_back_to_a_private_file() {
         let folder = tempfile::tempdir().expect("a folder");
-        let taken = folder.path().join("taken");
-        fs::write(&taken, "a file").expect("writable");
-        assert_eq!(get(&Cache::at(&taken), "a", "text"), Ok(b"text".to_vec()));
+        let occupied = folder.path().join("taken");
+        fs::write(&occupied, "a file").expect("writable");
+        assert_eq!(
+            get(&Cache::new(&occupied), "a", "text"),
+            Ok(b"text".to_vec())
+        );
     }
 
     #[test]
     fn eviction_skips_locked_files() {
         let folder = tempfile::tempdir().expect("a folder");
-        let cache = Cache::at(folder.path());
+        let cache = Cache::new(folder.path());
         // Sparse files: larger than the cache's share of any file system, but using no disk blocks.
-        let position = |name: &str| folder.path().join(name);
-        let huge = |name: &str| {
-            let file = File::create(position(name)).expect("writable");
+        let path_of = |name: &str| folder.path().join(name);
+        let create_huge_file = |name: &str| {
+            let file = File::create(path_of(name)).expect("writable");
             file.set_len(1 << 42).expect("sparse");
             file.set_modified(SystemTime::UNIX_EPOCH).expect("ours");
             file
         };
-        let written = huge("part-written");
-        flock(&written, FlockOperation::LockExclusive).expect("locked");
-        let read = huge("read");
-        flock(&read, FlockOperation::LockShared).expect("locked");
-        drop((huge("part-left"), huge("old")));
+        let being_written = create_huge_file("part-written");
+        flock(&being_written, FlockOperation::LockExclusive).expect("locked");
+        let being_read = create_huge_file("read");
+        flock(&being_read, FlockOperation::LockShared).expect("locked");
+        drop((create_huge_file("part-left"), create_huge_file("old")));
         assert_eq!(get(&cache, "new", "text"), Ok(b"text".to_vec()));
-        let is_present = |name: &str| position(name).exists();
+        let is_present = |name: &str| path_of(name).exists();
         assert!(is_present("part-written") && is_present("read") && is_present("new"));
         assert!(!is_present("part-left") && !is_present("old"));
     }
@@ -322,26 +328,26 @@ mod tests {
     fn copy_fallback_reads_the_whole_file() {
         let mut file = tempfile::tempfile().expect("a file");
         file.write_all(b"text").expect("writable");
-        assert_eq!(&copy(&file, 4).expect("readable")[..], b"text");
+        assert_eq!(&copy_to_memory(&file, 4).expect("readable")[..], b"text");
     }
 
     #[test]
     fn concurrent_requests_create_the_entry_once() {
         let folder = tempfile::tempdir().expect("a folder");
-        let cache = Cache::at(folder.path());
-        let made = std::sync::atomic::AtomicU32::new(0);
+        let cache = Cache::new(folder.path());
+        let num_created = std::sync::atomic::AtomicU32::new(0);
         std::thread::scope(|scope| {
             for _ in 0..8 {
                 scope.spawn(|| {
                     let to_error = |error: io::Error| error.to_string();
                     let entry = cache.get("a", to_error, |mut file| {
-                        made.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+                        num_created.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
                         file.write_all(b"text").map_err(|error| error.to_string())
                     });
                     assert_eq!(entry.expect("the entry is created").bytes(), b"text");
                 });
             }
         });
-        assert_eq!(made.into_inner(), 1);
+        assert_eq!(num_created.into_inner(), 1);
     }
 }

@@ -23,11 +23,16 @@ pub(crate) struct Conversion<'a> {
 #[serde(default)]
 pub(crate) struct Metadata {
     /// The number of rows or tokens.
-    pub(crate) number: u64,
+    #[serde(rename = "number")]
+    pub(crate) count: u64,
     /// The size of a token in bytes, or 0 for a table.
-    pub(crate) width: usize,
-    pub(crate) facts: Facts,
-    pub(crate) preparation: Option<Preparation>,
+    #[serde(rename = "width")]
+    pub(crate) token_bytes: usize,
+    #[serde(rename = "facts")]
+    pub(crate) stats: Facts,
+    #[serde(rename = "preparation")]
+    pub(crate) preprocessing: Option<Preparation>,
     /// The classes that appear in no training row.
-    pub(crate) absent: Vec<u32>,
+    #[serde(rename = "absent")]
+    pub(crate) absent_classes: Vec<u32>,
 }

@@ -10,11 +10,11 @@ use encoding_rs::{
     UTF_16LE,
 };
 
+use crate::decompress::{self, read_up_to};
 use crate::error::{DataError, quoted};
-use crate::unpack::{self, read_up_to};
 
 /// The number of bytes decoded at a time.
-const CHUNK: usize = 1 << 16;
+const CHUNK_BYTES: usize = 1 << 16;
 
 /// Detects a file's encoding from its byte-order mark, the zero bytes of UTF-16, or its validity as
 /// UTF-8, and otherwise picks the most likely code page. Reads the whole file unless it is UTF-16.
@@ -23,8 +23,8 @@ const CHUNK: usize = 1 << 16;
 /// Returns an error if the file is unreadable, is not text, or is UTF-8 except for a few bytes. In
 /// the last case no code page fits the whole file, and the error gives the line of the first
 /// invalid byte.
-pub(crate) fn encoding_of(path: &Path) -> Result<&'static Encoding, DataError> {
-    match detect_encoding(path)? {
+pub(crate) fn detect_encoding(path: &Path) -> Result<&'static Encoding, DataError> {
+    match detect_encoding_lossy(path)? {
         (encoding, None) => Ok(encoding),
         (_, Some(line)) => {
             let problem = "this line has an invalid byte in an otherwise UTF-8 file; retype the character \
@@ -34,31 +34,33 @@ pub(crate) fn encoding_of(path: &Path) -> Result<&'static Encoding, DataError> {
     }
 }
 
-/// Like [`encoding_of`], but accepts a file that is mostly UTF-8, and also returns the number of
-/// its first invalid line.
+/// Like [`detect_encoding`], but accepts a file that is mostly UTF-8, and also returns the number
+/// of its first invalid line.
 ///
 /// # Errors
 /// Returns an error if the file is unreadable, is not text, or has several plausible encodings.
-pub(crate) fn detect_encoding(path: &Path) -> Result<(&'static Encoding, Option<u64>), DataError> {
-    let mut bytes = unpack::open(path)?.bytes;
+pub(crate) fn detect_encoding_lossy(
+    path: &Path,
+) -> Result<(&'static Encoding, Option<u64>), DataError> {
+    let mut bytes = decompress::open(path)?.bytes;
     let io_error = |error| DataError::io(path, error);
-    let mut chunk = vec![0; CHUNK];
+    let mut chunk = vec![0; CHUNK_BYTES];
     let length = read_up_to(&mut *bytes, &mut chunk).map_err(io_error)?;
     let head = &chunk[..length];
-    let marked = Encoding::for_bom(head).map(|(encoding, _)| encoding);
-    if let Some(encoding) = marked.filter(|encoding| *encoding != UTF_8) {
+    let bom_encoding = Encoding::for_bom(head).map(|(encoding, _)| encoding);
+    if let Some(encoding) = bom_encoding.filter(|encoding| *encoding != UTF_8) {
         return Ok((encoding, None));
     }
-    if let Some(encoding) = utf16_without_mark(head) {
+    if let Some(encoding) = detect_utf16_without_bom(head) {
         return Ok((encoding, None));
     }
-    let controls = head.iter().filter(|byte| is_control(**byte)).count();
-    if controls * 100 > head.len() {
+    let num_controls = head.iter().filter(|byte| is_control(**byte)).count();
+    if num_controls * 100 > head.len() {
         let problem =
             "this is not a text file; expected text, or token ids with data.format = \"tokens\"";
         return Err(DataError::unsuitable(path, problem));
     }
-    let mut count = Utf8Count::default();
+    let mut counter = Utf8Counter::default();
     let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
     let mut length = length;
     let mut sample = Vec::new();
@@ -66,20 +68,20 @@ pub(crate) fn detect_encoding(path: &Path) -> Result<(&'static Encoding, Option<
         if sample.len() < MAX_SAMPLE_BYTES && !chunk[..length].is_ascii() {
             sample.extend_from_slice(&chunk[..length]);
         }
-        count.feed(&chunk[..length]);
+        counter.feed(&chunk[..length]);
         detector.feed(&chunk[..length], false);
         length = read_up_to(&mut *bytes, &mut chunk).map_err(io_error)?;
     }
-    count.end();
+    counter.finish();
     detector.feed(&[], true);
-    let Some(line) = count.first_bad_line else {
+    let Some(line) = counter.first_invalid_line else {
         return Ok((UTF_8, None));
     };
-    if count.good > count.bad || marked.is_some() {
+    if counter.num_valid > counter.num_invalid || bom_encoding.is_some() {
         return Ok((UTF_8, Some(line)));
     }
     let guess = detector.guess(None, Utf8Detection::Deny);
-    if let Some(other) = equally_plausible(&sample, guess) {
+    if let Some(other) = find_ambiguous_code_page(&sample, guess) {
         let problem = format!(
             "the file is not UTF-8 and has too few non-ASCII characters to distinguish {} \
              from {}; save the file as UTF-8",
@@ -95,18 +97,18 @@ pub(crate) fn detect_encoding(path: &Path) -> Result<(&'static Encoding, Option<
 const MAX_SAMPLE_BYTES: usize = 1 << 20;
 
 /// Text with fewer distinct non-ASCII characters may be valid in several East Asian code pages.
-const MIN_LETTERS: usize = 60;
+const MIN_DISTINCT_CHARS: usize = 60;
 
 /// Returns another East Asian code page that decodes the sample as well as `guess` does. These code
 /// pages map the same bytes to different characters, so only character frequencies distinguish
 /// them.
-fn equally_plausible(sample: &[u8], guess: &'static Encoding) -> Option<&'static Encoding> {
-    let pages = [GBK, BIG5, EUC_KR, SHIFT_JIS, EUC_JP];
-    if !pages.contains(&guess) {
+fn find_ambiguous_code_page(sample: &[u8], guess: &'static Encoding) -> Option<&'static Encoding> {
+    let code_pages = [GBK, BIG5, EUC_KR, SHIFT_JIS, EUC_JP];
+    if !code_pages.contains(&guess) {
         return None;
     }
     let (text, _) = guess.decode_without_bom_handling(sample);
-    let letters: HashSet<char> = text.chars().filter(|letter| !letter.is_ascii()).collect();
+    let distinct_chars: HashSet<char> = text.chars().filter(|letter| !letter.is_ascii()).collect();
     // The sample may end in the middle of a character.
     let can_decode = |page: &&'static Encoding| {
         **page != *guess
@@ -114,7 +116,8 @@ fn equally_plausible(sample: &[u8], guess: &'static Encoding) -> Option<&'static
                 .decode_without_bom_handling_and_without_replacement(sample)
                 .is_some()
     };
-    (letters.len() < MIN_LETTERS).then(|| pages.into_iter().find(|page| can_decode(page)))?
+    (distinct_chars.len() < MIN_DISTINCT_CHARS)
+        .then(|| code_pages.into_iter().find(|page| can_decode(page)))?
 }
 
 /// Decodes a file saved by any text editor, such as a job file. Converts classic Mac line endings
@@ -125,14 +128,17 @@ fn equally_plausible(sample: &[u8], guess: &'static Encoding) -> Option<&'static
 pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let encoding = Encoding::for_bom(bytes).map(|(encoding, _)| encoding);
     let encoding = encoding
-        .or_else(|| utf16_without_mark(bytes))
+        .or_else(|| detect_utf16_without_bom(bytes))
         .unwrap_or(UTF_8);
     let text = match encoding.decode_with_bom_removal(bytes) {
         (text, false) => text.into_owned(),
         (_, true) if encoding == UTF_8 => {
-            let valid =
+            let valid_len =
                 std::str::from_utf8(bytes).map_or_else(|error| error.valid_up_to(), str::len);
-            let line = 1 + bytes[..valid].iter().filter(|byte| **byte == b'\n').count();
+            let line = 1 + bytes[..valid_len]
+                .iter()
+                .filter(|byte| **byte == b'\n')
+                .count();
             return Err(format!(
                 "line {line} is not valid UTF-8; save the file as UTF-8"
             ));
@@ -156,7 +162,7 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
 ///
 /// # Errors
 /// Returns an error if the name is unknown.
-pub(crate) fn named(path: &Path, name: &str) -> Result<&'static Encoding, DataError> {
+pub(crate) fn lookup(path: &Path, name: &str) -> Result<&'static Encoding, DataError> {
     Encoding::for_label(name.as_bytes()).ok_or_else(|| {
         let name = quoted(name);
         let problem =
@@ -172,12 +178,12 @@ fn is_control(byte: u8) -> bool {
 }
 
 /// Detects UTF-16 by its zero bytes: most Western characters have one, always on the same side.
-fn utf16_without_mark(head: &[u8]) -> Option<&'static Encoding> {
+fn detect_utf16_without_bom(head: &[u8]) -> Option<&'static Encoding> {
     let pairs = head.as_chunks::<2>().0;
     let zeros = |side: usize| pairs.iter().filter(|pair| pair[side] == 0).count();
     let (first, second) = (zeros(0), zeros(1));
-    let is_most = |count: usize| count * 2 > pairs.len();
-    match (is_most(first), is_most(second)) {
+    let is_majority = |count: usize| count * 2 > pairs.len();
+    match (is_majority(first), is_majority(second)) {
         (false, true) if first == 0 => Some(UTF_16LE),
         (true, false) if second == 0 => Some(UTF_16BE),
         _ => None,
@@ -186,23 +192,23 @@ fn utf16_without_mark(head: &[u8]) -> Option<&'static Encoding> {
 
 /// Counts valid non-ASCII UTF-8 characters and invalid bytes.
 #[derive(Default)]
-struct Utf8Count {
-    good: u64,
-    bad: u64,
-    lines: u64,
-    first_bad_line: Option<u64>,
+struct Utf8Counter {
+    num_valid: u64,
+    num_invalid: u64,
+    num_lines: u64,
+    first_invalid_line: Option<u64>,
     /// Trailing bytes that may start a character which the next chunk completes.
-    rest: Vec<u8>,
+    incomplete: Vec<u8>,
 }
 
-impl Utf8Count {
+impl Utf8Counter {
     fn feed(&mut self, bytes: &[u8]) {
         let joined;
-        let mut bytes = if self.rest.is_empty() {
+        let mut bytes = if self.incomplete.is_empty() {
             bytes
         } else {
-            joined = [&self.rest[..], bytes].concat();
-            self.rest.clear();
+            joined = [&self.incomplete[..], bytes].concat();
+            self.incomplete.clear();
             &joined[..]
         };
         loop {
@@ -214,45 +220,45 @@ impl Utf8Count {
                     (text, Some(error.error_len()))
                 }
             };
-            self.lines += valid.bytes().filter(|byte| *byte == b'\n').count() as u64;
+            self.num_lines += valid.bytes().filter(|byte| *byte == b'\n').count() as u64;
             if !valid.is_ascii() {
-                self.good += valid.chars().filter(|c| !c.is_ascii()).count() as u64;
+                self.num_valid += valid.chars().filter(|c| !c.is_ascii()).count() as u64;
             }
             match problem {
                 None => return,
                 Some(None) => {
-                    self.rest = bytes[valid.len()..].to_vec();
+                    self.incomplete = bytes[valid.len()..].to_vec();
                     return;
                 }
                 Some(Some(length)) => {
-                    self.count_bad();
+                    self.record_invalid();
                     bytes = &bytes[valid.len() + length..];
                 }
             }
         }
     }
 
-    fn count_bad(&mut self) {
-        self.bad += 1;
-        self.first_bad_line.get_or_insert(self.lines + 1);
+    fn record_invalid(&mut self) {
+        self.num_invalid += 1;
+        self.first_invalid_line.get_or_insert(self.num_lines + 1);
     }
 
-    fn end(&mut self) {
-        if !self.rest.is_empty() {
-            self.count_bad();
+    fn finish(&mut self) {
+        if !self.incomplete.is_empty() {
+            self.record_invalid();
         }
     }
 }
 
 /// A stream that decodes any encoding to UTF-8 and strips the byte-order mark.
-pub(crate) struct Decoded {
+pub(crate) struct TextDecoder {
     bytes: Box<dyn Read>,
     decoder: Decoder,
     encoding: &'static Encoding,
     raw: Vec<u8>,
     /// The undecoded part of `raw`.
     pending: std::ops::Range<usize>,
-    is_at_end: bool,
+    is_eof: bool,
 }
 
 /// The maximum line length in bytes, which fits a row with the maximum number of features.
@@ -265,36 +271,36 @@ pub(crate) enum TextError {
     Malformed(&'static Encoding),
 }
 
-impl Decoded {
+impl TextDecoder {
     pub(crate) fn new(bytes: Box<dyn Read>, encoding: &'static Encoding) -> Self {
         Self {
             bytes,
             decoder: encoding.new_decoder_with_bom_removal(),
             encoding,
-            raw: vec![0; CHUNK],
+            raw: vec![0; CHUNK_BYTES],
             pending: 0..0,
-            is_at_end: false,
+            is_eof: false,
         }
     }
 
     /// Appends the next decoded chunk to `out`. Appends nothing at the end of the input.
     pub(crate) fn read_more(&mut self, out: &mut Vec<u8>) -> Result<(), TextError> {
         let start = out.len();
-        while out.len() == start && !(self.is_at_end && self.pending.is_empty()) {
+        while out.len() == start && !(self.is_eof && self.pending.is_empty()) {
             if self.pending.is_empty() {
                 let read = read_up_to(&mut *self.bytes, &mut self.raw).map_err(TextError::Io)?;
                 self.pending = 0..read;
-                self.is_at_end = read < self.raw.len();
+                self.is_eof = read < self.raw.len();
             }
             let source = &self.raw[self.pending.clone()];
             let capacity = self
                 .decoder
                 .max_utf8_buffer_length_without_replacement(source.len());
-            out.resize(start + capacity.unwrap_or(3 * CHUNK).max(16), 0);
+            out.resize(start + capacity.unwrap_or(3 * CHUNK_BYTES).max(16), 0);
             let (result, read, written) = self.decoder.decode_to_utf8_without_replacement(
                 source,
                 &mut out[start..],
-                self.is_at_end,
+                self.is_eof,
             );
             out.truncate(start + written);
             self.pending.start += read;
@@ -302,7 +308,7 @@ impl Decoded {
                 DecoderResult::InputEmpty | DecoderResult::OutputFull => {}
                 DecoderResult::Malformed(..) => return Err(TextError::Malformed(self.encoding)),
             }
-            if self.is_at_end && result == DecoderResult::InputEmpty {
+            if self.is_eof && result == DecoderResult::InputEmpty {
                 break;
             }
         }
@@ -312,22 +318,22 @@ impl Decoded {
 
 /// Splits text into lines, accepting LF, CRLF and CR line endings.
 pub(crate) struct Lines {
-    text: Decoded,
+    text: TextDecoder,
     buffer: Vec<u8>,
     start: usize,
     /// The 1-based number of the line returned last.
-    pub(crate) number: u64,
-    is_at_end: bool,
+    pub(crate) line_number: u64,
+    is_eof: bool,
 }
 
 impl Lines {
-    pub(crate) fn new(text: Decoded) -> Self {
+    pub(crate) fn new(text: TextDecoder) -> Self {
         Self {
             text,
             buffer: Vec::new(),
             start: 0,
-            number: 0,
-            is_at_end: false,
+            line_number: 0,
+            is_eof: false,
         }
     }
 
@@ -336,17 +342,18 @@ impl Lines {
         let mut scanned = 0;
         loop {
             let rest = &self.buffer[self.start + scanned..];
-            let end = memchr::memchr2(b'\n', b'\r', rest).map(|at| self.start + scanned + at);
+            let end =
+                memchr::memchr2(b'\n', b'\r', rest).map(|offset| self.start + scanned + offset);
             // A trailing carriage return may be the first half of a CRLF.
             let needs_more = match end {
                 Some(end) => self.buffer[end] == b'\r' && end + 1 == self.buffer.len(),
                 None => true,
             };
-            if needs_more && !self.is_at_end {
+            if needs_more && !self.is_eof {
                 if self.buffer.len() - self.start > MAX_LINE_BYTES {
                     let problem = format!(
                         "line {} is longer than 128 MiB; expected one table row per line",
-                        self.number + 1
+                        self.line_number + 1
                     );
                     return Err(TextError::Io(std::io::Error::other(problem)));
                 }
@@ -355,19 +362,19 @@ impl Lines {
                 self.start = 0;
                 let length = self.buffer.len();
                 self.text.read_more(&mut self.buffer)?;
-                self.is_at_end = self.buffer.len() == length;
+                self.is_eof = self.buffer.len() == length;
                 continue;
             }
-            let begin = self.start;
+            let line_start = self.start;
             let (end, next) = match end {
                 Some(end) if self.buffer[end..].starts_with(b"\r\n") => (end, end + 2),
                 Some(end) => (end, end + 1),
-                None if begin == self.buffer.len() => return Ok(None),
+                None if line_start == self.buffer.len() => return Ok(None),
                 None => (self.buffer.len(), self.buffer.len()),
             };
             self.start = next;
-            self.number += 1;
-            return Ok(Some(&self.buffer[begin..end]));
+            self.line_number += 1;
+            return Ok(Some(&self.buffer[line_start..end]));
         }
     }
 }
@@ -378,7 +385,7 @@ mod tests {
 
     #[test]
     fn endless_line_is_rejected() {
-        let text = Decoded::new(Box::new(std::io::repeat(b'a')), UTF_8);
+        let text = TextDecoder::new(Box::new(std::io::repeat(b'a')), UTF_8);
         let Err(TextError::Io(problem)) = Lines::new(text).next() else {
             panic!("expected an error for an endless line");
         };

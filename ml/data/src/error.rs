@@ -84,7 +84,7 @@ pub enum DataError {
 }
 
 /// Converts an IO error from writing samples into a [`DataError`].
-pub(crate) type OutError<'a> = &'a dyn Fn(io::Error) -> DataError;
+pub(crate) type MapWriteError<'a> = &'a dyn Fn(io::Error) -> DataError;
 
 impl DataError {
     /// Whether inspection failed in a way that setting `data.label` may fix. This is true for the
@@ -121,19 +121,23 @@ impl DataError {
 
 /// Quotes text from a file for a message, truncating it and escaping control characters.
 pub(crate) fn quoted(text: &str) -> String {
-    const MAX: usize = 32;
-    let shown: String = text.chars().take(MAX).collect();
-    let rest = if shown.len() < text.len() { "..." } else { "" };
-    format!("{shown:?}{rest}")
+    const MAX_CHARS: usize = 32;
+    let prefix: String = text.chars().take(MAX_CHARS).collect();
+    let ellipsis = if prefix.len() < text.len() { "..." } else { "" };
+    format!("{prefix:?}{ellipsis}")
 }
 
 /// Formats the first few strings as a quoted list for a message, with a count of the rest.
 #[must_use]
-pub fn quoted_list(texts: &[String]) -> String {
-    const MAX: usize = 8;
-    let shown: Vec<String> = texts.iter().take(MAX).map(|text| quoted(text)).collect();
-    match texts.len() - shown.len() {
-        0 => shown.join(", "),
-        rest => format!("{} and {rest} more", shown.join(", ")),
+pub fn quoted_list(strings: &[String]) -> String {
+    const MAX_ITEMS: usize = 8;
+    let items: Vec<String> = strings
+        .iter()
+        .take(MAX_ITEMS)
+        .map(|text| quoted(text))
+        .collect();
+    match strings.len() - items.len() {
+        0 => items.join(", "),
+        num_omitted => format!("{} and {num_omitted} more", items.join(", ")),
     }
 }

@@ -20,6 +20,7 @@ pub struct Found {
     /// One-line warnings about settings that the user may want to change.
     pub warnings: Vec<String>,
     /// The number of rows or tokens.
+    #[serde(rename = "number")]
     pub number: u64,
     /// The columns of a table.
     pub columns: Vec<Column>,
@@ -27,11 +28,14 @@ pub struct Found {
     pub classes: Vec<(String, u64)>,
     /// The 0-based indices of columns that a job must exclude: names, codes, or copies of the
     /// label.
+    #[serde(rename = "unfit")]
     pub unfit: Vec<usize>,
     /// The maximum feature value, if all features look like pixels.
+    #[serde(rename = "brightest")]
     pub brightest: Option<u8>,
     /// The reason that the file is unusable for training, with the offending line (0 if there is
     /// none).
+    #[serde(rename = "fault")]
     pub fault: Option<(u64, String)>,
 }
 

@@ -22,7 +22,7 @@ use serde::Serialize;
 use self::csv::{Fill, Label};
 use self::tokens::TokenType;
 use crate::conversion::{Conversion, Metadata};
-use crate::error::{DataError, OutError};
+use crate::error::{DataError, MapWriteError};
 use crate::findings::Found;
 use crate::head::Head;
 
@@ -48,7 +48,7 @@ pub struct Format {
     /// Inspects a file to determine its layout and contents.
     pub(crate) look: fn(&Head<'_>, &DataHints) -> Result<Found, DataError>,
     /// Writes a job's samples to a file, in the layout described in [`crate::samples`].
-    pub(crate) write: fn(&Conversion<'_>, &File, OutError<'_>) -> Result<Metadata, DataError>,
+    pub(crate) write: fn(&Conversion<'_>, &File, MapWriteError<'_>) -> Result<Metadata, DataError>,
 }
 
 /// The name of a key in `[data]`, and the reason that its value is invalid.

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
+use crate::decompress::{self, read_up_to};
 use crate::error::DataError;
-use crate::unpack::{self, read_up_to};
 
 /// The start of a data file, as passed to a format for inspection.
 pub(crate) struct Head<'a> {
@@ -18,19 +18,19 @@ pub(crate) struct Head<'a> {
 
 /// Returns the first decompressed bytes of a file, and the name of its compression type.
 pub(crate) fn read_head(path: &Path) -> Result<(Vec<u8>, Option<&'static str>), DataError> {
-    let mut unpacked = unpack::open(path)?;
+    let mut stream = decompress::open(path)?;
     let mut bytes = vec![0; crate::file_type::HEAD_BYTES];
-    let length = read_up_to(&mut *unpacked.bytes, &mut bytes);
-    let length = length.map_err(|error| corrupt(path, unpacked.compression, error))?;
+    let length = read_up_to(&mut *stream.bytes, &mut bytes);
+    let length = length.map_err(|error| read_error(path, stream.compression, error))?;
     bytes.truncate(length);
     if bytes.is_empty() {
         let problem = "the file is empty; check that it was written successfully";
         return Err(DataError::unsuitable(path, problem));
     }
-    Ok((bytes, unpacked.compression))
+    Ok((bytes, stream.compression))
 }
 
-fn corrupt(path: &Path, compression: Option<&str>, error: io::Error) -> DataError {
+fn read_error(path: &Path, compression: Option<&str>, error: io::Error) -> DataError {
     match compression {
         Some(compression) => DataError::unsuitable(
             path,

@@ -13,9 +13,9 @@ use crate::formats::{DataHints, FORMATS, Format, KeyError};
 /// # Errors
 /// Returns an error for values that are invalid regardless of the data file's contents.
 pub fn hints(draft: &JobDraft) -> Result<DataHints, Error> {
-    let named = draft.text("data.format").and_then(Format::named);
+    let configured = draft.text("data.format").and_then(Format::named);
     // An unknown format is rejected when the whole job file is resolved.
-    let format = named.unwrap_or(FORMATS[0]);
+    let format = configured.unwrap_or(FORMATS[0]);
     let section = Section {
         name: "data",
         keys: hint_keys(format).copied().collect(),
@@ -25,37 +25,37 @@ pub fn hints(draft: &JobDraft) -> Result<DataHints, Error> {
         sections: vec![section],
     };
     let mut resolved = draft.resolve(&schema, Path::new("/"));
-    let (hints, key_errors) = read(draft, format);
-    refuse(&mut resolved, key_errors);
+    let (hints, key_errors) = parse_hints(draft, format);
+    report_errors(&mut resolved, key_errors);
     resolved.finish().map(|_| hints)
 }
 
 /// Whether a job file sets any hint, which requires inspecting the data file.
 #[must_use]
 pub fn has_hints(draft: &JobDraft) -> bool {
-    all_hint_keys().any(|key| draft.value(&path(key.name)).is_some())
+    all_hint_keys().any(|key| draft.value(&key_path(key.name)).is_some())
 }
 
 /// Rejects invalid hints. Also rejects hints if the data file was hashed but not inspected, because
 /// they would be silently ignored.
 pub fn validate_hints(resolved: &mut Resolved<'_>, data_digest: &str) {
-    let named = resolved.table.get("data.format").and_then(Format::named);
+    let configured = resolved.table.get("data.format").and_then(Format::named);
     // An unknown format has already been rejected.
-    let Some(format) = named else {
+    let Some(format) = configured else {
         return;
     };
     let draft = resolved.draft();
-    let (_, mut key_errors) = read(draft, format);
-    let value = |key: &Key| draft.value(&path(key.name));
-    let first = hint_keys(format).find(|key| value(key).is_some());
-    if let Some(key) = first
+    let (_, mut key_errors) = parse_hints(draft, format);
+    let value = |key: &Key| draft.value(&key_path(key.name));
+    let first_hint = hint_keys(format).find(|key| value(key).is_some());
+    if let Some(key) = first_hint
         && !data_digest.is_empty()
         && draft.value("data.reading").is_none()
     {
         let expected = "submit the job with the muster command, which inspects it";
         let message = format!(
             "{} requires inspecting the data file first; {expected}",
-            path(key.name)
+            key_path(key.name)
         );
         key_errors.push((key.name, message));
     }
@@ -63,13 +63,13 @@ pub fn validate_hints(resolved: &mut Resolved<'_>, data_digest: &str) {
     // quotes to distinguish them.
     let quoted = |key: &'static Key| match value(key) {
         Some(Value::Text(text)) if text.parse::<f64>().is_ok() => {
-            Some((path(key.name), format!("{text:?}")))
+            Some((key_path(key.name), format!("{text:?}")))
         }
         _ => None,
     };
-    let numbers: Vec<(String, String)> = hint_keys(format).filter_map(quoted).collect();
-    refuse(resolved, key_errors);
-    for (path, text) in numbers {
+    let numeric_names: Vec<(String, String)> = hint_keys(format).filter_map(quoted).collect();
+    report_errors(resolved, key_errors);
+    for (path, text) in numeric_names {
         resolved.table.set(&path, text, Decides::Nothing);
     }
 }
@@ -77,7 +77,7 @@ pub fn validate_hints(resolved: &mut Resolved<'_>, data_digest: &str) {
 /// Returns a job's hints as key-value pairs. Jobs with equal hints read their files the same way.
 #[must_use]
 pub fn hint_values(table: &Table) -> Vec<(String, String)> {
-    let is_hint = |found: &str| all_hint_keys().any(|key| path(key.name) == found);
+    let is_hint = |name: &str| all_hint_keys().any(|key| key_path(key.name) == name);
     let hints = table.iter().filter(|(key, _)| is_hint(key));
     hints
         .map(|(key, entry)| (key.to_owned(), entry.text.clone()))
@@ -95,18 +95,18 @@ fn all_hint_keys() -> impl Iterator<Item = &'static Key> {
 }
 
 /// Returns the full path of a key in `[data]`.
-fn path(name: &str) -> String {
+fn key_path(name: &str) -> String {
     format!("data.{name}")
 }
 
-fn refuse(resolved: &mut Resolved<'_>, key_errors: Vec<KeyError>) {
+fn report_errors(resolved: &mut Resolved<'_>, key_errors: Vec<KeyError>) {
     for (name, message) in key_errors {
-        resolved.refuse(&path(name), message);
+        resolved.refuse(&key_path(name), message);
     }
 }
 
 /// Reads the hints of a job file, and returns them with an error for each invalid one.
-fn read(draft: &JobDraft, format: &'static Format) -> (DataHints, Vec<KeyError>) {
+fn parse_hints(draft: &JobDraft, format: &'static Format) -> (DataHints, Vec<KeyError>) {
     let mut hints = DataHints::of(format);
     if let Some(Value::Wholes(sizes)) = draft.value("data.shape") {
         let sizes = sizes.iter();

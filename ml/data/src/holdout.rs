@@ -11,23 +11,23 @@ const HOLDOUT_KEY: u64 = 0x6d75_7374_6572_0001;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Holdout {
     permutation: Option<Permutation>,
-    number: u64,
+    num_held_out: u64,
 }
 
 impl Holdout {
-    pub(crate) fn of(num_rows: u64, holdout: f64) -> Self {
+    pub(crate) fn new(num_rows: u64, holdout: f64) -> Self {
         Self {
             permutation: (num_rows > 0).then(|| Permutation::new(HOLDOUT_KEY, num_rows)),
-            number: (num_rows as f64 * holdout).round() as u64,
+            num_held_out: (num_rows as f64 * holdout).round() as u64,
         }
     }
 
     pub(crate) fn num_held_out(&self) -> u64 {
-        self.number
+        self.num_held_out
     }
 
-    pub(crate) fn holds_out(&self, row: u64) -> bool {
+    pub(crate) fn is_held_out(&self, row: u64) -> bool {
         self.permutation
-            .is_some_and(|permutation| permutation.at(row) < self.number)
+            .is_some_and(|permutation| permutation.get(row) < self.num_held_out)
     }
 }

@@ -8,8 +8,8 @@
 //!    set).
 //! 5. [`permutation`]: the sample order, generated with [`philox`].
 //! 6. Code shared by formats: `conversion` (input and result of writing samples), [`table`]
-//!    (statistics over converted rows), `reading` (serialized parse settings), `encoding` (text
-//!    decoding and lines), `unpack` (decompression), `file_type` (detection of unsupported files)
+//!    (statistics over converted rows), `settings` (serialized parse settings), `encoding` (text
+//!    decoding and lines), `decompress`, `file_type` (detection of unsupported files)
 //!    and `humanize`.
 //!
 //! This crate does not depend on models or tensors. The samples are fully determined by the file's
@@ -24,6 +24,7 @@
 pub mod cache;
 mod conversion;
 mod csv_cell;
+mod decompress;
 mod encoding;
 mod error;
 mod file_type;
@@ -36,18 +37,17 @@ mod humanize;
 pub mod look;
 pub mod permutation;
 pub mod philox;
-mod reading;
 pub mod samples;
+mod settings;
 pub mod spec;
 pub mod table;
 #[cfg(test)]
 mod testing;
-mod unpack;
 
 pub use csv_cell::csv_cell;
+pub use decompress::{Listener, digest_file, listen};
 pub use encoding::decode_text;
 pub use error::{DataError, quoted_list};
 pub use formats::{DataHints, FORMATS, Format};
 pub use samples::{Samples, check_file};
 pub use spec::DataSpec;
-pub use unpack::{Listener, digest_file, listen};

@@ -9,24 +9,24 @@ use std::io::Write as _;
 use std::path::Path;
 
 use crate::cache::Cache;
-use crate::encoding::encoding_of;
+use crate::decompress::digest_file;
+use crate::encoding::detect_encoding;
 use crate::error::DataError;
 use crate::formats::{DataHints, FORMATS, Format};
 use crate::head::{Head, read_head};
-use crate::unpack::digest_file;
 
 pub use crate::findings::{Column, Found, Role};
 
 /// A version string that is hashed into cache entry names. Change it whenever the inspection
 /// results change, so that results from an older build are not reused.
-const VERSION: &str = "muster 8: data file inspection";
+const CACHE_VERSION: &str = "muster 8: data file inspection";
 
 /// Detects the format of a file for which the user specified none.
 ///
 /// # Errors
 /// Returns an error if the file cannot be read.
 pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
-    let encoding = match encoding_of(path) {
+    let encoding = match detect_encoding(path) {
         Ok(encoding) => Some(encoding),
         Err(DataError::Unsuitable { .. }) => None,
         Err(error) => return Err(error),
@@ -41,8 +41,8 @@ pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
 /// # Errors
 /// Returns an error with the location if the file is invalid or ambiguous.
 pub fn look(path: &Path, digest: &str, hints: &DataHints) -> Result<Found, DataError> {
-    let cache = Cache::of_user();
-    let mut hasher = blake3::Hasher::new_derive_key(VERSION);
+    let cache = Cache::for_user();
+    let mut hasher = blake3::Hasher::new_derive_key(CACHE_VERSION);
     let hints_json = serde_json::to_vec(hints).expect("strings and finite numbers serialize");
     for part in [digest.as_bytes(), hints.format.name.as_bytes(), &hints_json] {
         hasher.update(&(part.len() as u64).to_le_bytes());
@@ -54,20 +54,20 @@ pub fn look(path: &Path, digest: &str, hints: &DataHints) -> Result<Found, DataE
         folder: cache.folder().to_owned(),
         source,
     };
-    let read = |bytes: &[u8]| serde_json::from_slice::<Found>(bytes).ok();
+    let parse = |bytes: &[u8]| serde_json::from_slice::<Found>(bytes).ok();
     let entry = cache.get(&name, cache_error, |mut file| {
-        let found = find(path, hints)?.into_usable(path)?;
+        let inspection = find(path, hints)?.into_usable(path)?;
         if digest_file(path)? != digest {
             return Err(DataError::unsuitable(
                 path,
                 "the file changed while it was being read; wait until it is completely written",
             ));
         }
-        let json = serde_json::to_vec(&found).expect("strings and finite numbers serialize");
+        let json = serde_json::to_vec(&inspection).expect("strings and finite numbers serialize");
         file.write_all(&json).map_err(cache_error)
     })?;
-    match read(entry.bytes()) {
-        Some(found) => Ok(found),
+    match parse(entry.bytes()) {
+        Some(inspection) => Ok(inspection),
         None => {
             cache.remove(&name);
             find(path, hints)?.into_usable(path)

@@ -52,7 +52,7 @@ impl Permutation {
     /// # Panics
     /// Panics if the index is out of range.
     #[must_use]
-    pub fn at(&self, position: u64) -> u64 {
+    pub fn get(&self, position: u64) -> u64 {
         assert!(
             position < self.len,
             "index {position} is out of range for length {}",
@@ -60,14 +60,14 @@ impl Permutation {
         );
         // The domain is at most four times the length, and the walk follows a cycle that returns to
         // the starting index, so the loop terminates.
-        let mut value = self.network(position);
+        let mut value = self.feistel(position);
         while value >= self.len {
-            value = self.network(value);
+            value = self.feistel(value);
         }
         value
     }
 
-    fn network(&self, value: u64) -> u64 {
+    fn feistel(&self, value: u64) -> u64 {
         let mask = (1_u64 << self.half_bits) - 1;
         let (mut left, mut right) = (value >> self.half_bits, value & mask);
         for round in 0..ROUNDS {
@@ -84,28 +84,28 @@ impl Permutation {
 pub struct SampleOrder {
     seed: u64,
     num_samples: u64,
-    batch: u32,
+    batch_size: u32,
     num_shards: u32,
 }
 
 impl SampleOrder {
-    /// Creates the order for `num_samples` samples and a batch size of `batch`, with each batch
+    /// Creates the order for `num_samples` samples and a given `batch_size`, with each batch
     /// split into `logical_shards` shards.
     ///
     /// # Panics
     /// Panics if there are no samples or no shards, or if the shard count does not divide the batch
     /// size. Job validation rules this out.
     #[must_use]
-    pub fn new(seed: u64, num_samples: u64, batch: u32, logical_shards: u32) -> Self {
+    pub fn new(seed: u64, num_samples: u64, batch_size: u32, logical_shards: u32) -> Self {
         assert!(num_samples > 0, "there must be at least one sample");
         assert!(
-            batch > 0 && logical_shards > 0 && batch.is_multiple_of(logical_shards),
+            batch_size > 0 && logical_shards > 0 && batch_size.is_multiple_of(logical_shards),
             "the shard count must divide the batch size"
         );
         Self {
             seed,
             num_samples,
-            batch,
+            batch_size,
             num_shards: logical_shards,
         }
     }
@@ -121,24 +121,24 @@ impl SampleOrder {
             "shard {shard} is out of range for {} shards",
             self.num_shards
         );
-        let per_shard = self.batch / self.num_shards;
-        let start =
-            u128::from(step) * u128::from(self.batch) + u128::from(shard.0) * u128::from(per_shard);
+        let per_shard = self.batch_size / self.num_shards;
+        let start = u128::from(step) * u128::from(self.batch_size)
+            + u128::from(shard.0) * u128::from(per_shard);
         let num_samples = u128::from(self.num_samples);
         let (mut epoch, mut position) = (start / num_samples, (start % num_samples) as u64);
-        let mut permutation = self.epoch(epoch);
+        let mut permutation = self.epoch_permutation(epoch);
         let ids = (0..per_shard).map(|_| {
             if position == self.num_samples {
                 (epoch, position) = (epoch + 1, 0);
-                permutation = self.epoch(epoch);
+                permutation = self.epoch_permutation(epoch);
             }
             position += 1;
-            permutation.at(position - 1)
+            permutation.get(position - 1)
         });
         ids.collect()
     }
 
-    fn epoch(&self, epoch: u128) -> Permutation {
+    fn epoch_permutation(&self, epoch: u128) -> Permutation {
         let mut hasher = blake3::Hasher::new_derive_key("muster 1: order of an epoch");
         hasher.update(&self.seed.to_le_bytes());
         hasher.update(&epoch.to_le_bytes());
@@ -151,15 +151,15 @@ impl SampleOrder {
 /// Returns a job's total number of steps, rounding epochs up to whole steps. Returns `None` if the
 /// count overflows a `u64` or the batch size is 0.
 #[must_use]
-pub fn total_steps(stop: StopSpec, num_samples: u64, batch: u32) -> Option<u64> {
-    if batch == 0 {
+pub fn total_steps(stop: StopSpec, num_samples: u64, batch_size: u32) -> Option<u64> {
+    if batch_size == 0 {
         return None;
     }
     match stop {
         StopSpec::Steps(steps) => Some(steps),
         StopSpec::Epochs(epochs) => {
             let samples = u128::from(epochs) * u128::from(num_samples);
-            u64::try_from(samples.div_ceil(u128::from(batch))).ok()
+            u64::try_from(samples.div_ceil(u128::from(batch_size))).ok()
         }
     }
 }

@@ -14,13 +14,13 @@ use std::sync::Arc;
 
 use crate::cache::{Cache, Entry};
 use crate::conversion::{Conversion, Metadata};
+use crate::decompress::FileStamp;
 use crate::digest_file;
-use crate::error::{DataError, OutError};
+use crate::error::{DataError, MapWriteError};
 use crate::formats::csv::Preparation;
 use crate::holdout::Holdout;
 use crate::spec::DataSpec;
 use crate::table::Facts;
-use crate::unpack::FileStamp;
 
 /// The last bytes of every sample file. Change them if the layout changes.
 const MAGIC: &[u8; 8] = b"muster 1";
@@ -52,7 +52,7 @@ impl Samples {
     /// # Errors
     /// Returns an error that names the file, and the location of any invalid row or token.
     pub fn open(spec: &DataSpec) -> Result<Self, DataError> {
-        Self::open_in(&Cache::of_user(), spec)
+        Self::open_in(&Cache::for_user(), spec)
     }
 
     /// Like [`Samples::open`], but uses the given cache.
@@ -65,16 +65,19 @@ impl Samples {
             folder: cache.folder().to_owned(),
             source,
         };
-        let name = name_of(spec);
-        let entry = cache.get(&name, cache_error, |file| write(spec, file, &cache_error))?;
+        let name = cache_entry_name(spec);
+        let entry = cache.get(&name, cache_error, |file| {
+            write_samples(spec, file, &cache_error)
+        })?;
         let metadata = |entry: &Entry| read_metadata(entry, spec);
         let (entry, metadata) = match metadata(&entry) {
             Some(metadata) => (entry, metadata),
             // Rebuild an entry that is corrupt, for example after a disk failure.
             None => {
                 cache.remove(&name);
-                let entry =
-                    cache.get(&name, cache_error, |file| write(spec, file, &cache_error))?;
+                let entry = cache.get(&name, cache_error, |file| {
+                    write_samples(spec, file, &cache_error)
+                })?;
                 let metadata = metadata(&entry).ok_or_else(|| {
                     cache_error(io::Error::other(
                         "the cache entry is corrupt immediately after being written",
@@ -86,11 +89,11 @@ impl Samples {
         let num_features = num_features(&spec.shape);
         let num_rows = if spec.format.is_tokens() {
             // Every token in a window needs a successor as its target.
-            metadata.number.saturating_sub(1) / num_features.max(1) as u64
+            metadata.count.saturating_sub(1) / num_features.max(1) as u64
         } else {
-            metadata.number
+            metadata.count
         };
-        let split = Split::of(cache, num_rows, spec.holdout).map_err(cache_error)?;
+        let split = Split::open(cache, num_rows, spec.holdout).map_err(cache_error)?;
         Ok(Self {
             entry: Arc::new(entry),
             metadata: Arc::new(metadata),
@@ -115,26 +118,26 @@ impl Samples {
     /// Returns a table's class names and the means and standard deviations of its features.
     #[must_use]
     pub fn facts(&self) -> &Facts {
-        &self.metadata.facts
+        &self.metadata.stats
     }
 
     /// Returns the preprocessing that converted the table's rows to these samples.
     #[must_use]
     pub fn preparation(&self) -> Option<&Preparation> {
-        self.metadata.preparation.as_ref()
+        self.metadata.preprocessing.as_ref()
     }
 
     /// Returns the classes that appear in no training row.
     #[must_use]
     pub fn absent_classes(&self) -> &[u32] {
-        &self.metadata.absent
+        &self.metadata.absent_classes
     }
 
     /// Returns the number of tokens, or 0 for a table.
     #[must_use]
     pub fn num_tokens(&self) -> u64 {
         if self.is_tokens {
-            self.metadata.number
+            self.metadata.count
         } else {
             0
         }
@@ -146,39 +149,39 @@ impl Samples {
     /// Panics if the row is out of range or the samples are tokens.
     pub fn read_row(&self, row: u64, features: &mut Vec<f32>, classes: &mut Vec<u32>) {
         assert!(!self.is_tokens, "only tables have rows");
-        let row = &self.values::<f32>()[self.position(row, self.num_features + 1)];
+        let row = &self.values::<f32>()[self.value_range(row, self.num_features + 1)];
         let (class, values) = row.split_last().expect("a row has a class");
         features.extend_from_slice(values);
         classes.push(class.to_bits());
     }
 
-    /// Appends the tokens of a window to `inputs`, and the successor of each to `next`.
+    /// Appends the tokens of a window to `inputs`, and the successor of each to `targets`.
     ///
     /// # Panics
     /// Panics if the window is out of range or the samples are table rows.
-    pub fn read_window(&self, window: u64, inputs: &mut Vec<u32>, next: &mut Vec<u32>) {
+    pub fn read_window(&self, window: u64, inputs: &mut Vec<u32>, targets: &mut Vec<u32>) {
         assert!(self.is_tokens, "only token data has windows");
-        let Range { start, end } = self.position(window, self.num_features);
-        match self.metadata.width {
-            1 => push(self.values::<u8>(), start, end, inputs, next),
-            2 => push(self.values::<u16>(), start, end, inputs, next),
-            _ => push(self.values::<u32>(), start, end, inputs, next),
+        let Range { start, end } = self.value_range(window, self.num_features);
+        match self.metadata.token_bytes {
+            1 => append_window(self.values::<u8>(), start, end, inputs, targets),
+            2 => append_window(self.values::<u16>(), start, end, inputs, targets),
+            _ => append_window(self.values::<u32>(), start, end, inputs, targets),
         }
     }
 
     fn values<T: bytemuck::AnyBitPattern>(&self) -> &[T] {
         let width = if self.is_tokens {
-            self.metadata.width
+            self.metadata.token_bytes
         } else {
             (self.num_features + 1) * 4
         };
-        let bytes = usize::try_from(self.metadata.number)
+        let bytes = usize::try_from(self.metadata.count)
             .unwrap_or(usize::MAX)
             .saturating_mul(width);
         cast(&self.entry.bytes()[..bytes])
     }
 
-    fn position(&self, row: u64, stride: usize) -> Range<usize> {
+    fn value_range(&self, row: u64, stride: usize) -> Range<usize> {
         let start = usize::try_from(row)
             .unwrap_or(usize::MAX)
             .saturating_mul(stride);
@@ -195,20 +198,20 @@ fn cast<T: bytemuck::AnyBitPattern>(bytes: &[u8]) -> &[T] {
     }
 }
 
-fn push<T: Copy + Into<u32>>(
+fn append_window<T: Copy + Into<u32>>(
     tokens: &[T],
     start: usize,
     end: usize,
     inputs: &mut Vec<u32>,
-    next: &mut Vec<u32>,
+    targets: &mut Vec<u32>,
 ) {
     inputs.extend(tokens[start..end].iter().map(|&token| token.into()));
-    next.extend(tokens[start + 1..=end].iter().map(|&token| token.into()));
+    targets.extend(tokens[start + 1..=end].iter().map(|&token| token.into()));
 }
 
 /// Returns the name of the cache entry for the samples. It depends on every setting that affects
 /// them. The shape of token data is not one, because tokens are split into windows when read.
-fn name_of(spec: &DataSpec) -> String {
+fn cache_entry_name(spec: &DataSpec) -> String {
     // Destructure every field, so that a new one cannot be overlooked.
     let DataSpec {
         source: _,
@@ -221,19 +224,19 @@ fn name_of(spec: &DataSpec) -> String {
         reading,
     } = spec;
     let mut hasher = blake3::Hasher::new_derive_key("muster 3: samples of a file");
-    let mut text = |text: &str| {
-        hasher.update(&(text.len() as u64).to_le_bytes());
-        hasher.update(text.as_bytes());
+    let mut hash_text = |hash_text: &str| {
+        hasher.update(&(hash_text.len() as u64).to_le_bytes());
+        hasher.update(hash_text.as_bytes());
     };
-    text(digest);
-    text(format.name);
-    text(reading);
-    text(&num_classes.to_string());
+    hash_text(digest);
+    hash_text(format.name);
+    hash_text(reading);
+    hash_text(&num_classes.to_string());
     if !format.is_tokens() {
-        text(&num_features(shape).to_string());
-        text(&format!("{scale:?}"));
+        hash_text(&num_features(shape).to_string());
+        hash_text(&format!("{scale:?}"));
         // Means and standard deviations depend on the training split.
-        text(&format!("{holdout:?}"));
+        hash_text(&format!("{holdout:?}"));
     }
     format!("samples-{}", &hasher.finalize().to_hex()[..32])
 }
@@ -255,9 +258,13 @@ pub fn check_file(spec: &DataSpec) -> Result<(), DataError> {
 }
 
 /// Writes the samples of a job's data file, followed by their metadata.
-fn write(spec: &DataSpec, file: &File, cache_error: OutError<'_>) -> Result<(), DataError> {
+fn write_samples(
+    spec: &DataSpec,
+    file: &File,
+    cache_error: MapWriteError<'_>,
+) -> Result<(), DataError> {
     let path = &spec.source;
-    let stamp = FileStamp::of(path)?;
+    let stamp = FileStamp::read(path)?;
     check_file(spec)?;
     let conversion = Conversion {
         source: path,
@@ -269,21 +276,21 @@ fn write(spec: &DataSpec, file: &File, cache_error: OutError<'_>) -> Result<(), 
     };
     let metadata = (spec.format.write)(&conversion, file, cache_error)?;
     // The file may have been modified during the conversion.
-    if FileStamp::of(path)? != stamp {
+    if FileStamp::read(path)? != stamp {
         return Err(DataError::unsuitable(
             path,
             "the file changed while it was being read; wait until it is completely written",
         ));
     }
     let json = serde_json::to_vec(&metadata).expect("strings and finite numbers serialize");
-    let mut end = file;
-    let mut finish = || {
-        end.seek(SeekFrom::End(0))?;
-        end.write_all(&json)?;
-        end.write_all(&(json.len() as u64).to_le_bytes())?;
-        end.write_all(MAGIC)
+    let mut trailer = file;
+    let mut write_trailer = || {
+        trailer.seek(SeekFrom::End(0))?;
+        trailer.write_all(&json)?;
+        trailer.write_all(&(json.len() as u64).to_le_bytes())?;
+        trailer.write_all(MAGIC)
     };
-    finish().map_err(cache_error)
+    write_trailer().map_err(cache_error)
 }
 
 /// Reads the metadata at the end of an entry. Returns `None` if the entry is corrupt.
@@ -294,13 +301,13 @@ fn read_metadata(entry: &Entry, spec: &DataSpec) -> Option<Metadata> {
     let start = rest.len().checked_sub(length)?;
     let metadata: Metadata = serde_json::from_slice(&rest[start..]).ok()?;
     let width = if spec.format.is_tokens() {
-        metadata.width
+        metadata.token_bytes
     } else {
         num_features(&spec.shape)
             .saturating_add(1)
             .saturating_mul(4)
     };
-    let bytes = metadata.number.checked_mul(width as u64)?;
+    let bytes = metadata.count.checked_mul(width as u64)?;
     (bytes == start as u64).then_some(metadata)
 }
 
@@ -313,13 +320,13 @@ struct Split {
 }
 
 impl Split {
-    fn of(cache: &Cache, num_rows: u64, holdout: f64) -> io::Result<Self> {
-        let holdout = Holdout::of(num_rows, holdout);
+    fn open(cache: &Cache, num_rows: u64, holdout: f64) -> io::Result<Self> {
+        let holdout = Holdout::new(num_rows, holdout);
         let name = format!("rows-{num_rows}-{}", holdout.num_held_out());
         let write = |file: &File| {
             let mut out = io::BufWriter::with_capacity(1 << 20, file);
             for is_held_out in [false, true] {
-                for row in (0..num_rows).filter(|&row| holdout.holds_out(row) == is_held_out) {
+                for row in (0..num_rows).filter(|&row| holdout.is_held_out(row) == is_held_out) {
                     out.write_all(&row.to_le_bytes())?;
                 }
             }

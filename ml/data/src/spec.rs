@@ -73,7 +73,7 @@ fn format_of(table: &Table) -> Result<&'static Format, TableError> {
 }
 
 /// The keys shared by all formats.
-const COMMON: [Key; 3] = [
+const COMMON_KEYS: [Key; 3] = [
     Key::of("source", Kind::Path, "\"digits.csv.gz\"")
         .decides(Decides::Nothing)
         .about("The path of the data file, relative to the job file."),
@@ -89,7 +89,7 @@ const COMMON: [Key; 3] = [
 /// Returns the schema of the `[data]` section.
 #[must_use]
 pub fn section() -> Section {
-    static ABOUT: LazyLock<String> = LazyLock::new(|| {
+    static FORMAT_HELP: LazyLock<String> = LazyLock::new(|| {
         let formats = FORMATS.map(|format| format!("{:?}: {}", format.name, format.about));
         let compressed = "Files in any format may be compressed with gzip, zstd, bzip2 or zip.";
         format!("{}. {compressed}", formats.join("; "))
@@ -102,9 +102,9 @@ pub fn section() -> Section {
     let format = Key::choice("format", "data format", &[], "\"csv\"").or_example();
     Section {
         name: "data",
-        keys: COMMON.to_vec(),
+        keys: COMMON_KEYS.to_vec(),
         choice: Some(Choice {
-            key: format.later().about(&ABOUT),
+            key: format.later().about(&FORMAT_HELP),
             alternatives: FORMATS.into_iter().map(alternative).collect(),
         }),
     }

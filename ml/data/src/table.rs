@@ -40,7 +40,7 @@ pub(crate) type Statistics = (Vec<f64>, Vec<f64>);
 
 /// Returns the model input for a feature: replaces NaN (missing) with the mean, and standardizes if
 /// there is a deviation.
-pub(crate) fn prepared(feature: f32, mean: f64, deviation: Option<f64>) -> f32 {
+pub(crate) fn preprocess_feature(feature: f32, mean: f64, deviation: Option<f64>) -> f32 {
     let value = if feature.is_nan() {
         mean
     } else {
@@ -51,17 +51,17 @@ pub(crate) fn prepared(feature: f32, mean: f64, deviation: Option<f64>) -> f32 {
 
 /// A file of converted rows, which is read and updated in chunks.
 pub(crate) struct RowFile<'a> {
-    out: &'a File,
+    file: &'a File,
     /// The number of values in a row: its features and its class.
     stride: usize,
     num_rows: u64,
 }
 
 impl<'a> RowFile<'a> {
-    /// Wraps the file `out`, which contains `num_rows` rows.
-    pub(crate) fn new(out: &'a File, num_features: usize, num_rows: u64) -> Self {
+    /// Wraps `file`, which contains `num_rows` rows.
+    pub(crate) fn new(file: &'a File, num_features: usize, num_rows: u64) -> Self {
         Self {
-            out,
+            file,
             stride: num_features + 1,
             num_rows,
         }
@@ -74,9 +74,9 @@ impl<'a> RowFile<'a> {
         num_classes: u32,
     ) -> io::Result<Vec<u32>> {
         let mut is_present = vec![false; num_classes as usize];
-        self.for_each(false, |row, _, class| {
+        self.for_each_row(false, |row, _, class| {
             if let Some(is_present) = is_present.get_mut(class as usize) {
-                *is_present |= !holdout.holds_out(row);
+                *is_present |= !holdout.is_held_out(row);
             }
         })?;
         let classes = (0..num_classes).zip(is_present);
@@ -84,12 +84,17 @@ impl<'a> RowFile<'a> {
         Ok(absent.map(|(class, _)| class).collect())
     }
 
-    /// Computes the means of the training rows, and their standard deviations if `scales` is set.
-    pub(crate) fn statistics(&self, holdout: &Holdout, scales: bool) -> io::Result<Statistics> {
+    /// Computes the means of the training rows, and their standard deviations if `standardize` is
+    /// set.
+    pub(crate) fn statistics(
+        &self,
+        holdout: &Holdout,
+        standardize: bool,
+    ) -> io::Result<Statistics> {
         let num_features = self.stride.saturating_sub(1);
         let (mut sums, mut counts) = (vec![0.0; num_features], vec![0_u64; num_features]);
-        self.for_each(false, |row, features, _| {
-            if !holdout.holds_out(row) {
+        self.for_each_row(false, |row, features, _| {
+            if !holdout.is_held_out(row) {
                 for ((feature, sum), count) in features.iter().zip(&mut sums).zip(&mut counts) {
                     if !feature.is_nan() {
                         *sum += f64::from(*feature);
@@ -101,9 +106,9 @@ impl<'a> RowFile<'a> {
         let mean = |(sum, count): (&f64, &u64)| sum / (*count).max(1) as f64;
         let means: Vec<f64> = sums.iter().zip(&counts).map(mean).collect();
         let mut squares = vec![0.0; num_features];
-        if scales {
-            self.for_each(false, |row, features, _| {
-                if !holdout.holds_out(row) {
+        if standardize {
+            self.for_each_row(false, |row, features, _| {
+                if !holdout.is_held_out(row) {
                     for ((feature, mean), square) in features.iter().zip(&means).zip(&mut squares) {
                         // Missing values become the mean, and so add nothing to the deviation.
                         if !feature.is_nan() {
@@ -118,46 +123,50 @@ impl<'a> RowFile<'a> {
         let deviation = |square: &f64| (square / num_training as f64).sqrt();
         // A constant feature standardizes to 0.
         let or_one = |deviation: f64| if deviation > 0.0 { deviation } else { 1.0 };
-        let deviations = squares.iter().filter(|_| scales).map(deviation).map(or_one);
+        let deviations = squares
+            .iter()
+            .filter(|_| standardize)
+            .map(deviation)
+            .map(or_one);
         Ok((means, deviations.collect()))
     }
 
     /// Replaces missing features with the mean, and standardizes those that have a deviation.
     pub(crate) fn fill_and_scale(&self, (means, deviations): &Statistics) -> io::Result<()> {
-        self.for_each(true, |_, features, _| {
-            for (at, (feature, mean)) in features.iter_mut().zip(means).enumerate() {
-                *feature = prepared(*feature, *mean, deviations.get(at).copied());
+        self.for_each_row(true, |_, features, _| {
+            for (index, (feature, mean)) in features.iter_mut().zip(means).enumerate() {
+                *feature = preprocess_feature(*feature, *mean, deviations.get(index).copied());
             }
         })
     }
 
     /// Calls `visit` with the index, features and class of each row. Writes the features back if
-    /// `changes` is set.
-    fn for_each(
+    /// `write_back` is set.
+    fn for_each_row(
         &self,
-        changes: bool,
+        write_back: bool,
         mut visit: impl FnMut(u64, &mut [f32], u32),
     ) -> io::Result<()> {
         let row_bytes = self.stride * size_of::<f32>();
-        let rows_at_once = ((1 << 20) / row_bytes.max(1)).max(1);
-        let mut buffer = vec![0_f32; rows_at_once * self.stride];
+        let rows_per_chunk = ((1 << 20) / row_bytes.max(1)).max(1);
+        let mut buffer = vec![0_f32; rows_per_chunk * self.stride];
         let mut row = 0;
         while row < self.num_rows {
             let rows = usize::try_from(self.num_rows - row)
                 .unwrap_or(usize::MAX)
-                .min(rows_at_once);
-            let part = &mut buffer[..rows * self.stride];
-            let position = row * row_bytes as u64;
-            self.out
-                .read_exact_at(bytemuck::cast_slice_mut(part), position)?;
-            for (values, number) in part.chunks_exact_mut(self.stride).zip(row..) {
+                .min(rows_per_chunk);
+            let chunk = &mut buffer[..rows * self.stride];
+            let offset = row * row_bytes as u64;
+            self.file
+                .read_exact_at(bytemuck::cast_slice_mut(chunk), offset)?;
+            for (values, row_index) in chunk.chunks_exact_mut(self.stride).zip(row..) {
                 if let Some((class, features)) = values.split_last_mut() {
-                    visit(number, features, class.to_bits());
+                    visit(row_index, features, class.to_bits());
                 }
             }
-            if changes {
-                self.out
-                    .write_all_at(bytemuck::cast_slice(part), position)?;
+            if write_back {
+                self.file
+                    .write_all_at(bytemuck::cast_slice(chunk), offset)?;
             }
             row += rows as u64;
         }

@@ -5,7 +5,7 @@ use crate::look::{Found, find};
 
 /// Inspects a temporary file with the given name and contents. Strips the folder from error
 /// messages.
-pub(crate) fn find_in(name: &str, bytes: &[u8], hints: &DataHints) -> Result<Found, String> {
+pub(crate) fn inspect_bytes(name: &str, bytes: &[u8], hints: &DataHints) -> Result<Found, String> {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join(name);
     std::fs::write(&path, bytes).expect("writable");

@@ -8,7 +8,7 @@ use muster_trainer::{Device, Learner};
 
 use crate::families::{family_of, section};
 use crate::family::{Computing, SampleShape};
-use crate::jobs::check_known;
+use crate::jobs::check_keys_are_known;
 use crate::limits;
 
 /// Builds the learner that `recipe` describes.
@@ -17,13 +17,13 @@ use crate::limits;
 /// Returns an error that names the job key if the model is incompatible with the sample shape. Also
 /// returns an error if this build has no backend for `device`.
 pub fn build(recipe: &Recipe, device: Device) -> Result<Box<dyn Learner>, LearnerError> {
-    check_known(&recipe.table)?;
-    let on = Computing {
+    check_keys_are_known(&recipe.table)?;
+    let compute = Computing {
         device: tensors(device)?,
         precision: recipe.train.precision,
         recompute: recipe.train.recompute,
     };
-    let learner = build_model(&recipe.table, &SampleShape::of(recipe), &on)?;
+    let learner = build_model(&recipe.table, &SampleShape::of(recipe), &compute)?;
     crate::start::with_fine_tuning(learner, recipe)
 }
 
@@ -36,14 +36,14 @@ pub fn build(recipe: &Recipe, device: Device) -> Result<Box<dyn Learner>, Learne
 pub fn build_model(
     options: &Table,
     samples: &SampleShape,
-    on: &Computing,
+    compute: &Computing,
 ) -> Result<Box<dyn Learner>, LearnerError> {
     let mut options = options.clone();
     section().complete(&mut options);
     let family = family_of(&options)?;
     limits::check_samples(samples)?;
     limits::check(family.size(&options, samples)?, 1)?;
-    family.build(&options, samples, on)
+    family.build(&options, samples, compute)
 }
 
 /// Returns the tensor backend for `device`.

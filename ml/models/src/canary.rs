@@ -12,13 +12,13 @@ use muster_tensor::{Convolution, Device, Tape, Tensor, Var};
 #[must_use]
 pub fn canary() -> [u8; 32] {
     let mut canary = Canary {
-        numbers: Numbers(0x4d75_7374_6572_0001),
+        rng: Lcg(0x4d75_7374_6572_0001),
         hasher: blake3::Hasher::new(),
     };
-    canary.products();
-    canary.convolutions();
-    canary.functions();
-    canary.norm();
+    canary.hash_matmuls();
+    canary.hash_convolutions();
+    canary.hash_elementwise();
+    canary.hash_layer_norm();
     *canary.hasher.finalize().as_bytes()
 }
 
@@ -29,34 +29,34 @@ pub fn canary_hex() -> String {
 }
 
 struct Canary {
-    numbers: Numbers,
+    rng: Lcg,
     hasher: blake3::Hasher,
 }
 
 impl Canary {
     /// Hashes three matrix products: one whose inner dimension exceeds gemm's block size of 512, a
     /// tall one and a wide one.
-    fn products(&mut self) {
+    fn hash_matmuls(&mut self) {
         for [rows, inner, columns] in [[9, 1100, 37], [130, 70, 5], [3, 33, 260]] {
             let tape = Tape::default();
-            let a = tape.parameter(self.values([rows, inner]));
-            let b = tape.parameter(self.values([inner, columns]));
-            let bias = tape.parameter(self.values([columns]));
+            let a = tape.parameter(self.random_tensor([rows, inner]));
+            let b = tape.parameter(self.random_tensor([inner, columns]));
+            let bias = tape.parameter(self.random_tensor([columns]));
             let mut gradients = self.backward(a.clone().linear(b.clone(), Some(bias.clone())));
-            self.absorb(gradients.take(&a));
-            self.absorb(gradients.take(&b));
-            self.absorb(gradients.take(&bias));
+            self.hash_tensor(gradients.take(&a));
+            self.hash_tensor(gradients.take(&b));
+            self.hash_tensor(gradients.take(&bias));
         }
     }
 
     /// Hashes a single-channel and a multi-channel convolution, which take different code paths,
     /// each followed by pooling.
-    fn convolutions(&mut self) {
+    fn hash_convolutions(&mut self) {
         for channels in [1, 12] {
             let tape = Tape::default();
-            let images = tape.parameter(self.values([3, channels, 10, 10]));
-            let kernels = tape.parameter(self.values([20, channels, 3, 3]));
-            let bias = tape.parameter(self.values([20]));
+            let images = tape.parameter(self.random_tensor([3, channels, 10, 10]));
+            let kernels = tape.parameter(self.random_tensor([20, channels, 3, 3]));
+            let bias = tape.parameter(self.random_tensor([20]));
             let geometry = Convolution {
                 stride: 1,
                 padding: 1,
@@ -66,53 +66,53 @@ impl Canary {
                 .conv2d(kernels.clone(), Some(bias.clone()), geometry);
             let maps = maps.relu().max_pool().reshape([3, 20 * 25]);
             let mut gradients = self.backward(maps);
-            self.absorb(gradients.take(&images));
-            self.absorb(gradients.take(&kernels));
-            self.absorb(gradients.take(&bias));
+            self.hash_tensor(gradients.take(&images));
+            self.hash_tensor(gradients.take(&kernels));
+            self.hash_tensor(gradients.take(&bias));
         }
     }
 
     /// Hashes exponentials and the other functions that come from the C library.
-    fn functions(&mut self) {
-        let recorded: [fn(Var<2>) -> Var<2>; 3] = [Var::log_softmax, Var::sigmoid, Var::tanh];
-        for function in recorded {
+    fn hash_elementwise(&mut self) {
+        let differentiable: [fn(Var<2>) -> Var<2>; 3] = [Var::log_softmax, Var::sigmoid, Var::tanh];
+        for function in differentiable {
             let tape = Tape::default();
-            let x = tape.parameter(self.values([7, 43]).mul_scalar(4.0));
+            let x = tape.parameter(self.random_tensor([7, 43]).mul_scalar(4.0));
             let mut gradients = self.backward(function(x.clone()));
-            self.absorb(gradients.take(&x));
+            self.hash_tensor(gradients.take(&x));
         }
         let functions: [fn(Tensor<2>) -> Tensor<2>; 3] =
             [Tensor::softmax, Tensor::exp, |x| (x.clone() * x).log()];
         for function in functions {
-            let x = self.values([7, 43]).mul_scalar(4.0);
-            self.absorb(Some(function(x)));
+            let x = self.random_tensor([7, 43]).mul_scalar(4.0);
+            self.hash_tensor(Some(function(x)));
         }
     }
 
     /// Hashes a layer norm built from primitive operations.
-    fn norm(&mut self) {
-        let x = self.values([6, 75]);
-        let centred = x.clone() - x.mean_dim(1);
-        let variance = (centred.clone() * centred.clone()).mean_dim(1);
-        self.absorb(Some(centred / variance.add_scalar(1e-5).sqrt()));
+    fn hash_layer_norm(&mut self) {
+        let x = self.random_tensor([6, 75]);
+        let centered = x.clone() - x.mean_dim(1);
+        let variance = (centered.clone() * centered.clone()).mean_dim(1);
+        self.hash_tensor(Some(centered / variance.add_scalar(1e-5).sqrt()));
     }
 
     /// Returns a tensor of deterministic values in `[-1, 1)`.
-    fn values<const D: usize>(&mut self, shape: [usize; D]) -> Tensor<D> {
-        let values = self.numbers.take(shape.iter().product());
+    fn random_tensor<const D: usize>(&mut self, shape: [usize; D]) -> Tensor<D> {
+        let values = self.rng.next_values(shape.iter().product());
         Tensor::new(values, shape, &Device::Host)
     }
 
     /// Hashes `result`, then runs the backward pass with a different gradient for each element.
     fn backward(&mut self, result: Var<2>) -> muster_tensor::Gradients {
-        self.absorb(Some(result.value()));
-        let gradient = self.values(result.dims());
+        self.hash_tensor(Some(result.value()));
+        let gradient = self.random_tensor(result.dims());
         result.backward(gradient)
     }
 
     /// Adds a tensor's values to the hash. Panics on `None`, because every canary parameter has a
     /// gradient.
-    fn absorb<const D: usize>(&mut self, tensor: Option<Tensor<D>>) {
+    fn hash_tensor<const D: usize>(&mut self, tensor: Option<Tensor<D>>) {
         let values = tensor
             .expect("invariant: every canary parameter has a gradient")
             .into_vec()
@@ -125,10 +125,10 @@ impl Canary {
 
 /// Pseudorandom numbers that are identical on every machine: the upper bits of a linear
 /// congruential generator (Knuth's MMIX constants), scaled by a power of two.
-struct Numbers(u64);
+struct Lcg(u64);
 
-impl Numbers {
-    fn take(&mut self, count: usize) -> Vec<f32> {
+impl Lcg {
+    fn next_values(&mut self, count: usize) -> Vec<f32> {
         let mut next = || {
             self.0 = self
                 .0
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn generated_numbers_are_in_range_and_vary() {
-        let numbers = Numbers(1).take(1000);
+        let numbers = Lcg(1).next_values(1000);
         assert!(numbers.iter().all(|number| (-1.0..1.0).contains(number)));
         assert!(numbers.windows(2).all(|pair| pair[0] != pair[1]));
     }

@@ -31,18 +31,18 @@ impl ClassifierLearner {
         network: Network,
         options: &Table,
         samples: &SampleShape,
-        on: &Computing,
+        compute: &Computing,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         Ok(Box::new(Self {
             network,
-            device: on.device.clone(),
+            device: compute.device.clone(),
             sample_shape: samples.shape.clone(),
             num_classes: samples.num_classes,
             dropout: options.optional("model.dropout")?.unwrap_or_default(),
         }))
     }
 
-    fn check(&self, batch: &Batch) -> Result<(), LearnerError> {
+    fn validate_batch(&self, batch: &Batch) -> Result<(), LearnerError> {
         if batch.shape != self.sample_shape {
             return Err(LearnerError(format!(
                 "the samples have shape {:?}; the model expects {:?}",
@@ -54,11 +54,11 @@ impl ClassifierLearner {
                 "the samples are tokens; the model expects features".to_owned(),
             ));
         }
-        let (found, samples) = (batch.inputs.len(), batch.labels.len());
+        let (num_values, samples) = (batch.inputs.len(), batch.labels.len());
         let expected = self.num_features().checked_mul(samples);
-        if expected != Some(found) {
+        if expected != Some(num_values) {
             return Err(LearnerError(format!(
-                "the batch has {found} feature values for {samples} samples of shape {:?}; \
+                "the batch has {num_values} feature values for {samples} samples of shape {:?}; \
                  expected {} per sample",
                 self.sample_shape,
                 self.num_features()
@@ -80,14 +80,14 @@ impl ClassifierLearner {
         self.sample_shape.iter().product()
     }
 
-    fn samples(&self, batch: &Batch) -> Tensor<2> {
+    fn features_tensor(&self, batch: &Batch) -> Tensor<2> {
         let shape = [batch.labels.len(), self.num_features()];
         Tensor::new(batch.inputs.features().to_vec(), shape, &self.device)
     }
 
     /// Returns the gradient of the mean cross-entropy of `n` samples with respect to their
     /// log-probabilities: `-1/n` at each sample's label, and 0 elsewhere.
-    fn targets(&self, labels: &[u32]) -> Tensor<2> {
+    fn loss_gradient(&self, labels: &[u32]) -> Tensor<2> {
         let mut targets = vec![0.0; labels.len() * self.num_classes];
         for (row, &label) in targets.chunks_exact_mut(self.num_classes).zip(labels) {
             row[label as usize] = (-1.0 / labels.len() as f64) as f32;
@@ -96,14 +96,14 @@ impl ClassifierLearner {
     }
 
     /// Sums the loss and the number of correct predictions on the host, in f64 and in sample order.
-    fn metrics(&self, measured: Measured, labels: &[u32]) -> Result<Metrics, LearnerError> {
-        let Measured {
+    fn metrics(&self, outputs: Scores, labels: &[u32]) -> Result<Metrics, LearnerError> {
+        let Scores {
             logits,
             log_probabilities,
-        } = measured;
-        let (read, _) = read_at_once(vec![logits, log_probabilities], Vec::new())?;
+        } = outputs;
+        let (values, _) = read_at_once(vec![logits, log_probabilities], Vec::new())?;
         let [logits, log_probabilities] =
-            <[_; 2]>::try_from(read).expect("invariant: one result per requested tensor");
+            <[_; 2]>::try_from(values).expect("invariant: one result per requested tensor");
         let scores = logits.chunks_exact(self.num_classes);
         let rows = scores.zip(log_probabilities.chunks_exact(self.num_classes));
         let (mut loss, mut correct) = (0.0, 0.0);
@@ -118,14 +118,14 @@ impl ClassifierLearner {
         })
     }
 
-    /// Returns the input to a run of sections: the previous section's activations if given,
+    /// Returns the input to a range of sections: the previous section's activations if given,
     /// otherwise the samples.
     fn input(&self, batch: &Batch, input: Option<Tensor<2>>) -> Result<Tensor<2>, LearnerError> {
-        self.check(batch)?;
+        self.validate_batch(batch)?;
         if batch.labels.is_empty() {
             return Err(LearnerError::no_samples());
         }
-        Ok(input.unwrap_or_else(|| self.samples(batch)))
+        Ok(input.unwrap_or_else(|| self.features_tensor(batch)))
     }
 
     fn dropout<'a>(&self, shard: Shard<'a>) -> Dropout<'a> {
@@ -135,30 +135,31 @@ impl ClassifierLearner {
         }
     }
 
-    /// Records the forward pass through `run` on the autodiff tape, then runs the backward pass.
-    /// `end` maps the activations to the final output and its gradient.
+    /// Records the forward pass through `range` on the autodiff tape, then runs the backward pass.
+    /// `finish_forward` maps the activations to the final output and its gradient.
     ///
     /// Nothing may return an error between the two passes, because a device frees recorded
     /// operations only in a backward pass.
-    fn record<R>(
+    fn forward_backward<R>(
         &self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
         shard: Shard<'_>,
         input: Tensor<2>,
         on_gradient: GradientHook<'_>,
-        end: impl FnOnce(Var<2>) -> (Var<2>, Tensor<2>, R),
+        finish_forward: impl FnOnce(Var<2>) -> (Var<2>, Tensor<2>, R),
     ) -> (Gradients, R) {
         let (layout, sections) = (self.network.layout(), self.network.sections());
-        let pass = Pass::to_train(parameters, self.dropout(shard));
-        let mut pass = pass.recorded(layout, &sections[run.clone()]);
-        let is_first = run.start == 0;
+        let pass = Pass::for_training(parameters, self.dropout(shard));
+        let mut pass = pass.with_gradients(layout, &sections[range.clone()]);
+        let is_first = range.start == 0;
         let input = if is_first {
             input.into()
         } else {
             pass.tape.parameter(input)
         };
-        let (result, gradient, found) = end(self.network.forward(run, input.clone(), &mut pass));
+        let (result, gradient, extra) =
+            finish_forward(self.network.forward(range, input.clone(), &mut pass));
         for (entry, values) in pass.buffers() {
             on_gradient(*entry, values);
         }
@@ -171,18 +172,18 @@ impl ClassifierLearner {
             },
             entries: pass.contributions(&mut gradients),
         };
-        (gradients, found)
+        (gradients, extra)
     }
 }
 
 /// The forward-pass outputs needed to compute metrics, each `[samples, classes]`.
-struct Measured {
+struct Scores {
     logits: Tensor<2>,
     log_probabilities: Tensor<2>,
 }
 
-impl Measured {
-    fn of(logits: &Var<2>, log_probabilities: &Var<2>) -> Self {
+impl Scores {
+    fn new(logits: &Var<2>, log_probabilities: &Var<2>) -> Self {
         Self {
             logits: logits.value(),
             log_probabilities: log_probabilities.value(),
@@ -190,22 +191,28 @@ impl Measured {
     }
 }
 
-/// A run of sections whose forward pass was not recorded, so the backward pass recomputes it
+/// A range of sections whose forward pass was not recorded, so the backward pass recomputes it
 /// (activation checkpointing). Otherwise a device would hold the recorded operations of many shards
 /// at once.
-struct RecomputedRun<'a> {
+struct RecomputedSections<'a> {
     learner: &'a ClassifierLearner,
-    run: Range<usize>,
+    range: Range<usize>,
     shard: Shard<'a>,
     input: Tensor<2>,
 }
 
-impl Kept for RecomputedRun<'_> {
+impl Kept for RecomputedSections<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
-        let end = |activations| (activations, gradient, ());
-        let (learner, run) = (self.learner, self.run);
-        let (gradients, ()) =
-            learner.record(run, parameters, self.shard, self.input, &mut |_, _| {}, end);
+        let finish_forward = |activations| (activations, gradient, ());
+        let (learner, range) = (self.learner, self.range);
+        let (gradients, ()) = learner.forward_backward(
+            range,
+            parameters,
+            self.shard,
+            self.input,
+            &mut |_, _| {},
+            finish_forward,
+        );
         gradients
     }
 }
@@ -220,7 +227,7 @@ impl Chain for ClassifierLearner {
     }
 
     fn activations(&self, section: usize, num_samples: usize) -> Activations {
-        let recorded = num_samples * self.network.num_recorded(section);
+        let recorded = num_samples * self.network.num_activations(section);
         Activations {
             kept: 0,
             recorded,
@@ -234,24 +241,24 @@ impl Chain for ClassifierLearner {
     }
 
     fn first_values(&self, entry: &Entry, seed: u64, out: &mut [f32]) {
-        self.network.first_values(entry, seed, out);
+        self.network.initialize(entry, seed, out);
     }
 
     fn forward<'a>(
         &'a self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
     ) -> Result<(Tensor<2>, Box<dyn Kept + 'a>), LearnerError> {
         let input = self.input(shard.batch, input)?;
-        let mut pass = Pass::to_train(parameters, self.dropout(shard));
+        let mut pass = Pass::for_training(parameters, self.dropout(shard));
         let activations = self
             .network
-            .forward(run.clone(), input.clone().into(), &mut pass);
-        let recomputed = RecomputedRun {
+            .forward(range.clone(), input.clone().into(), &mut pass);
+        let recomputed = RecomputedSections {
             learner: self,
-            run,
+            range,
             shard,
             input,
         };
@@ -268,26 +275,26 @@ impl Chain for ClassifierLearner {
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
         let labels = &shard.batch.labels;
         let input = self.input(shard.batch, input)?;
-        let run = first..self.network.sections().len();
-        let (gradients, measured) =
-            self.record(run, parameters, shard, input, on_gradient, |logits| {
+        let range = first..self.network.sections().len();
+        let (gradients, outputs) =
+            self.forward_backward(range, parameters, shard, input, on_gradient, |logits| {
                 let log_probabilities = logits.clone().log_softmax();
-                let measured = Measured::of(&logits, &log_probabilities);
-                (log_probabilities, self.targets(labels), measured)
+                let outputs = Scores::new(&logits, &log_probabilities);
+                (log_probabilities, self.loss_gradient(labels), outputs)
             });
-        Ok((gradients, Box::new(|| self.metrics(measured, labels))))
+        Ok((gradients, Box::new(|| self.metrics(outputs, labels))))
     }
 
     fn infer(
         &self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
         batch: &Batch,
         input: Option<Tensor<2>>,
     ) -> Result<Tensor<2>, LearnerError> {
         let input = self.input(batch, input)?.into();
-        let mut pass = Pass::to_evaluate(parameters);
-        Ok(self.network.forward(run, input, &mut pass).value())
+        let mut pass = Pass::for_evaluation(parameters);
+        Ok(self.network.forward(range, input, &mut pass).value())
     }
 
     fn measure(
@@ -298,13 +305,13 @@ impl Chain for ClassifierLearner {
         input: Option<Tensor<2>>,
     ) -> Result<Metrics, LearnerError> {
         if batch.labels.is_empty() {
-            self.check(batch)?;
+            self.validate_batch(batch)?;
             return Ok(Metrics::none());
         }
-        let run = first..self.network.sections().len();
-        let logits = Var::from(self.infer(run, parameters, batch, input)?);
+        let range = first..self.network.sections().len();
+        let logits = Var::from(self.infer(range, parameters, batch, input)?);
         let log_probabilities = logits.clone().log_softmax();
-        self.metrics(Measured::of(&logits, &log_probabilities), &batch.labels)
+        self.metrics(Scores::new(&logits, &log_probabilities), &batch.labels)
     }
 }
 

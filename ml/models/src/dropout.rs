@@ -45,9 +45,9 @@ impl Dropout<'_> {
         match *self {
             #[cfg(feature = "cube")]
             Dropout::On { rng, rate } if rate > 0.0 && *device != Device::Host => {
-                let keep = (1.0 - rate) as f32;
+                let keep_prob = (1.0 - rate) as f32;
                 let len = shape.iter().product();
-                let mask = muster_trainer::device::mask(&rng.site(site), keep, len, device);
+                let mask = muster_trainer::device::mask(&rng.site(site), keep_prob, len, device);
                 Some(mask.reshape(shape))
             }
             Dropout::On { rng, rate } if rate > 0.0 => {

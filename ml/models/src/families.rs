@@ -86,9 +86,9 @@ pub fn options(family: &str, settings: &[&str]) -> Result<Table, Error> {
     };
     let family = format!("family={family}");
     let settings = std::iter::once(family.as_str()).chain(settings.iter().copied());
-    let set: Result<Vec<_>, _> = settings
+    let overrides: Result<Vec<_>, _> = settings
         .map(|setting| Override::parse(&format!("model.{setting}")))
         .collect();
-    let draft = JobDraft::parse(&schema, "", "the model", "model", &set?)?;
+    let draft = JobDraft::parse(&schema, "", "the model", "model", &overrides?)?;
     draft.resolve(&schema, std::path::Path::new("/")).finish()
 }

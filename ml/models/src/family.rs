@@ -64,7 +64,7 @@ pub trait Family: fmt::Debug + Sync {
         &self,
         options: &Table,
         samples: &SampleShape,
-        on: &Computing,
+        compute: &Computing,
     ) -> Result<Box<dyn Learner>, LearnerError>;
 }
 
@@ -133,7 +133,7 @@ impl SampleShape {
     pub(crate) fn image(&self, family: &str) -> Result<[usize; 3], ConfigError> {
         self.shape.as_slice().try_into().map_err(|_| {
             let shape = &self.shape;
-            let side = if family == "cnn" {
+            let example = if family == "cnn" {
                 "[1, 8, 8]"
             } else {
                 "[3, 32, 32]"
@@ -142,7 +142,7 @@ impl SampleShape {
                 "data.shape",
                 format!(
                     "shape = {shape:?} is not an image shape; a {family:?} expects \
-                     [channels, height, width], e.g. shape = {side}"
+                     [channels, height, width], e.g. shape = {example}"
                 ),
             )
         })
@@ -160,7 +160,7 @@ pub struct Size {
 
 impl Size {
     /// Returns the size of a model with no layers, which counts only the input.
-    pub(crate) fn of(samples: &SampleShape) -> Self {
+    pub(crate) fn new(samples: &SampleShape) -> Self {
         Self {
             num_parameters: 0,
             widest: samples.num_features() as u64,
@@ -168,7 +168,7 @@ impl Size {
     }
 
     /// Adds a layer with `num_parameters` parameters and `num_values` outputs per sample.
-    pub(crate) fn and(self, num_parameters: u64, num_values: u64) -> Self {
+    pub(crate) fn with_layer(self, num_parameters: u64, num_values: u64) -> Self {
         Self {
             num_parameters: self.num_parameters.saturating_add(num_parameters),
             widest: self.widest.max(num_values),
@@ -176,9 +176,9 @@ impl Size {
     }
 
     /// Adds a linear layer with a bias.
-    pub(crate) fn and_linear(self, inputs: u64, outputs: u64) -> Self {
+    pub(crate) fn with_linear(self, inputs: u64, outputs: u64) -> Self {
         let weights = inputs.saturating_mul(outputs);
-        self.and(weights.saturating_add(outputs), outputs)
+        self.with_layer(weights.saturating_add(outputs), outputs)
     }
 }
 

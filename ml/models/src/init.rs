@@ -23,10 +23,10 @@ pub(crate) fn resnet(layout: &Layout, entry: &Entry, seed: u64, values: &mut [f3
     match entry.shape[..] {
         [outputs, _, height, width] => {
             let fan_out = outputs * height * width;
-            let deviation = (2.0 / fan_out as f64).sqrt() as f32;
+            let std_dev = (2.0 / fan_out as f64).sqrt() as f32;
             ParamRng::new(seed, &entry.name).normal(values);
             for value in values {
-                *value *= deviation;
+                *value *= std_dev;
             }
         }
         [_] if entry.group == Group::Buffer => {

@@ -18,9 +18,9 @@ use crate::limits;
 pub fn schema() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         let [data, train, optimizer, schedule] = recipe::sections();
-        let work = [top(), families::section(), data, train, optimizer, schedule];
+        let workload_sections = [top(), families::section(), data, train, optimizer, schedule];
         Schema {
-            sections: work.into_iter().chain(sections()).collect(),
+            sections: workload_sections.into_iter().chain(sections()).collect(),
         }
     });
     &SCHEMA
@@ -28,28 +28,29 @@ pub fn schema() -> &'static Schema {
 
 /// Parses and validates a submission.
 ///
-/// `known` is the existing job with the same name, if any. If the data file and data settings are
+/// `existing` is the stored job with the same name, if any. If the data file and data settings are
 /// unchanged, that job's `data.reading` is reused, because a newer build may infer more from the
 /// same file.
 ///
 /// # Errors
 /// Returns an error if the job file cannot be parsed, or in the same cases as [`check`].
-pub fn resolve_job(submission: &Submission, known: Option<&JobSpec>) -> Result<JobSpec, Error> {
+pub fn resolve_job(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpec, Error> {
     let draft = JobDraft::parse(schema(), &submission.draft, "the submitted job", "", &[])?;
     let (base_dir, digest) = (&submission.base_dir, &submission.data_digest);
-    let mut spec = check_reading(&draft, base_dir, digest, None)?;
-    if let Some(known) = known.map(|known| &known.work.table)
-        && let Some(reading) = known.get("data.reading")
+    let mut spec = check_with_reading(&draft, base_dir, digest, None)?;
+    if let Some(existing) = existing.map(|existing| &existing.work.table)
+        && let Some(reading) = existing.get("data.reading")
         && spec.work.table.get("data.reading") != Some(reading)
     {
-        let as_known = check_reading(&draft, base_dir, digest, Some(reading))?;
-        let new = &as_known.work.table;
-        let changes = known.changed(new);
+        let reused_spec = check_with_reading(&draft, base_dir, digest, Some(reading))?;
+        let new_table = &reused_spec.work.table;
+        let changes = existing.changed(new_table);
         let is_same_data = !changes.iter().any(|change| change.key.starts_with("data."));
         if is_same_data
-            && muster_trainer::data::hint_values(known) == muster_trainer::data::hint_values(new)
+            && muster_trainer::data::hint_values(existing)
+                == muster_trainer::data::hint_values(new_table)
         {
-            spec = as_known;
+            spec = reused_spec;
         }
     }
     spec.owner.clone_from(&submission.owner);
@@ -61,8 +62,8 @@ pub fn resolve_job(submission: &Submission, known: Option<&JobSpec>) -> Result<J
 /// # Errors
 /// Returns the same errors as [`resolve_job`].
 #[deprecated(note = "renamed to `resolve_job`")]
-pub fn understand(submission: &Submission, known: Option<&JobSpec>) -> Result<JobSpec, Error> {
-    resolve_job(submission, known)
+pub fn understand(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpec, Error> {
+    resolve_job(submission, existing)
 }
 
 /// Validates a parsed job file and resolves it into a spec.
@@ -75,10 +76,10 @@ pub fn understand(submission: &Submission, known: Option<&JobSpec>) -> Result<Jo
 /// Returns an error if a key is missing, out of range, unknown, in the wrong section or in conflict
 /// with another key. The error has one line per problem, with its location.
 pub fn check(draft: &JobDraft, base_dir: &Path, data_digest: &str) -> Result<JobSpec, Error> {
-    check_reading(draft, base_dir, data_digest, None)
+    check_with_reading(draft, base_dir, data_digest, None)
 }
 
-fn check_reading(
+fn check_with_reading(
     draft: &JobDraft,
     base_dir: &Path,
     data_digest: &str,
@@ -122,8 +123,8 @@ fn check_reading(
         resolved.refuse("train.audit_every", message);
     }
     if resolved.is_valid()
-        && let Err(error) =
-            size(&recipe).and_then(|size| limits::check(size, recipe.train.samples_per_shard()))
+        && let Err(error) = model_size(&recipe)
+            .and_then(|size| limits::check(size, recipe.train.samples_per_shard()))
     {
         resolved.refuse(error.key, error.message);
     }
@@ -137,9 +138,11 @@ fn check_reading(
 
 /// Rejects a stored job that has an unknown key that affects the results. Such a job was submitted
 /// through a newer build.
-pub(crate) fn check_known(table: &Table) -> Result<(), TableError> {
-    let decides = |decides| matches!(decides, Decides::State | Decides::Steps);
-    let mut relevant = table.iter().filter(|(_, entry)| decides(entry.decides));
+pub(crate) fn check_keys_are_known(table: &Table) -> Result<(), TableError> {
+    let affects_results = |effect| matches!(effect, Decides::State | Decides::Steps);
+    let mut relevant = table
+        .iter()
+        .filter(|(_, entry)| affects_results(entry.decides));
     let unknown = relevant.find(|(key, _)| *key != "data.digest" && !schema().has(key));
     match unknown {
         Some((key, _)) => Err(table.unknown(key, "no such key")),
@@ -176,31 +179,31 @@ fn check_compute_settings(family: &dyn Family, recipe: &Recipe, resolved: &mut R
     if family.has_precisions() {
         return;
     }
-    let others = families::FAMILIES.iter();
-    let others = others.filter(|family| family.has_precisions());
-    let others: Vec<_> = others
+    let supporting_families = families::FAMILIES.iter();
+    let supporting_families = supporting_families.filter(|family| family.has_precisions());
+    let supporting_families: Vec<_> = supporting_families
         .map(|family| format!("{:?}", family.name()))
         .collect();
-    let (name, others) = (family.name(), others.join(" and "));
-    let mut refuse = |key: &str, default: &str| {
+    let (name, supporting_families) = (family.name(), supporting_families.join(" and "));
+    let mut reject = |key: &str, default: &str| {
         let value = resolved
             .table
             .get(&format!("train.{key}"))
             .unwrap_or_default();
         let message = format!("{key} = {value:?} is not supported by family {name:?}");
-        let expected = format!("only {others} supports it: set {key} = {default:?}");
+        let expected = format!("only {supporting_families} supports it: set {key} = {default:?}");
         resolved.refuse(&format!("train.{key}"), format!("{message}; {expected}"));
     };
     if recipe.train.precision != Precision::F32 {
-        refuse("precision", "f32");
+        reject("precision", "f32");
     }
     if recipe.train.recompute != Recompute::None {
-        refuse("recompute", "none");
+        reject("recompute", "none");
     }
 }
 
 /// Computes the size of the job's model.
-fn size(recipe: &Recipe) -> Result<Size, ConfigError> {
+fn model_size(recipe: &Recipe) -> Result<Size, ConfigError> {
     let samples = SampleShape::of(recipe);
     limits::check_samples(&samples)?;
     family_of(&recipe.table)?.size(&recipe.table, &samples)
@@ -228,20 +231,20 @@ impl SampleShape {
 #[must_use]
 pub fn rank_bytes(spec: &JobSpec) -> u64 {
     /// Fixed overhead of the executable, its threads and their allocations.
-    const PROGRAM: u64 = 56 << 20;
+    const BASE_BYTES: u64 = 56 << 20;
     /// The number of parameter-sized vectors: the parameters, a shard's gradient (per layer and
     /// flattened), local and received partial sums, and copies for a checkpoint and for standbys.
     const NUM_VECTORS: u64 = 13;
     let Ok(recipe) = Recipe::of(spec) else {
-        return PROGRAM;
+        return BASE_BYTES;
     };
     // Counted twice, because a checkpoint copies the optimizer state.
     let num_optimizer_vectors = 2 * recipe.optimizer.rule.vectors().len() as u64;
     let num_vectors =
         NUM_VECTORS + num_optimizer_vectors + 2 * u64::from(recipe.train.selection.is_some());
-    let num_parameters = size(&recipe).map_or(0, |size| size.num_parameters);
+    let num_parameters = model_size(&recipe).map_or(0, |size| size.num_parameters);
     let vectors = num_parameters.saturating_mul(4 * num_vectors);
-    vectors.saturating_add(PROGRAM)
+    vectors.saturating_add(BASE_BYTES)
 }
 
 #[cfg(test)]

@@ -19,10 +19,10 @@ use crate::init;
 pub(crate) struct Network {
     layout: Layout,
     sections: Vec<Section>,
-    passes: Vec<(Shape, Box<Forward>)>,
+    forward_fns: Vec<(Shape, Box<Forward>)>,
     /// For each section, the approximate number of values that autodiff records per sample.
-    recorded: Vec<usize>,
-    first_values: FirstValues,
+    activation_counts: Vec<usize>,
+    initializer: Initializer,
 }
 
 /// Channels, height and width.
@@ -32,7 +32,7 @@ pub(crate) type Shape = [usize; 3];
 type Forward = dyn Fn(Var<4>, &mut Pass<'_>) -> Var<4> + Send + Sync;
 
 /// Initializes a layout entry from a seed and the entry's name.
-type FirstValues = fn(&Layout, &Entry, u64, &mut [f32]);
+type Initializer = fn(&Layout, &Entry, u64, &mut [f32]);
 
 impl fmt::Debug for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -46,59 +46,59 @@ impl Network {
         Self {
             layout: Layout::default(),
             sections: Vec::new(),
-            passes: Vec::new(),
-            recorded: Vec::new(),
-            first_values: init::kaiming_uniform,
+            forward_fns: Vec::new(),
+            activation_counts: Vec::new(),
+            initializer: init::kaiming_uniform,
         }
     }
 
     /// Creates an empty network with a custom initializer instead of PyTorch's default.
-    pub(crate) fn with_first_values(first_values: FirstValues) -> Self {
+    pub(crate) fn with_initializer(initializer: Initializer) -> Self {
         Self {
-            first_values,
+            initializer,
             ..Self::new()
         }
     }
 
-    /// Appends a section whose input has shape `inputs`. `make` adds the section's layers to the
-    /// layout and returns their forward pass.
+    /// Appends a section whose input has shape `inputs`. `add_layers` adds the section's layers to
+    /// the layout and returns their forward pass.
     pub(crate) fn section<F>(
         &mut self,
         name: &str,
         inputs: Shape,
-        make: impl FnOnce(&mut Layout) -> F,
+        add_layers: impl FnOnce(&mut Layout) -> F,
     ) where
         F: Fn(Var<4>, &mut Pass<'_>) -> Var<4> + Send + Sync + 'static,
     {
         let first = self.layout.entries().len();
-        let forward = make(&mut self.layout);
+        let forward = add_layers(&mut self.layout);
         let is_first = self.sections.is_empty();
         self.sections.push(Section {
             name: name.to_owned(),
             entries: (first..self.layout.entries().len()).collect(),
             num_inputs: if is_first { 0 } else { inputs.iter().product() },
         });
-        self.passes.push((inputs, Box::new(forward)));
-        self.recorded.push(inputs.iter().product());
+        self.forward_fns.push((inputs, Box::new(forward)));
+        self.activation_counts.push(inputs.iter().product());
     }
 
     /// Declares that the most recently added section produces about `num_values` activations per
     /// sample. Used for memory planning.
     pub(crate) fn makes(&mut self, num_values: usize) {
-        if let Some(recorded) = self.recorded.last_mut() {
-            *recorded += num_values;
+        if let Some(count) = self.activation_counts.last_mut() {
+            *count += num_values;
         }
     }
 
-    pub(crate) fn num_recorded(&self, section: usize) -> usize {
-        self.recorded[section]
+    pub(crate) fn num_activations(&self, section: usize) -> usize {
+        self.activation_counts[section]
     }
 
     /// Appends the final section, a linear layer that outputs the class scores.
     pub(crate) fn output(&mut self, name: &str, inputs: usize, classes: usize) {
         self.section(name, [inputs, 1, 1], |layout| {
             let layer = Linear::new(layout, name, inputs, classes);
-            move |activations, pass| pixels_of(layer.forward(rows_of(activations), pass))
+            move |activations, pass| unflatten(layer.forward(flatten(activations), pass))
         });
         self.makes(4 * classes);
     }
@@ -111,30 +111,30 @@ impl Network {
         &self.sections
     }
 
-    pub(crate) fn first_values(&self, entry: &Entry, seed: u64, out: &mut [f32]) {
-        (self.first_values)(&self.layout, entry, seed, out);
+    pub(crate) fn initialize(&self, entry: &Entry, seed: u64, out: &mut [f32]) {
+        (self.initializer)(&self.layout, entry, seed, out);
     }
 
-    /// Runs the sections in `run` and returns their output as `[samples, values]`.
-    pub(crate) fn forward(&self, run: Range<usize>, rows: Var<2>, pass: &mut Pass<'_>) -> Var<2> {
+    /// Runs the sections in `range` and returns their output as `[samples, values]`.
+    pub(crate) fn forward(&self, range: Range<usize>, rows: Var<2>, pass: &mut Pass<'_>) -> Var<2> {
         let [num_samples, _] = rows.dims();
-        let [channels, height, width] = self.passes[run.start].0;
+        let [channels, height, width] = self.forward_fns[range.start].0;
         let mut activations = rows.reshape([num_samples, channels, height, width]);
-        for (_, forward) in &self.passes[run] {
+        for (_, forward) in &self.forward_fns[range] {
             activations = forward(activations, pass);
         }
-        rows_of(activations)
+        flatten(activations)
     }
 }
 
 /// Flattens activations to one row per sample.
-pub(crate) fn rows_of(activations: Var<4>) -> Var<2> {
+pub(crate) fn flatten(activations: Var<4>) -> Var<2> {
     let [num_samples, channels, height, width] = activations.dims();
     activations.reshape([num_samples, channels * height * width])
 }
 
 /// Reshapes each sample's row to a 1x1 image with one channel per value.
-pub(crate) fn pixels_of(rows: Var<2>) -> Var<4> {
+pub(crate) fn unflatten(rows: Var<2>) -> Var<4> {
     let [num_samples, values] = rows.dims();
     rows.reshape([num_samples, values, 1, 1])
 }
@@ -142,7 +142,7 @@ pub(crate) fn pixels_of(rows: Var<2>) -> Var<4> {
 /// A handle to a layout entry with `D` dimensions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Parameter<const D: usize> {
-    number: usize,
+    index: usize,
     shape: [usize; D],
 }
 
@@ -150,26 +150,26 @@ impl<const D: usize> Parameter<D> {
     /// Appends a parameter to the layout. One-dimensional parameters are exempt from weight decay.
     fn new(layout: &mut Layout, name: String, shape: [usize; D]) -> Self {
         let group = if D > 1 { Group::Weight } else { Group::Bias };
-        Self::of_group(layout, name, shape, group)
+        Self::with_group(layout, name, shape, group)
     }
 
-    fn of_group(layout: &mut Layout, name: String, shape: [usize; D], group: Group) -> Self {
-        let number = layout.entries().len();
+    fn with_group(layout: &mut Layout, name: String, shape: [usize; D], group: Group) -> Self {
+        let index = layout.entries().len();
         layout.push(name, shape, group);
-        Self { number, shape }
+        Self { index, shape }
     }
 
-    fn of(self, pass: &Pass<'_>) -> Var<D> {
-        pass.values(self.number).reshape(self.shape)
+    fn get(self, pass: &Pass<'_>) -> Var<D> {
+        pass.values(self.index).reshape(self.shape)
     }
 }
 
-/// The state of one forward pass through a run of sections.
+/// The state of one forward pass through a range of sections.
 pub(crate) struct Pass<'a> {
     parameters: &'a Parameters,
     /// The parameters that need gradients, keyed by layout index. Each is added to the tape on
     /// first use.
-    recorded: Vec<(usize, OnceCell<Var<1>>)>,
+    tracked: Vec<(usize, OnceCell<Var<1>>)>,
     pub(crate) tape: Tape,
     pub(crate) dropout: Dropout<'a>,
     /// Updated buffer values, keyed by layout index. `None` during evaluation.
@@ -177,11 +177,11 @@ pub(crate) struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    /// Creates a training pass that records no gradients until [`Self::recorded`] is called.
-    pub(crate) fn to_train(parameters: &'a Parameters, dropout: Dropout<'a>) -> Self {
+    /// Creates a training pass that records no gradients until [`Self::with_gradients`] is called.
+    pub(crate) fn for_training(parameters: &'a Parameters, dropout: Dropout<'a>) -> Self {
         Self {
             parameters,
-            recorded: Vec::new(),
+            tracked: Vec::new(),
             tape: Tape::default(),
             dropout,
             buffers: Some(Vec::new()),
@@ -189,29 +189,29 @@ impl<'a> Pass<'a> {
     }
 
     /// Creates an evaluation pass, without dropout or buffer updates.
-    pub(crate) fn to_evaluate(parameters: &'a Parameters) -> Self {
+    pub(crate) fn for_evaluation(parameters: &'a Parameters) -> Self {
         Self {
             buffers: None,
-            ..Self::to_train(parameters, Dropout::Off)
+            ..Self::for_training(parameters, Dropout::Off)
         }
     }
 
     /// Enables gradient recording for the parameters of `sections`.
-    pub(crate) fn recorded(mut self, layout: &Layout, sections: &[Section]) -> Self {
-        let numbers = sections.iter().flat_map(|section| &section.entries);
-        let wanted = numbers.filter(|&&number| layout.entries()[number].group != Group::Buffer);
-        self.recorded = wanted.map(|&number| (number, OnceCell::new())).collect();
+    pub(crate) fn with_gradients(mut self, layout: &Layout, sections: &[Section]) -> Self {
+        let indices = sections.iter().flat_map(|section| &section.entries);
+        let trainable = indices.filter(|&&index| layout.entries()[index].group != Group::Buffer);
+        self.tracked = trainable.map(|&index| (index, OnceCell::new())).collect();
         self
     }
 
     fn values(&self, entry: usize) -> Var<1> {
-        let recorded = self
-            .recorded
-            .binary_search_by_key(&entry, |(number, _)| *number);
-        match recorded {
-            Ok(place) => {
+        let tracked = self
+            .tracked
+            .binary_search_by_key(&entry, |(index, _)| *index);
+        match tracked {
+            Ok(slot) => {
                 let record = || self.tape.named(entry, self.parameters.get(entry));
-                self.recorded[place].1.get_or_init(record).clone()
+                self.tracked[slot].1.get_or_init(record).clone()
             }
             Err(_) => self.parameters.get(entry).into(),
         }
@@ -224,13 +224,13 @@ impl<'a> Pass<'a> {
 
     /// Returns the parameter gradients and updated buffer values, keyed by layout index.
     pub(crate) fn contributions(self, gradients: &mut Gradients) -> Vec<(usize, Contribution)> {
-        let of_parameters = self.recorded.into_iter();
-        let of_parameters = of_parameters
-            .filter_map(|(number, values)| Some((number, gradients.take(values.get()?)?)));
-        let of_buffers = self.buffers.into_iter().flatten();
-        of_parameters
-            .chain(of_buffers)
-            .map(|(number, values)| (number, Contribution::Values(values)))
+        let parameter_gradients = self.tracked.into_iter();
+        let parameter_gradients = parameter_gradients
+            .filter_map(|(index, values)| Some((index, gradients.take(values.get()?)?)));
+        let buffer_values = self.buffers.into_iter().flatten();
+        parameter_gradients
+            .chain(buffer_values)
+            .map(|(index, values)| (index, Contribution::Values(values)))
             .collect()
     }
 }
@@ -265,8 +265,8 @@ impl Linear {
     }
 
     pub(crate) fn forward(&self, samples: Var<2>, pass: &Pass<'_>) -> Var<2> {
-        let bias = self.bias.map(|bias| bias.of(pass));
-        samples.linear(self.weight.of(pass), bias)
+        let bias = self.bias.map(|bias| bias.get(pass));
+        samples.linear(self.weight.get(pass), bias)
     }
 }
 
@@ -309,8 +309,8 @@ impl Conv {
     }
 
     pub(crate) fn forward(&self, images: Var<4>, pass: &Pass<'_>) -> Var<4> {
-        let bias = self.bias.map(|bias| bias.of(pass));
-        images.conv2d(self.weight.of(pass), bias, self.geometry)
+        let bias = self.bias.map(|bias| bias.get(pass));
+        images.conv2d(self.weight.get(pass), bias, self.geometry)
     }
 }
 
@@ -331,7 +331,7 @@ pub(crate) struct BatchNorm {
 impl BatchNorm {
     pub(crate) fn new(layout: &mut Layout, name: &str, channels: usize) -> Self {
         let mut vector = |part: &str, group| {
-            Parameter::of_group(layout, format!("{name}.{part}"), [channels], group)
+            Parameter::with_group(layout, format!("{name}.{part}"), [channels], group)
         };
         Self {
             parameters: ["weight", "bias"].map(|part| vector(part, Group::Bias)),
@@ -340,8 +340,8 @@ impl BatchNorm {
     }
 
     pub(crate) fn forward(&self, images: Var<4>, pass: &mut Pass<'_>) -> Var<4> {
-        let parameters = self.parameters.map(|parameter| parameter.of(pass));
-        let running = self.running.map(|buffer| buffer.of(pass));
+        let parameters = self.parameters.map(|parameter| parameter.get(pass));
+        let running = self.running.map(|buffer| buffer.get(pass));
         let Some(buffers) = &mut pass.buffers else {
             return images.norm_by(running, parameters);
         };
@@ -351,10 +351,10 @@ impl BatchNorm {
         // unbiased one. A single value has no unbiased variance, so its correction factor is 1.
         let count = samples * height * width;
         let unbiased = count as f64 / (count.max(2) - 1) as f64;
-        let found = [mean, variance.mul_scalar(unbiased)];
-        for ((buffer, old), new) in self.running.iter().zip(running).zip(found) {
-            let kept = old.value().mul_scalar(1.0 - MOMENTUM);
-            buffers.push((buffer.number, kept + new.mul_scalar(MOMENTUM)));
+        let batch_stats = [mean, variance.mul_scalar(unbiased)];
+        for ((buffer, old), new) in self.running.iter().zip(running).zip(batch_stats) {
+            let decayed = old.value().mul_scalar(1.0 - MOMENTUM);
+            buffers.push((buffer.index, decayed + new.mul_scalar(MOMENTUM)));
         }
         normed
     }

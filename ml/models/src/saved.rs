@@ -11,7 +11,7 @@ use muster_trainer::{Entry, Layout};
 use crate::family::{Family, InPytorch};
 
 /// Name prefixes added by `DistributedDataParallel`, `torch.compile` and language model wrappers.
-const WRAPPERS: [&str; 3] = ["module", "_orig_mod", "transformer"];
+const WRAPPER_PREFIXES: [&str; 3] = ["module", "_orig_mod", "transformer"];
 
 /// The tensors of a model file, keyed by the name of the matching layout entry.
 #[derive(Debug)]
@@ -41,28 +41,28 @@ impl Matched {
         Self::new(saved, family, layout, &[], &[])
     }
 
-    /// Like [`Self::whole`], but skips all `optional` entries if any of them is missing or has the
-    /// wrong shape. `renamed` holds `(old, new)` name pairs for the file's layers.
+    /// Matches the layout, but skips all `optional` entries if any of them is missing or has the
+    /// wrong shape. `renames` holds `(old, new)` name pairs for the file's layers.
     pub(crate) fn new(
         saved: &SavedModel,
         family: &dyn Family,
         layout: &Layout,
-        renamed: &[(String, String)],
+        renames: &[(String, String)],
         optional: &[String],
     ) -> Result<Self, SavedError> {
         let mut tensors: BTreeMap<_, _> = saved
             .tensors
             .iter()
-            .map(|(name, tensor)| (rename(name, renamed), tensor.clone()))
+            .map(|(name, tensor)| (apply_renames(name, renames), tensor.clone()))
             .collect();
         let layer_exists = |pair: &(String, String)| {
             saved.tensors.keys().any(|name| {
-                strip_layer_prefix(&rename(name, &[]), &pair.0)
+                strip_layer_prefix(&apply_renames(name, &[]), &pair.0)
                     .or(strip_layer_prefix(name, &pair.0))
                     .is_some()
             })
         };
-        if !renamed.iter().all(layer_exists) || tensors.len() < saved.tensors.len() {
+        if !renames.iter().all(layer_exists) || tensors.len() < saved.tensors.len() {
             let names: Vec<String> = saved.tensors.keys().cloned().collect();
             return Err(saved.fault(format!(
                 "model.rename refers to a layer that does not exist, or maps two layers to \
@@ -70,7 +70,7 @@ impl Matched {
                 quoted_list(&names)
             )));
         }
-        let wanted = layout.entries().iter().map(|entry| match saved.is_pytorch {
+        let expected = layout.entries().iter().map(|entry| match saved.is_pytorch {
             true => (entry, family.in_pytorch(entry)),
             false => (
                 entry,
@@ -81,29 +81,29 @@ impl Matched {
                 },
             ),
         });
-        let wanted: Vec<_> = wanted.collect();
+        let expected: Vec<_> = expected.collect();
         // The published GPT-2 weights are `[inputs, outputs]` like Muster's, so they must not be
         // transposed. Detect this from the non-square matrices.
-        let non_square = wanted.iter().filter(|(entry, stored_as)| {
+        let non_square = expected.iter().filter(|(entry, stored_as)| {
             stored_as.is_transposed && entry.shape[0] != entry.shape[1]
         });
         let shapes_match: Vec<bool> = non_square
             .map(|(entry, stored_as)| {
                 tensors
                     .get(&stored_as.name)
-                    .is_some_and(|one| one.shape == entry.shape)
+                    .is_some_and(|tensor| tensor.shape == entry.shape)
             })
             .collect();
         let is_muster_order = shapes_match.len() > 2 && !shapes_match.contains(&false);
-        let (mut sources, mut absent) = (BTreeMap::new(), Vec::new());
-        for (entry, stored_as) in wanted {
+        let (mut sources, mut missing) = (BTreeMap::new(), Vec::new());
+        for (entry, stored_as) in expected {
             let is_transposed = stored_as.is_transposed && !is_muster_order;
             let shape = shape_of(entry, is_transposed);
             match tensors.remove(&stored_as.name) {
                 Some(tensor) if tensor.shape == shape => {
                     let summand = stored_as.summand.and_then(|name| tensors.remove(name));
                     if let Some(name) = stored_as.summand
-                        && summand.as_ref().is_none_or(|one| one.shape != shape)
+                        && summand.as_ref().is_none_or(|tensor| tensor.shape != shape)
                     {
                         return Err(saved.fault(format!(
                             "{} needs a matching {name} of shape {shape:?}; save the complete \
@@ -128,15 +128,15 @@ impl Matched {
                         stored_as.name, tensor.shape
                     )));
                 }
-                None => absent.push(stored_as.name),
+                None => missing.push(stored_as.name),
             }
         }
         let mut matched = Self {
             sources,
             unused: tensors.into_keys().collect(),
         };
-        if !absent.is_empty() {
-            let advice = match &matched.unused[..] {
+        if !missing.is_empty() {
+            let hint = match &matched.unused[..] {
                 [] => "use the same model options as the saved model".to_owned(),
                 unused => format!(
                     "the file has {}: use model.rename to rename layers, e.g. [\"0=fc1\"]",
@@ -144,22 +144,22 @@ impl Matched {
                 ),
             };
             return Err(saved.fault(format!(
-                "missing {} for model family {:?}; {advice}",
-                quoted_list(&absent),
+                "missing {} for model family {:?}; {hint}",
+                quoted_list(&missing),
                 family.name()
             )));
         }
-        if !matched.has(optional) {
-            matched.leave_out(optional);
+        if !matched.contains_all(optional) {
+            matched.remove(optional);
         }
         Ok(matched)
     }
 
-    pub(crate) fn has(&self, entries: &[String]) -> bool {
+    pub(crate) fn contains_all(&self, entries: &[String]) -> bool {
         entries.iter().all(|name| self.sources.contains_key(name))
     }
 
-    pub(crate) fn leave_out(&mut self, entries: &[String]) {
+    pub(crate) fn remove(&mut self, entries: &[String]) {
         self.sources.retain(|name, _| !entries.contains(name));
     }
 
@@ -179,7 +179,7 @@ impl Matched {
             *value += other;
         }
         Some(if *is_transposed {
-            transposed(values, &tensor.shape)
+            transpose(values, &tensor.shape)
         } else {
             values
         })
@@ -195,13 +195,14 @@ pub fn for_pytorch(family: &dyn Family, entry: &Entry, values: Vec<f32>) -> Vec<
         summand,
     } = family.in_pytorch(entry);
     let values = if is_transposed {
-        transposed(values, &entry.shape)
+        transpose(values, &entry.shape)
     } else {
         values
     };
     let zeros = summand.map(|name| (name.to_owned(), vec![0.0; entry.len()]));
-    let all = [(name, values)].into_iter().chain(zeros);
-    all.map(|(name, values)| Named::new(name, shape_of(entry, is_transposed), values.into()))
+    let tensors = [(name, values)].into_iter().chain(zeros);
+    tensors
+        .map(|(name, values)| Named::new(name, shape_of(entry, is_transposed), values.into()))
         .collect()
 }
 
@@ -212,19 +213,19 @@ pub(crate) fn strip_layer_prefix<'a>(name: &'a str, layer: &str) -> Option<&'a s
         .filter(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
-fn rename(name: &str, renamed: &[(String, String)]) -> String {
-    let bare = name
+fn apply_renames(name: &str, renames: &[(String, String)]) -> String {
+    let unwrapped = name
         .split('.')
-        .skip_while(|part| WRAPPERS.contains(part))
+        .skip_while(|part| WRAPPER_PREFIXES.contains(part))
         .collect::<Vec<_>>()
         .join(".");
     let new = |(old, new): &(String, String)| {
         Some(format!(
             "{new}{}",
-            strip_layer_prefix(&bare, old).or_else(|| strip_layer_prefix(name, old))?
+            strip_layer_prefix(&unwrapped, old).or_else(|| strip_layer_prefix(name, old))?
         ))
     };
-    renamed.iter().find_map(new).unwrap_or(bare)
+    renames.iter().find_map(new).unwrap_or(unwrapped)
 }
 
 fn shape_of(entry: &Entry, is_transposed: bool) -> Vec<usize> {
@@ -234,7 +235,7 @@ fn shape_of(entry: &Entry, is_transposed: bool) -> Vec<usize> {
     }
 }
 
-fn transposed(values: Vec<f32>, shape: &[usize]) -> Vec<f32> {
+fn transpose(values: Vec<f32>, shape: &[usize]) -> Vec<f32> {
     let matrix = Tensor::new(values, [shape[0], shape[1]], &Device::Host);
     matrix
         .transpose()

@@ -46,8 +46,8 @@ pub struct KernelCheck {
 #[cfg(feature = "cube")]
 #[must_use]
 pub fn check_kernels(device: &Device, num_elements: usize) -> Vec<KernelCheck> {
-    let checked = catch_panic(|| Ok(muster_trainer::device::check::check(device, num_elements)));
-    match checked {
+    let result = catch_panic(|| Ok(muster_trainer::device::check::check(device, num_elements)));
+    match result {
         Ok(kernels) => kernels
             .into_iter()
             .map(|kernel| KernelCheck {
@@ -74,15 +74,16 @@ pub fn check_kernels(_device: &Device, _num_elements: usize) -> Vec<KernelCheck>
 /// An operation on a batch of samples and two parameter vectors.
 enum Operation {
     /// An autodiff operation, whose gradients are also compared.
-    Recorded(fn(Var<4>, [Var<1>; 2]) -> Var<2>),
-    Plain(fn(Tensor<4>, [Tensor<1>; 2]) -> Tensor<2>),
+    Differentiable(fn(Var<4>, [Var<1>; 2]) -> Var<2>),
+    /// An operation without autodiff, for which only the output is compared.
+    ForwardOnly(fn(Tensor<4>, [Tensor<1>; 2]) -> Tensor<2>),
 }
 
 /// An operation and its input sizes. The name also seeds the inputs.
-struct Trial {
+struct TestCase {
     name: &'static str,
-    samples: [usize; 4],
-    parameters: [usize; 2],
+    input_shape: [usize; 4],
+    parameter_lens: [usize; 2],
     tolerance: f64,
     operation: Operation,
 }
@@ -90,73 +91,73 @@ struct Trial {
 /// The tolerance for f32. It covers summing hundreds of values in a different order, with a
 /// rounding error of 6e-8 per operation, and GPU square roots and exponentials, which are accurate
 /// to a few units in the last place.
-const F32: f64 = 2e-5;
+const F32_TOLERANCE: f64 = 2e-5;
 
 /// The tolerance for bf16, whose eight bits of precision give an error of 4e-3 per rounding.
-const BF16: f64 = 2e-2;
+const BF16_TOLERANCE: f64 = 2e-2;
 
 /// Compares every operation on `device` with the host. Takes a few seconds, mostly to compile
 /// kernels.
 #[must_use]
 pub fn smoke(device: &Device) -> Vec<Checked> {
     let host = Device::Host;
-    let mut all: Vec<Checked> = trials()
+    let mut results: Vec<Checked> = test_cases()
         .iter()
-        .map(|trial| Checked {
-            name: trial.name,
-            difference: compare(trial, &host, device),
-            tolerance: trial.tolerance,
+        .map(|case| Checked {
+            name: case.name,
+            difference: compare(case, &host, device),
+            tolerance: case.tolerance,
         })
         .collect();
-    all.push(Checked {
+    results.push(Checked {
         name: "embedding lookup",
-        difference: rows(device),
+        difference: compare_embedding_lookup(device),
         tolerance: 0.0,
     });
-    all.push(Checked {
+    results.push(Checked {
         name: "bf16 matmul, 128x96x64",
-        difference: bf16_product(&host, device),
-        tolerance: BF16,
+        difference: compare_bf16_matmul(&host, device),
+        tolerance: BF16_TOLERANCE,
     });
     if *device != host {
-        all.extend(families::check(device));
+        results.extend(families::check(device));
     }
-    all
+    results
 }
 
-fn compare(trial: &Trial, host: &Device, device: &Device) -> Result<f64, String> {
-    let expected = run(trial, host)?;
-    let found = run(trial, device)?;
-    difference(&expected, &found)
+fn compare(case: &TestCase, host: &Device, device: &Device) -> Result<f64, String> {
+    let expected = run_case(case, host)?;
+    let actual = run_case(case, device)?;
+    relative_error(&expected, &actual)
 }
 
 /// Runs an operation and returns its output followed by its gradients.
-fn run(trial: &Trial, device: &Device) -> Result<Vec<f32>, String> {
+fn run_case(case: &TestCase, device: &Device) -> Result<Vec<f32>, String> {
     catch_panic(|| {
-        let samples = numbers(trial.name, trial.samples.iter().product());
-        let samples = Tensor::new(samples, trial.samples, device);
-        let parameters = trial.parameters.map(|len| {
-            let values = numbers(&format!("{} {len}", trial.name), len);
+        let samples = random_values(case.name, case.input_shape.iter().product());
+        let samples = Tensor::new(samples, case.input_shape, device);
+        let parameters = case.parameter_lens.map(|len| {
+            let values = random_values(&format!("{} {len}", case.name), len);
             Tensor::new(values, [len], device)
         });
-        let operation = match trial.operation {
-            Operation::Plain(operation) => return read(operation(samples, parameters)),
-            Operation::Recorded(operation) => operation,
+        let operation = match case.operation {
+            Operation::ForwardOnly(operation) => return to_host(operation(samples, parameters)),
+            Operation::Differentiable(operation) => operation,
         };
         let tape = Tape::default();
         let samples = tape.parameter(samples);
         let parameters = parameters.map(|values| tape.parameter(values));
         let result = operation(samples.clone(), parameters.clone());
-        let mut values = read(result.value())?;
-        let weights = numbers("weights", values.len());
-        let weights = Tensor::new(weights, result.dims(), device);
-        let mut gradients = result.backward(weights);
+        let mut values = to_host(result.value())?;
+        let grad_output = random_values("weights", values.len());
+        let grad_output = Tensor::new(grad_output, result.dims(), device);
+        let mut gradients = result.backward(grad_output);
         if let Some(gradient) = gradients.take(&samples) {
-            values.extend(read(gradient)?);
+            values.extend(to_host(gradient)?);
         }
         for parameter in parameters {
             if let Some(gradient) = gradients.take(&parameter) {
-                values.extend(read(gradient)?);
+                values.extend(to_host(gradient)?);
             }
         }
         Ok(values)
@@ -172,88 +173,92 @@ fn catch_panic<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> 
     })
 }
 
-fn read<const D: usize>(tensor: Tensor<D>) -> Result<Vec<f32>, String> {
+fn to_host<const D: usize>(tensor: Tensor<D>) -> Result<Vec<f32>, String> {
     tensor.into_vec().map_err(|error| error.to_string())
 }
 
-fn numbers(name: &str, len: usize) -> Vec<f32> {
+/// Returns normally distributed values, seeded by `name`.
+fn random_values(name: &str, len: usize) -> Vec<f32> {
     let mut values = vec![0.0; len];
     ParamRng::new(5, name).normal(&mut values);
     values
 }
 
-fn difference(expected: &[f32], found: &[f32]) -> Result<f64, String> {
-    if expected.len() != found.len() {
-        let (expected, found) = (expected.len(), found.len());
-        return Err(format!("{found} values; the host has {expected}"));
+/// Returns the largest absolute difference, divided by the largest expected magnitude.
+fn relative_error(expected: &[f32], actual: &[f32]) -> Result<f64, String> {
+    if expected.len() != actual.len() {
+        let (expected, actual) = (expected.len(), actual.len());
+        return Err(format!("{actual} values; the host has {expected}"));
     }
-    let mut largest = 0.0_f64;
-    let mut scale = f64::MIN_POSITIVE;
-    for (at, (&expected, &found)) in expected.iter().zip(found).enumerate() {
-        if !found.is_finite() {
-            return Err(format!("value {at} is {found}; the host has {expected}"));
+    let mut max_error = 0.0_f64;
+    let mut max_magnitude = f64::MIN_POSITIVE;
+    for (index, (&expected, &actual)) in expected.iter().zip(actual).enumerate() {
+        if !actual.is_finite() {
+            return Err(format!(
+                "value {index} is {actual}; the host has {expected}"
+            ));
         }
-        scale = scale.max(f64::from(expected).abs());
-        largest = largest.max((f64::from(expected) - f64::from(found)).abs());
+        max_magnitude = max_magnitude.max(f64::from(expected).abs());
+        max_error = max_error.max((f64::from(expected) - f64::from(actual)).abs());
     }
-    Ok(largest / scale)
+    Ok(max_error / max_magnitude)
 }
 
-fn rows(device: &Device) -> Result<f64, String> {
+fn compare_embedding_lookup(device: &Device) -> Result<f64, String> {
     catch_panic(|| {
-        let table = numbers("table", 300 * 17);
-        let places: Vec<u32> = (0..64).map(|i| i * 37 % 300).collect();
-        let expected: Vec<f32> = places
+        let table = random_values("table", 300 * 17);
+        let row_ids: Vec<u32> = (0..64).map(|i| i * 37 % 300).collect();
+        let expected: Vec<f32> = row_ids
             .iter()
             .flat_map(|&row| table[row as usize * 17..][..17].iter().copied())
             .collect();
         let table = Tensor::new(table, [300, 17], device);
-        let places = Indices::new(places, device);
-        difference(&expected, &read(table.take_rows(&places))?)
+        let row_ids = Indices::new(row_ids, device);
+        relative_error(&expected, &to_host(table.take_rows(&row_ids))?)
     })
 }
 
-fn bf16_product(host: &Device, device: &Device) -> Result<f64, String> {
-    let factors = |device: &Device| {
-        let factor = |name, shape: [usize; 2]| {
-            Tensor::new(numbers(name, shape[0] * shape[1]), shape, device)
+fn compare_bf16_matmul(host: &Device, device: &Device) -> Result<f64, String> {
+    let operands = |device: &Device| {
+        let operand = |name, shape: [usize; 2]| {
+            Tensor::new(random_values(name, shape[0] * shape[1]), shape, device)
         };
-        [factor("left", [128, 96]), factor("right", [96, 64])]
+        [operand("left", [128, 96]), operand("right", [96, 64])]
     };
     let expected = catch_panic(|| {
-        let [left, right] = factors(host);
-        read(left.matmul(right))
+        let [left, right] = operands(host);
+        to_host(left.matmul(right))
     })?;
-    let found = catch_panic(|| {
-        let [left, right] = factors(device).map(Tensor::into_bf16);
-        read(left.matmul(right).into_f32())
+    let actual = catch_panic(|| {
+        let [left, right] = operands(device).map(Tensor::into_bf16);
+        to_host(left.matmul(right).into_f32())
     })?;
-    difference(&expected, &found)
+    relative_error(&expected, &actual)
 }
 
 /// Flattens each sample to one row.
-fn flat(x: Var<4>) -> Var<2> {
+fn flatten_var(x: Var<4>) -> Var<2> {
     let [samples, channels, height, width] = x.dims();
     x.reshape([samples, channels * height * width])
 }
 
-fn rows_of(x: Tensor<4>) -> Tensor<2> {
+fn flatten_tensor(x: Tensor<4>) -> Tensor<2> {
     let [samples, channels, height, width] = x.dims();
     x.reshape([samples, channels * height * width])
 }
 
-fn to_linear(x: Var<4>, [weight, bias]: [Var<1>; 2]) -> Var<2> {
-    let x = flat(x);
+fn linear(x: Var<4>, [weight, bias]: [Var<1>; 2]) -> Var<2> {
+    let x = flatten_var(x);
     let shape = [x.dims()[1], bias.dims()[0]];
     x.linear(weight.reshape(shape), Some(bias))
 }
 
-fn to_product(x: Tensor<4>, [other, _]: [Tensor<1>; 2]) -> Tensor<2> {
+fn batched_matmul(x: Tensor<4>, [other, _]: [Tensor<1>; 2]) -> Tensor<2> {
     let other = other.reshape(x.dims());
-    rows_of(x.matmul(other.transpose()))
+    flatten_tensor(x.matmul(other.transpose()))
 }
 
-fn to_conv(x: Var<4>, weight: Var<1>, bias: Option<Var<1>>, [size, stride]: [usize; 2]) -> Var<2> {
+fn conv2d(x: Var<4>, weight: Var<1>, bias: Option<Var<1>>, [size, stride]: [usize; 2]) -> Var<2> {
     let inputs = x.dims()[1];
     let outputs = weight.dims()[0] / (inputs * size * size);
     let geometry = Convolution {
@@ -261,31 +266,37 @@ fn to_conv(x: Var<4>, weight: Var<1>, bias: Option<Var<1>>, [size, stride]: [usi
         padding: size / 2,
     };
     let weight = weight.reshape([outputs, inputs, size, size]);
-    flat(x.conv2d(weight, bias, geometry))
+    flatten_var(x.conv2d(weight, bias, geometry))
 }
 
-fn to_layer_norm(x: Tensor<4>, [scale, bias]: [Tensor<1>; 2]) -> Tensor<2> {
-    let x = rows_of(x);
+fn layer_norm(x: Tensor<4>, [scale, bias]: [Tensor<1>; 2]) -> Tensor<2> {
+    let x = flatten_tensor(x);
     let row = [1, scale.dims()[0]];
-    let centred = x.clone() - x.mean_dim(1);
-    let variance = (centred.clone() * centred.clone()).mean_dim(1);
-    let normed = centred * variance.add_scalar(1e-5).sqrt().recip();
+    let centered = x.clone() - x.mean_dim(1);
+    let variance = (centered.clone() * centered.clone()).mean_dim(1);
+    let normed = centered * variance.add_scalar(1e-5).sqrt().recip();
     normed * scale.reshape(row) + bias.reshape(row)
 }
 
-fn to_attention(x: Tensor<4>, [other, _]: [Tensor<1>; 2]) -> Tensor<2> {
+fn causal_attention(x: Tensor<4>, [other, _]: [Tensor<1>; 2]) -> Tensor<2> {
     let scores = x
         .clone()
         .matmul(other.reshape(x.dims()).transpose())
         .mul_scalar(0.25);
-    let rows = x.dims()[2];
-    let future = (0..rows * rows).map(|at| if at % rows > at / rows { -1e9 } else { 0.0 });
-    let future = Tensor::new(future.collect(), [1, 1, rows, rows], &x.device());
-    rows_of((scores + future).softmax().matmul(x))
+    let seq_len = x.dims()[2];
+    let causal_mask = (0..seq_len * seq_len).map(|index| {
+        if index % seq_len > index / seq_len {
+            -1e9
+        } else {
+            0.0
+        }
+    });
+    let causal_mask = Tensor::new(causal_mask.collect(), [1, 1, seq_len, seq_len], &x.device());
+    flatten_tensor((scores + causal_mask).softmax().matmul(x))
 }
 
-fn to_slices(x: Tensor<4>, [other, _]: [Tensor<1>; 2]) -> Tensor<2> {
-    let x = rows_of(x);
+fn slice_and_concat(x: Tensor<4>, [other, _]: [Tensor<1>; 2]) -> Tensor<2> {
+    let x = flatten_tensor(x);
     let [samples, width] = x.dims();
     let other = other.reshape([samples, width]);
     let halves = [
@@ -296,119 +307,124 @@ fn to_slices(x: Tensor<4>, [other, _]: [Tensor<1>; 2]) -> Tensor<2> {
     Tensor::cat(halves.to_vec(), 1)
 }
 
-fn trials() -> Vec<Trial> {
-    use Operation::{Plain, Recorded};
-    let trial = |name, samples, parameters, operation| Trial {
+fn test_cases() -> Vec<TestCase> {
+    use Operation::{Differentiable, ForwardOnly};
+    let case = |name, input_shape, parameter_lens, operation| TestCase {
         name,
-        samples,
-        parameters,
-        tolerance: F32,
+        input_shape,
+        parameter_lens,
+        tolerance: F32_TOLERANCE,
         operation,
     };
     vec![
-        trial(
+        case(
             "linear, 64x784x512",
             [64, 1, 28, 28],
             [784 * 512, 512],
-            Recorded(to_linear),
+            Differentiable(linear),
         ),
-        trial(
+        case(
             "linear, 8x64x10",
             [8, 1, 8, 8],
             [640, 10],
-            Recorded(to_linear),
+            Differentiable(linear),
         ),
-        trial(
+        case(
             "batched product, 4x3x33x40",
             [4, 3, 33, 40],
             [4 * 3 * 33 * 40, 1],
-            Plain(to_product),
+            ForwardOnly(batched_matmul),
         ),
-        trial(
+        case(
             "conv 3x3, 16 to 32",
             [8, 16, 14, 14],
             [32 * 16 * 9, 32],
-            Recorded(|x, [w, b]| to_conv(x, w, Some(b), [3, 1])),
+            Differentiable(|x, [w, b]| conv2d(x, w, Some(b), [3, 1])),
         ),
-        trial(
+        case(
             "conv 3x3, 1 to 16",
             [8, 1, 8, 8],
             [16 * 9, 16],
-            Recorded(|x, [w, b]| to_conv(x, w, Some(b), [3, 1])),
+            Differentiable(|x, [w, b]| conv2d(x, w, Some(b), [3, 1])),
         ),
-        trial(
+        case(
             "conv 3x3, stride 2, no bias",
             [4, 32, 16, 16],
             [64 * 32 * 9, 1],
-            Recorded(|x, [w, _]| to_conv(x, w, None, [3, 2])),
+            Differentiable(|x, [w, _]| conv2d(x, w, None, [3, 2])),
         ),
-        trial(
+        case(
             "conv 1x1, stride 2, no bias",
             [4, 32, 16, 16],
             [64 * 32, 1],
-            Recorded(|x, [w, _]| to_conv(x, w, None, [1, 2])),
+            Differentiable(|x, [w, _]| conv2d(x, w, None, [1, 2])),
         ),
-        trial(
+        case(
             "max_pool 2x2",
             [8, 16, 14, 14],
             [1, 1],
-            Recorded(|x, _| flat(x.max_pool())),
+            Differentiable(|x, _| flatten_var(x.max_pool())),
         ),
-        trial(
+        case(
             "global mean",
             [8, 64, 4, 4],
             [1, 1],
-            Recorded(|x, _| x.means()),
+            Differentiable(|x, _| x.means()),
         ),
-        trial(
+        case(
             "batch norm",
             [8, 16, 7, 7],
             [16, 16],
-            Recorded(|x, parameters| flat(x.batch_norm(parameters).0)),
+            Differentiable(|x, parameters| flatten_var(x.batch_norm(parameters).0)),
         ),
-        trial(
+        case(
             "layer norm",
             [32, 1, 1, 384],
             [384, 384],
-            Plain(to_layer_norm),
+            ForwardOnly(layer_norm),
         ),
-        trial(
+        case(
             "causal attention",
             [2, 4, 32, 16],
             [2 * 4 * 32 * 16, 1],
-            Plain(to_attention),
+            ForwardOnly(causal_attention),
         ),
-        trial(
+        case(
             "log_softmax",
             [32, 1, 1, 1000],
             [1, 1],
-            Recorded(|x, _| flat(x).log_softmax()),
+            Differentiable(|x, _| flatten_var(x).log_softmax()),
         ),
-        trial(
+        case(
             "relu",
             [8, 16, 9, 9],
             [1, 1],
-            Recorded(|x, _| flat(x).relu()),
+            Differentiable(|x, _| flatten_var(x).relu()),
         ),
-        trial(
+        case(
             "sums and products of sigmoid and tanh",
             [8, 16, 9, 9],
             [1, 1],
-            Recorded(|x, _| {
-                let x = flat(x);
+            Differentiable(|x, _| {
+                let x = flatten_var(x);
                 x.clone() + x.clone().sigmoid() * x.tanh()
             }),
         ),
-        trial(
+        case(
             "exp, log, softmax",
             [8, 4, 9, 9],
             [1, 1],
-            Plain(|x, _| {
-                let x = rows_of(x);
+            ForwardOnly(|x, _| {
+                let x = flatten_tensor(x);
                 x.clone().exp().add_scalar(1.0).log() + x.softmax()
             }),
         ),
-        trial("slices and cat", [6, 1, 1, 50], [300, 1], Plain(to_slices)),
+        case(
+            "slices and cat",
+            [6, 1, 1, 50],
+            [300, 1],
+            ForwardOnly(slice_and_concat),
+        ),
     ]
 }
 
@@ -418,16 +434,16 @@ mod tests {
 
     #[test]
     fn host_matches_itself_and_bf16_is_within_tolerance() {
-        for checked in smoke(&Device::Host) {
-            assert!(checked.is_good(), "{checked:?}");
+        for result in smoke(&Device::Host) {
+            assert!(result.is_good(), "{result:?}");
         }
     }
 
     #[test]
     fn differences_nans_and_panics_are_reported() {
-        assert_eq!(difference(&[1.0, -4.0], &[1.5, -4.0]), Ok(0.125));
-        assert!(difference(&[1.0], &[f32::NAN]).is_err());
-        assert!(difference(&[1.0], &[]).is_err());
+        assert_eq!(relative_error(&[1.0, -4.0], &[1.5, -4.0]), Ok(0.125));
+        assert!(relative_error(&[1.0], &[f32::NAN]).is_err());
+        assert!(relative_error(&[1.0], &[]).is_err());
         let panics = catch_panic::<()>(|| panic!("no kernel"));
         assert_eq!(panics, Err("no kernel".to_owned()));
     }
@@ -435,8 +451,8 @@ mod tests {
     #[cfg(feature = "cube-cpu")]
     #[test]
     fn cubecl_cpu_matches_the_host() {
-        let mut all = smoke(&Device::cube_cpu());
-        all.retain(|checked| !checked.is_good());
-        assert_eq!(all, []);
+        let mut results = smoke(&Device::cube_cpu());
+        results.retain(|result| !result.is_good());
+        assert_eq!(results, []);
     }
 }

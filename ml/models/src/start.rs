@@ -19,16 +19,16 @@ use crate::saved::{Matched, strip_layer_prefix};
 
 /// Rejects invalid combinations of the fine-tuning keys.
 pub(crate) fn validate(resolved: &mut Resolved<'_>, data_digest: &str) {
-    let [from, digest, rename] = ["model.from", "model.from_digest", "model.rename"]
+    let [has_from, has_digest, has_rename] = ["model.from", "model.from_digest", "model.rename"]
         .map(|key| resolved.table.get(key).is_some());
-    if from && !digest && !data_digest.is_empty() {
+    if has_from && !has_digest && !data_digest.is_empty() {
         resolved.refuse(
             "model.from",
             "the model in model.from has not been inspected; submit the job with the muster \
              command",
         );
     }
-    if rename && (!from || renamed(&resolved.table).is_none()) {
+    if has_rename && (!has_from || parse_renames(&resolved.table).is_none()) {
         resolved.refuse(
             "model.rename",
             "model.rename applies to the layers of model.from; set model.from, and use \
@@ -37,16 +37,16 @@ pub(crate) fn validate(resolved: &mut Resolved<'_>, data_digest: &str) {
     }
 }
 
-fn texts(table: &Table, key: &str) -> Result<Vec<String>, TableError> {
+fn string_list(table: &Table, key: &str) -> Result<Vec<String>, TableError> {
     table.get(key).map_or(Ok(Vec::new()), |_| table.texts(key))
 }
 
-fn renamed(table: &Table) -> Option<Vec<(String, String)>> {
+fn parse_renames(table: &Table) -> Option<Vec<(String, String)>> {
     let pair = |text: &String| {
         text.split_once('=')
             .map(|(old, new)| (old.trim().to_owned(), new.trim().to_owned()))
     };
-    texts(table, "model.rename")
+    string_list(table, "model.rename")
         .ok()?
         .iter()
         .map(pair)
@@ -58,7 +58,7 @@ pub(crate) fn with_fine_tuning(
     learner: Box<dyn Learner>,
     recipe: &Recipe,
 ) -> Result<Box<dyn Learner>, LearnerError> {
-    let frozen = texts(&recipe.table, "model.freeze")?;
+    let frozen = string_list(&recipe.table, "model.freeze")?;
     if frozen.is_empty() && recipe.table.get("model.from").is_none() {
         return Ok(learner);
     }
@@ -69,7 +69,7 @@ fn pretrained_error(error: impl std::fmt::Display) -> LearnerError {
     LearnerError(format!("model.from: {error}"))
 }
 
-fn chain_of(learner: &dyn Learner) -> &dyn Chain {
+fn as_chain(learner: &dyn Learner) -> &dyn Chain {
     learner.chain().expect("invariant: every family is a chain")
 }
 
@@ -89,20 +89,22 @@ fn load_pretrained(chain: &dyn Chain, recipe: &Recipe) -> Result<Option<Matched>
     }
     let (family, layout) = (family_of(table)?, chain.layout());
     // A language model's output layer is tied to its embedding, so it cannot be reinitialized.
-    let last = chain
+    let output_layer = chain
         .sections()
         .last()
         .filter(|_| family.takes() != Takes::Tokens);
-    let last = last.into_iter().flat_map(|section| &section.entries);
-    let last: Vec<String> = last
-        .map(|number| layout.entries()[*number].name.clone())
+    let output_layer = output_layer
+        .into_iter()
+        .flat_map(|section| &section.entries);
+    let output_layer: Vec<String> = output_layer
+        .map(|index| layout.entries()[*index].name.clone())
         .collect();
     let mut matched = Matched::new(
         &saved,
         family,
         layout,
-        &renamed(table).unwrap_or_default(),
-        &last,
+        &parse_renames(table).unwrap_or_default(),
+        &output_layer,
     )
     .map_err(pretrained_error)?;
     if let Some(card) = &saved.card
@@ -111,7 +113,7 @@ fn load_pretrained(chain: &dyn Chain, recipe: &Recipe) -> Result<Option<Matched>
                 .map_err(pretrained_error)?
                 .classes(&recipe.data)
     {
-        matched.leave_out(&last);
+        matched.remove(&output_layer);
     }
     Ok(Some(matched))
 }
@@ -124,7 +126,7 @@ fn load_pretrained(chain: &dyn Chain, recipe: &Recipe) -> Result<Option<Matched>
 pub fn remarks(spec: &JobSpec) -> Result<Vec<String>, LearnerError> {
     let recipe = Recipe::of(spec)?;
     let learner = crate::build(&recipe, Device::Cpu)?;
-    let chain = chain_of(&*learner);
+    let chain = as_chain(&*learner);
     let Some(matched) = load_pretrained(chain, &recipe)? else {
         return Ok(Vec::new());
     };
@@ -141,7 +143,7 @@ pub fn remarks(spec: &JobSpec) -> Result<Vec<String>, LearnerError> {
             None => reinitialized.push(entry.name.clone()),
         }
     }
-    let frozen = texts(&recipe.table, "model.freeze")?;
+    let frozen = string_list(&recipe.table, "model.freeze")?;
     if let Some(layer) = frozen.iter().find(|layer| {
         reinitialized
             .iter()
@@ -162,6 +164,6 @@ pub fn remarks(spec: &JobSpec) -> Result<Vec<String>, LearnerError> {
     ];
     let non_empty = lists.into_iter().filter(|(_, names)| !names.is_empty());
     Ok(non_empty
-        .map(|(what, names)| format!("model.from: {what}: {}", quoted_list(names)))
+        .map(|(description, names)| format!("model.from: {description}: {}", quoted_list(names)))
         .collect())
 }

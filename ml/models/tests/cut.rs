@@ -15,20 +15,20 @@ use muster_trainer::job::Table;
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Arena, Batch, Learner, Metrics};
 
-/// Returns only the parameters of the sections in `run`, as a rank would hold them.
-fn parameters(chain: &dyn Chain, arena: &[f32], run: &Range<usize>) -> Parameters {
-    let sections = &chain.sections()[run.clone()];
-    let numbers = sections.iter().flat_map(|section| &section.entries);
-    let values = numbers.map(|&number| {
-        let range = chain.layout().entries()[number].range();
+/// Returns only the parameters of the sections in `range`, as a rank would hold them.
+fn parameters(chain: &dyn Chain, arena: &[f32], range: &Range<usize>) -> Parameters {
+    let sections = &chain.sections()[range.clone()];
+    let indices = sections.iter().flat_map(|section| &section.entries);
+    let values = indices.map(|&index| {
+        let range = chain.layout().entries()[index].range();
         let (len, values) = (range.len(), arena[range].to_vec());
-        (number, Tensor::new(values, [len], chain.device()))
+        (index, Tensor::new(values, [len], chain.device()))
     });
     Parameters::new(chain.layout(), values)
 }
 
 /// Copies a tensor into new memory, as if it had been sent over the network.
-fn sent(rows: Tensor<2>) -> Tensor<2> {
+fn simulate_transfer(rows: Tensor<2>) -> Tensor<2> {
     let (shape, device) = (rows.dims(), rows.device());
     Tensor::new(rows.into_vec().expect("readable"), shape, &device)
 }
@@ -36,7 +36,7 @@ fn sent(rows: Tensor<2>) -> Tensor<2> {
 /// The gradient's bit patterns, the training metrics and the evaluation metrics.
 type Results = (Vec<u32>, Metrics, Metrics);
 
-fn unsplit(learner: &mut dyn Learner, arena: &[f32], batch: &Batch, rng: &ShardRng) -> Results {
+fn run_unsplit(learner: &mut dyn Learner, arena: &[f32], batch: &Batch, rng: &ShardRng) -> Results {
     let arena = Arena::Host(arena.to_vec());
     let (out, metrics) = if learner.device().is_some() {
         let contributed = learner.contribute_on_device(&arena, batch, rng);
@@ -45,7 +45,7 @@ fn unsplit(learner: &mut dyn Learner, arena: &[f32], batch: &Batch, rng: &ShardR
     } else {
         let mut out = vec![0.0; arena.len()];
         let metrics = learner.contribute(&arena, batch, rng, &mut out);
-        check_reported_gradients(
+        assert_reported_gradients(
             learner.chain().expect("a chain"),
             &arena,
             Shard { batch, rng },
@@ -60,7 +60,7 @@ fn unsplit(learner: &mut dyn Learner, arena: &[f32], batch: &Batch, rng: &ShardR
 
 /// Checks that the gradients reported during the backward pass are final, are reported once, and
 /// cover every parameter except the token and position embeddings.
-fn check_reported_gradients(chain: &dyn Chain, arena: &Arena, shard: Shard<'_>, expected: &[f32]) {
+fn assert_reported_gradients(chain: &dyn Chain, arena: &Arena, shard: Shard<'_>, expected: &[f32]) {
     let bits = |values: &[f32]| {
         values
             .iter()
@@ -68,9 +68,9 @@ fn check_reported_gradients(chain: &dyn Chain, arena: &Arena, shard: Shard<'_>, 
             .collect::<Vec<_>>()
     };
     let mut reported = Vec::new();
-    let mut on_gradient = |at: usize, values: &[f32]| {
-        assert_eq!(bits(values), bits(&expected[at..][..values.len()]));
-        reported.push(at..at + values.len());
+    let mut on_gradient = |offset: usize, values: &[f32]| {
+        assert_eq!(bits(values), bits(&expected[offset..][..values.len()]));
+        reported.push(offset..offset + values.len());
     };
     chain::contribute(
         chain,
@@ -92,32 +92,33 @@ fn check_reported_gradients(chain: &dyn Chain, arena: &Arena, shard: Shard<'_>, 
     );
 }
 
-fn cut(
+fn run_split(
     chain: &dyn Chain,
     arena: &[f32],
     batch: &Batch,
     rng: &ShardRng,
-    runs: &[Range<usize>],
+    stages: &[Range<usize>],
 ) -> Results {
-    let parameters = |run: &Range<usize>| parameters(chain, arena, run);
+    let parameters = |stage: &Range<usize>| parameters(chain, arena, stage);
     let shard = Shard { batch, rng };
-    let (last, before) = runs.split_last().expect("one run");
+    let (last, earlier_stages) = stages.split_last().expect("one run");
 
-    let (mut kept, mut rows) = (Vec::new(), None);
-    for run in before {
-        let forward = chain.forward(run.clone(), &parameters(run), shard, rows);
-        let (next, of_run) = forward.expect("a valid batch");
-        assert_eq!(next.dims()[1], chain.sections()[run.end].num_inputs);
-        kept.push((run, of_run));
-        rows = Some(sent(next));
+    let (mut saved_states, mut rows) = (Vec::new(), None);
+    for stage in earlier_stages {
+        let forward = chain.forward(stage.clone(), &parameters(stage), shard, rows);
+        let (next, saved) = forward.expect("a valid batch");
+        assert_eq!(next.dims()[1], chain.sections()[stage.end].num_inputs);
+        saved_states.push((stage, saved));
+        rows = Some(simulate_transfer(next));
     }
     let finished = chain.finish(last.start, &parameters(last), shard, rows, &mut |_, _| {});
     let (mut gradients, metrics) = finished.expect("a valid batch");
     let mut contributions = Contributions::new(chain.layout());
-    for (run, kept) in kept.into_iter().rev() {
+    for (stage, saved) in saved_states.into_iter().rev() {
         contributions.add(gradients.entries);
-        let gradient = sent(gradients.input.expect("a gradient for the previous stage"));
-        gradients = kept.backward(&parameters(run), gradient);
+        let gradient =
+            simulate_transfer(gradients.input.expect("a gradient for the previous stage"));
+        gradients = saved.backward(&parameters(stage), gradient);
     }
     assert!(gradients.input.is_none(), "samples have no gradient");
     contributions.add(gradients.entries);
@@ -128,9 +129,9 @@ fn cut(
     let bits = bits.map(f32::to_bits).collect();
 
     let mut rows = None;
-    for run in before {
-        let inferred = chain.infer(run.clone(), &parameters(run), batch, rows);
-        rows = Some(sent(inferred.expect("a valid batch")));
+    for stage in earlier_stages {
+        let inferred = chain.infer(stage.clone(), &parameters(stage), batch, rows);
+        rows = Some(simulate_transfer(inferred.expect("a valid batch")));
     }
     let evaluated = chain.measure(last.start, &parameters(last), batch, rows);
     let evaluated = evaluated.expect("a valid batch");
@@ -139,11 +140,17 @@ fn cut(
 
 /// Compares every split with the unsplit model on the host. `num_sections` is the expected section
 /// count.
-fn check(model: &Table, batch: &Batch, num_classes: u32, num_sections: usize) {
-    check_on(Device::Host, model, batch, num_classes, num_sections);
+fn assert_splits_match(model: &Table, batch: &Batch, num_classes: u32, num_sections: usize) {
+    assert_splits_match_on(Device::Host, model, batch, num_classes, num_sections);
 }
 
-fn check_on(device: Device, model: &Table, batch: &Batch, num_classes: u32, num_sections: usize) {
+fn assert_splits_match_on(
+    device: Device,
+    model: &Table,
+    batch: &Batch,
+    num_classes: u32,
+    num_sections: usize,
+) {
     let samples = SampleShape {
         shape: batch.shape.clone(),
         num_classes: num_classes as usize,
@@ -152,7 +159,7 @@ fn check_on(device: Device, model: &Table, batch: &Batch, num_classes: u32, num_
     let mut learner = learner.expect("a valid model");
     let arena = learner.init(5);
     let rng = ShardRng::new(8, 13, 21);
-    let expected = unsplit(&mut *learner, &arena, batch, &rng);
+    let expected = run_unsplit(&mut *learner, &arena, batch, &rng);
     let chain = learner.chain().expect("every family can be split");
     let sections = chain.sections();
     assert_eq!(sections.len(), num_sections, "{sections:?}");
@@ -160,12 +167,13 @@ fn check_on(device: Device, model: &Table, batch: &Batch, num_classes: u32, num_
     let singles: Vec<_> = (0..num_sections)
         .map(|section| section..section + 1)
         .collect();
-    let pairs = (1..num_sections).map(|cut| vec![0..cut, cut..num_sections]);
-    for runs in pairs.chain([singles]) {
-        let found = cut(chain, &arena, batch, &rng, &runs);
+    let pairs =
+        (1..num_sections).map(|split_point| vec![0..split_point, split_point..num_sections]);
+    for stages in pairs.chain([singles]) {
+        let actual = run_split(chain, &arena, batch, &rng, &stages);
         assert!(
-            found == expected,
-            "results differ when the model is split into {runs:?}: {sections:?}"
+            actual == expected,
+            "results differ when the model is split into {stages:?}: {sections:?}"
         );
     }
 }
@@ -173,32 +181,32 @@ fn check_on(device: Device, model: &Table, batch: &Batch, num_classes: u32, num_
 #[test]
 fn mlp_can_be_split_after_each_layer() {
     let batch = batch("cut", 7, &[6], 4);
-    check(&mlp(&[9, 7, 5], 0.3), &batch, 4, 4);
+    assert_splits_match(&mlp(&[9, 7, 5], 0.3), &batch, 4, 4);
     #[cfg(feature = "cube-cpu")]
-    check_on(Device::cube_cpu(), &mlp(&[5], 0.3), &batch, 4, 2);
+    assert_splits_match_on(Device::cube_cpu(), &mlp(&[5], 0.3), &batch, 4, 2);
 }
 
 #[test]
 fn cnn_can_be_split_after_each_convolution() {
     let batch = batch("cut", 5, &[2, 9, 8], 3);
-    check(&cnn(&[3, 4], 8, 0.4), &batch, 3, 4);
+    assert_splits_match(&cnn(&[3, 4], 8, 0.4), &batch, 3, 4);
 }
 
 #[test]
 fn resnet_can_be_split_after_each_block() {
     let batch = batch("cut", 4, &[3, 9, 8], 3);
-    check(&resnet(2), &batch, 3, 10);
+    assert_splits_match(&resnet(2), &batch, 3, 10);
 }
 
 #[test]
 fn lstm_can_be_split_before_its_output_layer() {
     let model = options("lstm", &["hidden=5", "dropout=0.2"]).expect("valid options");
-    check(&model, &batch("cut", 6, &[4, 3], 3), 3, 2);
+    assert_splits_match(&model, &batch("cut", 6, &[4, 3], 3), 3, 2);
 }
 
 /// Uses ten windows, because evaluation processes eight at a time.
 #[test]
 fn gpt_can_be_split_after_each_block() {
     let batch = windows("cut", 10, 5, 11);
-    check(&gpt([3, 2, 8, 5], 0.3), &batch, 11, 5);
+    assert_splits_match(&gpt([3, 2, 8, 5], 0.3), &batch, 11, 5);
 }

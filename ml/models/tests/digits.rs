@@ -6,10 +6,10 @@ mod common;
 use common::training::{self, mean_loss, train};
 use muster_trainer::recipe::Recipe;
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/digits");
+const EXAMPLE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/digits");
 
 fn job(file: &str, overrides: &[&str]) -> Recipe {
-    training::job(FOLDER, file, overrides)
+    training::job(EXAMPLE_DIR, file, overrides)
 }
 
 /// A few epochs are enough to test the full path from job file to accuracy.
@@ -46,12 +46,12 @@ fn mlp_reaches_its_documented_accuracy() {
 /// during training.
 #[test]
 fn resnet_recognises_most_digits_with_its_running_statistics() {
-    let text = std::fs::read_to_string(format!("{FOLDER}/job.toml")).expect("a job file");
+    let text = std::fs::read_to_string(format!("{EXAMPLE_DIR}/job.toml")).expect("a job file");
     let model = "family = \"resnet\"\nwidth = 4\n";
     let (before, rest) = text.split_once("family = ").expect("a family");
     let (_, after) = rest.split_once("\n\n[data]").expect("a [data] section");
     let text = format!("{before}{model}\n[data]{after}");
-    let spec = training::job_of(FOLDER, &text, &["train.epochs=3"]);
+    let spec = training::parse_job(EXAMPLE_DIR, &text, &["train.epochs=3"]);
     let (reports, validation) = train(&spec);
     assert_eq!(reports.len(), 68);
     // Random guessing gives 0.1, and so would running statistics left at their initial values.

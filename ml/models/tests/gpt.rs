@@ -12,17 +12,17 @@ use muster_trainer::{Arena, Batch, Group, Inputs, Learner, Metrics};
 
 const VOCABULARY: u32 = 31;
 
-fn small(dropout: f64) -> Box<dyn Learner> {
+fn small_gpt(dropout: f64) -> Box<dyn Learner> {
     learner(&gpt([2, 2, 16, 12], dropout), &[12], VOCABULARY)
 }
 
-fn built(model: &Table, precision: Precision, recompute: Recompute) -> Box<dyn Learner> {
-    let on = Computing {
+fn build_with(model: &Table, precision: Precision, recompute: Recompute) -> Box<dyn Learner> {
+    let compute = Computing {
         device: muster_tensor::Device::Host,
         precision,
         recompute,
     };
-    build_model(model, &samples(&[12], VOCABULARY), &on).expect("a valid model")
+    build_model(model, &samples(&[12], VOCABULARY), &compute).expect("a valid model")
 }
 
 fn contribution(learner: &mut dyn Learner, arena: &Arena, batch: &Batch) -> (Vec<f32>, Metrics) {
@@ -35,9 +35,9 @@ fn contribution(learner: &mut dyn Learner, arena: &Arena, batch: &Batch) -> (Vec
 
 #[test]
 fn layout_matches_gpt2_names_and_parameter_count() {
-    let layout = small(0.0).layout();
+    let layout = small_gpt(0.0).layout();
     let names: Vec<_> = layout.entries().iter().map(|entry| &*entry.name).collect();
-    let of_block = [
+    let block_names = [
         "h1.ln_1.weight",
         "h1.ln_1.bias",
         "h1.attn.c_attn.weight",
@@ -52,7 +52,7 @@ fn layout_matches_gpt2_names_and_parameter_count() {
         "h1.mlp.c_proj.bias",
     ];
     assert_eq!(names[..2], ["wte.weight", "wpe.weight"]);
-    assert_eq!(names[2..14], of_block);
+    assert_eq!(names[2..14], block_names);
     assert_eq!(names[26..], ["ln_f.weight", "ln_f.bias"]);
     let decays = |name: &str| layout.entry(name).map(|entry| entry.group) == Some(Group::Weight);
     assert!(decays("wte.weight") && decays("h2.mlp.c_fc.weight"));
@@ -72,7 +72,7 @@ fn initialization_matches_gpt2() {
     for entry in layout.entries() {
         let values = &values[entry.range()];
         let square: f64 = values.iter().map(|value| f64::from(*value).powi(2)).sum();
-        let deviation = (square / values.len() as f64).sqrt();
+        let std_dev = (square / values.len() as f64).sqrt();
         let expected = match &*entry.name {
             name if name.ends_with("bias") => 0.0,
             name if name.contains("ln_") => 1.0,
@@ -83,8 +83,8 @@ fn initialization_matches_gpt2() {
         // The standard deviation of n normal draws has a relative error below 5/sqrt(2n), except
         // once in a million. The smallest weight has n = 768.
         assert!(
-            (deviation - expected).abs() <= 0.13 * expected,
-            "{}: {deviation}, expected {expected}",
+            (std_dev - expected).abs() <= 0.13 * expected,
+            "{}: {std_dev}, expected {expected}",
             entry.name
         );
     }
@@ -93,17 +93,17 @@ fn initialization_matches_gpt2() {
 #[test]
 fn metrics_are_sums_over_tokens_and_evaluation_agrees_with_contribution() {
     let batch = windows("metrics", 3, 12, VOCABULARY);
-    let mut learner = small(0.0);
+    let mut learner = small_gpt(0.0);
     let arena = Arena::Host(learner.init(7));
-    let (_, recorded) = contribution(&mut *learner, &arena, &batch);
-    assert_eq!(recorded.num_samples, 36);
+    let (_, training_metrics) = contribution(&mut *learner, &arena, &batch);
+    assert_eq!(training_metrics.num_samples, 36);
     let evaluated = learner.evaluate(&arena, &batch).expect("a valid batch");
-    assert_eq!(recorded, evaluated);
+    assert_eq!(training_metrics, evaluated);
     // An untrained model gives every token about the same probability.
-    assert!((recorded.means()["loss"] - f64::from(VOCABULARY).ln()).abs() < 0.1);
-    let nothing = windows("metrics", 0, 12, VOCABULARY);
-    let nothing = learner.evaluate(&arena, &nothing).expect("no windows");
-    assert_eq!((nothing.num_samples, nothing.sums["loss"]), (0, 0.0));
+    assert!((training_metrics.means()["loss"] - f64::from(VOCABULARY).ln()).abs() < 0.1);
+    let empty = windows("metrics", 0, 12, VOCABULARY);
+    let empty = learner.evaluate(&arena, &empty).expect("no windows");
+    assert_eq!((empty.num_samples, empty.sums["loss"]), (0, 0.0));
 }
 
 /// With all parameters 0, all logits are equal, so the loss is `ln(vocabulary)` per token and the
@@ -111,7 +111,7 @@ fn metrics_are_sums_over_tokens_and_evaluation_agrees_with_contribution() {
 #[test]
 fn tied_logits_predict_the_lowest_token() {
     let batch = windows("ties", 4, 12, VOCABULARY);
-    let mut learner = small(0.0);
+    let mut learner = small_gpt(0.0);
     let arena = Arena::Host(vec![0.0; learner.layout().len()]);
     let metrics = learner.evaluate(&arena, &batch).expect("a valid batch");
     let zeros = batch.labels.iter().filter(|&&label| label == 0).count();
@@ -123,7 +123,7 @@ fn tied_logits_predict_the_lowest_token() {
 
 #[test]
 fn nan_parameters_never_predict_correctly() {
-    let mut learner = small(0.0);
+    let mut learner = small_gpt(0.0);
     let arena = Arena::Host(vec![f32::NAN; learner.layout().len()]);
     let batch = windows("nan", 2, 12, VOCABULARY);
     let metrics = learner.evaluate(&arena, &batch).expect("a valid batch");
@@ -134,7 +134,7 @@ fn nan_parameters_never_predict_correctly() {
 /// Changing a token may affect the loss only at that position and later ones.
 #[test]
 fn attention_is_causal() {
-    let mut learner = small(0.0);
+    let mut learner = small_gpt(0.0);
     let arena = Arena::Host(learner.init(7));
     let batch = windows("future", 1, 12, VOCABULARY);
     let Inputs::Tokens(tokens) = &batch.inputs else {
@@ -159,14 +159,17 @@ fn attention_is_causal() {
     labels[..11]
         .iter_mut()
         .for_each(|label| *label = (*label + 5) % VOCABULARY);
-    let one = losses(tokens, &batch.labels) - losses(tokens, &labels);
-    let two = losses(&other, &batch.labels) - losses(&other, &labels);
+    let original_delta = losses(tokens, &batch.labels) - losses(tokens, &labels);
+    let last_changed_delta = losses(&other, &batch.labels) - losses(&other, &labels);
     // Both are f64 sums of twelve identical f32 terms, with a few rounding errors of 4e-15.
-    assert!((one - two).abs() < 1e-12, "{one} {two}");
-    other[0] = (other[0] + 1) % VOCABULARY;
-    let three = losses(&other, &batch.labels) - losses(&other, &labels);
     assert!(
-        (one - three).abs() > 1e-6,
+        (original_delta - last_changed_delta).abs() < 1e-12,
+        "{original_delta} {last_changed_delta}"
+    );
+    other[0] = (other[0] + 1) % VOCABULARY;
+    let first_changed_delta = losses(&other, &batch.labels) - losses(&other, &labels);
+    assert!(
+        (original_delta - first_changed_delta).abs() > 1e-6,
         "every position attends to the first token"
     );
 }
@@ -174,20 +177,20 @@ fn attention_is_causal() {
 #[test]
 fn dropout_is_deterministic_per_shard_and_off_in_evaluation() {
     let batch = windows("dropout", 3, 12, VOCABULARY);
-    let (mut with, mut without) = (small(0.3), small(0.0));
-    let arena = Arena::Host(with.init(7));
-    let (dropped, _) = contribution(&mut *with, &arena, &batch);
+    let (mut with_dropout, mut without_dropout) = (small_gpt(0.3), small_gpt(0.0));
+    let arena = Arena::Host(with_dropout.init(7));
+    let (dropped, _) = contribution(&mut *with_dropout, &arena, &batch);
     assert_eq!(
         hash(&dropped),
-        hash(&contribution(&mut *with, &arena, &batch).0)
+        hash(&contribution(&mut *with_dropout, &arena, &batch).0)
     );
     assert_ne!(
         hash(&dropped),
-        hash(&contribution(&mut *without, &arena, &batch).0)
+        hash(&contribution(&mut *without_dropout, &arena, &batch).0)
     );
     assert_eq!(
-        with.evaluate(&arena, &batch),
-        without.evaluate(&arena, &batch)
+        with_dropout.evaluate(&arena, &batch),
+        without_dropout.evaluate(&arena, &batch)
     );
 }
 
@@ -208,8 +211,8 @@ fn half_batches_add_up_to_the_full_batch() {
     };
     let (gradient, metrics) = contribution(&mut *learner, &arena, &full);
     let (first, mut sums) = contribution(&mut *learner, &arena, &half(0..1280));
-    let (second, others) = contribution(&mut *learner, &arena, &half(1280..2560));
-    sums.add(&others);
+    let (second, second_metrics) = contribution(&mut *learner, &arena, &half(1280..2560));
+    sums.add(&second_metrics);
     assert_eq!(metrics.num_samples, sums.num_samples);
     assert_eq!(metrics.sums["accuracy"], sums.sums["accuracy"]);
     // The matmul may block the rows differently, which changes the last few bits of an f32.
@@ -219,7 +222,7 @@ fn half_batches_add_up_to_the_full_batch() {
     assert!((evaluated.sums["loss"] / sums.sums["loss"] - 1.0).abs() < 1e-6);
     let largest = gradient
         .iter()
-        .fold(0.0_f32, |most, value| most.max(value.abs()));
+        .fold(0.0_f32, |max, value| max.max(value.abs()));
     for (full, (first, second)) in gradient.iter().zip(first.iter().zip(&second)) {
         let mean = 0.5 * (first + second);
         // 2,560 rows are summed in two different orders, with rounding errors of 6e-8 times the
@@ -236,16 +239,19 @@ fn bf16_is_close_to_f32_but_not_identical() {
     let batch = windows("bf16", 4, 12, VOCABULARY);
     let model = gpt([2, 2, 16, 12], 0.1);
     let [mut f32s, mut bf16s] = [Precision::F32, Precision::Bf16]
-        .map(|precision| built(&model, precision, Recompute::None));
+        .map(|precision| build_with(&model, precision, Recompute::None));
     let arena = Arena::Host(f32s.init(7));
     let (exact, exact_metrics) = contribution(&mut *f32s, &arena, &batch);
-    let (near, near_metrics) = contribution(&mut *bf16s, &arena, &batch);
-    assert_ne!(hash(&exact), hash(&near));
-    let (exact_loss, near_loss) = (exact_metrics.means()["loss"], near_metrics.means()["loss"]);
+    let (approx, approx_metrics) = contribution(&mut *bf16s, &arena, &batch);
+    assert_ne!(hash(&exact), hash(&approx));
+    let (exact_loss, approx_loss) = (
+        exact_metrics.means()["loss"],
+        approx_metrics.means()["loss"],
+    );
     // Logits are about 0.1, each with a relative rounding error of 2^-9.
     assert!(
-        (exact_loss - near_loss).abs() < 2e-3,
-        "{exact_loss} {near_loss}"
+        (exact_loss - approx_loss).abs() < 2e-3,
+        "{exact_loss} {approx_loss}"
     );
     let norm = |values: &mut dyn Iterator<Item = f32>| {
         values
@@ -253,7 +259,12 @@ fn bf16_is_close_to_f32_but_not_identical() {
             .sum::<f64>()
             .sqrt()
     };
-    let distance = norm(&mut exact.iter().zip(&near).map(|(exact, near)| exact - near));
+    let distance = norm(
+        &mut exact
+            .iter()
+            .zip(&approx)
+            .map(|(exact, approx)| exact - approx),
+    );
     let size = norm(&mut exact.iter().copied());
     // Each element goes through about a dozen roundings of 2^-9, which mostly cancel.
     assert!(distance < 0.02 * size, "{distance} of {size}");
@@ -265,25 +276,25 @@ fn activation_checkpointing_gives_identical_results() {
     for precision in [Precision::F32, Precision::Bf16] {
         for dropout in [0.0, 0.3] {
             let model = gpt([3, 2, 16, 12], dropout);
-            let [(kept, metrics), (again, same_metrics)] = [Recompute::None, Recompute::Blocks]
-                .map(|recompute| {
-                    let mut learner = built(&model, precision, recompute);
+            let [(baseline, metrics), (recomputed, recomputed_metrics)] =
+                [Recompute::None, Recompute::Blocks].map(|recompute| {
+                    let mut learner = build_with(&model, precision, recompute);
                     let arena = Arena::Host(learner.init(7));
                     contribution(&mut *learner, &arena, &batch)
                 });
-            let what = format!("{precision:?}, dropout {dropout}");
-            assert_eq!(hash(&again), hash(&kept), "{what}");
-            assert_eq!(same_metrics, metrics, "{what}");
+            let description = format!("{precision:?}, dropout {dropout}");
+            assert_eq!(hash(&recomputed), hash(&baseline), "{description}");
+            assert_eq!(recomputed_metrics, metrics, "{description}");
         }
     }
 }
 
 #[test]
 fn invalid_batches_are_rejected_with_a_specific_error() {
-    let mut learner = small(0.0);
+    let mut learner = small_gpt(0.0);
     let arena = Arena::Host(learner.init(1));
     let len = learner.layout().len();
-    let good = windows("bad", 2, 12, VOCABULARY);
+    let valid = windows("bad", 2, 12, VOCABULARY);
     let mut message = |arena: &Arena, batch: &Batch, len: usize| {
         let mut out = vec![0.0; len];
         let rng = ShardRng::new(1, 2, 3);
@@ -292,23 +303,23 @@ fn invalid_batches_are_rejected_with_a_specific_error() {
             .expect_err("the batch is invalid")
             .to_string()
     };
-    let with = |change: fn(&mut Batch)| {
-        let mut batch = good.clone();
+    let modified_batch = |change: fn(&mut Batch)| {
+        let mut batch = valid.clone();
         change(&mut batch);
         batch
     };
-    let features = with(|batch| batch.inputs = Inputs::Features(vec![0.0; 24]));
+    let features = modified_batch(|batch| batch.inputs = Inputs::Features(vec![0.0; 24]));
     assert!(message(&arena, &features, len).contains("expects tokens"));
-    let shape = with(|batch| batch.shape = vec![3, 4]);
+    let shape = modified_batch(|batch| batch.shape = vec![3, 4]);
     assert!(message(&arena, &shape, len).contains("shape [3, 4]; the model expects [12]"));
-    let few = with(|batch| batch.labels.truncate(23));
-    assert!(message(&arena, &few, len).contains("24 tokens and 23 labels"));
-    let token = with(|batch| batch.labels[5] = VOCABULARY);
+    let short_labels = modified_batch(|batch| batch.labels.truncate(23));
+    assert!(message(&arena, &short_labels, len).contains("24 tokens and 23 labels"));
+    let token = modified_batch(|batch| batch.labels[5] = VOCABULARY);
     assert!(message(&arena, &token, len).contains("token 31; the model's vocabulary has 31"));
-    let none = windows("bad", 0, 12, VOCABULARY);
-    assert!(message(&arena, &none, len).contains("without samples"));
-    assert!(message(&Arena::Host(vec![0.0; 3]), &good, len).contains("the arena has 3 elements"));
-    assert!(message(&arena, &good, 3).contains("the contribution buffer has 3 elements"));
+    let empty = windows("bad", 0, 12, VOCABULARY);
+    assert!(message(&arena, &empty, len).contains("without samples"));
+    assert!(message(&Arena::Host(vec![0.0; 3]), &valid, len).contains("the arena has 3 elements"));
+    assert!(message(&arena, &valid, 3).contains("the contribution buffer has 3 elements"));
 }
 
 #[test]

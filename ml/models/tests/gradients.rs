@@ -11,7 +11,7 @@ use muster_trainer::{Arena, Batch, Group};
 
 /// The step on each side of a central difference. It gives a truncation error of about
 /// `1e-12 * f'''/6` and a rounding error of about `2e-16 * |loss| / 1e-6`, roughly 1e-9.
-const STEP: f64 = 1e-6;
+const STEP_SIZE: f64 = 1e-6;
 
 /// The relative tolerance for an f32 gradient, which sums tens of products through a few layers,
 /// each with a rounding error of 6e-8.
@@ -22,27 +22,37 @@ const TOLERANCE: f64 = 2e-5;
 const BATCH_NORM_TOLERANCE: f64 = 1e-3;
 
 /// Compares every element of the gradient, and returns the number that are clearly nonzero.
-fn check(model: &Table, shape: &[usize], num_classes: u32) -> usize {
+fn check_gradients(model: &Table, shape: &[usize], num_classes: u32) -> usize {
     let batch = batch("gradients", 5, shape, num_classes);
-    check_with(model, &batch, num_classes, TOLERANCE)
+    check_gradients_with(model, &batch, num_classes, TOLERANCE)
 }
 
-/// Like [`check`], but with a given batch. Buffers are skipped, because the output holds their
-/// updated values instead of gradients.
-fn check_with(model: &Table, batch: &Batch, num_classes: u32, rounding: f64) -> usize {
+/// Like [`check_gradients`], but with a given batch. Buffers are skipped, because the output holds
+/// their updated values instead of gradients.
+fn check_gradients_with(
+    model: &Table,
+    batch: &Batch,
+    num_classes: u32,
+    relative_tolerance: f64,
+) -> usize {
     let shape: Vec<u32> = batch.shape.iter().map(|&size| size as u32).collect();
     let mut learner = learner(model, &shape, num_classes);
     let rng = ShardRng::new(3, 14, 15);
     let layout = learner.layout();
-    let first = learner.init(1);
-    let mut gradient = vec![0.0; first.len()];
+    let initial_values = learner.init(1);
+    let mut gradient = vec![0.0; initial_values.len()];
     let metrics = learner
-        .contribute(&Arena::Host(first.clone()), batch, &rng, &mut gradient)
+        .contribute(
+            &Arena::Host(initial_values.clone()),
+            batch,
+            &rng,
+            &mut gradient,
+        )
         .expect("a valid batch");
 
     let mut reference = Reference {
         layout: &layout,
-        values: first.into_iter().map(f64::from).collect(),
+        values: initial_values.into_iter().map(f64::from).collect(),
         rng: &rng,
         rate: model
             .optional("model.dropout")
@@ -50,74 +60,74 @@ fn check_with(model: &Table, batch: &Batch, num_classes: u32, rounding: f64) -> 
             .unwrap_or(0.0),
     };
     let loss = |reference: &Reference<'_>| match model.text("model.family").expect("a family") {
-        "gpt" => Gpt::of(model).loss(reference, batch),
-        family => Classifier::of(family).loss(reference, batch),
+        "gpt" => Gpt::new(model).loss(reference, batch),
+        family => Classifier::new(family).loss(reference, batch),
     };
     let (mean, expected) = (metrics.means()["loss"], loss(&reference));
     assert!(
         (mean - expected).abs() < 1e-6 * expected,
         "got {mean}, expected {expected}"
     );
-    let mut large = 0;
+    let mut num_nonzero = 0;
     let entries = layout.entries().iter();
     for entry in entries.filter(|entry| entry.group != Group::Buffer) {
         for index in entry.range() {
-            let own = reference.values[index];
-            let mut at = |offset: f64| {
-                reference.values[index] = own + offset;
+            let original = reference.values[index];
+            let mut loss_at = |offset: f64| {
+                reference.values[index] = original + offset;
                 loss(&reference)
             };
-            let expected = (at(STEP) - at(-STEP)) / (2.0 * STEP);
-            reference.values[index] = own;
-            let found = f64::from(gradient[index]);
-            let tolerance = rounding * (0.05 + expected.abs());
+            let expected = (loss_at(STEP_SIZE) - loss_at(-STEP_SIZE)) / (2.0 * STEP_SIZE);
+            reference.values[index] = original;
+            let actual = f64::from(gradient[index]);
+            let tolerance = relative_tolerance * (0.05 + expected.abs());
             assert!(
-                (found - expected).abs() <= tolerance,
-                "{model:?}: element {} of {}: gradient {found:e}, finite difference \
+                (actual - expected).abs() <= tolerance,
+                "{model:?}: element {} of {}: gradient {actual:e}, finite difference \
                  {expected:e}",
                 index - entry.offset,
                 entry.name
             );
-            large += usize::from(expected.abs() > 100.0 * tolerance);
+            num_nonzero += usize::from(expected.abs() > 100.0 * tolerance);
         }
     }
-    large
+    num_nonzero
 }
 
 #[test]
 fn mlp_agrees_with_finite_differences() {
-    let large = check(&mlp(&[9, 7], 0.0), &[6], 4);
+    let num_nonzero = check_gradients(&mlp(&[9, 7], 0.0), &[6], 4);
     assert!(
-        large > 120,
-        "most gradients should be nonzero; only {large} are"
+        num_nonzero > 120,
+        "most gradients should be nonzero; only {num_nonzero} are"
     );
 }
 
 #[test]
 fn mlp_with_dropout_agrees_with_finite_differences() {
-    let large = check(&mlp(&[9, 7], 0.3), &[6], 4);
+    let num_nonzero = check_gradients(&mlp(&[9, 7], 0.3), &[6], 4);
     assert!(
-        large > 80,
-        "most gradients should be nonzero; only {large} are"
+        num_nonzero > 80,
+        "most gradients should be nonzero; only {num_nonzero} are"
     );
 }
 
 #[test]
 fn cnn_agrees_with_finite_differences() {
-    let large = check(&cnn(&[3, 4], 8, 0.0), &[2, 8, 8], 5);
+    let num_nonzero = check_gradients(&cnn(&[3, 4], 8, 0.0), &[2, 8, 8], 5);
     assert!(
-        large > 200,
+        num_nonzero > 200,
         "over half of the gradients should be nonzero, allowing for dead units; only \
-         {large} are"
+         {num_nonzero} are"
     );
 }
 
 #[test]
 fn cnn_with_dropout_and_odd_sides_agrees_with_finite_differences() {
-    let large = check(&cnn(&[6, 5], 8, 0.4), &[5, 7, 9], 3);
+    let num_nonzero = check_gradients(&cnn(&[6, 5], 8, 0.4), &[5, 7, 9], 3);
     assert!(
-        large > 300,
-        "most gradients should be nonzero; only {large} are"
+        num_nonzero > 300,
+        "most gradients should be nonzero; only {num_nonzero} are"
     );
 }
 
@@ -126,20 +136,20 @@ fn cnn_with_dropout_and_odd_sides_agrees_with_finite_differences() {
 #[test]
 fn gpt_agrees_with_finite_differences() {
     let batch = windows("gpt", 3, 5, 11);
-    let large = check_with(&gpt([2, 2, 8, 5], 0.0), &batch, 11, TOLERANCE);
+    let num_nonzero = check_gradients_with(&gpt([2, 2, 8, 5], 0.0), &batch, 11, TOLERANCE);
     assert!(
-        large > 1000,
-        "most gradients should be nonzero; only {large} are"
+        num_nonzero > 1000,
+        "most gradients should be nonzero; only {num_nonzero} are"
     );
 }
 
 #[test]
 fn gpt_with_dropout_agrees_with_finite_differences() {
     let batch = windows("gpt", 3, 5, 11);
-    let large = check_with(&gpt([1, 2, 8, 5], 0.3), &batch, 11, TOLERANCE);
+    let num_nonzero = check_gradients_with(&gpt([1, 2, 8, 5], 0.3), &batch, 11, TOLERANCE);
     assert!(
-        large > 500,
-        "most gradients should be nonzero; only {large} are"
+        num_nonzero > 500,
+        "most gradients should be nonzero; only {num_nonzero} are"
     );
 }
 
@@ -147,10 +157,10 @@ fn gpt_with_dropout_agrees_with_finite_differences() {
 fn resnet_agrees_with_finite_differences() {
     let model = resnet(1);
     let batch = batch("resnet", 4, &[2, 8, 8], 3);
-    let large = check_with(&model, &batch, 3, BATCH_NORM_TOLERANCE);
+    let num_nonzero = check_gradients_with(&model, &batch, 3, BATCH_NORM_TOLERANCE);
     assert!(
-        large > 1000,
+        num_nonzero > 1000,
         "a third of the gradients should be nonzero, allowing for dead units and padding; \
-         only {large} are"
+         only {num_nonzero} are"
     );
 }

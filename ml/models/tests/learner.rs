@@ -28,7 +28,7 @@ fn digits_cnn(dropout: f64) -> Box<dyn Learner> {
 #[test]
 fn layout_matches_pytorch_names_and_groups() {
     let layout = digits_cnn(0.0).layout();
-    let found: Vec<_> = layout
+    let actual: Vec<_> = layout
         .entries()
         .iter()
         .map(|entry| (entry.name.as_str(), entry.shape.as_slice(), entry.group))
@@ -43,7 +43,7 @@ fn layout_matches_pytorch_names_and_groups() {
         ("fc2.weight", &[16, 10], Group::Weight),
         ("fc2.bias", &[10], Group::Bias),
     ];
-    assert_eq!(found, expected);
+    assert_eq!(actual, expected);
     let layout = learner(&mlp(&[5], 0.0), &[3], 2).layout();
     let names: Vec<_> = layout
         .entries()
@@ -96,13 +96,13 @@ fn initial_values_span_the_range_of_their_layer() {
 #[test]
 fn dropout_depends_on_seed_step_and_shard_and_is_off_in_evaluation() {
     let batch = batch("dropout", 8, &[1, 8, 8], 10);
-    let (mut with, mut without) = (digits_cnn(0.5), digits_cnn(0.0));
-    let arena = Arena::Host(with.init(7));
+    let (mut with_dropout, mut without_dropout) = (digits_cnn(0.5), digits_cnn(0.0));
+    let arena = Arena::Host(with_dropout.init(7));
     let rng = ShardRng::new(1, 2, 3);
-    let dropped = hash(&contribution(&mut *with, &arena, &batch, &rng));
+    let dropped = hash(&contribution(&mut *with_dropout, &arena, &batch, &rng));
     assert_eq!(
         dropped,
-        hash(&contribution(&mut *with, &arena, &batch, &rng))
+        hash(&contribution(&mut *with_dropout, &arena, &batch, &rng))
     );
     for other in [
         ShardRng::new(9, 2, 3),
@@ -111,16 +111,20 @@ fn dropout_depends_on_seed_step_and_shard_and_is_off_in_evaluation() {
     ] {
         assert_ne!(
             dropped,
-            hash(&contribution(&mut *with, &arena, &batch, &other))
+            hash(&contribution(&mut *with_dropout, &arena, &batch, &other))
         );
     }
     assert_ne!(
         dropped,
-        hash(&contribution(&mut *without, &arena, &batch, &rng))
+        hash(&contribution(&mut *without_dropout, &arena, &batch, &rng))
     );
     assert_eq!(
-        with.evaluate(&arena, &batch).expect("a valid batch"),
-        without.evaluate(&arena, &batch).expect("a valid batch")
+        with_dropout
+            .evaluate(&arena, &batch)
+            .expect("a valid batch"),
+        without_dropout
+            .evaluate(&arena, &batch)
+            .expect("a valid batch")
     );
 }
 
@@ -149,8 +153,8 @@ fn training_metrics_match_evaluation_without_dropout() {
     let mut learner = digits_cnn(0.0);
     let arena = Arena::Host(learner.init(7));
     let mut out = vec![0.0; learner.layout().len()];
-    let recorded = learner.contribute(&arena, &batch, &ShardRng::new(1, 2, 3), &mut out);
-    assert_eq!(recorded, learner.evaluate(&arena, &batch));
+    let training_metrics = learner.contribute(&arena, &batch, &ShardRng::new(1, 2, 3), &mut out);
+    assert_eq!(training_metrics, learner.evaluate(&arena, &batch));
 }
 
 /// With all parameters 0, all scores are equal, so the loss is `ln(classes)` per sample and the tie
@@ -166,14 +170,17 @@ fn tied_scores_predict_the_lowest_class() {
     assert_eq!(metrics.sums["accuracy"], 2.0);
     // The tolerance covers f32 rounding in ten losses.
     assert!((metrics.sums["loss"] - 10.0 * 5.0_f64.ln()).abs() < 10.0 * 2e-7);
-    let none = Batch {
+    let empty = Batch {
         shape: vec![4],
         ..Batch::default()
     };
-    let nothing = learner
-        .evaluate(&arena, &none)
+    let empty_metrics = learner
+        .evaluate(&arena, &empty)
         .expect("an empty batch is valid for evaluation");
-    assert_eq!((nothing.num_samples, nothing.sums["loss"]), (0, 0.0));
+    assert_eq!(
+        (empty_metrics.num_samples, empty_metrics.sums["loss"]),
+        (0, 0.0)
+    );
 }
 
 #[test]
@@ -192,7 +199,7 @@ fn invalid_batches_are_rejected_with_a_specific_error() {
     let mut learner = learner(&mlp(&[3], 0.0), &[4], 5);
     let arena = Arena::Host(learner.init(1));
     let len = learner.layout().len();
-    let good = batch("bad", 4, &[4], 5);
+    let valid = batch("bad", 4, &[4], 5);
     let mut message = |arena: &Arena, batch: &Batch, len: usize| {
         let mut out = vec![0.0; len];
         let rng = ShardRng::new(1, 2, 3);
@@ -203,26 +210,26 @@ fn invalid_batches_are_rejected_with_a_specific_error() {
     };
     let label = Batch {
         labels: vec![0, 5, 1, 2],
-        ..good.clone()
+        ..valid.clone()
     };
     assert!(message(&arena, &label, len).contains("sample 1 of the batch has label 5"));
     let shape = Batch {
         shape: vec![2, 2],
-        ..good.clone()
+        ..valid.clone()
     };
     assert!(message(&arena, &shape, len).contains("shape [2, 2]; the model expects [4]"));
     let short = Batch {
         inputs: Inputs::Features(vec![0.0; 15]),
-        ..good.clone()
+        ..valid.clone()
     };
     assert!(message(&arena, &short, len).contains("15 feature values for 4 samples"));
-    let none = Batch {
+    let empty = Batch {
         shape: vec![4],
         ..Batch::default()
     };
-    assert!(message(&arena, &none, len).contains("without samples"));
-    assert!(message(&Arena::Host(vec![0.0; 3]), &good, len).contains("the arena has 3 elements"));
-    assert!(message(&arena, &good, 3).contains("the contribution buffer has 3 elements"));
+    assert!(message(&arena, &empty, len).contains("without samples"));
+    assert!(message(&Arena::Host(vec![0.0; 3]), &valid, len).contains("the arena has 3 elements"));
+    assert!(message(&arena, &valid, 3).contains("the contribution buffer has 3 elements"));
 }
 
 #[test]

@@ -13,20 +13,20 @@ use muster_trainer::recipe::Recipe;
 use muster_trainer::tree::{self, Run};
 use muster_trainer::{Dataset, ShardId, Trainer, Vector};
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/digits");
+const EXAMPLE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/digits");
 
 fn job(overrides: &[&str]) -> Recipe {
-    training::job(FOLDER, "job.toml", overrides)
+    training::job(EXAMPLE_DIR, "job.toml", overrides)
 }
 
 fn trainer(recipe: &Recipe, device: &Device) -> Trainer {
     let dataset = Dataset::load(&recipe.data).expect("valid data");
-    let on = Computing {
+    let compute = Computing {
         device: device.clone(),
         precision: recipe.train.precision,
         recompute: recipe.train.recompute,
     };
-    let learner = build_model(&recipe.table, &SampleShape::of(recipe), &on);
+    let learner = build_model(&recipe.table, &SampleShape::of(recipe), &compute);
     Trainer::new(recipe, learner.expect("a valid model"), dataset)
         .expect("the model and data match the job")
 }
@@ -37,10 +37,10 @@ fn losses(trainer: &mut Trainer, num_shards: u32, num_ranks: u32, num_steps: u64
     let mut losses = Vec::new();
     for _ in 0..num_steps {
         let mut notes = Vec::new();
-        let mut held = std::collections::BTreeMap::new();
+        let mut subtree_sums = std::collections::BTreeMap::new();
         for run in tree::runs(num_shards, num_ranks).expect("no more ranks than shards") {
             for subtree in tree::subtrees(num_shards, run) {
-                let mut one = |node: Run| {
+                let mut compute_shard = |node: Run| {
                     (node.num_shards() == 1).then(|| {
                         let mut out = Vector::from(vec![0.0; trainer.num_elements()]);
                         let note = trainer.contribute(ShardId(node.start), &mut out);
@@ -48,12 +48,16 @@ fn losses(trainer: &mut Trainer, num_shards: u32, num_ranks: u32, num_steps: u64
                         out
                     })
                 };
-                let sum = tree::fold(subtree, &mut one, &mut Vector::sum);
-                held.insert(subtree, sum.expect("every shard is present"));
+                let sum = tree::fold(subtree, &mut compute_shard, &mut Vector::sum);
+                subtree_sums.insert(subtree, sum.expect("every shard is present"));
             }
         }
-        let all = Run::new(0, num_shards);
-        let sum = tree::fold(all, &mut |node| held.remove(&node), &mut Vector::sum);
+        let all_shards = Run::new(0, num_shards);
+        let sum = tree::fold(
+            all_shards,
+            &mut |node| subtree_sums.remove(&node),
+            &mut Vector::sum,
+        );
         let report = trainer.apply(&sum.expect("every subtree is present"), &notes);
         losses.push(report.expect("a finite step").means["loss"]);
     }
@@ -63,7 +67,7 @@ fn losses(trainer: &mut Trainer, num_shards: u32, num_ranks: u32, num_steps: u64
 #[test]
 fn device_losses_track_host_losses() {
     // Disable dropout, so that rounding differences cannot affect which activations are dropped.
-    for family in [
+    for overrides in [
         &["model.dropout=0.0"][..],
         &[
             "model.dropout=0.0",
@@ -71,7 +75,7 @@ fn device_losses_track_host_losses() {
             "optimizer.learning_rate=0.05",
         ],
     ] {
-        let spec = job(family);
+        let spec = job(overrides);
         let num_shards = spec.train.logical_shards;
         let host = losses(&mut trainer(&spec, &Device::Host), num_shards, 1, 12);
         let device = losses(&mut trainer(&spec, &Device::cube_cpu()), num_shards, 1, 12);
@@ -91,7 +95,7 @@ fn device_losses_track_host_losses() {
 fn device_results_are_identical_for_any_number_of_ranks() {
     let spec = job(&[]);
     let num_shards = spec.train.logical_shards;
-    let ends: Vec<_> = [1, 2, 3, 8]
+    let final_hashes: Vec<_> = [1, 2, 3, 8]
         .into_iter()
         .map(|num_ranks| {
             let mut trainer = trainer(&spec, &Device::cube_cpu());
@@ -100,7 +104,10 @@ fn device_results_are_identical_for_any_number_of_ranks() {
             (arena, trainer.optimizer_hash().expect("readable"))
         })
         .collect();
-    assert!(ends.iter().all(|end| *end == ends[0]), "{ends:?}");
+    assert!(
+        final_hashes.iter().all(|hashes| *hashes == final_hashes[0]),
+        "{final_hashes:?}"
+    );
 }
 
 #[test]
@@ -125,24 +132,29 @@ fn state_round_trips_between_device_and_host() {
         )
     };
     assert_eq!(hashes(&receiver), hashes(&sender));
-    let mut back = trainer(&spec, &Device::cube_cpu());
+    let mut restored_trainer = trainer(&spec, &Device::cube_cpu());
     let third = values.len() / 3;
     let parts = [values[..third].to_vec(), values[third..].to_vec()];
-    back.take_over(receiver.head(), &parts)
+    restored_trainer
+        .take_over(receiver.head(), &parts)
         .expect("a complete state");
-    assert_eq!(hashes(&back), hashes(&sender));
+    assert_eq!(hashes(&restored_trainer), hashes(&sender));
     // Drop a segment of the optimizer state, then restore it.
-    let kept = (0..16).chain(20..32).collect();
-    let segment = back
+    let retained = (0..16).chain(20..32).collect();
+    let segment = restored_trainer
         .segment(17)
         .expect("readable")
         .expect("the segment is present")
         .into_owned();
-    back.keep(&kept);
-    assert_eq!(back.kept().len(), 28);
-    assert_eq!(back.optimizer_hash().expect("readable"), None);
-    back.take_segment(17, segment)
+    restored_trainer.keep(&retained);
+    assert_eq!(restored_trainer.kept().len(), 28);
+    assert_eq!(restored_trainer.optimizer_hash().expect("readable"), None);
+    restored_trainer
+        .take_segment(17, segment)
         .expect("the segment has the right length");
-    let (restored, original) = (back.segment_digest(17), sender.segment_digest(17));
+    let (restored, original) = (
+        restored_trainer.segment_digest(17),
+        sender.segment_digest(17),
+    );
     assert_eq!(restored.expect("readable"), original.expect("readable"));
 }

@@ -10,7 +10,10 @@ use safetensors::tensor::TensorView;
 
 #[test]
 fn lstm_file_with_a_missing_or_misshapen_second_bias_is_rejected() {
-    let family = *FAMILIES.iter().find(|one| one.name() == "lstm").unwrap();
+    let family = *FAMILIES
+        .iter()
+        .find(|family| family.name() == "lstm")
+        .unwrap();
     let layout = common::learner(&options("lstm", &["hidden=3"]).unwrap(), &[4, 2], 2).layout();
     let load = |bias_len: Option<usize>| {
         let tensors = [

@@ -8,11 +8,11 @@ use muster_trainer::rng::ShardRng;
 use muster_trainer::{Arena, Batch, Inputs, Layout, Learner};
 use safetensors::SafeTensors;
 
-const RECORD: &[u8] = include_bytes!("../testdata/torch_families.safetensors");
+const RECORDING: &[u8] = include_bytes!("../testdata/torch_families.safetensors");
 
 fn recorded(name: &str) -> Vec<f32> {
-    let record = SafeTensors::deserialize(RECORD).expect("a valid safetensors file");
-    let tensor = record.tensor(name).expect("the tensor was recorded");
+    let recording = SafeTensors::deserialize(RECORDING).expect("a valid safetensors file");
+    let tensor = recording.tensor(name).expect("the tensor was recorded");
     bytemuck::pod_collect_to_vec(tensor.data())
 }
 
@@ -31,12 +31,12 @@ fn recorded_arena(prefix: &str, layout: &Layout) -> Vec<f32> {
 
 /// Asserts that the learner's loss and accuracy match the recording, and that its gradient is
 /// within `tolerance`.
-fn step_agrees(learner: &mut dyn Learner, batch: &Batch, name: &str, tolerance: f32) {
+fn assert_step_matches(learner: &mut dyn Learner, batch: &Batch, name: &str, tolerance: f32) {
     let layout = learner.layout();
     let arena = Arena::Host(recorded_arena(&format!("{name}.init"), &layout));
-    let mut found = vec![f32::NAN; layout.len()];
+    let mut actual = vec![f32::NAN; layout.len()];
     let metrics = learner
-        .contribute(&arena, batch, &ShardRng::new(0, 0, 0), &mut found)
+        .contribute(&arena, batch, &ShardRng::new(0, 0, 0), &mut actual)
         .expect("a valid batch");
     let loss = f64::from(recorded(&format!("{name}.loss"))[0]);
     // The means are below 4, where f32 values are 2.4e-7 apart, and each term has a few rounding
@@ -51,11 +51,11 @@ fn step_agrees(learner: &mut dyn Learner, batch: &Batch, name: &str, tolerance: 
     for entry in layout.entries() {
         for i in entry.range() {
             assert!(
-                (found[i] - expected[i]).abs() <= tolerance,
+                (actual[i] - expected[i]).abs() <= tolerance,
                 "element {} of {}: {} here, {} in PyTorch",
                 i - entry.offset,
                 entry.name,
-                found[i],
+                actual[i],
                 expected[i]
             );
         }
@@ -72,7 +72,7 @@ fn gpt_forward_and_gradient_agree_with_pytorch() {
     };
     // Gradients of up to 1 sum tens of products in a different order through two blocks, which
     // gives an error of a few dozen times 2^-24.
-    step_agrees(&mut *learner, &batch, "gpt", 2e-6);
+    assert_step_matches(&mut *learner, &batch, "gpt", 2e-6);
 }
 
 fn resnet_batch() -> Batch {
@@ -89,7 +89,7 @@ fn resnet_forward_gradient_and_running_statistics_agree_with_pytorch() {
     let mut learner = learner(&resnet(2), &[2, 16, 16], 3);
     // Twenty batch norms over only four samples amplify the rounding errors in gradients of up to
     // 2.
-    step_agrees(&mut *learner, &resnet_batch(), "resnet", 1e-5);
+    assert_step_matches(&mut *learner, &resnet_batch(), "resnet", 1e-5);
 }
 
 #[test]
@@ -97,10 +97,10 @@ fn resnet_is_evaluated_with_its_running_statistics() {
     let mut learner = learner(&resnet(2), &[2, 16, 16], 3);
     let layout = learner.layout();
     let mut values = recorded_arena("resnet.init", &layout);
-    let new = recorded_arena("resnet.grad", &layout);
+    let updated = recorded_arena("resnet.grad", &layout);
     for entry in layout.entries() {
         if entry.name.contains("running_") {
-            values[entry.range()].copy_from_slice(&new[entry.range()]);
+            values[entry.range()].copy_from_slice(&updated[entry.range()]);
         }
     }
     let metrics = learner

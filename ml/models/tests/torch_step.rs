@@ -14,17 +14,17 @@ use muster_trainer::rng::ShardRng;
 use muster_trainer::{Arena, Batch, Entry, Inputs, Layout, Learner, Optimizer};
 use safetensors::SafeTensors;
 
-const RECORD: &[u8] = include_bytes!("../testdata/torch_step.safetensors");
+const RECORDING: &[u8] = include_bytes!("../testdata/torch_step.safetensors");
 
-fn recorded(record: &SafeTensors<'_>, name: &str) -> Vec<f32> {
-    let tensor = record.tensor(name).expect("the tensor was recorded");
+fn recorded(recording: &SafeTensors<'_>, name: &str) -> Vec<f32> {
+    let tensor = recording.tensor(name).expect("the tensor was recorded");
     bytemuck::pod_collect_to_vec(tensor.data())
 }
 
 /// Returns a recorded parameter in Muster's element order. PyTorch stores a linear weight as
 /// `[outputs, inputs]`, and Muster as `[inputs, outputs]`.
-fn recorded_entry(record: &SafeTensors<'_>, prefix: &str, entry: &Entry) -> Vec<f32> {
-    let values = recorded(record, &format!("{prefix}.{}", entry.name));
+fn recorded_entry(recording: &SafeTensors<'_>, prefix: &str, entry: &Entry) -> Vec<f32> {
+    let values = recorded(recording, &format!("{prefix}.{}", entry.name));
     match entry.shape[..] {
         [inputs, outputs] => (0..inputs * outputs)
             .map(|i| values[(i % outputs) * inputs + i / outputs])
@@ -33,38 +33,38 @@ fn recorded_entry(record: &SafeTensors<'_>, prefix: &str, entry: &Entry) -> Vec<
     }
 }
 
-fn recorded_arena(record: &SafeTensors<'_>, prefix: &str, layout: &Layout) -> Vec<f32> {
+fn recorded_arena(recording: &SafeTensors<'_>, prefix: &str, layout: &Layout) -> Vec<f32> {
     let parts = layout
         .entries()
         .iter()
-        .map(|entry| recorded_entry(record, prefix, entry));
+        .map(|entry| recorded_entry(recording, prefix, entry));
     let arena = parts.collect::<Vec<_>>().concat();
     assert_eq!(arena.len(), layout.len());
     arena
 }
 
-fn recorded_batch(record: &SafeTensors<'_>) -> Batch {
-    let labels = recorded(record, "labels")
+fn recorded_batch(recording: &SafeTensors<'_>) -> Batch {
+    let labels = recorded(recording, "labels")
         .iter()
         .map(|&label| label as u32)
         .collect();
     Batch {
         shape: vec![1, 8, 8],
-        inputs: Inputs::Features(recorded(record, "samples")),
+        inputs: Inputs::Features(recorded(recording, "samples")),
         labels,
     }
 }
 
 /// Asserts that every element is within `tolerance` of the recorded one.
-fn assert_close(layout: &Layout, found: &[f32], expected: &[f32], tolerance: f32) {
+fn assert_close(layout: &Layout, actual: &[f32], expected: &[f32], tolerance: f32) {
     for entry in layout.entries() {
         for i in entry.range() {
             assert!(
-                (found[i] - expected[i]).abs() <= tolerance,
+                (actual[i] - expected[i]).abs() <= tolerance,
                 "element {} of {}: {} here, {} in PyTorch",
                 i - entry.offset,
                 entry.name,
-                found[i],
+                actual[i],
                 expected[i]
             );
         }
@@ -75,21 +75,21 @@ fn assert_close(layout: &Layout, found: &[f32], expected: &[f32], tolerance: f32
 /// gives an error of a few times 2^-24 relative to the largest term.
 const GRADIENT_TOLERANCE: f32 = 3e-7;
 
-fn forward_and_gradient_agree(mut learner: Box<dyn Learner>, name: &str) {
-    let record = SafeTensors::deserialize(RECORD).expect("a valid safetensors file");
+fn assert_gradient_matches(mut learner: Box<dyn Learner>, name: &str) {
+    let recording = SafeTensors::deserialize(RECORDING).expect("a valid safetensors file");
     let layout = learner.layout();
-    let arena = Arena::Host(recorded_arena(&record, &format!("{name}.init"), &layout));
-    let batch = recorded_batch(&record);
+    let arena = Arena::Host(recorded_arena(&recording, &format!("{name}.init"), &layout));
+    let batch = recorded_batch(&recording);
     let mut gradient = vec![f32::NAN; layout.len()];
     let metrics = learner
         .contribute(&arena, &batch, &ShardRng::new(0, 0, 0), &mut gradient)
         .expect("a valid batch");
-    let loss = f64::from(recorded(&record, &format!("{name}.loss"))[0]);
+    let loss = f64::from(recorded(&recording, &format!("{name}.loss"))[0]);
     // The recorded mean is about 2.3, where f32 values are 2.4e-7 apart.
     assert!((metrics.means()["loss"] - loss).abs() < 5e-7);
-    let correct = f64::from(recorded(&record, &format!("{name}.right"))[0]);
+    let correct = f64::from(recorded(&recording, &format!("{name}.right"))[0]);
     assert_eq!(metrics.sums["accuracy"], correct);
-    let expected = recorded_arena(&record, &format!("{name}.grad"), &layout);
+    let expected = recorded_arena(&recording, &format!("{name}.grad"), &layout);
     assert!(
         expected.iter().any(|value| value.abs() > 0.01),
         "the recorded gradients must be nonzero"
@@ -99,12 +99,12 @@ fn forward_and_gradient_agree(mut learner: Box<dyn Learner>, name: &str) {
 
 #[test]
 fn cnn_forward_and_gradient_agree_with_pytorch() {
-    forward_and_gradient_agree(learner(&cnn(&[4, 8], 16, 0.0), &[1, 8, 8], 10), "cnn");
+    assert_gradient_matches(learner(&cnn(&[4, 8], 16, 0.0), &[1, 8, 8], 10), "cnn");
 }
 
 #[test]
 fn mlp_forward_and_gradient_agree_with_pytorch() {
-    forward_and_gradient_agree(learner(&mlp(&[16], 0.0), &[1, 8, 8], 10), "mlp");
+    assert_gradient_matches(learner(&mlp(&[16], 0.0), &[1, 8, 8], 10), "mlp");
 }
 
 /// Returns the named optimizer with the hyperparameters from `record_torch_step.py`.
@@ -114,8 +114,8 @@ fn optimizer(name: &str) -> OptimizerSpec {
         ("adam", Arc::new(Adam(Moments::default())), 0.01),
         ("adamw", Arc::new(AdamW(Moments::default())), 0.01),
     ];
-    let at = rules.iter().position(|(known, ..)| *known == name);
-    let (_, rule, learning_rate) = &rules[at.expect("a recorded optimizer")];
+    let index = rules.iter().position(|(rule_name, ..)| *rule_name == name);
+    let (_, rule, learning_rate) = &rules[index.expect("a recorded optimizer")];
     OptimizerSpec {
         rule: Arc::clone(rule),
         learning_rate: *learning_rate,
@@ -124,31 +124,31 @@ fn optimizer(name: &str) -> OptimizerSpec {
 }
 
 /// Applies one update from PyTorch's recorded gradient, so that only the optimizer is compared.
-fn first_update_agrees(learner: &dyn Learner, name: &str) {
-    let record = SafeTensors::deserialize(RECORD).expect("a valid safetensors file");
+fn assert_first_update_matches(learner: &dyn Learner, name: &str) {
+    let recording = SafeTensors::deserialize(RECORDING).expect("a valid safetensors file");
     let layout = learner.layout();
-    let mut arena = recorded_arena(&record, &format!("{name}.init"), &layout);
-    let gradient = recorded_arena(&record, &format!("{name}.grad"), &layout);
+    let mut arena = recorded_arena(&recording, &format!("{name}.init"), &layout);
+    let gradient = recorded_arena(&recording, &format!("{name}.grad"), &layout);
     let spec = optimizer("adamw");
     Optimizer::new(&spec, &layout).step(&mut arena, &gradient, spec.learning_rate, 1);
-    let expected = recorded_arena(&record, &format!("{name}.adamw"), &layout);
+    let expected = recorded_arena(&recording, &format!("{name}.adamw"), &layout);
     // Parameters are below 1 and are rounded to f32 three times.
     assert_close(&layout, &arena, &expected, 1.8e-7);
 }
 
 #[test]
 fn first_update_of_adamw_agrees_with_pytorch() {
-    first_update_agrees(&*learner(&cnn(&[4, 8], 16, 0.0), &[1, 8, 8], 10), "cnn");
-    first_update_agrees(&*learner(&mlp(&[16], 0.0), &[1, 8, 8], 10), "mlp");
+    assert_first_update_matches(&*learner(&cnn(&[4, 8], 16, 0.0), &[1, 8, 8], 10), "cnn");
+    assert_first_update_matches(&*learner(&mlp(&[16], 0.0), &[1, 8, 8], 10), "mlp");
 }
 
 /// Compares three full steps (forward, backward and update) on one batch.
-fn three_steps_agree(name: &str, tolerance: f32) {
-    let record = SafeTensors::deserialize(RECORD).expect("a valid safetensors file");
+fn assert_three_steps_match(name: &str, tolerance: f32) {
+    let recording = SafeTensors::deserialize(RECORDING).expect("a valid safetensors file");
     let mut learner = learner(&mlp(&[16], 0.0), &[1, 8, 8], 10);
     let layout = learner.layout();
-    let mut arena = Arena::Host(recorded_arena(&record, "mlp.init", &layout));
-    let batch = recorded_batch(&record);
+    let mut arena = Arena::Host(recorded_arena(&recording, "mlp.init", &layout));
+    let batch = recorded_batch(&recording);
     let spec = optimizer(name);
     let mut optimizer = Optimizer::new(&spec, &layout);
     let mut gradient = vec![0.0; layout.len()];
@@ -162,23 +162,23 @@ fn three_steps_agree(name: &str, tolerance: f32) {
         };
         optimizer.step(values, &gradient, spec.learning_rate, t);
     }
-    let Arena::Host(found) = arena else {
+    let Arena::Host(actual) = arena else {
         panic!("expected a host arena")
     };
-    let expected = recorded_arena(&record, &format!("mlp.{name}3"), &layout);
-    assert_close(&layout, &found, &expected, tolerance);
+    let expected = recorded_arena(&recording, &format!("mlp.{name}3"), &layout);
+    assert_close(&layout, &actual, &expected, tolerance);
 }
 
 #[test]
 fn three_steps_of_sgd_agree_with_pytorch() {
     // The tolerance is GRADIENT_TOLERANCE times the learning rate of 0.05, plus three roundings.
-    three_steps_agree("sgd", 2e-7);
+    assert_three_steps_match("sgd", 2e-7);
 }
 
 #[test]
 fn three_steps_of_adam_and_adamw_agree_with_pytorch() {
     // An update is 0.01 times a ratio of gradients. For the smallest gradients (1e-4), the ratio
     // inherits their relative error of about 1e-3.
-    three_steps_agree("adam", 1e-5);
-    three_steps_agree("adamw", 1e-5);
+    assert_three_steps_match("adam", 1e-5);
+    assert_three_steps_match("adamw", 1e-5);
 }

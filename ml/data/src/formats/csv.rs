@@ -1,17 +1,17 @@
 //! The `csv` format: a text table with one sample per row, consisting of features and a class.
 //!
-//! `look` detects the table's dialect and column types, and records them in a `reading` (the parse
-//! settings). `write` converts rows to samples using only those settings. Both split rows with
-//! `records` and parse fields with `cell`. A model stores its `preparation` (preprocessing), which
+//! `inspect` detects the table's dialect and column types, and records them in the parse
+//! `settings`. `write` converts rows to samples using only those settings. Both split rows with
+//! `records` and parse fields with `cell`. A model stores its `preprocessing`, which
 //! `new_rows` applies to other tables for inference.
 
 mod cell;
-mod look;
+mod inspect;
 mod new_rows;
 mod options;
-mod preparation;
-mod reading;
+mod preprocessing;
 mod records;
+mod settings;
 mod write;
 
 use muster_cluster::job::draft::Value;
@@ -22,7 +22,7 @@ use super::{DataHints, Format, KeyError, hint};
 
 pub use self::new_rows::{NewRows, Row};
 pub use self::options::{Fill, Label};
-pub use self::preparation::{Field, MAX_PREPARED, Preparation};
+pub use self::preprocessing::{Field, MAX_PREPARED, Preparation};
 
 /// The registry entry for this format.
 pub static FORMAT: Format = Format {
@@ -30,9 +30,9 @@ pub static FORMAT: Format = Format {
     about: "a text table with one row per line",
     keys: &KEYS,
     has_tokens: false,
-    fits: look::fits,
-    hints,
-    look: |head, hints| look::find(head, &options(hints)),
+    fits: inspect::could_be_table,
+    hints: parse_hints,
+    look: |head, hints| inspect::inspect(head, &table_options(hints)),
     write: write::write,
 };
 
@@ -62,7 +62,7 @@ const KEYS: [Key; 7] = [
         .about("Features are divided by this value."),
 ];
 
-fn options(hints: &DataHints) -> Options<'_> {
+fn table_options(hints: &DataHints) -> Options<'_> {
     Options {
         label: hints.label.as_ref(),
         columns: &hints.columns,
@@ -73,7 +73,7 @@ fn options(hints: &DataHints) -> Options<'_> {
     }
 }
 
-fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
+fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
     let mut key_errors = Vec::new();
     hints.label = match draft.value("data.label") {
         Some(Value::Text(name)) => match name.as_str() {
@@ -85,10 +85,10 @@ fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
             usize::try_from(*number).unwrap_or(usize::MAX),
         )),
         Some(other) => {
-            let found = other.describe();
+            let actual = other.describe();
             let expected =
                 "expected a column number starting at 1, or a column name if the file has a header";
-            key_errors.push(("label", format!("data.label is {found}; {expected}")));
+            key_errors.push(("label", format!("data.label is {actual}; {expected}")));
             None
         }
         None => None,
@@ -99,9 +99,9 @@ fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
         Some(Value::Whole(value)) => Some(Fill::Value(*value as f64)),
         Some(Value::Number(value)) => Some(Fill::Value(*value + 0.0)),
         Some(other) => {
-            let found = other.describe();
+            let actual = other.describe();
             let expected = "expected \"mean\", a number, or \"drop\" to skip such rows";
-            key_errors.push(("missing", format!("data.missing is {found}; {expected}")));
+            key_errors.push(("missing", format!("data.missing is {actual}; {expected}")));
             None
         }
         None => None,

@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{DataHints, Format};
 use crate::conversion::{Conversion, Metadata};
-use crate::encoding::{self, Decoded, TextError, detect_encoding};
-use crate::error::{DataError, OutError};
-use crate::file_type::{binary, container, images};
+use crate::decompress::{self, read_up_to};
+use crate::encoding::{self, TextDecoder, TextError, detect_encoding_lossy};
+use crate::error::{DataError, MapWriteError};
+use crate::file_type::{describe_binary_format, describe_container, describe_idx_file};
 use crate::findings::Found;
 use crate::head::Head;
-use crate::humanize::{counted, suffix};
-use crate::unpack::{self, read_up_to};
+use crate::humanize::{counted, notes_suffix};
 
 /// The registry entry for this format.
 pub static FORMAT: Format = Format {
@@ -25,7 +25,7 @@ pub static FORMAT: Format = Format {
     has_tokens: true,
     fits: |_, encoding| encoding.is_some(),
     hints: |_, _| Vec::new(),
-    look,
+    look: inspect,
     write,
 };
 
@@ -37,7 +37,7 @@ const KEYS: [Key; 1] = [Key::whole("vocabulary", 256, 1 << 20, "256")
 /// job stores the settings as a string (`data.reading`), which is part of its identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Reading {
+struct ParseSettings {
     /// The encoding to decode from, stripping the byte-order mark. `None` if the file's bytes are
     /// used as tokens unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -46,25 +46,25 @@ struct Reading {
 
 /// Describes an unsupported file type from the file's first bytes. Returns `None` if the file could
 /// be text.
-fn unsupported(head: &[u8]) -> Option<String> {
-    binary(head, 1)
-        .or_else(|| images(head))
-        .or_else(|| container(head))
+fn describe_unsupported(head: &[u8]) -> Option<String> {
+    describe_binary_format(head, 1)
+        .or_else(|| describe_idx_file(head))
+        .or_else(|| describe_container(head))
 }
 
 /// Inspects a text file.
-fn look(head: &Head<'_>, _: &DataHints) -> Result<Found, DataError> {
+fn inspect(head: &Head<'_>, _: &DataHints) -> Result<Found, DataError> {
     let path = head.path;
-    if let Some(problem) = unsupported(head.bytes) {
+    if let Some(problem) = describe_unsupported(head.bytes) {
         return Err(DataError::unsuitable(path, problem));
     }
-    let (encoding, invalid_byte) = detect_encoding(path)?;
-    let has_mark = head.bytes.starts_with(b"\xef\xbb\xbf");
-    let number = length_of(path)?;
-    let is_plain = encoding == encoding_rs::UTF_8 && !has_mark;
+    let (encoding, invalid_byte) = detect_encoding_lossy(path)?;
+    let has_bom = head.bytes.starts_with(b"\xef\xbb\xbf");
+    let num_bytes = decompressed_len(path)?;
+    let is_plain_utf8 = encoding == encoding_rs::UTF_8 && !has_bom;
     let name = encoding.name().to_lowercase();
-    let reading = Reading {
-        encoding: (!is_plain).then_some(name),
+    let settings = ParseSettings {
+        encoding: (!is_plain_utf8).then_some(name),
     };
     let mut notes: Vec<String> = head.compression.map(str::to_owned).into_iter().collect();
     if encoding != encoding_rs::UTF_8 {
@@ -77,25 +77,29 @@ fn look(head: &Head<'_>, _: &DataHints) -> Result<Found, DataError> {
         )
     });
     Ok(Found {
-        reading: crate::reading::to_text(&reading),
+        reading: crate::settings::serialize(&settings),
         num_classes: 256,
-        summary: format!("text of {}{}", counted(number, "byte"), suffix(&notes)),
+        summary: format!(
+            "text of {}{}",
+            counted(num_bytes, "byte"),
+            notes_suffix(&notes)
+        ),
         warnings: invalid_byte.into_iter().collect(),
-        number,
+        number: num_bytes,
         ..Found::default()
     })
 }
 
 /// Returns the decompressed size of a file in bytes.
-fn length_of(path: &Path) -> Result<u64, DataError> {
-    let mut bytes = unpack::open(path)?.bytes;
+fn decompressed_len(path: &Path) -> Result<u64, DataError> {
+    let mut bytes = decompress::open(path)?.bytes;
     let mut chunk = vec![0; 1 << 16];
-    let mut number = 0;
+    let mut num_bytes = 0;
     loop {
         let length = read_up_to(&mut *bytes, &mut chunk);
         match length.map_err(|error| DataError::io(path, error))? {
-            0 => return Ok(number),
-            length => number += length as u64,
+            0 => return Ok(num_bytes),
+            length => num_bytes += length as u64,
         }
     }
 }
@@ -105,24 +109,24 @@ fn length_of(path: &Path) -> Result<u64, DataError> {
 /// # Errors
 /// Returns an error if the file is not in the job's encoding, or if IO fails.
 fn write(
-    settings: &Conversion<'_>,
+    conversion: &Conversion<'_>,
     out: &File,
-    out_error: OutError<'_>,
+    write_error: MapWriteError<'_>,
 ) -> Result<Metadata, DataError> {
-    let path = settings.source;
-    let reading: Reading = crate::reading::from_text(settings.reading)
+    let path = conversion.source;
+    let settings: ParseSettings = crate::settings::deserialize(conversion.reading)
         .map_err(|problem| DataError::unsuitable(path, problem))?;
     let mut out = BufWriter::with_capacity(1 << 20, out);
-    let number = match reading.encoding.as_deref() {
+    let count = match settings.encoding.as_deref() {
         // Bytes that are not valid UTF-8 are tokens, too.
-        None => write_bytes(path, false, &mut out, out_error)?,
-        Some("utf-8") => write_bytes(path, true, &mut out, out_error)?,
-        Some(name) => write_decoded(path, name, &mut out, out_error)?,
+        None => write_bytes(path, false, &mut out, write_error)?,
+        Some("utf-8") => write_bytes(path, true, &mut out, write_error)?,
+        Some(name) => write_decoded(path, name, &mut out, write_error)?,
     };
-    out.flush().map_err(out_error)?;
+    out.flush().map_err(write_error)?;
     Ok(Metadata {
-        number,
-        width: 1,
+        count,
+        token_bytes: 1,
         ..Metadata::default()
     })
 }
@@ -130,24 +134,24 @@ fn write(
 /// Copies a file's bytes, skipping a byte-order mark if `may_have_mark`. Returns the byte count.
 fn write_bytes(
     path: &Path,
-    may_have_mark: bool,
+    may_have_bom: bool,
     out: &mut dyn io::Write,
-    out_error: OutError<'_>,
+    write_error: MapWriteError<'_>,
 ) -> Result<u64, DataError> {
     let io_error = |error| DataError::io(path, error);
-    let mut bytes = unpack::open(path)?.bytes;
+    let mut bytes = decompress::open(path)?.bytes;
     let mut chunk = vec![0; 1 << 16];
     let mut length = read_up_to(&mut *bytes, &mut chunk).map_err(io_error)?;
-    let has_mark = may_have_mark && chunk[..length].starts_with(b"\xef\xbb\xbf");
-    let mut start = if has_mark { 3 } else { 0 };
-    let mut number = 0;
+    let has_bom = may_have_bom && chunk[..length].starts_with(b"\xef\xbb\xbf");
+    let mut start = if has_bom { 3 } else { 0 };
+    let mut num_bytes = 0;
     while length > 0 {
-        out.write_all(&chunk[start..length]).map_err(out_error)?;
-        number += (length - start) as u64;
+        out.write_all(&chunk[start..length]).map_err(write_error)?;
+        num_bytes += (length - start) as u64;
         start = 0;
         length = read_up_to(&mut *bytes, &mut chunk).map_err(io_error)?;
     }
-    Ok(number)
+    Ok(num_bytes)
 }
 
 /// Transcodes a file to UTF-8. Returns the number of bytes written.
@@ -155,12 +159,12 @@ fn write_decoded(
     path: &Path,
     encoding: &str,
     out: &mut dyn io::Write,
-    out_error: OutError<'_>,
+    write_error: MapWriteError<'_>,
 ) -> Result<u64, DataError> {
-    let encoding = encoding::named(path, encoding)?;
-    let mut text = Decoded::new(unpack::open(path)?.bytes, encoding);
+    let encoding = encoding::lookup(path, encoding)?;
+    let mut text = TextDecoder::new(decompress::open(path)?.bytes, encoding);
     let mut chunk = Vec::new();
-    let mut number = 0;
+    let mut num_bytes = 0;
     loop {
         chunk.clear();
         text.read_more(&mut chunk)
@@ -173,10 +177,10 @@ fn write_decoded(
                 }
             })?;
         if chunk.is_empty() {
-            return Ok(number);
+            return Ok(num_bytes);
         }
-        out.write_all(&chunk).map_err(out_error)?;
-        number += chunk.len() as u64;
+        out.write_all(&chunk).map_err(write_error)?;
+        num_bytes += chunk.len() as u64;
     }
 }
 

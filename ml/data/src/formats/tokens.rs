@@ -1,11 +1,11 @@
 //! The `tokens` format: little-endian token ids written by another tool, with or without a header.
 //!
-//! `look` detects the integer type of the ids, `write` converts them to samples, and `header`
-//! parses the supported headers. `reading` defines the integer types and parse settings.
+//! `inspect` detects the integer type of the ids, `write` converts them to samples, and `header`
+//! parses the supported headers. `settings` defines the integer types and parse settings.
 
 mod header;
-mod look;
-mod reading;
+mod inspect;
+mod settings;
 mod write;
 
 use muster_cluster::job::draft::Value;
@@ -13,7 +13,7 @@ use muster_cluster::job::{JobDraft, Key};
 
 use super::{DataHints, Format, KeyError, hint};
 
-pub use self::reading::TokenType;
+pub use self::settings::TokenType;
 
 /// The registry entry for this format.
 pub static FORMAT: Format = Format {
@@ -23,12 +23,12 @@ pub static FORMAT: Format = Format {
     has_tokens: true,
     // Any bytes could be token ids.
     fits: |_, _| true,
-    hints,
-    look: |head, hints| look::find(head, hints.token_type, hints.num_classes),
+    hints: parse_hints,
+    look: |head, hints| inspect::inspect(head, hints.token_type, hints.num_classes),
     write: write::write,
 };
 
-const TYPES: [&str; 4] = [
+const TOKEN_TYPE_NAMES: [&str; 4] = [
     TokenType::U16.name(),
     TokenType::U32.name(),
     TokenType::I32.name(),
@@ -38,15 +38,19 @@ const TYPES: [&str; 4] = [
 const KEYS: [Key; 2] = [
     Key::whole("vocabulary", 2, 1 << 20, "50257")
         .about("The vocabulary size; token ids range from 0 to this value minus 1."),
-    hint(Key::choice("token_type", "token type", &TYPES, "\"u16\"")).about(
-        "\"u16\", \"u32\", \"i32\" or \"i64\", little-endian; default: detected from the file.",
-    ),
+    hint(Key::choice(
+        "token_type",
+        "token type",
+        &TOKEN_TYPE_NAMES,
+        "\"u16\"",
+    ))
+    .about("\"u16\", \"u32\", \"i32\" or \"i64\", little-endian; default: detected from the file."),
 ];
 
-fn hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
+fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
     if let Some(Value::Text(name)) = draft.value("data.token_type") {
         let mut types = TokenType::ALL.into_iter();
-        hints.token_type = types.find(|one| one.name() == name);
+        hints.token_type = types.find(|token_type| token_type.name() == name);
     }
     Vec::new()
 }

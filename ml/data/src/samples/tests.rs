@@ -7,14 +7,14 @@ use std::path::Path;
 use super::*;
 use crate::formats::{csv, text, tokens};
 
-struct Case {
+struct Fixture {
     folder: tempfile::TempDir,
     cache: Cache,
     spec: DataSpec,
 }
 
 /// Creates a file with the given name and contents, and a spec with two features and three classes.
-fn case(name: &str, bytes: &[u8]) -> Case {
+fn fixture(name: &str, bytes: &[u8]) -> Fixture {
     let folder = tempfile::tempdir().expect("a folder");
     let source = folder.path().join(name);
     fs::write(&source, bytes).expect("writable");
@@ -29,15 +29,15 @@ fn case(name: &str, bytes: &[u8]) -> Case {
         digest,
         reading: String::new(),
     };
-    let cache = Cache::at(&folder.path().join("cache"));
-    Case {
+    let cache = Cache::new(&folder.path().join("cache"));
+    Fixture {
         folder,
         cache,
         spec,
     }
 }
 
-impl Case {
+impl Fixture {
     fn open(&self) -> Result<Samples, DataError> {
         Samples::open_in(&self.cache, &self.spec)
     }
@@ -62,10 +62,10 @@ impl Case {
 }
 
 fn error_text(bytes: &[u8]) -> String {
-    case("rows.csv", bytes).error_text()
+    fixture("rows.csv", bytes).error_text()
 }
 
-fn gzipped(text: &str) -> Vec<u8> {
+fn gzip(text: &str) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
     encoder.write_all(text.as_bytes()).expect("memory");
     encoder.finish().expect("memory")
@@ -79,34 +79,34 @@ fn rows(count: u32) -> String {
 
 #[test]
 fn every_row_is_read_once_scaled_and_in_order() {
-    let case = case("rows.csv", rows(12).as_bytes());
-    let samples = case.open().expect("good rows");
+    let fixture = fixture("rows.csv", rows(12).as_bytes());
+    let samples = fixture.open().expect("good rows");
     assert_eq!((samples.training().len(), samples.held_out().len()), (9, 3));
     let expected = (0..12_u32).map(|row| (vec![row as f32 / 4.0, row as f32 / 2.0], row % 3));
-    assert_eq!(case.rows(), expected.collect::<Vec<_>>());
+    assert_eq!(fixture.rows(), expected.collect::<Vec<_>>());
 }
 
 #[test]
 fn gzip_is_detected_regardless_of_file_name() {
-    let plain = case("rows.csv.gz", rows(12).as_bytes());
-    let compressed = case("rows.csv", &gzipped(&rows(12)));
+    let plain = fixture("rows.csv.gz", rows(12).as_bytes());
+    let compressed = fixture("rows.csv", &gzip(&rows(12)));
     assert_eq!(plain.rows(), compressed.rows());
 }
 
 #[test]
 fn spaces_blank_lines_and_a_missing_last_newline_are_fine() {
-    let case = case("rows.csv", b"1, 2 ,0\r\n\r\n-3,4e0,1\n,,\n 5,6,2.0");
+    let fixture = fixture("rows.csv", b"1, 2 ,0\r\n\r\n-3,4e0,1\n,,\n 5,6,2.0");
     let expected = vec![
         (vec![0.25, 0.5], 0),
         (vec![-0.75, 1.0], 1),
         (vec![1.25, 1.5], 2),
     ];
-    assert_eq!(case.rows(), expected);
+    assert_eq!(fixture.rows(), expected);
 }
 
 #[test]
 fn invalid_rows_are_reported_with_file_and_line() {
-    let advice =
+    let hint =
         "fill it in, or set data.missing to \"mean\", a number, or \"drop\" to skip such rows";
     let cases: [(&[u8], String); 8] = [
         (
@@ -125,7 +125,7 @@ fn invalid_rows_are_reported_with_file_and_line() {
         ),
         (
             b"1,2,0\nnan,2,0\n",
-            format!("rows.csv:2: field 1 is \"nan\"; {advice}"),
+            format!("rows.csv:2: field 1 is \"nan\"; {hint}"),
         ),
         (
             b"1,2,0\n1,1e300,0\n",
@@ -133,7 +133,7 @@ fn invalid_rows_are_reported_with_file_and_line() {
         ),
         (
             b"1,2,0\n1,,0\n",
-            format!("rows.csv:2: field 2 is empty; {advice}"),
+            format!("rows.csv:2: field 2 is empty; {hint}"),
         ),
         (
             b"1,2,0\n1,2,3\n",
@@ -161,32 +161,33 @@ fn invalid_rows_are_reported_with_file_and_line() {
 
 #[test]
 fn parse_settings_determine_the_samples() {
-    let mut case = case(
+    let mut fixture = fixture(
         "rows.csv",
         "Trees of 2024\nhigh;kind;wide;what\n1,5;a;7;oak\n?;b;8;ash\n3,5;a;9;oak\n".as_bytes(),
     );
     let reading = r#"{"separator":";","decimal_comma":true,"first_line":3,"width":4,"features":[[0,1]],
         "texts":{"1":["a","b"]},"classes":["oak","ash"],"missing":{"value":8.0}}"#;
-    reading.clone_into(&mut case.spec.reading);
-    case.spec.shape = vec![3];
+    reading.clone_into(&mut fixture.spec.reading);
+    fixture.spec.shape = vec![3];
     let expected = [
         (vec![0.375, 1.0, 0.0], 0),
         (vec![2.0, 0.0, 1.0], 1),
         (vec![0.875, 1.0, 0.0], 0),
     ];
-    assert_eq!(case.rows(), expected);
+    assert_eq!(fixture.rows(), expected);
     assert_eq!(
-        case.open().expect("good rows").facts().classes,
+        fixture.open().expect("good rows").facts().classes,
         ["oak", "ash"]
     );
-    case.spec.reading = reading.replace("{\"value\":8.0}", "\"drop\"");
-    assert_eq!(case.rows(), [expected[0].clone(), expected[2].clone()]);
-    case.spec.reading = reading.replace("\"width\":4", "\"width\":4,\"label\":4");
+    fixture.spec.reading = reading.replace("{\"value\":8.0}", "\"drop\"");
+    assert_eq!(fixture.rows(), [expected[0].clone(), expected[2].clone()]);
+    fixture.spec.reading = reading.replace("\"width\":4", "\"width\":4,\"label\":4");
     assert!(
-        case.error_text()
+        fixture
+            .error_text()
             .contains("data.reading puts the label in field 5, but rows have 4"),
         "{}",
-        case.error_text()
+        fixture.error_text()
     );
 }
 
@@ -198,9 +199,9 @@ fn filling_and_scaling_use_only_training_statistics() {
             _ => format!("{},{row},{}\n", row * 10, row % 3),
         })
         .collect();
-    let mut case = case("rows.csv", text.as_bytes());
-    case.spec.reading = r#"{"missing":"mean","standardize":true}"#.to_owned();
-    let samples = case.open().expect("good rows");
+    let mut fixture = fixture("rows.csv", text.as_bytes());
+    fixture.spec.reading = r#"{"missing":"mean","standardize":true}"#.to_owned();
+    let samples = fixture.open().expect("good rows");
     let (mut training, mut classes) = (Vec::new(), Vec::new());
     for &row in samples.training() {
         samples.read_row(row, &mut training, &mut classes);
@@ -211,9 +212,9 @@ fn filling_and_scaling_use_only_training_statistics() {
             .skip(feature)
             .step_by(2)
             .map(|value| f64::from(*value));
-        let number = samples.training().len() as f64;
-        let mean = values.clone().sum::<f64>() / number;
-        let variance = values.map(|value| (value - mean).powi(2)).sum::<f64>() / number;
+        let count = samples.training().len() as f64;
+        let mean = values.clone().sum::<f64>() / count;
+        let variance = values.map(|value| (value - mean).powi(2)).sum::<f64>() / count;
         // Values are rounded to f32 when they are written.
         assert!(
             mean.abs() < 1e-6 && (variance - 1.0).abs() < 1e-6,
@@ -239,9 +240,9 @@ fn filling_and_scaling_use_only_training_statistics() {
 
 #[test]
 fn corrupt_and_missing_files_are_reported_by_name() {
-    let whole = gzipped(&rows(500));
+    let compressed = gzip(&rows(500));
     assert_eq!(
-        error_text(&whole[..whole.len() / 2]),
+        error_text(&compressed[..compressed.len() / 2]),
         "could not read data file rows.csv"
     );
     let text = digest_file(Path::new("/nowhere/rows.csv"))
@@ -252,41 +253,41 @@ fn corrupt_and_missing_files_are_reported_by_name() {
 
 #[test]
 fn changed_file_is_rejected_unless_its_samples_are_cached() {
-    let case = case("rows.csv", rows(12).as_bytes());
-    fs::write(&case.spec.source, rows(13)).expect("writable");
-    let error_text = case.open().expect_err("a changed file");
+    let fixture = fixture("rows.csv", rows(12).as_bytes());
+    fs::write(&fixture.spec.source, rows(13)).expect("writable");
+    let error_text = fixture.open().expect_err("a changed file");
     let DataError::WrongDigest {
         expected, found, ..
     } = error_text
     else {
         panic!("{error_text}")
     };
-    assert_eq!(expected, case.spec.digest);
-    assert_eq!(found, digest_file(&case.spec.source).expect("readable"));
+    assert_eq!(expected, fixture.spec.digest);
+    assert_eq!(found, digest_file(&fixture.spec.source).expect("readable"));
     // Cached samples of the original file remain usable.
-    fs::write(&case.spec.source, rows(12)).expect("writable");
-    let known = case.rows();
-    fs::remove_file(&case.spec.source).expect("the file exists");
-    assert_eq!(case.rows(), known);
+    fs::write(&fixture.spec.source, rows(12)).expect("writable");
+    let expected_rows = fixture.rows();
+    fs::remove_file(&fixture.spec.source).expect("the file exists");
+    assert_eq!(fixture.rows(), expected_rows);
 }
 
 #[test]
 fn corrupt_cache_entries_are_rebuilt() {
-    let case = case("rows.csv", rows(12).as_bytes());
-    let known = case.rows();
-    for entry in fs::read_dir(case.cache.folder())
+    let fixture = fixture("rows.csv", rows(12).as_bytes());
+    let expected_rows = fixture.rows();
+    for entry in fs::read_dir(fixture.cache.folder())
         .expect("the cache")
         .flatten()
     {
         fs::write(entry.path(), b"half").expect("writable");
     }
-    assert_eq!(case.rows(), known);
+    assert_eq!(fixture.rows(), expected_rows);
 }
 
 #[test]
 fn empty_file_has_no_samples() {
-    let case = case("rows.csv", b"");
-    let samples = case.open().expect("no bad row");
+    let fixture = fixture("rows.csv", b"");
+    let samples = fixture.open().expect("no bad row");
     assert_eq!((samples.training().len(), samples.held_out().len()), (0, 0));
 }
 
@@ -295,7 +296,7 @@ fn empty_file_has_no_samples() {
 #[test]
 fn validation_split_is_unbiased_for_periodic_rows() {
     let folder = tempfile::tempdir().expect("a folder");
-    let split = Split::of(&Cache::at(folder.path()), 10_000, 0.2).expect("a cache");
+    let split = Split::open(&Cache::new(folder.path()), 10_000, 0.2).expect("a cache");
     let (train, heldout) = split.parts();
     assert_eq!((heldout.len(), train.len()), (2000, 8000));
     for class in 0..10 {
@@ -310,26 +311,26 @@ fn validation_split_is_unbiased_for_periodic_rows() {
 
 #[test]
 fn token_windows_are_contiguous_with_next_token_targets() {
-    let mut case = case("a.txt", &(0..=40).collect::<Vec<u8>>());
-    case.spec.format = &text::FORMAT;
-    case.spec.shape = vec![4];
-    case.spec.num_classes = 256;
-    let samples = case.open().expect("bytes");
+    let mut fixture = fixture("a.txt", &(0..=40).collect::<Vec<u8>>());
+    fixture.spec.format = &text::FORMAT;
+    fixture.spec.shape = vec![4];
+    fixture.spec.num_classes = 256;
+    let samples = fixture.open().expect("bytes");
     // A quarter of ten, rounded.
     assert_eq!((samples.training().len(), samples.held_out().len()), (7, 3));
     for window in 0..10_u32 {
-        let (mut inputs, mut next) = (Vec::new(), Vec::new());
-        samples.read_window(u64::from(window), &mut inputs, &mut next);
+        let (mut inputs, mut targets) = (Vec::new(), Vec::new());
+        samples.read_window(u64::from(window), &mut inputs, &mut targets);
         assert!(inputs.into_iter().eq(4 * window..4 * window + 4));
-        assert!(next.into_iter().eq(4 * window + 1..4 * window + 5));
+        assert!(targets.into_iter().eq(4 * window + 1..4 * window + 5));
     }
     // The last window needs one token after it.
     for (num_tokens, num_windows) in [(0, 0), (1, 0), (4, 0), (5, 1), (8, 1), (9, 2)] {
         let text = "a".repeat(num_tokens);
-        let mut case = super::tests::case("a.txt", text.as_bytes());
-        case.spec.format = &text::FORMAT;
-        case.spec.shape = vec![4];
-        let samples = case.open().expect("a text");
+        let mut fixture = super::tests::fixture("a.txt", text.as_bytes());
+        fixture.spec.format = &text::FORMAT;
+        fixture.spec.shape = vec![4];
+        let samples = fixture.open().expect("a text");
         let windows = samples.training().len() + samples.held_out().len();
         assert_eq!(windows, num_windows, "{num_tokens} tokens");
     }
@@ -337,33 +338,33 @@ fn token_windows_are_contiguous_with_next_token_targets() {
 
 #[test]
 fn byte_order_mark_is_skipped_and_invalid_utf8_is_kept() {
-    let mut case = case("a.txt", b"\xef\xbb\xbfab\xe4cd");
-    case.spec.format = &text::FORMAT;
-    case.spec.shape = vec![4];
-    case.spec.num_classes = 256;
-    case.spec.reading = r#"{"encoding":"utf-8"}"#.to_owned();
-    let samples = case.open().expect("a text");
-    let (mut inputs, mut next) = (Vec::new(), Vec::new());
-    samples.read_window(0, &mut inputs, &mut next);
+    let mut fixture = fixture("a.txt", b"\xef\xbb\xbfab\xe4cd");
+    fixture.spec.format = &text::FORMAT;
+    fixture.spec.shape = vec![4];
+    fixture.spec.num_classes = 256;
+    fixture.spec.reading = r#"{"encoding":"utf-8"}"#.to_owned();
+    let samples = fixture.open().expect("a text");
+    let (mut inputs, mut targets) = (Vec::new(), Vec::new());
+    samples.read_window(0, &mut inputs, &mut targets);
     assert_eq!(inputs, [97, 98, 0xe4, 99]);
-    assert_eq!((samples.num_tokens(), next[3]), (5, 100));
+    assert_eq!((samples.num_tokens(), targets[3]), (5, 100));
 }
 
-fn of_ids(reading: &str, vocabulary: u32, bytes: &[u8]) -> Result<Vec<u32>, String> {
-    let mut case = case("a.tokens", bytes);
-    case.spec.format = &tokens::FORMAT;
-    case.spec.shape = vec![1];
-    case.spec.num_classes = vocabulary;
-    reading.clone_into(&mut case.spec.reading);
-    let folder = format!("{}/", case.folder.path().display());
-    let samples = case
+fn read_token_ids(reading: &str, vocabulary: u32, bytes: &[u8]) -> Result<Vec<u32>, String> {
+    let mut fixture = fixture("a.tokens", bytes);
+    fixture.spec.format = &tokens::FORMAT;
+    fixture.spec.shape = vec![1];
+    fixture.spec.num_classes = vocabulary;
+    reading.clone_into(&mut fixture.spec.reading);
+    let folder = format!("{}/", fixture.folder.path().display());
+    let samples = fixture
         .open()
         .map_err(|error| error.to_string().replace(&folder, ""))?;
-    let (mut inputs, mut next) = (Vec::new(), Vec::new());
+    let (mut inputs, mut targets) = (Vec::new(), Vec::new());
     for window in 0..(samples.training().len() + samples.held_out().len()) as u64 {
-        samples.read_window(window, &mut inputs, &mut next);
+        samples.read_window(window, &mut inputs, &mut targets);
     }
-    inputs.extend(next.last());
+    inputs.extend(targets.last());
     Ok(inputs)
 }
 
@@ -379,17 +380,17 @@ fn ids_of_any_width_are_the_same_tokens() {
         .iter()
         .flat_map(|id| i64::from(*id).to_le_bytes())
         .collect();
-    assert_eq!(of_ids("", 700, &u16s), Ok(ids.to_vec()));
+    assert_eq!(read_token_ids("", 700, &u16s), Ok(ids.to_vec()));
     assert_eq!(
-        of_ids(r#"{"token_type":"u32"}"#, 700, &u32s),
+        read_token_ids(r#"{"token_type":"u32"}"#, 700, &u32s),
         Ok(ids.to_vec())
     );
     assert_eq!(
-        of_ids(r#"{"token_type":"i32"}"#, 100_000, &u32s),
+        read_token_ids(r#"{"token_type":"i32"}"#, 100_000, &u32s),
         Ok(ids.to_vec())
     );
     assert_eq!(
-        of_ids(r#"{"token_type":"i64"}"#, 700, &i64s),
+        read_token_ids(r#"{"token_type":"i64"}"#, 700, &i64s),
         Ok(ids.to_vec())
     );
 }
@@ -397,12 +398,12 @@ fn ids_of_any_width_are_the_same_tokens() {
 #[test]
 fn out_of_range_and_truncated_tokens_are_reported_with_their_offset() {
     assert_eq!(
-        of_ids("", 700, &[1, 0, 0xbb, 2, 0xbc, 2, 2, 0]).expect_err("out of range"),
+        read_token_ids("", 700, &[1, 0, 0xbb, 2, 0xbc, 2, 2, 0]).expect_err("out of range"),
         "a.tokens: byte 4: token 2 is 700, expected 0 to 699; fix data.vocabulary, \
          data.token_type or the file"
     );
     assert_eq!(
-        of_ids("", 700, &[1, 0, 2]).expect_err("half a token"),
+        read_token_ids("", 700, &[1, 0, 2]).expect_err("half a token"),
         "a.tokens: byte 2: 1 bytes are left over, expected 2 per token; check that the file \
          is complete and that data.token_type is correct"
     );

@@ -42,12 +42,12 @@ fn spec_is_read_for_tables_and_tokens() {
     assert_eq!(DataSpec::of(&table), Ok(spec.clone()));
     assert_eq!(is_tokens(&table), Ok(false));
     // The default format is not part of a job's identity, because stored jobs may predate the key.
-    let decides = table
+    let identity_keys = table
         .iter()
-        .filter(|(_, one)| one.decides == Decides::State);
-    let decides: Vec<_> = decides.map(|(key, _)| key).collect();
+        .filter(|(_, entry)| entry.decides == Decides::State);
+    let identity_keys: Vec<_> = identity_keys.map(|(key, _)| key).collect();
     let keys = ["digest", "holdout", "num_classes", "scale", "shape"];
-    assert_eq!(decides, keys.map(|key| format!("data.{key}")));
+    assert_eq!(identity_keys, keys.map(|key| format!("data.{key}")));
 
     let mut table =
         resolve("format = \"tokens\"\nvocabulary = 700", "").expect("the section is valid");
@@ -67,15 +67,15 @@ fn spec_is_read_for_tables_and_tokens() {
 
 #[test]
 fn invalid_hints_are_rejected_before_the_file_is_read() {
-    const TABLE: &str = "shape = [2]\nnum_classes = 3\n";
+    const TABLE_KEYS: &str = "shape = [2]\nnum_classes = 3\n";
     for (keys, expected) in [
         (
-            format!("{TABLE}label = 0"),
+            format!("{TABLE_KEYS}label = 0"),
             "job.toml:5: data.label is 0; expected a column number starting at 1, or a \
              column name if the file has a header",
         ),
         (
-            format!("{TABLE}missing = \"median\""),
+            format!("{TABLE_KEYS}missing = \"median\""),
             "job.toml:5: data.missing is \"median\"; expected \"mean\", a number, or \
              \"drop\" to skip such rows",
         ),
@@ -85,10 +85,10 @@ fn invalid_hints_are_rejected_before_the_file_is_read() {
              \"i32\", \"i64\"",
         ),
     ] {
-        let early = hints(&draft(&keys)).expect_err("invalid hint").to_string();
-        assert!(early.starts_with(expected), "{early}");
-        let late = resolve(&keys, "").expect_err("invalid hint").to_string();
-        assert_eq!(late, early);
+        let hint_error = hints(&draft(&keys)).expect_err("invalid hint").to_string();
+        assert!(hint_error.starts_with(expected), "{hint_error}");
+        let resolve_error = resolve(&keys, "").expect_err("invalid hint").to_string();
+        assert_eq!(resolve_error, hint_error);
     }
 }
 

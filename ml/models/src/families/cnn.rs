@@ -9,7 +9,7 @@ use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
 use crate::family::{self, Computing, ConfigError, SampleShape, Size, Takes};
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
-use crate::network::{Conv, Linear, Network, pixels_of, rows_of};
+use crate::network::{Conv, Linear, Network, flatten, unflatten};
 
 /// The `cnn` entry in `FAMILIES`.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl family::Family for Family {
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
-        let config = CnnConfig::of(options, samples)?;
+        let config = CnnConfig::new(options, samples)?;
         let [channels, height, width] = config.sample;
         let num_poolings = config.channels.len();
         // Each pooling layer halves the image, so a side of 8 allows three: 8, 4, 2, 1.
@@ -56,32 +56,32 @@ impl family::Family for Family {
             );
             return Err(ConfigError::new("data.shape", message));
         }
-        let mut size = Size::of(samples);
+        let mut size = Size::new(samples);
         let [mut inputs, mut height, mut width] = [channels, height, width].map(|size| size as u64);
         for &outputs in &config.channels {
             let outputs = outputs as u64;
             let pixels = height.saturating_mul(width);
-            size = size.and(
+            size = size.with_layer(
                 9 * inputs * outputs + outputs,
                 outputs.saturating_mul(pixels),
             );
             (inputs, height, width) = (outputs, height / 2, width / 2);
         }
-        let flat = inputs.saturating_mul(height * width);
+        let num_flat_features = inputs.saturating_mul(height * width);
         let hidden = config.hidden as u64;
         Ok(size
-            .and_linear(flat, hidden)
-            .and_linear(hidden, config.classes as u64))
+            .with_linear(num_flat_features, hidden)
+            .with_linear(hidden, config.classes as u64))
     }
 
     fn build(
         &self,
         options: &Table,
         samples: &SampleShape,
-        on: &Computing,
+        compute: &Computing,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let network = network(&CnnConfig::of(options, samples)?);
-        ClassifierLearner::boxed(network, options, samples, on)
+        let network = build_network(&CnnConfig::new(options, samples)?);
+        ClassifierLearner::boxed(network, options, samples, compute)
     }
 }
 
@@ -99,7 +99,7 @@ struct CnnConfig {
 }
 
 impl CnnConfig {
-    fn of(options: &Table, samples: &SampleShape) -> Result<Self, ConfigError> {
+    fn new(options: &Table, samples: &SampleShape) -> Result<Self, ConfigError> {
         let channels = options.list("model.channels")?;
         Ok(Self {
             sample: samples.image("cnn")?,
@@ -112,7 +112,7 @@ impl CnnConfig {
 
 /// Builds the network. Its parameters are `conv1.weight` `[outputs, inputs, 3, 3]`, `conv1.bias`,
 /// ..., `fc1.weight` `[inputs, outputs]`, `fc1.bias`, `fc2.weight` and `fc2.bias`.
-fn network(config: &CnnConfig) -> Network {
+fn build_network(config: &CnnConfig) -> Network {
     let mut network = Network::new();
     let [mut channels, mut height, mut width] = config.sample;
     for (number, &outputs) in (1..).zip(&config.channels) {
@@ -125,11 +125,11 @@ fn network(config: &CnnConfig) -> Network {
         (channels, height, width) = (outputs, height / 2, width / 2);
     }
     network.section("fc1", [channels, height, width], |layout| {
-        let flat = channels * height * width;
-        let layer = Linear::new(layout, "fc1", flat, config.hidden);
+        let num_flat_features = channels * height * width;
+        let layer = Linear::new(layout, "fc1", num_flat_features, config.hidden);
         move |maps, pass| {
-            let hidden = layer.forward(rows_of(maps), pass).relu();
-            pixels_of(pass.dropout.apply("dropout1", hidden))
+            let hidden = layer.forward(flatten(maps), pass).relu();
+            unflatten(pass.dropout.apply("dropout1", hidden))
         }
     });
     network.makes(2 * config.hidden);

@@ -91,7 +91,7 @@ impl family::Family for Family {
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
-        let config = GptConfig::of(options, samples)?;
+        let config = GptConfig::new(options, samples)?;
         let GptConfig { heads, width, .. } = config;
         if !width.is_multiple_of(heads) {
             let message = format!("heads = {heads} does not divide width = {width}");
@@ -118,25 +118,25 @@ impl family::Family for Family {
         ]
         .map(|size| size as u64);
         // Two embedding tables; four matrices, their biases and two norms per block; a final norm.
-        let tables = (vocabulary + context) * width;
-        let block = 12 * width * width + 13 * width;
+        let embedding_parameters = (vocabulary + context) * width;
+        let block_parameters = 12 * width * width + 13 * width;
         // The larger of the attention scores and the MLP's hidden layer. Logits are computed in
         // chunks, so they do not count.
         let widest = (heads * context * context).max(4 * width * context);
         Ok(Size {
-            num_parameters: layers * block + tables + 2 * width,
+            num_parameters: layers * block_parameters + embedding_parameters + 2 * width,
             widest,
         })
     }
 
     /// Uses nanoGPT's parameter names.
     fn in_pytorch(&self, entry: &Entry) -> InPytorch {
-        let of_block = entry
+        let block_name = entry
             .name
             .strip_prefix('h')
             .and_then(|name| name.split_once('.'));
-        match of_block.and_then(|(number, rest)| Some((number.parse::<usize>().ok()? - 1, rest))) {
-            Some((number, rest)) => InPytorch::named(format!("h.{number}.{rest}"), entry),
+        match block_name.and_then(|(index, rest)| Some((index.parse::<usize>().ok()? - 1, rest))) {
+            Some((index, rest)) => InPytorch::named(format!("h.{index}.{rest}"), entry),
             None => InPytorch {
                 is_transposed: false,
                 ..InPytorch::named(entry.name.clone(), entry)
@@ -151,7 +151,7 @@ impl family::Family for Family {
         parameters: &Parameters,
     ) -> Option<Box<dyn Decoder>> {
         Some(Box::new(GptDecoder::new(
-            &GptConfig::of(options, samples).ok()?,
+            &GptConfig::new(options, samples).ok()?,
             parameters,
         )))
     }
@@ -160,10 +160,10 @@ impl family::Family for Family {
         &self,
         options: &Table,
         samples: &SampleShape,
-        on: &Computing,
+        compute: &Computing,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let config = GptConfig::of(options, samples)?;
+        let config = GptConfig::new(options, samples)?;
         let dropout = options.value("model.dropout")?;
-        Ok(Box::new(GptLearner::new(config, dropout, on)))
+        Ok(Box::new(GptLearner::new(config, dropout, compute)))
     }
 }

@@ -14,7 +14,7 @@ use crate::dropout::DROPOUT;
 use crate::family::{self, Computing, ConfigError, InPytorch, SampleShape, Size, Takes};
 use crate::init;
 use crate::limits::MAX_WIDTH;
-use crate::network::{Linear, Network, Pass, pixels_of};
+use crate::network::{Linear, Network, Pass, unflatten};
 
 /// The `lstm` entry in `FAMILIES`.
 #[derive(Debug)]
@@ -42,11 +42,11 @@ impl family::Family for Family {
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
-        let [_, features] = steps(samples).map(|size| size as u64);
+        let [_, features] = sequence_shape(samples).map(|size| size as u64);
         let hidden: u64 = options.value("model.hidden")?;
-        let size = Size::of(samples).and_linear(features, 4 * hidden);
-        let size = size.and(4 * hidden * hidden, 4 * hidden);
-        Ok(size.and_linear(hidden, samples.num_classes as u64))
+        let size = Size::new(samples).with_linear(features, 4 * hidden);
+        let size = size.with_layer(4 * hidden * hidden, 4 * hidden);
+        Ok(size.with_linear(hidden, samples.num_classes as u64))
     }
 
     fn in_pytorch(&self, entry: &Entry) -> InPytorch {
@@ -66,22 +66,22 @@ impl family::Family for Family {
         &self,
         options: &Table,
         samples: &SampleShape,
-        on: &Computing,
+        compute: &Computing,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let hidden = options.value("model.hidden")?;
-        let mut network = Network::with_first_values(init::lstm);
+        let mut network = Network::with_initializer(init::lstm);
         network.section("recurrence", [samples.num_features(), 1, 1], |layout| {
             let lstm = Lstm::new(layout, samples, hidden);
-            move |samples, pass| pixels_of(lstm.forward(samples.value(), pass))
+            move |samples, pass| unflatten(lstm.forward(samples.value(), pass))
         });
-        network.makes(8 * hidden * steps(samples)[0]);
+        network.makes(8 * hidden * sequence_shape(samples)[0]);
         network.output("fc", hidden, samples.num_classes);
-        ClassifierLearner::boxed(network, options, samples, on)
+        ClassifierLearner::boxed(network, options, samples, compute)
     }
 }
 
 /// Returns the number of time steps in a sample, and the number of features per step.
-fn steps(samples: &SampleShape) -> [usize; 2] {
+fn sequence_shape(samples: &SampleShape) -> [usize; 2] {
     match samples.shape[..] {
         [channels, height, width] => [height, channels * width],
         [steps, features] => [steps, features],
@@ -102,7 +102,7 @@ struct Lstm {
 
 impl Lstm {
     fn new(layout: &mut Layout, samples: &SampleShape, hidden: usize) -> Lstm {
-        let [_, features] = steps(samples);
+        let [_, features] = sequence_shape(samples);
         Lstm {
             input: Linear::new(layout, "input", features, 4 * hidden),
             recurrent: Linear::without_bias(layout, "recurrent", hidden, 4 * hidden),
@@ -112,9 +112,9 @@ impl Lstm {
     }
 
     /// Reshapes the samples to `[samples, steps, features]`.
-    fn in_steps(&self, samples: Tensor<4>) -> Tensor<3> {
+    fn to_sequences(&self, samples: Tensor<4>) -> Tensor<3> {
         let [num_samples, ..] = samples.dims();
-        let [steps, features] = steps(&self.sample);
+        let [steps, features] = sequence_shape(&self.sample);
         match self.sample.shape[..] {
             [channels, height, width] => {
                 let images = samples.reshape([num_samples, channels, height, width]);
@@ -128,7 +128,7 @@ impl Lstm {
 
     /// Returns the hidden state after the last time step.
     fn forward(&self, samples: Tensor<4>, pass: &Pass<'_>) -> Var<2> {
-        let samples = self.in_steps(samples);
+        let samples = self.to_sequences(samples);
         let [num_samples, steps, features] = samples.dims();
         let hidden = self.hidden;
         let zeros = Tensor::zeros([num_samples, hidden], &samples.device());
@@ -138,8 +138,12 @@ impl Lstm {
             let input = samples.clone().slice_dim(1, step..step + 1);
             let input = input.reshape([num_samples, features]).into();
             let gates = self.input.forward(input, pass) + self.recurrent.forward(state, pass);
-            let gate = |at: usize| gates.clone().slice_dim(1, at * hidden..(at + 1) * hidden);
-            let [input, forget, output] = [0, 1, 3].map(|at| gate(at).sigmoid());
+            let gate = |index: usize| {
+                gates
+                    .clone()
+                    .slice_dim(1, index * hidden..(index + 1) * hidden)
+            };
+            let [input, forget, output] = [0, 1, 3].map(|index| gate(index).sigmoid());
             cell = forget * cell + input * gate(2).tanh();
             state = output * cell.clone().tanh();
         }

@@ -8,7 +8,7 @@ use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
 use crate::family::{self, Computing, ConfigError, SampleShape, Size, Takes};
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
-use crate::network::{Linear, Network, pixels_of, rows_of};
+use crate::network::{Linear, Network, flatten, unflatten};
 
 /// The `mlp` entry in `FAMILIES`.
 #[derive(Debug)]
@@ -43,11 +43,13 @@ impl family::Family for Family {
             );
             return Err(ConfigError::new("data.shape", message));
         }
-        let mut size = Size::of(samples);
+        let mut size = Size::new(samples);
         let mut inputs = samples.num_features() as u64;
-        let outputs = hidden(options)?.into_iter().chain([samples.num_classes]);
+        let outputs = hidden_sizes(options)?
+            .into_iter()
+            .chain([samples.num_classes]);
         for outputs in outputs.map(|size| size as u64) {
-            size = size.and_linear(inputs, outputs);
+            size = size.with_linear(inputs, outputs);
             inputs = outputs;
         }
         Ok(size)
@@ -57,20 +59,20 @@ impl family::Family for Family {
         &self,
         options: &Table,
         samples: &SampleShape,
-        on: &Computing,
+        compute: &Computing,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let network = network(samples, &hidden(options)?);
-        ClassifierLearner::boxed(network, options, samples, on)
+        let network = build_network(samples, &hidden_sizes(options)?);
+        ClassifierLearner::boxed(network, options, samples, compute)
     }
 }
 
-fn hidden(options: &Table) -> Result<Vec<usize>, TableError> {
+fn hidden_sizes(options: &Table) -> Result<Vec<usize>, TableError> {
     let hidden = options.list("model.hidden")?;
     Ok(hidden.into_iter().map(|size| size as usize).collect())
 }
 
 /// Builds the network. Its parameters are `fc1.weight`, `fc1.bias`, `fc2.weight`, and so on.
-fn network(samples: &SampleShape, hidden: &[usize]) -> Network {
+fn build_network(samples: &SampleShape, hidden: &[usize]) -> Network {
     let mut network = Network::new();
     let mut inputs = samples.num_features();
     for (number, &outputs) in (1..).zip(hidden) {
@@ -79,8 +81,8 @@ fn network(samples: &SampleShape, hidden: &[usize]) -> Network {
             let layer = Linear::new(layout, &name, inputs, outputs);
             let site = format!("dropout{number}");
             move |activations, pass| {
-                let hidden = layer.forward(rows_of(activations), pass).relu();
-                pixels_of(pass.dropout.apply(&site, hidden))
+                let hidden = layer.forward(flatten(activations), pass).relu();
+                unflatten(pass.dropout.apply(&site, hidden))
             }
         });
         network.makes(2 * outputs);

@@ -11,7 +11,7 @@ use crate::classifier::ClassifierLearner;
 use crate::family::{self, Computing, ConfigError, InPytorch, SampleShape, Size, Takes};
 use crate::init;
 use crate::limits::MAX_WIDTH;
-use crate::network::{BatchNorm, Conv, Linear, Network, Pass, Shape, pixels_of};
+use crate::network::{BatchNorm, Conv, Linear, Network, Pass, Shape, unflatten};
 
 /// The `resnet` entry in `FAMILIES`.
 #[derive(Debug)]
@@ -38,23 +38,31 @@ impl family::Family for Family {
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
-        let [channels, height, side] = samples.image("resnet")?.map(|size| size as u64);
+        let [channels, height, image_width] = samples.image("resnet")?.map(|size| size as u64);
         let width: u64 = options.value("model.width")?;
-        let conv = |from: u64, to: u64| 9 * from * to + 2 * to;
-        let pixels = height.saturating_mul(side);
-        let mut size = Size::of(samples).and(conv(channels, width), width.saturating_mul(pixels));
-        let mut from = width;
-        for to in STAGES.map(|factor| factor as u64 * width) {
-            let shortcut = if from == to { 0 } else { from * to + 2 * to };
-            size = size.and(conv(from, to) + 3 * conv(to, to) + shortcut, 0);
-            from = to;
+        let conv = |inputs: u64, outputs: u64| 9 * inputs * outputs + 2 * outputs;
+        let pixels = height.saturating_mul(image_width);
+        let mut size =
+            Size::new(samples).with_layer(conv(channels, width), width.saturating_mul(pixels));
+        let mut inputs = width;
+        for outputs in STAGE_MULTIPLIERS.map(|factor| factor as u64 * width) {
+            let shortcut = if inputs == outputs {
+                0
+            } else {
+                inputs * outputs + 2 * outputs
+            };
+            size = size.with_layer(
+                conv(inputs, outputs) + 3 * conv(outputs, outputs) + shortcut,
+                0,
+            );
+            inputs = outputs;
         }
-        Ok(size.and_linear(from, samples.num_classes as u64))
+        Ok(size.with_linear(inputs, samples.num_classes as u64))
     }
 
     /// Uses torchvision's parameter names.
     fn in_pytorch(&self, entry: &Entry) -> InPytorch {
-        const WORDS: [(&str, &str); 7] = [
+        const RENAMES: [(&str, &str); 7] = [
             ("stage", "layer"),
             ("block1", "0"),
             ("block2", "1"),
@@ -63,7 +71,7 @@ impl family::Family for Family {
             ("conv.", "conv1."),
             ("bn.", "bn1."),
         ];
-        let name = WORDS
+        let name = RENAMES
             .iter()
             .fold(entry.name.clone(), |name, (muster_name, pytorch_name)| {
                 name.replace(muster_name, pytorch_name)
@@ -75,20 +83,20 @@ impl family::Family for Family {
         &self,
         options: &Table,
         samples: &SampleShape,
-        on: &Computing,
+        compute: &Computing,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let (sample, width) = (samples.image("resnet")?, options.value("model.width")?);
-        let network = network(sample, width, samples.num_classes);
-        ClassifierLearner::boxed(network, options, samples, on)
+        let network = build_network(sample, width, samples.num_classes);
+        ClassifierLearner::boxed(network, options, samples, compute)
     }
 }
 
 /// The channel count of each stage, as a multiple of the first stage's.
-const STAGES: [usize; 4] = [1, 2, 4, 8];
+const STAGE_MULTIPLIERS: [usize; 4] = [1, 2, 4, 8];
 
 /// A convolution followed by batch normalization.
 #[derive(Clone, Copy, Debug)]
-struct Normed {
+struct ConvNorm {
     conv: Conv,
     norm: BatchNorm,
 }
@@ -96,13 +104,13 @@ struct Normed {
 /// A basic residual block: two convolutions and a skip connection.
 #[derive(Clone, Copy, Debug)]
 struct Block {
-    first: Normed,
-    second: Normed,
+    first: ConvNorm,
+    second: ConvNorm,
     /// A projection for the skip connection. Set if the block changes the shape of its input.
-    shortcut: Option<Normed>,
+    shortcut: Option<ConvNorm>,
 }
 
-impl Normed {
+impl ConvNorm {
     /// Adds a convolution and its batch norm to the layout under the given names.
     fn new(
         layout: &mut Layout,
@@ -110,8 +118,8 @@ impl Normed {
         [inputs, outputs]: [usize; 2],
         size: usize,
         stride: usize,
-    ) -> Normed {
-        Normed {
+    ) -> ConvNorm {
+        ConvNorm {
             conv: Conv::without_bias(layout, conv, [inputs, outputs], size, stride),
             norm: BatchNorm::new(layout, norm, outputs),
         }
@@ -126,27 +134,27 @@ impl Normed {
 impl Block {
     fn new(layout: &mut Layout, name: &str, channels: [usize; 2], stride: usize) -> Block {
         let [inputs, outputs] = channels;
-        let mut normed = |parts: [&str; 2], inputs, size, stride| {
+        let mut conv_norm = |parts: [&str; 2], inputs, size, stride| {
             let names = parts.map(|part| format!("{name}.{part}"));
             let names = [&*names[0], &*names[1]];
-            Normed::new(layout, names, [inputs, outputs], size, stride)
+            ConvNorm::new(layout, names, [inputs, outputs], size, stride)
         };
         Block {
-            first: normed(["conv1", "bn1"], inputs, 3, stride),
-            second: normed(["conv2", "bn2"], outputs, 3, 1),
+            first: conv_norm(["conv1", "bn1"], inputs, 3, stride),
+            second: conv_norm(["conv2", "bn2"], outputs, 3, 1),
             shortcut: (inputs != outputs || stride != 1)
-                .then(|| normed(["shortcut.conv", "shortcut.bn"], inputs, 1, stride)),
+                .then(|| conv_norm(["shortcut.conv", "shortcut.bn"], inputs, 1, stride)),
         }
     }
 
     fn forward(&self, maps: Var<4>, pass: &mut Pass<'_>) -> Var<4> {
-        let inner = self.first.forward(maps.clone(), pass).relu();
-        let inner = self.second.forward(inner, pass);
+        let residual = self.first.forward(maps.clone(), pass).relu();
+        let residual = self.second.forward(residual, pass);
         let maps = match &self.shortcut {
             Some(shortcut) => shortcut.forward(maps, pass),
             None => maps,
         };
-        (inner + maps).relu()
+        (residual + maps).relu()
     }
 }
 
@@ -154,15 +162,15 @@ impl Block {
 /// `conv.weight`, `bn.weight`, `bn.bias`, `bn.running_mean`, `bn.running_var`,
 /// `stage1.block1.conv1.weight`, ..., `stage2.block1.shortcut.conv.weight`, ..., `fc.weight` and
 /// `fc.bias`.
-fn network(sample: Shape, width: usize, classes: usize) -> Network {
-    let mut network = Network::with_first_values(init::resnet);
+fn build_network(sample: Shape, width: usize, classes: usize) -> Network {
+    let mut network = Network::with_initializer(init::resnet);
     network.section("stem", sample, |layout| {
-        let stem = Normed::new(layout, ["conv", "bn"], [sample[0], width], 3, 1);
+        let stem = ConvNorm::new(layout, ["conv", "bn"], [sample[0], width], 3, 1);
         move |images, pass| stem.forward(images, pass).relu()
     });
     let mut shape = [width, sample[1], sample[2]];
     network.makes(2 * shape.iter().product::<usize>());
-    for (stage, factor) in (1..).zip(STAGES) {
+    for (stage, factor) in (1..).zip(STAGE_MULTIPLIERS) {
         for (block, stride) in [(1, if factor == 1 { 1 } else { 2 }), (2, 1)] {
             let (name, outputs) = (format!("stage{stage}.block{block}"), factor * width);
             network.section(&name, shape, |layout| {
@@ -176,7 +184,7 @@ fn network(sample: Shape, width: usize, classes: usize) -> Network {
     }
     network.section("fc", shape, |layout| {
         let layer = Linear::new(layout, "fc", shape[0], classes);
-        move |maps, pass| pixels_of(layer.forward(maps.means(), pass))
+        move |maps, pass| unflatten(layer.forward(maps.means(), pass))
     });
     network
 }

@@ -57,7 +57,7 @@ keep = 5
 "#;
 
 /// A job file that omits every key that has a default.
-const SMALLEST: &str = r#"
+const MINIMAL_JOB: &str = r#"
 [model]
 family = "cnn"
 [data]
@@ -80,8 +80,8 @@ fn overrides(texts: &[&str]) -> Vec<Override> {
         .collect()
 }
 
-fn resolve_with(text: &str, set: &[&str]) -> Result<JobSpec, Error> {
-    let draft = JobDraft::parse(schema(), text, "job.toml", "folder", &overrides(set))?;
+fn resolve_with(text: &str, settings: &[&str]) -> Result<JobSpec, Error> {
+    let draft = JobDraft::parse(schema(), text, "job.toml", "folder", &overrides(settings))?;
     check(&draft, Path::new("/jobs/digits"), "d1be57")
 }
 
@@ -118,7 +118,7 @@ fn get<'a>(spec: &'a JobSpec, key: &str) -> &'a str {
 }
 
 /// Formats a job's table with one line per key, including what the key affects.
-fn lines(spec: &JobSpec) -> String {
+fn format_table(spec: &JobSpec) -> String {
     let lines = spec.work.table.iter();
     lines
         .map(|(key, entry)| format!("{key} = {} ({:?})\n", entry.text, entry.decides))
@@ -127,14 +127,14 @@ fn lines(spec: &JobSpec) -> String {
 
 #[test]
 fn overrides_replace_values_from_the_file() {
-    let set = [
+    let settings = [
         "train.seed=9",
         "name = other",
         "data.source=2024.csv",
         "train.steps=50",
         "model.channels=[4]",
     ];
-    let spec = resolve_with(JOB, &set).unwrap();
+    let spec = resolve_with(JOB, &settings).unwrap();
     assert_eq!(get(&spec, "train.seed"), "9");
     assert_eq!(spec.name.as_str(), "other");
     assert_eq!(get(&spec, "data.source"), "/jobs/digits/2024.csv");
@@ -143,13 +143,13 @@ fn overrides_replace_values_from_the_file() {
     let spec = resolve_with(JOB, &["name=2024"]).unwrap();
     assert_eq!(spec.name.as_str(), "2024");
     // An override can supply a required key that the file omits.
-    let without_rate = SMALLEST.replace("learning_rate = 0.001", "");
+    let without_rate = MINIMAL_JOB.replace("learning_rate = 0.001", "");
     assert!(resolve_with(&without_rate, &["optimizer.learning_rate=1e-3"]).is_ok());
 }
 
 #[test]
 fn omitted_keys_get_defaults() {
-    let spec = resolve(SMALLEST).unwrap();
+    let spec = resolve(MINIMAL_JOB).unwrap();
     expect![[r#"
         data.digest = d1be57 (State)
         data.format = csv (Nothing)
@@ -180,7 +180,7 @@ fn omitted_keys_get_defaults() {
         train.reduction = canonical (Nothing)
         train.seed = 0 (State)
     "#]]
-    .assert_eq(&lines(&spec));
+    .assert_eq(&format_table(&spec));
     expect![[r#"
         (
             WorkersSpec {
@@ -199,7 +199,7 @@ fn omitted_keys_get_defaults() {
         )
     "#]]
     .assert_debug_eq(&(spec.workers, spec.checkpoint));
-    let other = SMALLEST.replace("cnn", "mlp").replace("adamw", "sgd");
+    let other = MINIMAL_JOB.replace("cnn", "mlp").replace("adamw", "sgd");
     let spec = resolve(&other).unwrap();
     let keys = [
         "model.hidden",
@@ -229,7 +229,7 @@ fn reference_is_a_valid_job_file_with_every_key() {
 
 #[test]
 fn inline_tables_dotted_keys_and_crlf_are_equivalent() {
-    let plain = JobDraft::parse(schema(), SMALLEST, "job.toml", "folder", &[]).unwrap();
+    let plain = JobDraft::parse(schema(), MINIMAL_JOB, "job.toml", "folder", &[]).unwrap();
     let other = "model = { family = \"cnn\" }\r\n\
         data.source = \"/data/digits.csv.gz\"\r\n\
         data.shape = [\r\n  1, # channels\r\n  8,\r\n  8,\r\n]\r\n\
@@ -256,7 +256,7 @@ fn inline_tables_dotted_keys_and_crlf_are_equivalent() {
 fn canonical_text_is_short_and_complete() {
     let draft = JobDraft::parse(
         schema(),
-        SMALLEST,
+        MINIMAL_JOB,
         "job.toml",
         "folder",
         &overrides(&["train.seed=3"]),
@@ -314,23 +314,25 @@ fn example_job_files_resolve() {
 #[test]
 fn every_listed_choice_resolves() {
     let families = families::FAMILIES.iter().map(|family| family.name());
-    let optimizers = muster_trainer::optimizers::ALL.iter().map(|one| one.name);
+    let optimizers = muster_trainer::optimizers::ALL
+        .iter()
+        .map(|optimizer| optimizer.name);
     for (key, names) in [
         ("model.family", families.collect::<Vec<_>>()),
         ("optimizer.kind", optimizers.collect()),
         ("schedule.kind", vec!["constant", "cosine"]),
     ] {
         for name in names.into_iter().filter(|name| *name != "gpt") {
-            let spec = resolve_with(SMALLEST, &[&format!("{key}={name}")]).unwrap();
+            let spec = resolve_with(MINIMAL_JOB, &[&format!("{key}={name}")]).unwrap();
             assert_eq!(get(&spec, key), name);
             let recipe = Recipe::of(&spec).unwrap();
-            assert!(size(&recipe).unwrap().num_parameters > 0);
+            assert!(model_size(&recipe).unwrap().num_parameters > 0);
         }
     }
     for name in ["auto", "cpu", "cuda", "cuda:0", "cuda:7"] {
-        let spec = resolve_with(SMALLEST, &[&format!("workers.device={name}")]).unwrap();
+        let spec = resolve_with(MINIMAL_JOB, &[&format!("workers.device={name}")]).unwrap();
         assert_eq!(spec.workers.device.to_string(), name);
-        let other = resolve(SMALLEST).unwrap();
+        let other = resolve(MINIMAL_JOB).unwrap();
         assert_eq!(
             spec.work, other.work,
             "the device belongs to the numerics class, not to the job's work"
@@ -342,12 +344,14 @@ fn every_listed_choice_resolves() {
 fn largest_gpt2_is_accepted_and_its_memory_estimate_covers_its_state() {
     let gpt2 = |layers: u32, heads: u32, width: u32| {
         let sizes = [("layers", layers), ("heads", heads), ("width", width)];
-        let set = sizes.map(|(key, size)| format!("model.{key}={size}"));
-        resolve_with(GPT2_124M, &set.each_ref().map(String::as_str)).unwrap()
+        let settings = sizes.map(|(key, size)| format!("model.{key}={size}"));
+        resolve_with(GPT2_124M, &settings.each_ref().map(String::as_str)).unwrap()
     };
     // The published parameter count, plus 47 rows for a vocabulary padded to 50,304.
     let xl = gpt2(48, 25, 1600);
-    let num_parameters = size(&Recipe::of(&xl).unwrap()).unwrap().num_parameters;
+    let num_parameters = model_size(&Recipe::of(&xl).unwrap())
+        .unwrap()
+        .num_parameters;
     assert_eq!(num_parameters, 1_557_611_200 + 47 * 1600);
     // At least the parameters, the gradients and two optimizer moments.
     assert!(rank_bytes(&xl) > 16 * num_parameters);
@@ -362,9 +366,9 @@ fn rank_memory_estimate_is_close_to_measurements() {
                 steps = 20\n[optimizer]\nkind = \"adamw\"\nlearning_rate = 0.001\n";
     for (width, measured_mib) in [(1000_u32, 121), (2000, 334), (3000, 650)] {
         let spec = resolve(&text.replace("WIDTH", &width.to_string())).unwrap();
-        let guess_mib = rank_bytes(&spec) >> 20;
-        let is_near = guess_mib.abs_diff(measured_mib) < measured_mib / 10;
-        assert!(is_near, "{guess_mib} MiB");
+        let estimate_mib = rank_bytes(&spec) >> 20;
+        let is_close = estimate_mib.abs_diff(measured_mib) < measured_mib / 10;
+        assert!(is_close, "{estimate_mib} MiB");
     }
 }
 
@@ -377,15 +381,16 @@ fn resubmission_reuses_the_existing_jobs_data_reading() {
         data_digest: "d1be57".to_owned(),
         ..Submission::default()
     };
-    let with = |reading: &str| {
-        format!("name = \"digits\"{SMALLEST}")
+    let with_reading = |reading: &str| {
+        format!("name = \"digits\"{MINIMAL_JOB}")
             .replace("shape =", &format!("reading = {reading:?}\nshape ="))
     };
-    let known = resolve_job(&submission(with("as before")), None).unwrap();
-    let again = resolve_job(&submission(with("in a new way")), Some(&known)).unwrap();
-    assert_eq!(again, known);
+    let existing = resolve_job(&submission(with_reading("as before")), None).unwrap();
+    let resubmitted =
+        resolve_job(&submission(with_reading("in a new way")), Some(&existing)).unwrap();
+    assert_eq!(resubmitted, existing);
     let changed_settings =
-        with("in a new way").replace("num_classes", "standardize = true\nnum_classes");
-    let other = resolve_job(&submission(changed_settings), Some(&known)).unwrap();
+        with_reading("in a new way").replace("num_classes", "standardize = true\nnum_classes");
+    let other = resolve_job(&submission(changed_settings), Some(&existing)).unwrap();
     assert_eq!(get(&other, "data.reading"), "in a new way");
 }

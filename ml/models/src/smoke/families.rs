@@ -6,7 +6,7 @@ use muster_trainer::job::Table;
 use muster_trainer::rng::{ParamRng, ShardRng};
 use muster_trainer::{Arena, Batch, Inputs};
 
-use super::{Checked, catch_panic, difference, read};
+use super::{Checked, catch_panic, relative_error, to_host};
 use crate::{Computing, SampleShape, build_model, options};
 
 /// Covers about a dozen layers that each sum in a different order: a few hundred rounding errors of
@@ -14,32 +14,36 @@ use crate::{Computing, SampleShape, build_model, options};
 const TOLERANCE: f64 = 2e-4;
 
 /// A test model that runs in milliseconds, and a batch for it.
-struct Family {
+struct TestModel {
     name: &'static str,
-    model: Table,
+    options: Table,
     num_classes: usize,
     batch: Batch,
 }
 
 /// Compares the loss and gradient of each test model.
 pub(super) fn check(device: &Device) -> Vec<Checked> {
-    families()
+    test_models()
         .iter()
-        .map(|family| Checked {
-            name: family.name,
-            difference: catch_panic(|| compare(family, device)),
+        .map(|test_model| Checked {
+            name: test_model.name,
+            difference: catch_panic(|| compare(test_model, device)),
             tolerance: TOLERANCE,
         })
         .collect()
 }
 
-fn compare(family: &Family, device: &Device) -> Result<f64, String> {
+fn compare(test_model: &TestModel, device: &Device) -> Result<f64, String> {
     let build = |device: &Device| {
         let samples = SampleShape {
-            shape: family.batch.shape.clone(),
-            num_classes: family.num_classes,
+            shape: test_model.batch.shape.clone(),
+            num_classes: test_model.num_classes,
         };
-        let learner = build_model(&family.model, &samples, &Computing::on(device.clone()));
+        let learner = build_model(
+            &test_model.options,
+            &samples,
+            &Computing::on(device.clone()),
+        );
         learner.map_err(|error| error.to_string())
     };
     let rng = ShardRng::new(1, 2, 3);
@@ -48,17 +52,17 @@ fn compare(family: &Family, device: &Device) -> Result<f64, String> {
     let len = values.len();
     let mut expected = vec![0.0; len];
     let arena = Arena::Host(values.clone());
-    let metrics = host.contribute(&arena, &family.batch, &rng, &mut expected);
-    let metrics = metrics.map_err(|error| error.to_string())?;
+    let host_metrics = host.contribute(&arena, &test_model.batch, &rng, &mut expected);
+    let host_metrics = host_metrics.map_err(|error| error.to_string())?;
     let arena = Arena::Device(Tensor::new(values, [len], device));
-    let found = build(device)?.contribute_on_device(&arena, &family.batch, &rng);
-    let (vector, there) = found.map_err(|error| error.to_string())?;
-    let loss = [&metrics, &there].map(|metrics| vec![metrics.sums["loss"] as f32]);
-    let of_loss = difference(&loss[0], &loss[1])?;
-    Ok(difference(&expected, &read(vector)?)?.max(of_loss))
+    let result = build(device)?.contribute_on_device(&arena, &test_model.batch, &rng);
+    let (gradient, device_metrics) = result.map_err(|error| error.to_string())?;
+    let loss = [&host_metrics, &device_metrics].map(|metrics| vec![metrics.sums["loss"] as f32]);
+    let loss_error = relative_error(&loss[0], &loss[1])?;
+    Ok(relative_error(&expected, &to_host(gradient)?)?.max(loss_error))
 }
 
-fn families() -> Vec<Family> {
+fn test_models() -> Vec<TestModel> {
     let images = |shape: [usize; 3]| {
         let mut features = vec![0.0; 3 * shape.iter().product::<usize>()];
         ParamRng::new(3, "samples").normal(&mut features);
@@ -68,25 +72,25 @@ fn families() -> Vec<Family> {
             labels: vec![0, 2, 1],
         }
     };
-    let model = |family, settings: &[&str]| {
+    let parse_options = |family, settings: &[&str]| {
         options(family, settings).expect("invariant: the test model's options are valid")
     };
     vec![
-        Family {
+        TestModel {
             name: "cnn forward and backward pass",
-            model: model("cnn", &["channels=[8, 16]", "hidden=32", "dropout=0.25"]),
+            options: parse_options("cnn", &["channels=[8, 16]", "hidden=32", "dropout=0.25"]),
             num_classes: 3,
             batch: images([1, 8, 8]),
         },
-        Family {
+        TestModel {
             name: "resnet forward and backward pass",
-            model: model("resnet", &["width=8"]),
+            options: parse_options("resnet", &["width=8"]),
             num_classes: 3,
             batch: images([3, 8, 8]),
         },
-        Family {
+        TestModel {
             name: "gpt forward and backward pass",
-            model: model(
+            options: parse_options(
                 "gpt",
                 &[
                     "layers=2",

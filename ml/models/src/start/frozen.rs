@@ -29,13 +29,13 @@ impl FineTuningLearner {
         recipe: &Recipe,
         frozen: &[String],
     ) -> Result<Self, LearnerError> {
-        let own = learner.layout();
-        let entries = || own.entries().iter();
-        let is_in =
+        let inner_layout = learner.layout();
+        let entries = || inner_layout.entries().iter();
+        let is_in_layer =
             |entry: &Entry, layer: &String| strip_layer_prefix(&entry.name, layer).is_some();
         if let Some(unknown) = frozen
             .iter()
-            .find(|layer| !entries().any(|entry| is_in(entry, layer)))
+            .find(|layer| !entries().any(|entry| is_in_layer(entry, layer)))
         {
             let mut layers: Vec<String> = entries()
                 .filter_map(|entry| entry.name.split('.').next())
@@ -49,7 +49,7 @@ impl FineTuningLearner {
             )));
         }
         let is_frozen = |entry: &Entry| {
-            entry.group != Group::Buffer && frozen.iter().any(|layer| is_in(entry, layer))
+            entry.group != Group::Buffer && frozen.iter().any(|layer| is_in_layer(entry, layer))
         };
         if entries().all(|entry| entry.group == Group::Buffer || is_frozen(entry)) {
             return Err(LearnerError(
@@ -79,7 +79,7 @@ impl FineTuningLearner {
     }
 
     fn inner(&self) -> &dyn Chain {
-        super::chain_of(&*self.learner)
+        super::as_chain(&*self.learner)
     }
 
     fn without_frozen(&self, mut gradients: Gradients) -> Gradients {
@@ -90,9 +90,9 @@ impl FineTuningLearner {
     }
 }
 
-struct KeptRun<'a>(&'a FineTuningLearner, Box<dyn Kept + 'a>);
+struct BackwardState<'a>(&'a FineTuningLearner, Box<dyn Kept + 'a>);
 
-impl Kept for KeptRun<'_> {
+impl Kept for BackwardState<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
         self.0.without_frozen(self.1.backward(parameters, gradient))
     }
@@ -117,8 +117,8 @@ impl Chain for FineTuningLearner {
 
     fn first_values(&self, entry: &Entry, seed: u64, out: &mut [f32]) {
         // Initial values depend on the entry's original group, which freezing may have changed.
-        let own = self.inner().layout().entry(&entry.name).unwrap_or(entry);
-        self.inner().first_values(own, seed, out);
+        let original_entry = self.inner().layout().entry(&entry.name).unwrap_or(entry);
+        self.inner().first_values(original_entry, seed, out);
     }
 
     fn saved_values(&self) -> Result<Option<SavedValues>, LearnerError> {
@@ -134,13 +134,13 @@ impl Chain for FineTuningLearner {
 
     fn forward<'a>(
         &'a self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
     ) -> Result<(Tensor<2>, Box<dyn Kept + 'a>), LearnerError> {
-        let (activations, kept) = self.inner().forward(run, parameters, shard, input)?;
-        Ok((activations, Box::new(KeptRun(self, kept))))
+        let (activations, state) = self.inner().forward(range, parameters, shard, input)?;
+        Ok((activations, Box::new(BackwardState(self, state))))
     }
 
     fn finish<'a>(
@@ -164,12 +164,12 @@ impl Chain for FineTuningLearner {
 
     fn infer(
         &self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
         batch: &Batch,
         input: Option<Tensor<2>>,
     ) -> Result<Tensor<2>, LearnerError> {
-        self.inner().infer(run, parameters, batch, input)
+        self.inner().infer(range, parameters, batch, input)
     }
 
     fn measure(

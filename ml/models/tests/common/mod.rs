@@ -26,8 +26,8 @@ pub(crate) fn resnet(width: u32) -> Table {
 }
 
 pub(crate) fn learner(model: &Table, shape: &[u32], num_classes: u32) -> Box<dyn Learner> {
-    let on = Computing::on(muster_tensor::Device::Host);
-    build_model(model, &samples(shape, num_classes), &on).expect("a valid model")
+    let compute = Computing::on(muster_tensor::Device::Host);
+    build_model(model, &samples(shape, num_classes), &compute).expect("a valid model")
 }
 
 pub(crate) fn samples(shape: &[u32], num_classes: u32) -> SampleShape {
@@ -43,9 +43,9 @@ pub(crate) fn build_error(family: &str, settings: &[&str], shape: &[u32]) -> Str
         Ok(model) => model,
         Err(error) => return error.to_string(),
     };
-    let on = Computing::on(muster_tensor::Device::Host);
-    let built = build_model(&model, &samples(shape, 10), &on);
-    built.err().expect("the model is rejected").to_string()
+    let compute = Computing::on(muster_tensor::Device::Host);
+    let result = build_model(&model, &samples(shape, 10), &compute);
+    result.err().expect("the model is rejected").to_string()
 }
 
 /// Generates samples with normally distributed features and labels that cycle through the classes.
@@ -72,10 +72,10 @@ pub(crate) fn gpt(sizes: [u32; 4], dropout: f64) -> Table {
 /// Generates windows of random tokens, labelled with the next token. Low token IDs are more
 /// frequent, as in real text.
 pub(crate) fn windows(name: &str, samples: usize, context: usize, vocabulary: u32) -> Batch {
-    let mut draws = vec![0.0; samples * context + 1];
-    ParamRng::new(12, name).uniform(&mut draws);
-    let token = |draw: &f32| (draw * draw * vocabulary as f32) as u32;
-    let tokens: Vec<u32> = draws.iter().map(token).collect();
+    let mut uniform_values = vec![0.0; samples * context + 1];
+    ParamRng::new(12, name).uniform(&mut uniform_values);
+    let token = |value: &f32| (value * value * vocabulary as f32) as u32;
+    let tokens: Vec<u32> = uniform_values.iter().map(token).collect();
     Batch {
         shape: vec![context],
         inputs: Inputs::Tokens(tokens[..samples * context].to_vec()),

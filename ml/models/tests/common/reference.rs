@@ -38,26 +38,28 @@ impl Reference<'_> {
         mask.into_iter().map(f64::from).collect()
     }
 
-    fn drop_out(&self, site: &str, rows: &mut Rows) {
+    fn apply_dropout(&self, site: &str, rows: &mut Rows) {
         let mask = self.mask(site, rows.iter().map(Vec::len).sum());
         let values = rows.iter_mut().flatten();
-        values.zip(mask).for_each(|(value, kept)| *value *= kept);
+        values
+            .zip(mask)
+            .for_each(|(value, mask_value)| *value *= mask_value);
     }
 
     fn linear(&self, name: &str, rows: &Rows) -> Rows {
         let weight = self.parameter(&format!("{name}.weight"));
         let bias = self.parameter(&format!("{name}.bias"));
-        let of_row = |row: &Vec<f64>| {
-            let output = |at: usize| {
+        let map_row = |row: &Vec<f64>| {
+            let output = |index: usize| {
                 let inputs = row.iter().enumerate();
-                bias[at]
+                bias[index]
                     + inputs
-                        .map(|(input, x)| x * weight[input * bias.len() + at])
+                        .map(|(input, x)| x * weight[input * bias.len() + index])
                         .sum::<f64>()
             };
             (0..bias.len()).map(output).collect()
         };
-        rows.iter().map(of_row).collect()
+        rows.iter().map(map_row).collect()
     }
 }
 
@@ -78,14 +80,14 @@ fn cross_entropy(rows: &Rows, labels: &[u32]) -> f64 {
 
 /// Feature maps, one `[channels][height][width]` image per sample.
 #[derive(Clone)]
-struct Maps {
+struct FeatureMaps {
     shape: [usize; 3],
     /// The flattened values of each sample.
     samples: Rows,
 }
 
-impl Maps {
-    fn at(&self, sample: usize, channel: usize, y: isize, x: isize) -> f64 {
+impl FeatureMaps {
+    fn get(&self, sample: usize, channel: usize, y: isize, x: isize) -> f64 {
         let [_, height, width] = self.shape;
         let is_inside = y >= 0 && x >= 0 && (y as usize) < height && (x as usize) < width;
         if !is_inside {
@@ -95,22 +97,26 @@ impl Maps {
     }
 
     /// Builds maps of a new shape by calling `value(sample, channel, y, x)` for each element.
-    fn made(&self, shape: [usize; 3], value: impl Fn(usize, usize, usize, usize) -> f64) -> Maps {
+    fn map_indexed(
+        &self,
+        shape: [usize; 3],
+        value: impl Fn(usize, usize, usize, usize) -> f64,
+    ) -> FeatureMaps {
         let [channels, height, width] = shape;
         let sample = |sample: usize| {
-            let places = (0..channels * height * width).map(|at| {
-                let (channel, rest) = (at / (height * width), at % (height * width));
+            let values = (0..channels * height * width).map(|index| {
+                let (channel, rest) = (index / (height * width), index % (height * width));
                 value(sample, channel, rest / width, rest % width)
             });
-            places.collect()
+            values.collect()
         };
-        Maps {
+        FeatureMaps {
             shape,
             samples: (0..self.samples.len()).map(sample).collect(),
         }
     }
 
-    fn conv(&self, reference: &Reference<'_>, name: &str, stride: usize) -> Maps {
+    fn conv(&self, reference: &Reference<'_>, name: &str, stride: usize) -> FeatureMaps {
         let entry = reference
             .layout
             .entry(&format!("{name}.weight"))
@@ -124,44 +130,48 @@ impl Maps {
         let padding = (size / 2) as isize;
         let [_, height, width] = self.shape;
         let shape = [outputs, height.div_ceil(stride), width.div_ceil(stride)];
-        self.made(shape, |sample, output, y, x| {
+        self.map_indexed(shape, |sample, output, y, x| {
             let mut sum = bias.map_or(0.0, |bias| bias[output]);
             for input in 0..inputs {
                 for tap in 0..size * size {
                     let y = (y * stride + tap / size) as isize - padding;
                     let x = (x * stride + tap % size) as isize - padding;
                     let weight = weight[(output * inputs + input) * size * size + tap];
-                    sum += weight * self.at(sample, input, y, x);
+                    sum += weight * self.get(sample, input, y, x);
                 }
             }
             sum
         })
     }
 
-    fn pool(&self) -> Maps {
+    fn pool(&self) -> FeatureMaps {
         let [channels, height, width] = self.shape;
-        self.made(
+        self.map_indexed(
             [channels, height / 2, width / 2],
             |sample, channel, y, x| {
-                let places = [(0, 0), (0, 1), (1, 0), (1, 1)].map(|(down, right)| {
-                    self.at(
+                let values = [(0, 0), (0, 1), (1, 0), (1, 1)].map(|(down, right)| {
+                    self.get(
                         sample,
                         channel,
                         (2 * y + down) as isize,
                         (2 * x + right) as isize,
                     )
                 });
-                places.into_iter().fold(f64::MIN, f64::max)
+                values.into_iter().fold(f64::MIN, f64::max)
             },
         )
     }
 
-    fn norm(&self, reference: &Reference<'_>, name: &str) -> Maps {
+    fn norm(&self, reference: &Reference<'_>, name: &str) -> FeatureMaps {
         let [channels, height, width] = self.shape;
         let count = (self.samples.len() * height * width) as f64;
         let statistics = (0..channels).map(|channel| {
-            let own = channel * height * width..(channel + 1) * height * width;
-            let values = || self.samples.iter().flat_map(|sample| &sample[own.clone()]);
+            let channel_range = channel * height * width..(channel + 1) * height * width;
+            let values = || {
+                self.samples
+                    .iter()
+                    .flat_map(|sample| &sample[channel_range.clone()])
+            };
             let mean = values().sum::<f64>() / count;
             let variance = values().map(|value| (value - mean).powi(2)).sum::<f64>() / count;
             (mean, (variance + 1e-5).sqrt())
@@ -169,19 +179,19 @@ impl Maps {
         let statistics: Vec<_> = statistics.collect();
         let weight = reference.parameter(&format!("{name}.weight"));
         let bias = reference.parameter(&format!("{name}.bias"));
-        self.made(self.shape, |sample, channel, y, x| {
-            let (mean, deviation) = statistics[channel];
-            let value = self.at(sample, channel, y as isize, x as isize);
-            (value - mean) / deviation * weight[channel] + bias[channel]
+        self.map_indexed(self.shape, |sample, channel, y, x| {
+            let (mean, std_dev) = statistics[channel];
+            let value = self.get(sample, channel, y as isize, x as isize);
+            (value - mean) / std_dev * weight[channel] + bias[channel]
         })
     }
 
-    fn relu(mut self) -> Maps {
+    fn relu(mut self) -> FeatureMaps {
         relu(&mut self.samples);
         self
     }
 
-    fn plus(mut self, other: &Maps) -> Maps {
+    fn add(mut self, other: &FeatureMaps) -> FeatureMaps {
         let values = self.samples.iter_mut().flatten();
         let others = other.samples.iter().flatten();
         values
@@ -199,7 +209,7 @@ pub(crate) enum Classifier {
 }
 
 impl Classifier {
-    pub(crate) fn of(family: &str) -> Self {
+    pub(crate) fn new(family: &str) -> Self {
         match family {
             "mlp" => Self::Mlp,
             "cnn" => Self::Cnn,
@@ -228,9 +238,9 @@ impl Classifier {
     }
 }
 
-fn maps(batch: &Batch, samples: Rows) -> Maps {
+fn maps(batch: &Batch, samples: Rows) -> FeatureMaps {
     let shape = batch.shape.as_slice().try_into().expect("images");
-    Maps { shape, samples }
+    FeatureMaps { shape, samples }
 }
 
 fn mlp(reference: &Reference<'_>, mut rows: Rows) -> Rows {
@@ -238,13 +248,13 @@ fn mlp(reference: &Reference<'_>, mut rows: Rows) -> Rows {
     while reference.has(&format!("fc{}.weight", number + 1)) {
         rows = reference.linear(&format!("fc{number}"), &rows);
         relu(&mut rows);
-        reference.drop_out(&format!("dropout{number}"), &mut rows);
+        reference.apply_dropout(&format!("dropout{number}"), &mut rows);
         number += 1;
     }
     reference.linear(&format!("fc{number}"), &rows)
 }
 
-fn cnn(reference: &Reference<'_>, mut maps: Maps) -> Rows {
+fn cnn(reference: &Reference<'_>, mut maps: FeatureMaps) -> Rows {
     let mut number = 1;
     while reference.has(&format!("conv{number}.weight")) {
         maps = maps
@@ -255,11 +265,11 @@ fn cnn(reference: &Reference<'_>, mut maps: Maps) -> Rows {
     }
     let mut rows = reference.linear("fc1", &maps.samples);
     relu(&mut rows);
-    reference.drop_out("dropout1", &mut rows);
+    reference.apply_dropout("dropout1", &mut rows);
     reference.linear("fc2", &rows)
 }
 
-fn resnet(reference: &Reference<'_>, maps: &Maps) -> Rows {
+fn resnet(reference: &Reference<'_>, maps: &FeatureMaps) -> Rows {
     let mut maps = maps.conv(reference, "conv", 1).norm(reference, "bn").relu();
     for stage in 1..=4 {
         for block in 1..=2 {
@@ -271,10 +281,10 @@ fn resnet(reference: &Reference<'_>, maps: &Maps) -> Rows {
                 .conv(reference, &name("conv2"), 1)
                 .norm(reference, &name("bn2"));
             if reference.has(&name("shortcut.conv.weight")) {
-                let short = maps.conv(reference, &name("shortcut.conv"), stride);
-                maps = short.norm(reference, &name("shortcut.bn"));
+                let shortcut = maps.conv(reference, &name("shortcut.conv"), stride);
+                maps = shortcut.norm(reference, &name("shortcut.bn"));
             }
-            maps = inner.plus(&maps).relu();
+            maps = inner.add(&maps).relu();
         }
     }
     let [_, height, width] = maps.shape;
@@ -294,7 +304,7 @@ pub(crate) struct Gpt {
 }
 
 impl Gpt {
-    pub(crate) fn of(model: &Table) -> Self {
+    pub(crate) fn new(model: &Table) -> Self {
         Self {
             heads: model.value("model.heads").expect("a number"),
             context: model.value("model.context").expect("a number"),
@@ -310,37 +320,37 @@ impl Gpt {
             reference.parameter("wpe.weight"),
         );
         let width = wpe.len() / self.context;
-        let embedded = tokens.iter().enumerate().map(|(at, token)| {
+        let embedded = tokens.iter().enumerate().map(|(index, token)| {
             let token = &wte[*token as usize * width..][..width];
-            let place = &wpe[at % self.context * width..][..width];
+            let position = &wpe[index % self.context * width..][..width];
             token
                 .iter()
-                .zip(place)
-                .map(|(one, other)| one + other)
+                .zip(position)
+                .map(|(left, right)| left + right)
                 .collect()
         });
         let mut rows: Rows = embedded.collect();
-        reference.drop_out("embedding", &mut rows);
+        reference.apply_dropout("embedding", &mut rows);
         let mut number = 1;
         while reference.has(&format!("h{number}.ln_1.weight")) {
             let name = |part: &str| format!("h{number}.{part}");
-            let normed = norm(reference, &name("ln_1"), &rows);
-            let parts = reference.linear(&name("attn.c_attn"), &normed);
-            let attended = self.attend(reference, &name("attn.probabilities"), &parts);
-            let added = reference.linear(&name("attn.c_proj"), &attended);
-            add(reference, &name("attn"), &mut rows, added);
-            let normed = norm(reference, &name("ln_2"), &rows);
+            let normed = layer_norm(reference, &name("ln_1"), &rows);
+            let qkv = reference.linear(&name("attn.c_attn"), &normed);
+            let attended = self.attend(reference, &name("attn.probabilities"), &qkv);
+            let branch = reference.linear(&name("attn.c_proj"), &attended);
+            add_residual(reference, &name("attn"), &mut rows, branch);
+            let normed = layer_norm(reference, &name("ln_2"), &rows);
             let mut hidden = reference.linear(&name("mlp.c_fc"), &normed);
             for value in hidden.iter_mut().flatten() {
                 let inner =
                     (2.0 / std::f64::consts::PI).sqrt() * (*value + 0.044_715 * value.powi(3));
                 *value *= 0.5 * (1.0 + inner.tanh());
             }
-            let added = reference.linear(&name("mlp.c_proj"), &hidden);
-            add(reference, &name("mlp"), &mut rows, added);
+            let branch = reference.linear(&name("mlp.c_proj"), &hidden);
+            add_residual(reference, &name("mlp"), &mut rows, branch);
             number += 1;
         }
-        let last = norm(reference, "ln_f", &rows);
+        let last = layer_norm(reference, "ln_f", &rows);
         let logits = last.iter().map(|row| {
             let scores = wte.chunks(width).map(|token| dot(row, token));
             scores.collect()
@@ -348,37 +358,37 @@ impl Gpt {
         cross_entropy(&logits.collect(), &batch.labels)
     }
 
-    /// Computes causal attention. Each row of `parts` holds the queries, keys and values of one
+    /// Computes causal attention. Each row of `qkv` holds the queries, keys and values of one
     /// position.
-    fn attend(&self, reference: &Reference<'_>, site: &str, parts: &Rows) -> Rows {
-        let width = parts[0].len() / 3;
+    fn attend(&self, reference: &Reference<'_>, site: &str, qkv: &Rows) -> Rows {
+        let width = qkv[0].len() / 3;
         let size = width / self.heads;
-        let mask = reference.mask(site, parts.len() * self.heads * self.context);
-        let attended = parts.iter().enumerate().map(|(at, own)| {
-            let (sample, query) = (at / self.context, at % self.context);
-            let seen = &parts[sample * self.context..=at];
+        let mask = reference.mask(site, qkv.len() * self.heads * self.context);
+        let attended = qkv.iter().enumerate().map(|(index, query_row)| {
+            let (sample, query) = (index / self.context, index % self.context);
+            let visible_rows = &qkv[sample * self.context..=index];
             let mut row = Vec::with_capacity(width);
             for head in 0..self.heads {
                 let part = |row: &[f64], number: usize| {
                     row[number * width + head * size..][..size].to_vec()
                 };
-                let scores = seen
+                let scores = visible_rows
                     .iter()
-                    .map(|other| dot(&part(own, 0), &part(other, 1)) / (size as f64).sqrt());
-                let powers: Vec<f64> = scores.map(f64::exp).collect();
-                let sum: f64 = powers.iter().sum();
+                    .map(|other| dot(&part(query_row, 0), &part(other, 1)) / (size as f64).sqrt());
+                let exp_scores: Vec<f64> = scores.map(f64::exp).collect();
+                let sum: f64 = exp_scores.iter().sum();
                 let first = ((sample * self.heads + head) * self.context + query) * self.context;
-                let shares = powers
+                let weights = exp_scores
                     .iter()
                     .zip(&mask[first..])
-                    .map(|(power, kept)| power / sum * kept);
-                let shares: Vec<f64> = shares.collect();
+                    .map(|(exp_score, mask_value)| exp_score / sum * mask_value);
+                let weights: Vec<f64> = weights.collect();
                 for column in 0..size {
-                    let values = seen.iter().map(|other| part(other, 2)[column]);
+                    let values = visible_rows.iter().map(|other| part(other, 2)[column]);
                     row.push(
                         values
-                            .zip(&shares)
-                            .map(|(value, share)| value * share)
+                            .zip(&weights)
+                            .map(|(value, weight)| value * weight)
                             .sum(),
                     );
                 }
@@ -389,31 +399,34 @@ impl Gpt {
     }
 }
 
-fn dot(one: &[f64], other: &[f64]) -> f64 {
-    one.iter().zip(other).map(|(one, other)| one * other).sum()
+fn dot(left: &[f64], right: &[f64]) -> f64 {
+    left.iter()
+        .zip(right)
+        .map(|(left, right)| left * right)
+        .sum()
 }
 
-/// Applies dropout to `added`, then adds it to `rows`.
-fn add(reference: &Reference<'_>, site: &str, rows: &mut Rows, mut added: Rows) {
-    reference.drop_out(site, &mut added);
+/// Applies dropout to `branch`, then adds it to `rows`.
+fn add_residual(reference: &Reference<'_>, site: &str, rows: &mut Rows, mut branch: Rows) {
+    reference.apply_dropout(site, &mut branch);
     let values = rows.iter_mut().flatten();
     values
-        .zip(added.iter().flatten())
-        .for_each(|(value, added)| *value += added);
+        .zip(branch.iter().flatten())
+        .for_each(|(value, branch)| *value += branch);
 }
 
-fn norm(reference: &Reference<'_>, name: &str, rows: &Rows) -> Rows {
+fn layer_norm(reference: &Reference<'_>, name: &str, rows: &Rows) -> Rows {
     let weight = reference.parameter(&format!("{name}.weight"));
     let bias = reference.parameter(&format!("{name}.bias"));
-    let of_row = |row: &Vec<f64>| {
+    let map_row = |row: &Vec<f64>| {
         let mean = row.iter().sum::<f64>() / row.len() as f64;
         let squares = row.iter().map(|value| (value - mean).powi(2));
-        let deviation = (squares.sum::<f64>() / row.len() as f64 + 1e-5).sqrt();
+        let std_dev = (squares.sum::<f64>() / row.len() as f64 + 1e-5).sqrt();
         let parameters = weight.iter().zip(bias);
         let normed = row.iter().zip(parameters);
         normed
-            .map(|(value, (weight, bias))| (value - mean) / deviation * weight + bias)
+            .map(|(value, (weight, bias))| (value - mean) / std_dev * weight + bias)
             .collect()
     };
-    rows.iter().map(of_row).collect()
+    rows.iter().map(map_row).collect()
 }

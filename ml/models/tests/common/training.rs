@@ -15,11 +15,11 @@ use muster_trainer::{Dataset, Metrics, ShardId, StepReport, Trainer};
 /// Loads an example job file and applies `overrides`.
 pub(crate) fn job(folder: &str, file: &str, overrides: &[&str]) -> Recipe {
     let text = fs::read_to_string(Path::new(folder).join(file)).expect("a job file");
-    job_of(folder, &text, overrides)
+    parse_job(folder, &text, overrides)
 }
 
 /// Parses a job from `text` and applies `overrides`. Relative paths are resolved against `folder`.
-pub(crate) fn job_of(folder: &str, text: &str, overrides: &[&str]) -> Recipe {
+pub(crate) fn parse_job(folder: &str, text: &str, overrides: &[&str]) -> Recipe {
     let folder = Path::new(folder);
     let overrides: Result<Vec<_>, _> = overrides.iter().map(|text| Override::parse(text)).collect();
     let draft = JobDraft::parse(

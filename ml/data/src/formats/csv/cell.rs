@@ -13,7 +13,7 @@ pub(super) enum Cell<'a> {
 }
 
 /// Common placeholders for a missing value.
-const MISSING: [&str; 9] = ["?", "NA", "N/A", "#N/A", "NAN", "NULL", "NONE", ".", "-"];
+const MISSING_PLACEHOLDERS: [&str; 9] = ["?", "NA", "N/A", "#N/A", "NAN", "NULL", "NONE", ".", "-"];
 
 /// Whether a missing-value placeholder could be a real value, such as the class `None`, or the
 /// class `-` in a column that also has `+`.
@@ -22,13 +22,15 @@ pub(super) fn may_be_text(field: &str) -> bool {
 }
 
 /// Parses a field, which must already be trimmed.
-pub(super) fn cell(field: &str, decimal_comma: bool) -> Cell<'_> {
-    if let Some(number) = number(field, decimal_comma) {
+pub(super) fn parse_cell(field: &str, decimal_comma: bool) -> Cell<'_> {
+    if let Some(number) = parse_number(field, decimal_comma) {
         return Cell::Number(number);
     }
     // Placeholders are case-insensitive and at most four characters long.
-    let is_missing =
-        field.len() <= 4 && MISSING.iter().any(|word| field.eq_ignore_ascii_case(word));
+    let is_missing = field.len() <= 4
+        && MISSING_PLACEHOLDERS
+            .iter()
+            .any(|word| field.eq_ignore_ascii_case(word));
     if field.is_empty() || is_missing {
         Cell::Missing
     } else {
@@ -37,7 +39,7 @@ pub(super) fn cell(field: &str, decimal_comma: bool) -> Cell<'_> {
 }
 
 /// Parses a finite number. Thousands separators are not accepted, because `1,234` is ambiguous.
-pub(super) fn number(field: &str, decimal_comma: bool) -> Option<f64> {
+pub(super) fn parse_number(field: &str, decimal_comma: bool) -> Option<f64> {
     let bytes = field.as_bytes();
     // Fast path: most fields in most tables are short integers.
     if (1..=9).contains(&bytes.len()) && bytes.iter().all(u8::is_ascii_digit) {
@@ -48,8 +50,9 @@ pub(super) fn number(field: &str, decimal_comma: bool) -> Option<f64> {
     }
     let first = bytes.first()?;
     // Rust's parser would also accept "inf", "nan" and "infinity".
-    let begins = first.is_ascii_digit() || b"+-.,".contains(first) || field.starts_with('\u{2212}');
-    if !begins || !bytes.iter().any(u8::is_ascii_digit) {
+    let has_numeric_start =
+        first.is_ascii_digit() || b"+-.,".contains(first) || field.starts_with('\u{2212}');
+    if !has_numeric_start || !bytes.iter().any(u8::is_ascii_digit) {
         return None;
     }
     let mut text = Cow::Borrowed(field);
@@ -67,14 +70,14 @@ pub(super) fn number(field: &str, decimal_comma: bool) -> Option<f64> {
 
 /// Whether the comma in a number could be a thousands separator.
 pub(super) fn may_be_thousands(text: &str) -> bool {
-    let (whole, rest) = text.split_once(',').unwrap_or((text, ""));
-    let whole = whole.trim_start_matches(['-', '+', '\u{2212}']);
-    rest.len() == 3 && (1..=3).contains(&whole.len()) && !whole.starts_with('0')
+    let (integer_part, fraction) = text.split_once(',').unwrap_or((text, ""));
+    let integer_part = integer_part.trim_start_matches(['-', '+', '\u{2212}']);
+    fraction.len() == 3 && (1..=3).contains(&integer_part.len()) && !integer_part.starts_with('0')
 }
 
 /// Normalizes a string to Unicode NFC for comparison, because some systems store an accent as a
 /// separate character.
-pub(super) fn composed(text: &str) -> Cow<'_, str> {
+pub(super) fn normalize_nfc(text: &str) -> Cow<'_, str> {
     if text.is_ascii() || is_nfc_quick(text.chars()) == IsNormalized::Yes {
         Cow::Borrowed(text)
     } else {
@@ -83,16 +86,16 @@ pub(super) fn composed(text: &str) -> Cow<'_, str> {
 }
 
 /// Normalizes a word so that variants such as `Oak`, `OAK.` and full-width letters compare equal.
-pub(super) fn folded(text: &str) -> String {
-    let plain: String = text.nfkc().flat_map(char::to_lowercase).collect();
-    plain.trim().trim_end_matches('.').to_owned()
+pub(super) fn fold_case(text: &str) -> String {
+    let lowercase: String = text.nfkc().flat_map(char::to_lowercase).collect();
+    lowercase.trim().trim_end_matches('.').to_owned()
 }
 
 /// Returns the class name for a cell. Integers have no decimal point, even if the file has one.
 pub(super) fn class_name(cell: Cell<'_>) -> Option<Cow<'_, str>> {
     match cell {
         Cell::Number(number) => Some(Cow::Owned(format!("{}", number + 0.0))),
-        Cell::Text(text) => Some(composed(text)),
+        Cell::Text(text) => Some(normalize_nfc(text)),
         Cell::Missing => None,
     }
 }
@@ -103,7 +106,7 @@ mod tests {
 
     #[test]
     fn numbers_parse_in_common_notations() {
-        for (field, comma, expected) in [
+        for (field, decimal_comma, expected) in [
             ("7", false, Some(7.0)),
             ("007", false, Some(7.0)),
             ("4294967296", false, Some(4_294_967_296.0)),
@@ -122,31 +125,31 @@ mod tests {
             ("-", false, None),
             ("", false, None),
         ] {
-            assert_eq!(number(field, comma), expected, "{field:?}");
+            assert_eq!(parse_number(field, decimal_comma), expected, "{field:?}");
         }
     }
 
     #[test]
     fn placeholders_parse_as_missing() {
         for field in ["", "?", "NA", "n/a", "nan", "NaN", "null", "#N/A", "."] {
-            assert_eq!(cell(field, false), Cell::Missing, "{field:?}");
+            assert_eq!(parse_cell(field, false), Cell::Missing, "{field:?}");
         }
-        assert_eq!(cell("nana", false), Cell::Text("nana"));
-        assert_eq!(cell("#DIV/0!", false), Cell::Text("#DIV/0!"));
+        assert_eq!(parse_cell("nana", false), Cell::Text("nana"));
+        assert_eq!(parse_cell("#DIV/0!", false), Cell::Text("#DIV/0!"));
     }
 
     #[test]
     fn folding_merges_only_variants_of_the_same_word() {
-        for other in ["OAK", "Oak.", "\u{ff4f}\u{ff41}\u{ff4b}", " oak "] {
-            assert_eq!(folded(other), "oak");
+        for variant in ["OAK", "Oak.", "\u{ff4f}\u{ff41}\u{ff4b}", " oak "] {
+            assert_eq!(fold_case(variant), "oak");
         }
-        assert_ne!(folded("<=50K"), folded(">50K"));
-        assert_eq!(composed("e\u{301}"), "\u{e9}");
+        assert_ne!(fold_case("<=50K"), fold_case(">50K"));
+        assert_eq!(normalize_nfc("e\u{301}"), "\u{e9}");
     }
 
     #[test]
     fn numeric_class_names_are_normalized() {
-        let name = |field| class_name(cell(field, false)).map(Cow::into_owned);
+        let name = |field| class_name(parse_cell(field, false)).map(Cow::into_owned);
         assert_eq!(name("3.0").as_deref(), Some("3"));
         assert_eq!(name("-0").as_deref(), Some("0"));
         assert_eq!(name("oak").as_deref(), Some("oak"));

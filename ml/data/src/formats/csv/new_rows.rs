@@ -8,22 +8,22 @@ use std::fmt;
 use std::path::Path;
 
 use self::positions::Positions;
-use super::cell::{Cell, cell, class_name, composed, may_be_thousands, number};
+use super::cell::{Cell, class_name, may_be_thousands, normalize_nfc, parse_cell, parse_number};
 use super::options::Fill;
-use super::preparation::Preparation;
-use super::reading::Separator;
+use super::preprocessing::Preparation;
 use super::records::{Record, Records};
+use super::settings::Separator;
 use crate::error::{DataError, quoted, quoted_list};
 use crate::humanize::counted;
-use crate::table::prepared;
+use crate::table::preprocess_feature;
 
 /// A reader that converts table rows to model inputs.
 pub struct NewRows<'a> {
     path: &'a Path,
-    preparation: &'a Preparation,
-    classes: Texts<'a>,
+    preprocessing: &'a Preparation,
+    classes: CategoryIndex<'a>,
     /// The known strings of each model column.
-    texts: Vec<Texts<'a>>,
+    categories: Vec<CategoryIndex<'a>>,
     positions: Positions,
     records: Records,
     record: Record,
@@ -42,24 +42,27 @@ pub enum Row {
     LeftOut,
 }
 
-struct Texts<'a>(&'a [String], HashMap<&'a str, u32>);
+struct CategoryIndex<'a>(&'a [String], HashMap<&'a str, u32>);
 
-impl<'a> Texts<'a> {
-    fn new(texts: &'a [String]) -> Self {
-        Self(texts, texts.iter().map(String::as_str).zip(0..).collect())
+impl<'a> CategoryIndex<'a> {
+    fn new(categories: &'a [String]) -> Self {
+        Self(
+            categories,
+            categories.iter().map(String::as_str).zip(0..).collect(),
+        )
     }
 
     /// Returns the index of a string, or `None` for a missing value.
-    fn find(&self, text: &str) -> Result<Option<u32>, String> {
-        let known = |name: &str| self.1.get(name).copied();
-        let as_number = || known(&class_name(cell(text, text.contains(',')))?);
-        match known(&composed(text)).or_else(as_number) {
-            None if cell(text, false) != Cell::Missing => Err(format!(
+    fn index_of(&self, text: &str) -> Result<Option<u32>, String> {
+        let lookup = |name: &str| self.1.get(name).copied();
+        let as_number = || lookup(&class_name(parse_cell(text, text.contains(',')))?);
+        match lookup(&normalize_nfc(text)).or_else(as_number) {
+            None if parse_cell(text, false) != Cell::Missing => Err(format!(
                 "is {}, which the model has never seen; expected one of {}",
                 quoted(text),
                 quoted_list(self.0)
             )),
-            found => Ok(found),
+            index => Ok(index),
         }
     }
 }
@@ -77,25 +80,25 @@ impl<'a> NewRows<'a> {
     /// Returns an error if the file is not a table or is missing required columns.
     pub fn open(
         path: &'a Path,
-        preparation: &'a Preparation,
+        preprocessing: &'a Preparation,
         classes: &'a [String],
     ) -> Result<Self, DataError> {
-        let (reading, positions) = positions::find(path, preparation)?;
+        let (settings, positions) = positions::locate_columns(path, preprocessing)?;
         Ok(Self {
             path,
-            preparation,
-            classes: Texts::new(classes),
-            texts: preparation
+            preprocessing,
+            classes: CategoryIndex::new(classes),
+            categories: preprocessing
                 .columns
                 .iter()
-                .map(|column| Texts::new(&column.texts))
+                .map(|column| CategoryIndex::new(&column.texts))
                 .collect(),
             positions,
-            records: super::write::records(path, &reading)?,
+            records: super::write::open_records(path, &settings)?,
             record: Record::default(),
             num_filled: 0,
             num_empty: 0,
-            has_decimal_commas: reading.separator == Separator::Semicolon,
+            has_decimal_commas: settings.separator == Separator::Semicolon,
         })
     }
 
@@ -107,7 +110,7 @@ impl<'a> NewRows<'a> {
         let problem = format!(
             "the table is missing the label needed for evaluation, {}; add that column, or \
              use muster predict",
-            self.preparation.label.display_name()
+            self.preprocessing.label.display_name()
         );
         self.positions
             .label
@@ -138,9 +141,9 @@ impl<'a> NewRows<'a> {
         }
         let Preparation {
             means, deviations, ..
-        } = self.preparation;
-        for (at, (feature, mean)) in features[start..].iter_mut().zip(means).enumerate() {
-            *feature = prepared(*feature, *mean, deviations.get(at).copied());
+        } = self.preprocessing;
+        for (index, (feature, mean)) in features[start..].iter_mut().zip(means).enumerate() {
+            *feature = preprocess_feature(*feature, *mean, deviations.get(index).copied());
         }
         row.map(Some)
             .map_err(|problem| DataError::row(self.path, self.record.line, problem))
@@ -148,16 +151,17 @@ impl<'a> NewRows<'a> {
 
     /// Returns one-sentence warnings about the rows read so far.
     pub fn remarks(&self) -> impl Iterator<Item = String> {
-        let all = [
+        let counts = [
             ("missing values filled in", self.num_filled),
             (
                 "rows skipped because they contain only separators",
                 self.num_empty,
             ),
         ];
-        all.into_iter()
-            .filter(|(_, number)| *number > 0)
-            .map(|(what, number)| format!("{what}: {number}"))
+        counts
+            .into_iter()
+            .filter(|(_, count)| *count > 0)
+            .map(|(description, count)| format!("{description}: {count}"))
     }
 
     /// Returns the class of the last row read, if it has one.
@@ -165,24 +169,25 @@ impl<'a> NewRows<'a> {
     /// # Errors
     /// Returns an error if the model does not have that class.
     pub fn label(&self) -> Result<Option<u32>, DataError> {
-        let found = self.positions.label.map_or(Ok(None), |position| {
-            self.classes.find(self.record.field(position))
+        let index = self.positions.label.map_or(Ok(None), |position| {
+            self.classes.index_of(self.record.field(position))
         });
-        found.map_err(|problem| {
+        index.map_err(|problem| {
             DataError::row(self.path, self.record.line, format!("the class {problem}"))
         })
     }
 
     fn convert(&mut self, features: &mut Vec<f32>) -> Result<Row, String> {
-        let (record, preparation, width) = (&self.record, self.preparation, self.positions.width);
+        let (record, preprocessing, width) =
+            (&self.record, self.preprocessing, self.positions.width);
         if record.len() != width {
-            let found = counted(record.len() as u64, "field");
+            let num_fields = counted(record.len() as u64, "field");
             return Err(format!(
-                "{found}, expected {width} as in the other rows; fix the row"
+                "{num_fields}, expected {width} as in the other rows; fix the row"
             ));
         }
-        let columns = preparation.columns.iter().zip(&self.texts);
-        for ((column, texts), position) in columns.zip(&self.positions.columns) {
+        let columns = preprocessing.columns.iter().zip(&self.categories);
+        for ((column, categories), position) in columns.zip(&self.positions.columns) {
             let (text, is_number) = (record.field(*position), column.texts.is_empty());
             let not_a_number = || {
                 format!(
@@ -192,36 +197,36 @@ impl<'a> NewRows<'a> {
                 )
             };
             if is_number {
-                let value = match cell(text, false) {
+                let value = match parse_cell(text, false) {
                     Cell::Number(value) => Some(value),
                     Cell::Missing => None,
                     Cell::Text(_) => {
                         self.has_decimal_commas |= !may_be_thousands(text);
-                        Some(number(text, self.has_decimal_commas).ok_or_else(not_a_number)?)
+                        Some(parse_number(text, self.has_decimal_commas).ok_or_else(not_a_number)?)
                     }
                 };
                 if let Some(value) = value {
-                    let feature =
-                        Some((value / preparation.scale) as f32).filter(|one| one.is_finite());
+                    let feature = Some((value / preprocessing.scale) as f32)
+                        .filter(|feature| feature.is_finite());
                     features.push(feature.ok_or_else(not_a_number)?);
                     continue;
                 }
-            } else if let Some(found) = texts
-                .find(text)
+            } else if let Some(category) = categories
+                .index_of(text)
                 .map_err(|problem| format!("{} {problem}", column.display_name()))?
             {
                 features.extend(
                     (0..)
                         .take(column.texts.len())
-                        .map(|at: u32| f32::from(at == found)),
+                        .map(|index: u32| f32::from(index == category)),
                 );
                 continue;
             }
-            let filling = match preparation.missing {
+            let fill_value = match preprocessing.missing {
                 Some(Fill::Drop) => return Ok(Row::LeftOut),
-                Some(Fill::Value(value)) if is_number => (value / preparation.scale) as f32,
+                Some(Fill::Value(value)) if is_number => (value / preprocessing.scale) as f32,
                 Some(Fill::Value(_)) => 0.0,
-                Some(Fill::Mean) if !preparation.means.is_empty() => f32::NAN,
+                Some(Fill::Mean) if !preprocessing.means.is_empty() => f32::NAN,
                 _ => {
                     return Err(format!(
                         "{} is missing, but the model was trained without missing values; \
@@ -231,7 +236,7 @@ impl<'a> NewRows<'a> {
                 }
             };
             self.num_filled += 1;
-            features.extend(std::iter::repeat_n(filling, column.texts.len().max(1)));
+            features.extend(std::iter::repeat_n(fill_value, column.texts.len().max(1)));
         }
         Ok(Row::Read)
     }

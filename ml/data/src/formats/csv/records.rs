@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use csv_core::ReadRecordResult;
 
-use super::reading::Separator;
+use super::settings::Separator;
 use crate::encoding::{Lines, TextError};
 use crate::error::DataError;
 
 /// A quoted field may span lines. A row longer than this many bytes is assumed to have an unclosed
 /// quote.
-const MAX_BYTES: usize = 1 << 22;
+const MAX_ROW_BYTES: usize = 1 << 22;
 
 /// A row.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl Record {
     }
 
     /// Whether a quoted field spans several lines.
-    pub(super) fn has_lines(&self) -> bool {
+    pub(super) fn is_multiline(&self) -> bool {
         memchr::memchr(b'\n', &self.text).is_some()
     }
 
@@ -62,7 +62,7 @@ pub(super) struct Records {
     lines: Lines,
     separator: Separator,
     parser: csv_core::Reader,
-    ends: Vec<usize>,
+    field_ends: Vec<usize>,
     /// The keys of the first line of a JSON Lines file.
     pub(super) keys: Vec<String>,
 }
@@ -77,14 +77,14 @@ impl Records {
             lines,
             separator,
             parser,
-            ends: vec![0; 64],
+            field_ends: vec![0; 64],
             keys: Vec::new(),
         }
     }
 
     /// Skips the lines before `line`.
     pub(super) fn skip_to(&mut self, line: u64) -> Result<(), DataError> {
-        while self.lines.number + 1 < line {
+        while self.lines.line_number + 1 < line {
             let next = self.lines.next();
             if next
                 .map_err(|problem| text_error(&self.path, &problem, line))?
@@ -110,41 +110,46 @@ impl Records {
     pub(super) fn read_next(&mut self, record: &mut Record) -> Result<bool, DataError> {
         record.text.clear();
         record.fields.clear();
-        let number = self.lines.number + 1;
+        let line_number = self.lines.line_number + 1;
         let next = self.lines.next();
-        let Some(line) = next.map_err(|problem| text_error(&self.path, &problem, number))? else {
+        let Some(line) = next.map_err(|problem| text_error(&self.path, &problem, line_number))?
+        else {
             return Ok(false);
         };
-        if self.separator == Separator::Objects {
-            record.line = number;
+        if self.separator == Separator::JsonLines {
+            record.line = line_number;
             if !line.trim_ascii().is_empty() {
-                let read =
-                    objects::read(line, &mut self.keys, &mut record.text, &mut record.fields);
-                read.map_err(|problem| DataError::row(&self.path, number, problem))?;
+                let result = objects::parse_object(
+                    line,
+                    &mut self.keys,
+                    &mut record.text,
+                    &mut record.fields,
+                );
+                result.map_err(|problem| DataError::row(&self.path, line_number, problem))?;
             }
             return Ok(true);
         }
         let is_quoted = memchr::memchr(b'"', line).is_some();
         if !is_quoted {
             record.text.extend_from_slice(line);
-            record.line = number;
+            record.line = line_number;
             split_line(&record.text, self.separator, &mut record.fields);
             return Ok(true);
         }
-        if self.separator == Separator::Blanks {
-            record.line = number;
-            split_quoted_blanks(line, record);
+        if self.separator == Separator::Whitespace {
+            record.line = line_number;
+            split_quoted_whitespace(line, record);
             return Ok(true);
         }
         let line = line.to_vec();
-        record.line = number;
+        record.line = line_number;
         self.read_quoted(line, record)?;
         Ok(true)
     }
 
     /// Reads a row that contains quotes and may continue on the following lines.
     fn read_quoted(&mut self, mut line: Vec<u8>, record: &mut Record) -> Result<(), DataError> {
-        let unclosed = |line| {
+        let unclosed_quote_error = |line| {
             DataError::row(
                 &self.path,
                 line,
@@ -156,7 +161,7 @@ impl Records {
         let mut in_quotes = false;
         self.parser.reset();
         loop {
-            in_quotes = join_quotes(&mut line, self.separator.byte(), in_quotes);
+            in_quotes = trim_before_quotes(&mut line, self.separator.byte(), in_quotes);
             line.push(b'\n');
             let mut input = &line[..];
             while !input.is_empty() {
@@ -166,7 +171,7 @@ impl Records {
                 let (result, read, written, ends) = self.parser.read_record(
                     input,
                     &mut record.text[num_bytes..],
-                    &mut self.ends[num_fields..],
+                    &mut self.field_ends[num_fields..],
                 );
                 input = &input[read..];
                 num_bytes += written;
@@ -175,24 +180,26 @@ impl Records {
                     ReadRecordResult::Record => {
                         record.text.truncate(num_bytes);
                         let mut start = 0;
-                        for &end in &self.ends[..num_fields] {
+                        for &end in &self.field_ends[..num_fields] {
                             record.fields.push((start, end));
                             start = end;
                         }
                         return Ok(());
                     }
-                    ReadRecordResult::OutputEndsFull => self.ends.resize(2 * self.ends.len(), 0),
+                    ReadRecordResult::OutputEndsFull => {
+                        self.field_ends.resize(2 * self.field_ends.len(), 0);
+                    }
                     ReadRecordResult::InputEmpty
                     | ReadRecordResult::OutputFull
                     | ReadRecordResult::End => {}
                 }
             }
-            if num_bytes > MAX_BYTES {
-                return Err(unclosed(record.line));
+            if num_bytes > MAX_ROW_BYTES {
+                return Err(unclosed_quote_error(record.line));
             }
             match self.lines.next() {
                 Ok(Some(next)) => line = next.to_vec(),
-                Ok(None) => return Err(unclosed(record.line)),
+                Ok(None) => return Err(unclosed_quote_error(record.line)),
                 Err(problem) => return Err(text_error(&self.path, &problem, record.line)),
             }
         }
@@ -201,12 +208,12 @@ impl Records {
 
 /// Removes spaces between a separator and an opening quote, which the parser would otherwise treat
 /// as literal text. Returns whether the line ends inside quotes.
-fn join_quotes(line: &mut Vec<u8>, separator: u8, mut in_quotes: bool) -> bool {
+fn trim_before_quotes(line: &mut Vec<u8>, separator: u8, mut in_quotes: bool) -> bool {
     // The start of the current field, as long as it contains only spaces.
     let mut start = (!in_quotes).then_some(0);
     let mut end = 0;
-    for at in 0..line.len() {
-        let byte = line[at];
+    for offset in 0..line.len() {
+        let byte = line[offset];
         if byte == b'"' {
             if let Some(start) = start.take() {
                 end = start;
@@ -230,13 +237,13 @@ fn join_quotes(line: &mut Vec<u8>, separator: u8, mut in_quotes: bool) -> bool {
 
 /// Splits a line without quotes.
 fn split_line(line: &[u8], separator: Separator, fields: &mut Vec<(usize, usize)>) {
-    if separator == Separator::Blanks {
+    if separator == Separator::Whitespace {
         let mut start = None;
-        for (at, byte) in line.iter().chain(b" ").enumerate() {
+        for (offset, byte) in line.iter().chain(b" ").enumerate() {
             match (start, byte.is_ascii_whitespace()) {
-                (None, false) => start = Some(at),
+                (None, false) => start = Some(offset),
                 (Some(first), true) => {
-                    fields.push((first, at));
+                    fields.push((first, offset));
                     start = None;
                 }
                 _ => {}
@@ -253,22 +260,22 @@ fn split_line(line: &[u8], separator: Separator, fields: &mut Vec<(usize, usize)
 }
 
 /// Splits a line at white space outside quotes, as in tables written by R.
-fn split_quoted_blanks(line: &[u8], record: &mut Record) {
+fn split_quoted_whitespace(line: &[u8], record: &mut Record) {
     let (mut in_quotes, mut start) = (false, None);
     for byte in line.iter().chain(b" ") {
-        let at = record.text.len();
+        let offset = record.text.len();
         match byte {
             b'"' => {
                 in_quotes = !in_quotes;
-                start.get_or_insert(at);
+                start.get_or_insert(offset);
             }
             blank if blank.is_ascii_whitespace() && !in_quotes => {
                 if let Some(first) = start.take() {
-                    record.fields.push((first, at));
+                    record.fields.push((first, offset));
                 }
             }
             other => {
-                start.get_or_insert(at);
+                start.get_or_insert(offset);
                 record.text.push(*other);
             }
         }

@@ -3,13 +3,13 @@
 
 mod dialects;
 
-use super::reading::Reading;
+use super::settings::ParseSettings;
 use super::*;
 use crate::look::Found;
-use crate::testing::find_in;
+use crate::testing::inspect_bytes;
 
 /// Returns a table with two features and three classes numbered from 0.
-fn clean() -> String {
+fn clean_table() -> String {
     let rows = (0..30).map(|row| {
         let (class, part) = (row % 3, f64::from(row) / 8.0);
         format!("{:?},{:?},{class}\n", part + f64::from(class), 3.5 - part)
@@ -21,21 +21,21 @@ fn hints() -> DataHints {
     DataHints::of(&FORMAT)
 }
 
-fn found(text: &str) -> Found {
-    find_in("rows.csv", text.as_bytes(), &hints()).expect("a table")
+fn inspect(text: &str) -> Found {
+    inspect_bytes("rows.csv", text.as_bytes(), &hints()).expect("a table")
 }
 
 fn error_text(text: &str, hints: &DataHints) -> String {
-    find_in("rows.csv", text.as_bytes(), hints).expect_err("no table")
+    inspect_bytes("rows.csv", text.as_bytes(), hints).expect_err("no table")
 }
 
-fn reading(found: &Found) -> Reading {
-    crate::reading::from_text(&found.reading).expect("valid data.reading")
+fn settings(found: &Found) -> ParseSettings {
+    crate::settings::deserialize(&found.reading).expect("valid data.reading")
 }
 
 #[test]
 fn clean_table_has_default_settings() {
-    let found = found(&clean());
+    let found = inspect(&clean_table());
     assert_eq!(found.reading, "");
     assert_eq!(
         (found.num_features, found.num_classes, found.number),
@@ -51,7 +51,7 @@ fn clean_table_has_default_settings() {
 /// Each variant of the clean table adds only the settings that it needs to `data.reading`.
 #[test]
 fn each_dialect_adds_only_the_settings_it_needs() {
-    let clean = clean();
+    let clean = clean_table();
     let crlf = clean.replace('\n', "\r\n");
     let mac = clean.replace('\n', "\r");
     let header = format!("length,width,kind\n{clean}");
@@ -61,7 +61,7 @@ fn each_dialect_adds_only_the_settings_it_needs() {
         .collect();
     let comma = clean.replace(',', ";").replace('.', ",");
     let pandas = format!("0,1,2\n{clean}").replace("0,1,2\n", "a,b,target\n");
-    for (what, text, expected) in [
+    for (description, text, expected) in [
         ("windows", crlf, ""),
         ("old mac", mac, ""),
         ("byte-order mark", format!("\u{feff}{clean}"), ""),
@@ -99,58 +99,58 @@ fn each_dialect_adds_only_the_settings_it_needs() {
             r#"{"width":4,"label":2,"features":[[0,1]]}"#,
         ),
     ] {
-        assert_eq!(found(&text).reading, expected, "{what}");
+        assert_eq!(inspect(&text).reading, expected, "{description}");
     }
     let utf16: Vec<u8> = format!("\u{feff}{clean}")
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
-    let found = find_in("rows.csv", &utf16, &hints()).expect("a table");
+    let found = inspect_bytes("rows.csv", &utf16, &hints()).expect("a table");
     assert_eq!(found.reading, r#"{"encoding":"utf-16le"}"#);
 }
 
 #[test]
 fn leading_row_number_column_is_not_a_feature() {
-    let body: Vec<String> = clean()
+    let body: Vec<String> = clean_table()
         .lines()
         .enumerate()
         .map(|(row, line)| format!("{row},{line}\n"))
         .collect();
     let numbered = format!(",length,width,kind\n{}", body.concat());
-    let found_in = found(&numbered);
-    assert_eq!(reading(&found_in).features, [(1, 2)]);
+    let inspection = inspect(&numbered);
+    assert_eq!(settings(&inspection).features, [(1, 2)]);
     assert!(
-        found_in
+        inspection
             .summary
             .ends_with("; a header, ignoring column 1 (row numbers)"),
         "{}",
-        found_in.summary
+        inspection.summary
     );
     // R writes row names but no header for that column.
-    let rows: Vec<String> = clean()
+    let rows: Vec<String> = clean_table()
         .lines()
         .enumerate()
         .map(|(row, line)| format!("\"{}\" {}\n", row + 1, line.replace(',', " ")))
         .collect();
     let table = format!("\"length\" \"width\" \"kind\"\n{}", rows.concat());
-    let found_in = found(&table);
+    let inspection = inspect(&table);
     assert_eq!(
-        (reading(&found_in).features, found_in.num_features),
+        (settings(&inspection).features, inspection.num_features),
         (vec![(1, 2)], 2)
     );
     // An explicit feature count overrides the heuristic.
-    let wide = DataHints {
+    let hints_with_shape = DataHints {
         num_features: Some(3),
         ..hints()
     };
-    let found = find_in("rows.csv", numbered.as_bytes(), &wide).expect("a table");
-    assert_eq!((found.num_features, reading(&found).features), (3, vec![]));
+    let found = inspect_bytes("rows.csv", numbered.as_bytes(), &hints_with_shape).expect("a table");
+    assert_eq!((found.num_features, settings(&found).features), (3, vec![]));
 }
 
 #[test]
 fn classes_are_ordered_by_value_or_first_appearance() {
-    let clean = clean();
-    let named = |names: [&str; 3]| {
+    let clean = clean_table();
+    let with_classes = |names: [&str; 3]| {
         let line = |line: &str| {
             let (features, class) = line.rsplit_once(',').expect("three fields");
             format!(
@@ -160,35 +160,38 @@ fn classes_are_ordered_by_value_or_first_appearance() {
         };
         clean.lines().map(line).collect::<String>()
     };
-    let classes = |text: &str| reading(&found(text)).classes;
+    let classes = |text: &str| settings(&inspect(text)).classes;
     assert_eq!(
-        classes(&named(["oak", "ash", "elm"])),
+        classes(&with_classes(["oak", "ash", "elm"])),
         ["oak", "ash", "elm"]
     );
-    assert_eq!(classes(&named(["3", "1", "2"])), ["1", "2", "3"]);
-    assert_eq!(classes(&named(["10", "9", "11.0"])), ["9", "10", "11"]);
-    assert_eq!(classes(&named(["0.0", "1.0", "2.0"])), [""; 0]);
+    assert_eq!(classes(&with_classes(["3", "1", "2"])), ["1", "2", "3"]);
     assert_eq!(
-        classes(&named(["<=50K", ">50K", "?-"])),
+        classes(&with_classes(["10", "9", "11.0"])),
+        ["9", "10", "11"]
+    );
+    assert_eq!(classes(&with_classes(["0.0", "1.0", "2.0"])), [""; 0]);
+    assert_eq!(
+        classes(&with_classes(["<=50K", ">50K", "?-"])),
         ["<=50K", ">50K", "?-"]
     );
     // A decomposed accent, as macOS writes it, is the same letter.
-    let text = named(["\u{e9}lan", "ash", "elm"]).replacen('\u{e9}', "e\u{301}", 1);
+    let text = with_classes(["\u{e9}lan", "ash", "elm"]).replacen('\u{e9}', "e\u{301}", 1);
     assert_eq!(classes(&text), ["\u{e9}lan", "ash", "elm"]);
-    let text = named(["oak", "ash", "elm"]).replacen("oak", "Oak", 1);
+    let text = with_classes(["oak", "ash", "elm"]).replacen("oak", "Oak", 1);
     assert_eq!(
         error_text(&text, &hints()),
         "rows.csv:4: the class \"oak\" is spelled like \"Oak\" on line 1; use one spelling, \
          or set data.num_classes = 4 to keep them separate"
     );
-    let asked = DataHints {
+    let explicit_hints = DataHints {
         num_classes: Some(3),
         ..hints()
     };
-    let one_too_many = error_text(&text, &asked);
+    let problem = error_text(&text, &explicit_hints);
     assert!(
-        one_too_many.starts_with("rows.csv:1: the label has 4 classes, but data.num_classes is 3"),
-        "{one_too_many}"
+        problem.starts_with("rows.csv:1: the label has 4 classes, but data.num_classes is 3"),
+        "{problem}"
     );
 }
 
@@ -198,10 +201,10 @@ fn label_is_detected_or_specified() {
     let images: String = (0..30)
         .map(|row| format!("{},{},7,0\n", row % 3, row * 8))
         .collect();
-    assert_eq!(reading(&found(&images)).label, Some(0));
+    assert_eq!(settings(&inspect(&images)).label, Some(0));
     let species = format!("species,length,size\n{images}").replace("7,0\n", "7\n");
-    assert_eq!(reading(&found(&species)).label, Some(0));
-    let asked = |label| DataHints {
+    assert_eq!(settings(&inspect(&species)).label, Some(0));
+    let explicit_hints = |label| DataHints {
         label: Some(label),
         ..hints()
     };
@@ -210,37 +213,38 @@ fn label_is_detected_or_specified() {
         Label::Number(1),
         Label::First,
     ] {
-        let found = find_in("rows.csv", species.as_bytes(), &asked(label)).expect("a table");
-        assert_eq!(reading(&found).label, Some(0));
+        let found =
+            inspect_bytes("rows.csv", species.as_bytes(), &explicit_hints(label)).expect("a table");
+        assert_eq!(settings(&found).label, Some(0));
     }
     assert_eq!(
-        error_text(&species, &asked(Label::Name("kind".to_owned()))),
+        error_text(&species, &explicit_hints(Label::Name("kind".to_owned()))),
         "rows.csv: data.label refers to column \"kind\", which does not exist; expected one \
          of \"species\", \"length\", \"size\""
     );
-    let one = error_text(&images, &asked(Label::Last));
+    let problem = error_text(&images, &explicit_hints(Label::Last));
     assert!(
-        one.starts_with(
+        problem.starts_with(
             "rows.csv: the label is \"0\" in all 30 rows, but training needs at least two \
              classes"
         ),
-        "{one}"
+        "{problem}"
     );
     let decimals: String = (0..30)
         .map(|row| format!("{row}.25,{}.5\n", row * 2))
         .collect();
-    let none = error_text(&decimals, &hints());
+    let problem = error_text(&decimals, &hints());
     assert!(
-        none.contains("neither the last column (30 distinct decimals) nor the first one"),
-        "{none}"
+        problem.contains("neither the last column (30 distinct decimals) nor the first one"),
+        "{problem}"
     );
-    let twice: String = (0..30)
+    let duplicated_label: String = (0..30)
         .map(|row| format!("{},{},{}\n", row * 7 % 4, row % 3, row % 3))
         .collect();
-    let same = error_text(&twice, &hints());
+    let problem = error_text(&duplicated_label, &hints());
     assert!(
-        same.starts_with("rows.csv: column 2 is the same as the label in every row"),
-        "{same}"
+        problem.starts_with("rows.csv: column 2 is the same as the label in every row"),
+        "{problem}"
     );
 }
 
@@ -255,51 +259,51 @@ fn column_with_few_distinct_strings_is_categorical() {
         )
     };
     let text: String = (0..30).map(row).collect();
-    let found_in = found(&format!("sex,age,class\n{text}"));
-    assert_eq!(found_in.num_features, 3);
-    assert_eq!(reading(&found_in).texts[&0], ["male", "female"]);
-    let named: String = (0..30)
+    let inspection = inspect(&format!("sex,age,class\n{text}"));
+    assert_eq!(inspection.num_features, 3);
+    assert_eq!(settings(&inspection).texts[&0], ["male", "female"]);
+    let rows_with_names: String = (0..30)
         .map(|row| format!("Mr. {row},{},{}\n", row * 3 % 7, row % 3))
         .collect();
     assert_eq!(
-        error_text(&format!("name,age,class\n{named}"), &hints()),
+        error_text(&format!("name,age,class\n{rows_with_names}"), &hints()),
         "rows.csv: \"name\" has 30 distinct text values, too many for a feature; list the \
          columns to use, e.g. data.columns = [\"age\"]"
     );
-    let some = DataHints {
+    let selected_columns = DataHints {
         columns: vec!["age".to_owned()],
         ..hints()
     };
-    let found = find_in(
+    let found = inspect_bytes(
         "rows.csv",
-        format!("name,age,class\n{named}").as_bytes(),
-        &some,
+        format!("name,age,class\n{rows_with_names}").as_bytes(),
+        &selected_columns,
     )
     .expect("a table");
     assert_eq!(
-        (found.num_features, reading(&found).features),
+        (found.num_features, settings(&found).features),
         (1, vec![(1, 1)])
     );
 }
 
 #[test]
 fn missing_values_are_filled_or_reported_with_their_line() {
-    let text = clean().replacen("0.0,", "?,", 1);
+    let text = clean_table().replacen("0.0,", "?,", 1);
     let problem = error_text(&text, &hints());
     assert!(
         problem.starts_with("rows.csv:1: field 1 is \"?\"; fill it in, or set data.missing"),
         "{problem}"
     );
     for fill in [Fill::Mean, Fill::Drop, Fill::Value(0.0)] {
-        let filled = DataHints {
+        let fill_hints = DataHints {
             missing: Some(fill),
             ..hints()
         };
-        let found_in = find_in("rows.csv", text.as_bytes(), &filled).expect("a table");
-        assert_eq!(reading(&found_in).missing, Some(fill));
+        let inspection = inspect_bytes("rows.csv", text.as_bytes(), &fill_hints).expect("a table");
+        assert_eq!(settings(&inspection).missing, Some(fill));
         // If no value is missing, the settings stay at their defaults.
         assert_eq!(
-            find_in("rows.csv", clean().as_bytes(), &filled)
+            inspect_bytes("rows.csv", clean_table().as_bytes(), &fill_hints)
                 .expect("a table")
                 .reading,
             ""
@@ -309,7 +313,7 @@ fn missing_values_are_filled_or_reported_with_their_line() {
 
 #[test]
 fn row_errors_report_their_line() {
-    let clean = clean();
+    let clean = clean_table();
     for (text, expected) in [
         (
             clean.replacen("0.0,", "about 0.0,", 1),
@@ -353,19 +357,19 @@ fn very_different_feature_scales_cause_a_warning() {
     let text: String = (0..30)
         .map(|row| format!("{},{},{}\n", row * 90_000, f64::from(row) / 60.0, row % 3))
         .collect();
-    let found_in = found(&text);
+    let inspection = inspect(&text);
     assert_eq!(
-        found_in.warnings,
+        inspection.warnings,
         [
             "column 1 reaches 2610000 but column 2 only 4.833e-1, so the larger feature \
              will dominate; set data.standardize = true to weight all features equally"
         ]
     );
-    let standard = DataHints {
+    let standardize_hints = DataHints {
         standardize: true,
         ..hints()
     };
-    let found = find_in("rows.csv", text.as_bytes(), &standard).expect("a table");
+    let found = inspect_bytes("rows.csv", text.as_bytes(), &standardize_hints).expect("a table");
     assert_eq!(
         (found.warnings.len(), found.reading.as_str()),
         (0, r#"{"standardize":true}"#)
@@ -382,21 +386,21 @@ fn json_lines_are_read_as_a_table() {
             row as f64 / 8.0
         )
     };
-    let found_in = found(&(0..30).map(line).collect::<String>());
+    let inspection = inspect(&(0..30).map(line).collect::<String>());
     assert_eq!(
-        found_in.reading,
+        inspection.reading,
         r#"{"separator":"{","label":0,"classes":["oak","ash","elm"]}"#
     );
-    let names: Vec<&str> = found_in
+    let names: Vec<&str> = inspection
         .columns
         .iter()
         .map(|column| column.name.as_str())
         .collect();
     assert_eq!(names, ["kind", "length", "width"]);
     assert!(
-        found_in.summary.ends_with("; JSON Lines"),
+        inspection.summary.ends_with("; JSON Lines"),
         "{}",
-        found_in.summary
+        inspection.summary
     );
 }
 
@@ -413,8 +417,8 @@ fn code_page_is_detected_from_the_content() {
         })
         .collect();
     let latin = encoding_rs::WINDOWS_1252.encode(&text).0.into_owned();
-    let found_in = find_in("rows.csv", &latin, &hints()).expect("a table");
-    assert_eq!(reading(&found_in).classes[2], "Weißdorn-Gebüsch");
+    let inspection = inspect_bytes("rows.csv", &latin, &hints()).expect("a table");
+    assert_eq!(settings(&inspection).classes[2], "Weißdorn-Gebüsch");
     // A single code-page byte in a UTF-8 file is an error, not evidence of that code page.
     let mut bytes = text.into_bytes();
     let position = bytes
@@ -422,7 +426,7 @@ fn code_page_is_detected_from_the_content() {
         .position(|pair| pair == "ß".as_bytes())
         .expect("a sharp s");
     bytes.splice(position..position + 2, [0xdf]);
-    let problem = find_in("rows.csv", &bytes, &hints()).expect_err("an invalid byte");
+    let problem = inspect_bytes("rows.csv", &bytes, &hints()).expect_err("an invalid byte");
     assert!(
         problem.starts_with("rows.csv:3: this line has an invalid byte in an otherwise UTF-8 file"),
         "{problem}"
@@ -451,7 +455,7 @@ fn unsupported_files_are_reported_by_type() {
             "rows.csv: this is not a text file; ",
         ),
     ] {
-        let problem = find_in("rows.csv", bytes, &hints()).expect_err("no table");
+        let problem = inspect_bytes("rows.csv", bytes, &hints()).expect_err("no table");
         assert!(problem.starts_with(expected), "{problem}");
     }
 }

@@ -7,25 +7,25 @@ use std::fs::File;
 use std::io::{BufWriter, Write as _};
 use std::path::Path;
 
-use super::cell::{Cell, cell, class_name, composed};
-use super::look::dialect;
+use super::cell::{Cell, class_name, normalize_nfc, parse_cell};
+use super::inspect::dialect;
 use super::options::Fill;
-use super::preparation::{Field, MAX_PREPARED, Preparation};
-use super::reading::{Reading, Separator};
+use super::preprocessing::{Field, MAX_PREPARED, Preparation};
 use super::records::{Record, Records};
+use super::settings::{ParseSettings, Separator};
 use crate::conversion::{Conversion, Metadata};
-use crate::encoding::{self, Decoded, Lines};
-use crate::error::{DataError, OutError, quoted};
+use crate::decompress;
+use crate::encoding::{self, Lines, TextDecoder};
+use crate::error::{DataError, MapWriteError, quoted};
 use crate::holdout::Holdout;
 use crate::table::{Facts, RowFile, Statistics};
-use crate::unpack;
 
 /// Opens a table and skips to its first row.
-pub(super) fn records(path: &Path, reading: &Reading) -> Result<Records, DataError> {
-    let encoding = encoding::named(path, reading.encoding.as_deref().unwrap_or("utf-8"))?;
-    let text = Decoded::new(unpack::open(path)?.bytes, encoding);
-    let mut records = Records::new(path, Lines::new(text), reading.separator);
-    records.skip_to(reading.first_line)?;
+pub(super) fn open_records(path: &Path, settings: &ParseSettings) -> Result<Records, DataError> {
+    let encoding = encoding::lookup(path, settings.encoding.as_deref().unwrap_or("utf-8"))?;
+    let text = TextDecoder::new(decompress::open(path)?.bytes, encoding);
+    let mut records = Records::new(path, Lines::new(text), settings.separator);
+    records.skip_to(settings.first_line)?;
     Ok(records)
 }
 
@@ -34,59 +34,60 @@ pub(super) fn records(path: &Path, reading: &Reading) -> Result<Records, DataErr
 /// # Errors
 /// Returns an error with the line number if a row is invalid, or an error if IO fails.
 pub(super) fn write(
-    settings: &Conversion<'_>,
+    conversion: &Conversion<'_>,
     out: &File,
-    out_error: OutError<'_>,
+    write_error: MapWriteError<'_>,
 ) -> Result<Metadata, DataError> {
-    let path = settings.source;
-    let reading: Reading = crate::reading::from_text(settings.reading)
+    let path = conversion.source;
+    let settings: ParseSettings = crate::settings::deserialize(conversion.reading)
         .map_err(|problem| DataError::unsuitable(path, problem))?;
-    let mut rows = RowReader::new(settings, &reading);
-    let mut records = records(path, &reading)?;
+    let mut reader = RowReader::new(conversion, &settings);
+    let mut records = open_records(path, &settings)?;
     let mut record = Record::default();
     let mut writer = BufWriter::with_capacity(1 << 20, out);
     let mut num_rows = 0;
     while records.read(&mut record)? {
-        let is_kept = rows
-            .read(&record)
+        let is_retained = reader
+            .convert(&record)
             .map_err(|problem| DataError::row(path, record.line, problem))?;
-        if is_kept {
+        if is_retained {
             writer
-                .write_all(bytemuck::cast_slice(&rows.row))
-                .map_err(out_error)?;
+                .write_all(bytemuck::cast_slice(&reader.row))
+                .map_err(write_error)?;
             num_rows += 1;
         }
     }
-    writer.flush().map_err(out_error)?;
+    writer.flush().map_err(write_error)?;
     drop(writer);
-    let mut facts = Facts {
-        classes: reading.classes.clone(),
+    let mut stats = Facts {
+        classes: settings.classes.clone(),
         ..Facts::default()
     };
-    let holdout = Holdout::of(num_rows, settings.holdout);
-    let row_file = RowFile::new(out, rows.num_features, num_rows);
-    let absent = row_file
-        .absent_classes(&holdout, settings.num_classes)
-        .map_err(out_error)?;
+    let holdout = Holdout::new(num_rows, conversion.holdout);
+    let row_file = RowFile::new(out, reader.num_features, num_rows);
+    let absent_classes = row_file
+        .absent_classes(&holdout, conversion.num_classes)
+        .map_err(write_error)?;
     let mut statistics = Statistics::default();
-    if reading.missing == Some(Fill::Mean) || reading.standardize {
-        statistics = match reading.statistics.clone() {
-            Some(given) => given,
+    if settings.missing == Some(Fill::Mean) || settings.standardize {
+        statistics = match settings.statistics.clone() {
+            Some(saved) => saved,
             None => row_file
-                .statistics(&holdout, reading.standardize)
-                .map_err(out_error)?,
+                .statistics(&holdout, settings.standardize)
+                .map_err(write_error)?,
         };
-        row_file.fill_and_scale(&statistics).map_err(out_error)?;
-        if reading.standardize {
-            (facts.means, facts.deviations) = statistics.clone();
+        row_file.fill_and_scale(&statistics).map_err(write_error)?;
+        if settings.standardize {
+            (stats.means, stats.deviations) = statistics.clone();
         }
     }
     Ok(Metadata {
-        preparation: (rows.num_features <= MAX_PREPARED).then(|| rows.preparation(statistics)),
-        number: num_rows,
-        width: 0,
-        facts,
-        absent,
+        preprocessing: (reader.num_features <= MAX_PREPARED)
+            .then(|| reader.preprocessing(statistics)),
+        count: num_rows,
+        token_bytes: 0,
+        stats,
+        absent_classes,
     })
 }
 
@@ -95,13 +96,13 @@ enum FeatureField {
     /// A numeric field, by index, which produces one feature.
     Number(usize),
     /// A categorical field, by index, with the one-hot offset of each string.
-    Texts(usize, HashMap<String, usize>),
+    Categorical(usize, HashMap<String, usize>),
 }
 
 /// Converts rows to samples.
 struct RowReader<'a> {
-    reading: &'a Reading,
-    settings: &'a Conversion<'a>,
+    settings: &'a ParseSettings,
+    conversion: &'a Conversion<'a>,
     num_features: usize,
     width: usize,
     label: usize,
@@ -113,20 +114,20 @@ struct RowReader<'a> {
 }
 
 impl<'a> RowReader<'a> {
-    fn new(settings: &'a Conversion<'a>, reading: &'a Reading) -> Self {
+    fn new(conversion: &'a Conversion<'a>, settings: &'a ParseSettings) -> Self {
         // An impossibly large feature count is rejected at the first row.
-        let num_features = settings.num_features;
-        let width = reading.width.unwrap_or(num_features.saturating_add(1));
-        let label = reading.label.unwrap_or(width.saturating_sub(1));
-        let classes = reading
+        let num_features = conversion.num_features;
+        let width = settings.width.unwrap_or(num_features.saturating_add(1));
+        let label = settings.label.unwrap_or(width.saturating_sub(1));
+        let classes = settings
             .classes
             .iter()
             .map(String::as_str)
             .zip(0..)
             .collect();
         Self {
-            reading,
             settings,
+            conversion,
             num_features,
             width,
             label,
@@ -138,29 +139,31 @@ impl<'a> RowReader<'a> {
 
     /// Returns the feature fields. Called only after a complete row has been read, so that no
     /// memory is allocated for a width that the file does not have.
-    fn columns(&self) -> Result<Vec<FeatureField>, String> {
+    fn feature_fields(&self) -> Result<Vec<FeatureField>, String> {
         if self.label >= self.width {
-            let number = self.label.saturating_add(1);
+            let field_number = self.label.saturating_add(1);
             return Err(format!(
-                "data.reading puts the label in field {number}, but rows have {}; remove it \
+                "data.reading puts the label in field {field_number}, but rows have {}; remove it \
                  to detect the settings again",
                 self.width
             ));
         }
-        let all = [(0, self.width - 1)];
-        let runs = match &self.reading.features[..] {
-            [] => &all[..],
-            runs => runs,
+        let all_fields = [(0, self.width - 1)];
+        let ranges = match &self.settings.features[..] {
+            [] => &all_fields[..],
+            ranges => ranges,
         };
-        let fields = runs
+        let fields = ranges
             .iter()
             .flat_map(|&(first, last)| first..=last.min(self.width - 1));
-        let column = |field: usize| match self.reading.texts.get(&field) {
-            Some(texts) => {
-                let positions = texts.iter().enumerate();
-                FeatureField::Texts(
+        let column = |field: usize| match self.settings.texts.get(&field) {
+            Some(categories) => {
+                let positions = categories.iter().enumerate();
+                FeatureField::Categorical(
                     field,
-                    positions.map(|(at, text)| (text.clone(), at)).collect(),
+                    positions
+                        .map(|(index, text)| (text.clone(), index))
+                        .collect(),
                 )
             }
             None => FeatureField::Number(field),
@@ -169,14 +172,14 @@ impl<'a> RowReader<'a> {
             .filter(|field| *field != self.label)
             .map(column)
             .collect();
-        let given = columns.iter().map(|column| match column {
+        let num_features = columns.iter().map(|column| match column {
             FeatureField::Number(_) => 1,
-            FeatureField::Texts(_, texts) => texts.len(),
+            FeatureField::Categorical(_, categories) => categories.len(),
         });
-        let given = given.sum::<usize>();
-        if given != self.num_features {
+        let num_features = num_features.sum::<usize>();
+        if num_features != self.num_features {
             return Err(format!(
-                "the table has {given} features, but data.shape specifies {}; fix \
+                "the table has {num_features} features, but data.shape specifies {}; fix \
                  data.shape, or select the columns with data.columns",
                 self.num_features
             ));
@@ -185,59 +188,58 @@ impl<'a> RowReader<'a> {
     }
 
     /// Returns the preprocessing that was applied. Call this after reading all rows.
-    fn preparation(&self, (means, deviations): Statistics) -> Preparation {
-        // Column names do not affect the samples, so `Reading` does not store them.
-        let path = self.settings.source;
-        let encoding = encoding::named(path, self.reading.encoding.as_deref().unwrap_or("utf-8"));
-        let dialect = encoding.and_then(|encoding| dialect::find(path, encoding));
+    fn preprocessing(&self, (means, deviations): Statistics) -> Preparation {
+        // Column names do not affect the samples, so `ParseSettings` does not store them.
+        let path = self.conversion.source;
+        let encoding = encoding::lookup(path, self.settings.encoding.as_deref().unwrap_or("utf-8"));
+        let dialect = encoding.and_then(|encoding| dialect::detect(path, encoding));
         let names = dialect
             .ok()
             .and_then(|dialect| dialect.names)
             .unwrap_or_default();
         let field = |position: usize| Field {
             name: names.get(position).cloned().unwrap_or_default(),
-            place: position,
+            index: position,
             texts: self
-                .reading
+                .settings
                 .texts
                 .get(&position)
                 .cloned()
                 .unwrap_or_default(),
         };
-        let positions = self
-            .columns
-            .iter()
-            .map(|(FeatureField::Number(position) | FeatureField::Texts(position, _))| *position);
+        let positions = self.columns.iter().map(
+            |(FeatureField::Number(position) | FeatureField::Categorical(position, _))| *position,
+        );
         Preparation {
             columns: positions.map(field).collect(),
             label: field(self.label),
             width: self.width,
-            scale: self.settings.scale,
-            missing: self.reading.missing,
+            scale: self.conversion.scale,
+            missing: self.settings.missing,
             means,
             deviations,
         }
     }
 
     /// Converts a row. Returns `false` if the row must be dropped.
-    fn read(&mut self, record: &Record) -> Result<bool, String> {
-        let Reading {
+    fn convert(&mut self, record: &Record) -> Result<bool, String> {
+        let ParseSettings {
             missing,
             decimal_comma,
             ..
-        } = self.reading;
+        } = self.settings;
         if record.len() != self.width {
             return Err(self.width_problem(record));
         }
         if self.columns.is_empty() {
-            self.columns = self.columns()?;
+            self.columns = self.feature_fields()?;
         }
         self.row.clear();
         for column in &self.columns {
             match column {
                 FeatureField::Number(field) => {
                     let text = record.field(*field);
-                    let value = match cell(text, *decimal_comma) {
+                    let value = match parse_cell(text, *decimal_comma) {
                         Cell::Number(value) => value,
                         Cell::Missing => match missing {
                             Some(Fill::Drop) => return Ok(false),
@@ -251,19 +253,19 @@ impl<'a> RowReader<'a> {
                         Cell::Text(_) => return Err(not_a_number(*field, text)),
                     };
                     // Features are stored as f32, so they must be finite after the conversion.
-                    let feature = (value / self.settings.scale) as f32;
+                    let feature = (value / self.conversion.scale) as f32;
                     if !feature.is_finite() {
                         return Err(not_a_number(*field, text));
                     }
                     self.row.push(feature);
                 }
-                FeatureField::Texts(field, texts) => {
+                FeatureField::Categorical(field, categories) => {
                     let text = record.field(*field);
-                    let found = cell(text, *decimal_comma);
-                    let known = texts.get(&*composed(text)).copied();
+                    let parsed = parse_cell(text, *decimal_comma);
+                    let exact_match = categories.get(&*normalize_nfc(text)).copied();
                     // A numeric category name can be written in several ways.
-                    let by_name = || texts.get(&*class_name(found)?).copied();
-                    let position = match (known.or_else(by_name), found, missing) {
+                    let by_name = || categories.get(&*class_name(parsed)?).copied();
+                    let position = match (exact_match.or_else(by_name), parsed, missing) {
                         (Some(position), ..) => Some(position),
                         (None, Cell::Missing, Some(Fill::Drop)) => return Ok(false),
                         (None, Cell::Missing, Some(_)) => None,
@@ -278,19 +280,19 @@ impl<'a> RowReader<'a> {
                             ));
                         }
                     };
-                    let absent = match (position, missing) {
+                    let fill_value = match (position, missing) {
                         (None, Some(Fill::Mean)) => f32::NAN,
                         _ => 0.0,
                     };
                     let start = self.row.len();
-                    self.row.resize(start + texts.len(), absent);
+                    self.row.resize(start + categories.len(), fill_value);
                     if let Some(position) = position {
                         self.row[start + position] = 1.0;
                     }
                 }
             }
         }
-        let Some(label) = self.class(record.field(self.label))? else {
+        let Some(label) = self.class_index(record.field(self.label))? else {
             return Ok(false);
         };
         self.row.push(f32::from_bits(label));
@@ -298,20 +300,20 @@ impl<'a> RowReader<'a> {
     }
 
     /// Returns the class index, or `None` if the row must be dropped.
-    fn class(&self, text: &str) -> Result<Option<u32>, String> {
-        if let Some(class) = self.classes.get(&*composed(text)) {
+    fn class_index(&self, text: &str) -> Result<Option<u32>, String> {
+        if let Some(class) = self.classes.get(&*normalize_nfc(text)) {
             return Ok(Some(*class));
         }
-        let found = cell(text, self.reading.decimal_comma);
-        if found == Cell::Missing {
-            return match self.reading.missing {
+        let parsed = parse_cell(text, self.settings.decimal_comma);
+        if parsed == Cell::Missing {
+            return match self.settings.missing {
                 Some(Fill::Drop) => Ok(None),
                 _ => Err(missing_label_problem(text)),
             };
         }
         if self.classes.is_empty() {
-            let last = self.settings.num_classes.saturating_sub(1);
-            return match found {
+            let last = self.conversion.num_classes.saturating_sub(1);
+            return match parsed {
                 Cell::Number(value)
                     if value >= 0.0 && value <= f64::from(last) && value.fract() == 0.0 =>
                 {
@@ -323,7 +325,7 @@ impl<'a> RowReader<'a> {
                 )),
             };
         }
-        let name = class_name(found).unwrap_or_default();
+        let name = class_name(parsed).unwrap_or_default();
         match self.classes.get(&*name) {
             Some(class) => Ok(Some(*class)),
             None => Err(format!(
@@ -334,19 +336,19 @@ impl<'a> RowReader<'a> {
     }
 
     fn width_problem(&self, record: &Record) -> String {
-        let found = record.len();
-        if self.reading.width.is_some() {
+        let num_fields = record.len();
+        if self.settings.width.is_some() {
             return format!(
-                "{found} fields, expected {} as in the other rows; fix the row",
+                "{num_fields} fields, expected {} as in the other rows; fix the row",
                 self.width
             );
         }
-        let separator = match self.reading.separator {
+        let separator = match self.settings.separator {
             Separator::Comma => "",
             other => &format!(" separated by {}", other.display_name()),
         };
         format!(
-            "{found} fields{separator}, expected {} features and a label; fix the row or \
+            "{num_fields} fields{separator}, expected {} features and a label; fix the row or \
              data.shape",
             self.num_features
         )
@@ -362,22 +364,24 @@ fn not_a_number(field: usize, text: &str) -> String {
 }
 
 pub(super) fn missing_label_problem(text: &str) -> String {
-    let found = if text.is_empty() {
+    let description = if text.is_empty() {
         "missing".to_owned()
     } else {
         format!("{}, which denotes a missing value", quoted(text))
     };
-    format!("the label is {found}; fill it in, or set data.missing = \"drop\" to skip such rows")
+    format!(
+        "the label is {description}; fill it in, or set data.missing = \"drop\" to skip such rows"
+    )
 }
 
 pub(super) fn missing_value_problem(field: usize, text: &str) -> String {
-    let found = if text.is_empty() {
+    let description = if text.is_empty() {
         "empty".to_owned()
     } else {
         quoted(text)
     };
     format!(
-        "field {} is {found}; fill it in, or set data.missing to \"mean\", a number, or \
+        "field {} is {description}; fill it in, or set data.missing to \"mean\", a number, or \
          \"drop\" to skip such rows",
         field + 1
     )

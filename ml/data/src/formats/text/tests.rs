@@ -1,12 +1,12 @@
 //! Tests for the inspection of text files.
 
 use super::*;
-use crate::testing::find_in;
+use crate::testing::inspect_bytes;
 
 #[test]
 fn text_is_decoded_unless_it_is_plain_utf8() {
     let hints = DataHints::of(&FORMAT);
-    let reading = |bytes: &[u8]| find_in("a.txt", bytes, &hints).map(|found| found.reading);
+    let reading = |bytes: &[u8]| inspect_bytes("a.txt", bytes, &hints).map(|found| found.reading);
     let text = "Ein Märchen. Es war einmal eine süße Dirne, die hatte jedermann lieb. ".repeat(9);
     assert_eq!(reading(text.as_bytes()), Ok(String::new()));
     assert_eq!(
@@ -21,14 +21,14 @@ fn text_is_decoded_unless_it_is_plain_utf8() {
         Ok(r#"{"encoding":"windows-1252"}"#.to_owned())
     );
     // Text truncated mid-character is accepted: tokens are bytes, so an invalid one is harmless.
-    let cut = find_in(
+    let truncated = inspect_bytes(
         "a.txt",
         &text.as_bytes()[..=text.rfind('ä').expect("one")],
         &hints,
     )
     .expect("a text");
     assert_eq!(
-        (cut.reading.as_str(), &cut.warnings[..]),
+        (truncated.reading.as_str(), &truncated.warnings[..]),
         (
             "",
             &[
@@ -37,12 +37,12 @@ fn text_is_decoded_unless_it_is_plain_utf8() {
             ][..]
         )
     );
-    let marked = find_in(
+    let with_bom = inspect_bytes(
         "a.txt",
         &[&b"\xef\xbb\xbfIt was\nca"[..], &[0xc3]].concat(),
         &hints,
     );
-    assert_eq!(marked.map(|found| found.warnings.len()), Ok(1));
+    assert_eq!(with_bom.map(|found| found.warnings.len()), Ok(1));
     let problem = reading(&[7, 0, 1, 200, 3, 4, 5, 6, 9, 1]).expect_err("binary data");
     assert!(
         problem.starts_with("a.txt: this is not a text file"),
@@ -52,6 +52,6 @@ fn text_is_decoded_unless_it_is_plain_utf8() {
 
 #[test]
 fn html_and_json_are_accepted_as_text() {
-    assert_eq!(unsupported(b"<html><body>"), None);
-    assert_eq!(unsupported(b"[1, 2]"), None);
+    assert_eq!(describe_unsupported(b"<html><body>"), None);
+    assert_eq!(describe_unsupported(b"[1, 2]"), None);
 }

@@ -1,12 +1,12 @@
 //! Parsing of token file headers: NumPy's `.npy` format and the llm.c format.
 
-use super::reading::TokenType;
+use super::settings::TokenType;
 
 /// An llm.c file starts with this magic number, a version and the token count. The header consists
 /// of 256 four-byte integers.
-const LLM_C: u32 = 20_240_520;
+const LLM_C_MAGIC: u32 = 20_240_520;
 /// The length of llm.c's header, in bytes.
-const LLM_C_HEADER: usize = 1024;
+const LLM_C_HEADER_BYTES: usize = 1024;
 
 /// A header that describes the token ids after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,21 +15,21 @@ pub(super) struct Header {
     pub(super) length: usize,
     pub(super) token_type: TokenType,
     /// The name of the file type, for messages.
-    pub(super) what: &'static str,
+    pub(super) format_name: &'static str,
 }
 
 impl Header {
     /// Parses the header at the start of a file, if it has a supported one.
-    pub(super) fn of(head: &[u8]) -> Option<Self> {
-        Self::of_numpy(head).or_else(|| Self::of_llm_c(head))
+    pub(super) fn parse(head: &[u8]) -> Option<Self> {
+        Self::parse_numpy(head).or_else(|| Self::parse_llm_c(head))
     }
 
-    fn of_llm_c(head: &[u8]) -> Option<Self> {
-        let number = |at: usize| Some(u32::from_le_bytes(*head.get(4 * at..)?.first_chunk()?));
-        if number(0)? != LLM_C {
+    fn parse_llm_c(head: &[u8]) -> Option<Self> {
+        let word = |index: usize| Some(u32::from_le_bytes(*head.get(4 * index..)?.first_chunk()?));
+        if word(0)? != LLM_C_MAGIC {
             return None;
         }
-        let token_type = match number(1)? {
+        let token_type = match word(1)? {
             // GPT-2's tokens.
             1 => TokenType::U16,
             // Llama 3's tokens.
@@ -37,13 +37,13 @@ impl Header {
             _ => return None,
         };
         Some(Self {
-            length: LLM_C_HEADER,
+            length: LLM_C_HEADER_BYTES,
             token_type,
-            what: "an llm.c",
+            format_name: "an llm.c",
         })
     }
 
-    fn of_numpy(head: &[u8]) -> Option<Self> {
+    fn parse_numpy(head: &[u8]) -> Option<Self> {
         let rest = head.strip_prefix(b"\x93NUMPY")?;
         let (size, start) = match rest {
             [1, _, low, high, ..] => (usize::from(u16::from_le_bytes([*low, *high])), 10),
@@ -68,7 +68,7 @@ impl Header {
         Some(Self {
             length: start + size,
             token_type,
-            what: "a NumPy array",
+            format_name: "a NumPy array",
         })
     }
 }
@@ -82,27 +82,27 @@ mod tests {
         let mut npy = b"\x93NUMPY\x01\0\x76\0".to_vec();
         let dict = "{'descr': '<i4', 'fortran_order': False, 'shape': (3,), }";
         npy.extend(format!("{dict:<117}\n").into_bytes());
-        let header = Header::of(&npy).expect("an array");
+        let header = Header::parse(&npy).expect("an array");
         assert_eq!((header.length, header.token_type), (128, TokenType::I32));
 
-        let of_pairs =
+        let structured =
             "{'descr': [('id', '<u2'), ('at', '<i4')], 'fortran_order': False, 'shape': (3,), }";
         let mut npy = b"\x93NUMPY\x01\0\x76\0".to_vec();
-        npy.extend(format!("{of_pairs:<117}\n").into_bytes());
-        assert_eq!(Header::of(&npy), None);
+        npy.extend(format!("{structured:<117}\n").into_bytes());
+        assert_eq!(Header::parse(&npy), None);
 
-        let by_columns = "{'descr': '<i4', 'fortran_order': True, 'shape': (3, 2), }";
+        let column_major = "{'descr': '<i4', 'fortran_order': True, 'shape': (3, 2), }";
         let mut npy = b"\x93NUMPY\x01\0\x76\0".to_vec();
-        npy.extend(format!("{by_columns:<117}\n").into_bytes());
-        assert_eq!(Header::of(&npy), None);
+        npy.extend(format!("{column_major:<117}\n").into_bytes());
+        assert_eq!(Header::parse(&npy), None);
 
-        let mut llm_c = vec![0; LLM_C_HEADER];
-        llm_c[..4].copy_from_slice(&LLM_C.to_le_bytes());
+        let mut llm_c = vec![0; LLM_C_HEADER_BYTES];
+        llm_c[..4].copy_from_slice(&LLM_C_MAGIC.to_le_bytes());
         llm_c[4] = 1;
-        let header = Header::of(&llm_c).expect("an llm.c header");
+        let header = Header::parse(&llm_c).expect("an llm.c header");
         assert_eq!((header.length, header.token_type), (1024, TokenType::U16));
 
-        assert_eq!(Header::of(&[7; 2048]), None);
-        assert_eq!(Header::of(b"\x93NUM"), None);
+        assert_eq!(Header::parse(&[7; 2048]), None);
+        assert_eq!(Header::parse(b"\x93NUM"), None);
     }
 }

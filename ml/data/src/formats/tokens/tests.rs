@@ -1,9 +1,9 @@
 //! Tests for the inspection of token files.
 
 use super::*;
-use crate::testing::find_in;
+use crate::testing::inspect_bytes;
 
-fn ids<const N: usize>(id: impl Fn(u32) -> [u8; N]) -> Vec<u8> {
+fn encode_ids<const N: usize>(id: impl Fn(u32) -> [u8; N]) -> Vec<u8> {
     (0..4000_u32)
         .map(|i| i * i % 397)
         .flat_map(|value| id(value).to_vec())
@@ -16,17 +16,17 @@ fn only_plausible_token_type_is_inferred() {
         num_classes: Some(400),
         ..DataHints::of(&FORMAT)
     };
-    let reading = |bytes: &[u8]| find_in("a.bin", bytes, &hints).map(|found| found.reading);
+    let reading = |bytes: &[u8]| inspect_bytes("a.bin", bytes, &hints).map(|found| found.reading);
     assert_eq!(
-        reading(&ids(|id| (id as u16).to_le_bytes())),
+        reading(&encode_ids(|id| (id as u16).to_le_bytes())),
         Ok(String::new())
     );
     assert_eq!(
-        reading(&ids(u32::to_le_bytes)),
+        reading(&encode_ids(u32::to_le_bytes)),
         Ok(r#"{"token_type":"u32"}"#.to_owned())
     );
     assert_eq!(
-        reading(&ids(|id| u64::from(id).to_le_bytes())),
+        reading(&encode_ids(|id| u64::from(id).to_le_bytes())),
         Ok(r#"{"token_type":"i64"}"#.to_owned())
     );
     // A file of zeros is valid as any type.
@@ -40,14 +40,15 @@ fn only_plausible_token_type_is_inferred() {
         ..hints.clone()
     };
     assert_eq!(
-        find_in("a.bin", &[0; 64], &explicit).map(|found| found.number),
+        inspect_bytes("a.bin", &[0; 64], &explicit).map(|found| found.number),
         Ok(16)
     );
-    let large = DataHints {
+    let large_vocabulary = DataHints {
         num_classes: Some(50_257),
         ..hints
     };
-    let found = find_in("a.bin", &ids(u32::to_le_bytes), &large).expect("tokens");
+    let found =
+        inspect_bytes("a.bin", &encode_ids(u32::to_le_bytes), &large_vocabulary).expect("tokens");
     assert_eq!(
         found.warnings,
         [
@@ -61,36 +62,37 @@ fn only_plausible_token_type_is_inferred() {
 #[test]
 fn wide_ids_with_valid_halves_keep_their_type() {
     for vocabulary in [100_000, 128_256] {
-        assert_types_are_kept(vocabulary);
+        assert_types_are_preserved(vocabulary);
     }
 }
 
-fn assert_types_are_kept(vocabulary: u32) {
+fn assert_types_are_preserved(vocabulary: u32) {
     let hints = DataHints {
         num_classes: Some(vocabulary),
         ..DataHints::of(&FORMAT)
     };
-    let ids = (0..4000_u32).map(|at| at * 7919 % 128_256);
-    let four: Vec<u8> = ids.clone().flat_map(u32::to_le_bytes).collect();
-    let eight: Vec<u8> = ids.flat_map(|id| u64::from(id).to_le_bytes()).collect();
+    let ids = (0..4000_u32).map(|index| index * 7919 % 128_256);
+    let u32_bytes: Vec<u8> = ids.clone().flat_map(u32::to_le_bytes).collect();
+    let u64_bytes: Vec<u8> = ids.flat_map(|id| u64::from(id).to_le_bytes()).collect();
     for (bytes, reading) in [
-        (four, r#"{"token_type":"u32"}"#),
-        (eight, r#"{"token_type":"i64"}"#),
+        (u32_bytes, r#"{"token_type":"u32"}"#),
+        (u64_bytes, r#"{"token_type":"i64"}"#),
     ] {
-        let found = find_in("a.bin", &bytes, &hints).expect("tokens");
+        let found = inspect_bytes("a.bin", &bytes, &hints).expect("tokens");
         assert_eq!((found.reading.as_str(), found.number), (reading, 4000));
     }
-    let two: Vec<u8> = (0..4000_u32)
-        .flat_map(|at| ((at * 7919 % 65_536) as u16).to_le_bytes())
+    let u16_bytes: Vec<u8> = (0..4000_u32)
+        .flat_map(|index| ((index * 7919 % 65_536) as u16).to_le_bytes())
         .collect();
-    let found = find_in("a.bin", &two, &hints).expect("tokens");
+    let found = inspect_bytes("a.bin", &u16_bytes, &hints).expect("tokens");
     assert_eq!((found.reading.as_str(), found.number), ("", 4000));
 }
 
 #[test]
 fn unsupported_files_are_reported_by_type() {
     let hints = DataHints::of(&FORMAT);
-    let error_text = |bytes: &[u8]| find_in("a.bin", bytes, &hints).expect_err("not token ids");
+    let error_text =
+        |bytes: &[u8]| inspect_bytes("a.bin", bytes, &hints).expect_err("not token ids");
     let array = error_text(b"\x93NUMPY\x01\0v\0{'descr': '<f4'");
     assert!(array.contains("its type is not u16"), "{array}");
     let workbook = error_text(b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1");
@@ -99,6 +101,6 @@ fn unsupported_files_are_reported_by_type() {
     let pickle = [0x80, 2, 7, 0];
     let eight_bytes_each = [9, 0, 0, 0, 0, 0, 0, 0, b'{', b'"', 0, 0, 0, 0, 0, 0];
     for bytes in [&pickle[..], &eight_bytes_each] {
-        assert_eq!(look::unsupported(bytes), None);
+        assert_eq!(inspect::describe_unsupported(bytes), None);
     }
 }

@@ -3,7 +3,7 @@
 
 use muster_tensor::{Device, Tensor};
 
-use super::ops::{Casts, masked};
+use super::ops::{MixedPrecision, apply_mask};
 use crate::dropout::Dropout;
 
 /// Attention dimensions and the causal mask. Created once per learner and shared by all blocks.
@@ -11,10 +11,10 @@ use crate::dropout::Dropout;
 pub(super) struct Attention {
     heads: usize,
     context: usize,
-    casts: Casts,
+    precision: MixedPrecision,
     /// The causal mask added to the scores, `[1, 1, context, context]`: minus infinity where a key
     /// comes after its query, and 0 elsewhere.
-    future: Tensor<4>,
+    causal_mask: Tensor<4>,
 }
 
 /// Tensors saved for the backward pass. Queries, keys and values are
@@ -26,63 +26,76 @@ pub(super) struct SavedAttention {
     keys: Tensor<4>,
     values: Tensor<4>,
     probabilities: Tensor<4>,
-    mask: Option<Tensor<4>>,
+    dropout_mask: Option<Tensor<4>>,
 }
 
 impl Attention {
-    pub(super) fn new(heads: usize, context: usize, casts: Casts, device: &Device) -> Attention {
+    pub(super) fn new(
+        heads: usize,
+        context: usize,
+        precision: MixedPrecision,
+        device: &Device,
+    ) -> Attention {
         let row = |query: usize| {
             (0..context).map(move |key| if key > query { f32::NEG_INFINITY } else { 0.0 })
         };
-        let future: Vec<f32> = (0..context).flat_map(row).collect();
+        let causal_mask: Vec<f32> = (0..context).flat_map(row).collect();
         Attention {
             heads,
             context,
-            casts,
-            future: Tensor::new(future, [1, 1, context, context], device),
+            precision,
+            causal_mask: Tensor::new(causal_mask, [1, 1, context, context], device),
         }
     }
 
-    pub(super) fn casts(&self) -> Casts {
-        self.casts
+    pub(super) fn precision(&self) -> MixedPrecision {
+        self.precision
     }
 
-    /// Returns the attention output, `[rows, width]`, in matmul precision. `rows` is the
+    /// Returns the attention output, `[rows, width]`, in matmul precision. `qkv` is the
     /// concatenation of queries, keys and values, `[rows, 3 * width]`.
     pub(super) fn forward(
         &self,
-        rows: Tensor<2>,
+        qkv: Tensor<2>,
         site: &str,
         dropout: Dropout<'_>,
     ) -> (Tensor<2>, SavedAttention) {
-        let [num_rows, columns] = rows.dims();
+        let [num_rows, columns] = qkv.dims();
         let (heads, context) = (self.heads, self.context);
-        let (samples, width) = (num_rows / context, columns / 3);
+        let (num_samples, width) = (num_rows / context, columns / 3);
         let scale = 1.0 / ((width / heads) as f64).sqrt();
         // These are views, so nothing is copied.
-        let parts = rows
-            .reshape([samples, context, 3 * heads, width / heads])
+        let qkv_heads = qkv
+            .reshape([num_samples, context, 3 * heads, width / heads])
             .swap_dims(1, 2);
-        let part = |number: usize| {
-            parts
+        let heads_at = |index: usize| {
+            qkv_heads
                 .clone()
-                .slice_dim(1, number * heads..(number + 1) * heads)
+                .slice_dim(1, index * heads..(index + 1) * heads)
         };
-        let queries = self.casts.narrow(part(0).mul_scalar(scale));
-        let (keys, values) = (self.casts.narrow(part(1)), self.casts.narrow(part(2)));
+        let queries = self.precision.downcast(heads_at(0).mul_scalar(scale));
+        let (keys, values) = (
+            self.precision.downcast(heads_at(1)),
+            self.precision.downcast(heads_at(2)),
+        );
         let scores = queries.clone().matmul(keys.clone().swap_dims(2, 3));
-        let scores = self.casts.wide(scores) + self.future.clone();
-        let probabilities = self.casts.narrow(scores.softmax());
-        let mask = dropout
-            .mask(site, [samples, heads, context, context], &parts.device())
-            .map(|mask| self.casts.narrow(mask));
-        let attended = masked(probabilities.clone(), mask.clone()).matmul(values.clone());
+        let scores = self.precision.upcast(scores) + self.causal_mask.clone();
+        let probabilities = self.precision.downcast(scores.softmax());
+        let dropout_mask = dropout
+            .mask(
+                site,
+                [num_samples, heads, context, context],
+                &qkv_heads.device(),
+            )
+            .map(|dropout_mask| self.precision.downcast(dropout_mask));
+        let attended =
+            apply_mask(probabilities.clone(), dropout_mask.clone()).matmul(values.clone());
         let saved = SavedAttention {
             queries,
             keys,
             values,
             probabilities,
-            mask,
+            dropout_mask,
         };
         (attended.swap_dims(1, 2).reshape([num_rows, width]), saved)
     }
@@ -99,37 +112,41 @@ impl Attention {
             keys,
             values,
             probabilities,
-            mask,
+            dropout_mask,
         } = saved;
         let [num_rows, width] = gradient.dims();
         let (heads, context) = (self.heads, self.context);
-        let samples = num_rows / context;
+        let num_samples = num_rows / context;
         let scale = 1.0 / ((width / heads) as f64).sqrt();
         let split = |rows: Tensor<2>| {
-            let shape = [samples, context, heads, width / heads];
+            let shape = [num_samples, context, heads, width / heads];
             rows.reshape(shape).swap_dims(1, 2)
         };
         // The sum of probability times gradient over all keys equals the dot product of the output
         // and its gradient (Dao et al. 2022). Using the latter saves a pass over the scores.
-        let products = gradient.clone() * self.casts.wide(attended);
+        let products = gradient.clone() * self.precision.upcast(attended);
         let dot = split(products).sum_dim(3);
-        let gradient = split(self.casts.narrow(gradient));
-        let used = masked(probabilities.clone(), mask.clone());
-        let grad_values = used.swap_dims(2, 3).matmul(gradient.clone());
-        let grad_used = gradient.matmul(values.swap_dims(2, 3));
-        let grad_probabilities = self.casts.wide(masked(grad_used, mask));
+        let gradient = split(self.precision.downcast(gradient));
+        let dropped_probabilities = apply_mask(probabilities.clone(), dropout_mask.clone());
+        let grad_values = dropped_probabilities
+            .swap_dims(2, 3)
+            .matmul(gradient.clone());
+        let grad_dropped = gradient.matmul(values.swap_dims(2, 3));
+        let grad_probabilities = self
+            .precision
+            .upcast(apply_mask(grad_dropped, dropout_mask));
         // Masked positions have probability 0, so their gradient is also 0.
-        let grad_scores = self.casts.wide(probabilities) * (grad_probabilities - dot);
-        let grad_scores = self.casts.narrow(grad_scores);
+        let grad_scores = self.precision.upcast(probabilities) * (grad_probabilities - dot);
+        let grad_scores = self.precision.downcast(grad_scores);
         let grad_queries = grad_scores.clone().matmul(keys);
         let grad_keys = grad_scores.swap_dims(2, 3).matmul(queries);
-        let grad_queries = self.casts.wide(grad_queries).mul_scalar(scale);
-        let parts = vec![
+        let grad_queries = self.precision.upcast(grad_queries).mul_scalar(scale);
+        let grad_qkv = vec![
             grad_queries,
-            self.casts.wide(grad_keys),
-            self.casts.wide(grad_values),
+            self.precision.upcast(grad_keys),
+            self.precision.upcast(grad_values),
         ];
-        Tensor::cat(parts, 1)
+        Tensor::cat(grad_qkv, 1)
             .swap_dims(1, 2)
             .reshape([num_rows, 3 * width])
     }

@@ -15,7 +15,7 @@ pub(crate) struct GptConfig {
 }
 
 impl GptConfig {
-    pub(super) fn of(options: &Table, samples: &SampleShape) -> Result<Self, TableError> {
+    pub(super) fn new(options: &Table, samples: &SampleShape) -> Result<Self, TableError> {
         Ok(Self {
             layers: options.value("model.layers")?,
             heads: options.value("model.heads")?,

@@ -7,62 +7,62 @@ use muster_trainer::recipe::Precision;
 
 use super::block::Block;
 use super::config::GptConfig;
-use super::ops::{Casts, gelu};
+use super::ops::{MixedPrecision, gelu};
 use super::weights::{Embeddings, Output};
 use crate::family::Decoder;
 
 pub(super) struct GptDecoder {
-    tables: Embeddings,
+    embeddings: Embeddings,
     blocks: Vec<(Block, KvCache)>,
     output: Output,
-    casts: Casts,
-    num_read: usize,
+    precision: MixedPrecision,
+    num_cached: usize,
 }
 
 impl GptDecoder {
     pub(super) fn new(config: &GptConfig, parameters: &Parameters) -> Self {
-        let casts = Casts::new(Precision::F32);
-        let block = |number| {
+        let precision = MixedPrecision::new(Precision::F32);
+        let block = |index| {
             (
-                Block::of(parameters, number, config, casts),
+                Block::new(parameters, index, config, precision),
                 KvCache::new(config.heads, config.width),
             )
         };
         Self {
-            tables: Embeddings::of(parameters, config),
+            embeddings: Embeddings::new(parameters, config),
             blocks: (0..config.layers).map(block).collect(),
-            output: Output::of(parameters, config, casts),
-            casts,
-            num_read: 0,
+            output: Output::new(parameters, config, precision),
+            precision,
+            num_cached: 0,
         }
     }
 }
 
 impl Decoder for GptDecoder {
     fn read(&mut self, tokens: &[u32]) -> Result<Vec<f32>, LearnerError> {
-        let (len, places) = (tokens.len(), Indices::new(tokens.to_vec(), &Device::Host));
+        let (len, token_ids) = (tokens.len(), Indices::new(tokens.to_vec(), &Device::Host));
         let positions = self
-            .tables
+            .embeddings
             .wpe
             .clone()
-            .slice_dim(0, self.num_read..self.num_read + len);
-        let mut rows = self.tables.wte.clone().take_rows(&places) + positions;
-        self.num_read += len;
-        for (block, past) in &mut self.blocks {
-            let parts = block
+            .slice_dim(0, self.num_cached..self.num_cached + len);
+        let mut rows = self.embeddings.wte.clone().take_rows(&token_ids) + positions;
+        self.num_cached += len;
+        for (block, kv_cache) in &mut self.blocks {
+            let qkv = block
                 .c_attn
                 .forward(block.ln_1.forward(rows.clone()).0)
                 .into_vec()?;
-            let attended = Tensor::new(past.attend(&parts), rows.dims(), &Device::Host);
+            let attended = Tensor::new(kv_cache.attend(&qkv), rows.dims(), &Device::Host);
             rows = rows + block.c_proj.forward(attended);
             let (hidden, _) = gelu(
                 block.c_fc.forward(block.ln_2.forward(rows.clone()).0),
-                self.casts,
+                self.precision,
             );
             rows = rows + block.mlp_proj.forward(hidden);
         }
-        let (last, _) = self.output.ln_f.forward(rows.slice_dim(0, len - 1..len));
-        Ok(last
+        let (last_hidden, _) = self.output.ln_f.forward(rows.slice_dim(0, len - 1..len));
+        Ok(last_hidden
             .matmul(self.output.wte.clone().transpose())
             .into_vec()?)
     }

@@ -14,24 +14,24 @@ use std::collections::BTreeMap;
 use muster_tensor::{Indices, Tensor};
 use muster_trainer::chain::Contribution;
 
-use super::ops::masked;
+use super::ops::apply_mask;
 use super::weights::{Embeddings, WPE, WTE};
 use crate::dropout::Dropout;
 
 /// Returns one embedded row per token, and the dropout mask that was applied.
 pub(super) fn forward(
-    tables: &Embeddings,
+    embeddings: &Embeddings,
     tokens: &Indices,
     num_tokens: usize,
     dropout: Dropout<'_>,
 ) -> (Tensor<2>, Option<Tensor<2>>) {
-    let [context, width] = tables.wpe.dims();
-    let rows = tables.wte.clone().take_rows(tokens);
+    let [context, width] = embeddings.wpe.dims();
+    let rows = embeddings.wte.clone().take_rows(tokens);
     let samples = rows.reshape([num_tokens / context, context, width]);
-    let positions = tables.wpe.clone().reshape([1, context, width]);
+    let positions = embeddings.wpe.clone().reshape([1, context, width]);
     let rows = (samples + positions).reshape([num_tokens, width]);
     let mask = dropout.mask("embedding", rows.dims(), &rows.device());
-    (masked(rows, mask.clone()), mask)
+    (apply_mask(rows, mask.clone()), mask)
 }
 
 /// Returns the gradients of `wte` (excluding the part from the output head) and `wpe`.
@@ -58,31 +58,37 @@ pub(super) fn backward(
 
 /// Returns the distinct tokens in ascending order, and the sum of the rows for each.
 fn sum_by_token(rows: Tensor<2>, tokens: &[u32]) -> (Vec<u32>, Tensor<2>) {
-    let mut places: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-    for (place, &token) in (1..).zip(tokens) {
+    let mut rows_by_token: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+    for (row_index, &token) in (1..).zip(tokens) {
         // Indices start at 1 because row 0 holds zeros, which pad a row that has no partner.
-        places.entry(token).or_default().push(place);
+        rows_by_token.entry(token).or_default().push(row_index);
     }
     let [_, width] = rows.dims();
     let device = rows.device();
     let zeros = Tensor::zeros([1, width], &device);
     let mut rows = Tensor::cat(vec![zeros, rows], 0);
-    while places.values().any(|places| places.len() > 1) {
+    while rows_by_token
+        .values()
+        .any(|token_rows| token_rows.len() > 1)
+    {
         let (mut left, mut right) = (vec![0], vec![0]);
-        for places in places.values_mut() {
+        for token_rows in rows_by_token.values_mut() {
             let first = left.len();
-            for pair in places.chunks(2) {
+            for pair in token_rows.chunks(2) {
                 left.push(pair[0]);
                 right.push(pair.get(1).copied().unwrap_or(0));
             }
-            *places = (first as u32..left.len() as u32).collect();
+            *token_rows = (first as u32..left.len() as u32).collect();
         }
         let left = rows.clone().take_rows(&Indices::new(left, &device));
         rows = left + rows.take_rows(&Indices::new(right, &device));
     }
-    let last = places.values().map(|places| places[0]).collect();
-    let sums = rows.take_rows(&Indices::new(last, &device));
-    (places.keys().copied().collect(), sums)
+    let root_rows = rows_by_token
+        .values()
+        .map(|token_rows| token_rows[0])
+        .collect();
+    let sums = rows.take_rows(&Indices::new(root_rows, &device));
+    (rows_by_token.keys().copied().collect(), sums)
 }
 
 #[cfg(test)]
@@ -99,12 +105,12 @@ mod tests {
         let rows = Tensor::new(values.to_vec(), [8, 1], &Device::Host);
         let (distinct, sums) = sum_by_token(rows, &tokens);
         assert_eq!(distinct, [3, 7, 9]);
-        let tree = ((1.0 + 1e8) + (-1e8 + 0.5)) + 3.0_f32;
-        let found = sums.into_vec().expect("readable");
-        assert_eq!(found, [2.25, tree, 5.0]);
-        let line = 1.0 + 1e8 - 1e8 + 0.5 + 3.0_f32;
+        let tree_sum = ((1.0 + 1e8) + (-1e8 + 0.5)) + 3.0_f32;
+        let actual = sums.into_vec().expect("readable");
+        assert_eq!(actual, [2.25, tree_sum, 5.0]);
+        let sequential = 1.0 + 1e8 - 1e8 + 0.5 + 3.0_f32;
         assert_ne!(
-            tree, line,
+            tree_sum, sequential,
             "the test values must be sensitive to summation order"
         );
     }

@@ -8,7 +8,7 @@
 use muster_tensor::{Indices, Tensor, read_at_once};
 use muster_trainer::learner::LearnerError;
 
-use super::ops::Casts;
+use super::ops::MixedPrecision;
 
 /// The number of rows of logits computed at once. Changing it changes the results, because the
 /// gradient of `wte` is summed chunk by chunk.
@@ -16,38 +16,38 @@ pub(super) const ROWS_PER_CHUNK: usize = 2048;
 
 /// Per-row losses and predictions, still on the device, with one tensor per chunk.
 #[derive(Default)]
-pub(super) struct Measured {
+pub(super) struct RowMetrics {
     losses: Vec<Tensor<2>>,
     /// The highest logit minus the target's logit.
-    gaps: Vec<Tensor<2>>,
+    margins: Vec<Tensor<2>>,
     /// The token with the highest logit. Ties go to the lowest token.
     predictions: Vec<Indices>,
 }
 
-impl Measured {
+impl RowMetrics {
     /// Returns the total loss and the number of correct predictions. Ties go to the lowest token.
     /// Sums are computed on the host, in f64 and in row order.
     pub(super) fn sums(self, labels: &[u32]) -> Result<(f64, f64), LearnerError> {
-        let num_parts = self.losses.len();
-        let tensors = self.losses.into_iter().chain(self.gaps).collect();
+        let num_chunks = self.losses.len();
+        let tensors = self.losses.into_iter().chain(self.margins).collect();
         let (tensors, predictions) = read_at_once(tensors, self.predictions)?;
-        let (losses, gaps) = tensors.split_at(num_parts);
+        let (losses, margins) = tensors.split_at(num_chunks);
         let loss = losses
             .iter()
             .flatten()
             .fold(0.0, |sum, loss| sum + f64::from(*loss));
-        let rows = gaps.iter().flatten().zip(predictions.iter().flatten());
+        let rows = margins.iter().flatten().zip(predictions.iter().flatten());
         // A NaN gap does not equal 0, so it never counts as correct.
         let correct = rows
             .zip(labels)
-            .filter(|((gap, found), label)| **gap == 0.0 && found == label);
+            .filter(|((margin, prediction), label)| **margin == 0.0 && prediction == label);
         Ok((loss, correct.count() as f64))
     }
 }
 
 /// The results of the head's forward and backward passes, with gradients of the mean loss.
 pub(super) struct HeadGradients {
-    pub(super) measured: Measured,
+    pub(super) metrics: RowMetrics,
     /// The gradient of the activations, in f32.
     pub(super) activations: Tensor<2>,
     /// The gradient of `wte`, in f32.
@@ -59,14 +59,14 @@ pub(super) fn forward(
     activations: &Tensor<2>,
     wte: &Tensor<2>,
     targets: &[u32],
-    casts: Casts,
-) -> Measured {
-    let mut measured = Measured::default();
+    precision: MixedPrecision,
+) -> RowMetrics {
+    let mut metrics = RowMetrics::default();
     for_each_chunk(activations, targets, |rows, targets| {
-        let rows = casts.narrow(rows);
-        let _ = softmax(casts.wide(logits(rows, wte)), targets, &mut measured);
+        let rows = precision.downcast(rows);
+        let _ = softmax(precision.upcast(logits(rows, wte)), targets, &mut metrics);
     });
-    measured
+    metrics
 }
 
 /// Computes the loss of each row, and the gradients of the mean loss.
@@ -74,46 +74,46 @@ pub(super) fn forward_and_backward(
     activations: &Tensor<2>,
     wte: &Tensor<2>,
     targets: &[u32],
-    casts: Casts,
+    precision: MixedPrecision,
 ) -> HeadGradients {
     let [num_rows, _] = activations.dims();
-    let share = 1.0 / num_rows as f64;
-    let mut measured = Measured::default();
+    let inv_num_rows = 1.0 / num_rows as f64;
+    let mut metrics = RowMetrics::default();
     let mut grad_activations = Vec::new();
     let mut grad_wte: Option<Tensor<2>> = None;
     for_each_chunk(activations, targets, |rows, targets| {
-        let logits = casts.wide(logits(casts.narrow(rows.clone()), wte));
-        let softmax = softmax(logits, targets, &mut measured);
-        let grad_logits = casts.narrow(softmax.subtract_one_at(targets));
+        let logits = precision.upcast(logits(precision.downcast(rows.clone()), wte));
+        let softmax = softmax(logits, targets, &mut metrics);
+        let grad_logits = precision.downcast(softmax.subtract_one_at(targets));
         // Apply the `1 / num_rows` factor to the small tensors, not to the logit-sized one.
-        let grad_rows = casts.wide(grad_logits.clone().matmul(wte.clone()));
-        grad_activations.push(grad_rows.mul_scalar(share));
-        let rows = casts.narrow(rows.mul_scalar(share));
-        let part = casts.wide(grad_logits.transpose().matmul(rows));
+        let grad_rows = precision.upcast(grad_logits.clone().matmul(wte.clone()));
+        grad_activations.push(grad_rows.mul_scalar(inv_num_rows));
+        let rows = precision.downcast(rows.mul_scalar(inv_num_rows));
+        let grad_chunk = precision.upcast(grad_logits.transpose().matmul(rows));
         grad_wte = Some(match grad_wte.take() {
-            Some(sum) => sum + part,
-            None => part,
+            Some(sum) => sum + grad_chunk,
+            None => grad_chunk,
         });
     });
     HeadGradients {
-        measured,
+        metrics,
         activations: Tensor::cat(grad_activations, 0),
         wte: grad_wte.expect("invariant: a shard has at least one row"),
     }
 }
 
-/// Calls `work` with each chunk of rows and its targets.
+/// Calls `visit` with each chunk of rows and its targets.
 fn for_each_chunk(
     activations: &Tensor<2>,
     targets: &[u32],
-    mut work: impl FnMut(Tensor<2>, &Indices),
+    mut visit: impl FnMut(Tensor<2>, &Indices),
 ) {
     let [num_rows, _] = activations.dims();
     for start in (0..num_rows).step_by(ROWS_PER_CHUNK) {
-        let part = start..(start + ROWS_PER_CHUNK).min(num_rows);
-        work(
-            activations.clone().slice_dim(0, part.clone()),
-            &Indices::new(targets[part].to_vec(), &activations.device()),
+        let range = start..(start + ROWS_PER_CHUNK).min(num_rows);
+        visit(
+            activations.clone().slice_dim(0, range.clone()),
+            &Indices::new(targets[range].to_vec(), &activations.device()),
         );
     }
 }
@@ -122,15 +122,15 @@ fn logits(rows: Tensor<2>, wte: &Tensor<2>) -> Tensor<2> {
     rows.matmul(wte.clone().transpose())
 }
 
-/// Returns the softmax of each row, and appends the losses and predictions to `measured`.
-fn softmax(logits: Tensor<2>, targets: &Indices, measured: &mut Measured) -> Tensor<2> {
-    let (highest, predictions) = logits.clone().highest();
+/// Returns the softmax of each row, and appends the losses and predictions to `metrics`.
+fn softmax(logits: Tensor<2>, targets: &Indices, metrics: &mut RowMetrics) -> Tensor<2> {
+    let (max_logit, predictions) = logits.clone().highest();
     let target = logits.clone().pick(targets);
-    let powers = (logits - highest.clone()).exp();
-    let sum = powers.clone().sum_dim(1);
-    let gap = highest - target;
-    measured.losses.push(sum.clone().log() + gap.clone());
-    measured.gaps.push(gap);
-    measured.predictions.push(predictions);
-    powers / sum
+    let exp_logits = (logits - max_logit.clone()).exp();
+    let sum = exp_logits.clone().sum_dim(1);
+    let margin = max_logit - target;
+    metrics.losses.push(sum.clone().log() + margin.clone());
+    metrics.margins.push(margin);
+    metrics.predictions.push(predictions);
+    exp_logits / sum
 }

@@ -15,9 +15,9 @@ use muster_trainer::{Batch, Entry, Inputs, Layout, Metrics};
 use super::attention::Attention;
 use super::block::Block;
 use super::config::GptConfig;
-use super::head::{self, Measured};
-use super::ops::Casts;
-use super::stack::{SavedRun, Stack};
+use super::head::{self, RowMetrics};
+use super::ops::MixedPrecision;
+use super::stack::{SavedActivations, Stack};
 use super::weights::{self, Embeddings, Output, WPE, WTE};
 use crate::dropout::Dropout;
 use crate::family::Computing;
@@ -33,31 +33,31 @@ pub(super) struct GptLearner {
     layout: Layout,
     sections: Vec<Section>,
     dropout: f64,
-    casts: Casts,
+    precision: MixedPrecision,
     attention: Attention,
     recompute: Recompute,
     device: Device,
 }
 
 impl GptLearner {
-    pub(super) fn new(config: GptConfig, dropout: f64, on: &Computing) -> GptLearner {
-        let casts = Casts::new(on.precision);
-        let device = on.device.clone();
+    pub(super) fn new(config: GptConfig, dropout: f64, compute: &Computing) -> GptLearner {
+        let precision = MixedPrecision::new(compute.precision);
+        let device = compute.device.clone();
         GptLearner {
             config,
             layout: weights::layout(&config),
-            sections: sections(&config),
+            sections: build_sections(&config),
             dropout,
-            casts,
-            attention: Attention::new(config.heads, config.context, casts, &device),
-            recompute: on.recompute,
+            precision,
+            attention: Attention::new(config.heads, config.context, precision, &device),
+            recompute: compute.recompute,
             device,
         }
     }
 
     /// Checks that the batch consists of complete windows of in-vocabulary tokens, so that later
     /// indexing stays in range.
-    fn check<'a>(&self, batch: &'a Batch) -> Result<&'a [u32], LearnerError> {
+    fn validate_batch<'a>(&self, batch: &'a Batch) -> Result<&'a [u32], LearnerError> {
         let GptConfig {
             context,
             vocabulary,
@@ -82,8 +82,8 @@ impl GptLearner {
                 batch.labels.len()
             )));
         }
-        let mut all = tokens.iter().chain(&batch.labels);
-        if let Some(token) = all.find(|&&token| token as usize >= vocabulary) {
+        let mut all_tokens = tokens.iter().chain(&batch.labels);
+        if let Some(token) = all_tokens.find(|&&token| token as usize >= vocabulary) {
             return Err(LearnerError(format!(
                 "the batch has token {token}; the model's vocabulary has {vocabulary} \
                  tokens, from 0 to {}",
@@ -93,8 +93,8 @@ impl GptLearner {
         Ok(tokens)
     }
 
-    fn metrics(&self, measured: Measured, labels: &[u32]) -> Result<Metrics, LearnerError> {
-        let (loss, correct) = measured.sums(labels)?;
+    fn metrics(&self, row_metrics: RowMetrics, labels: &[u32]) -> Result<Metrics, LearnerError> {
+        let (loss, correct) = row_metrics.sums(labels)?;
         let sums = [("loss".to_owned(), loss), ("accuracy".to_owned(), correct)];
         Ok(Metrics {
             num_samples: labels.len() as u64,
@@ -103,24 +103,24 @@ impl GptLearner {
     }
 
     /// Returns the section index of the head.
-    fn head(&self) -> usize {
+    fn head_section(&self) -> usize {
         self.sections.len() - 1
     }
 
-    /// Returns the stack for `run`, a range of sections that excludes the head.
+    /// Returns the stack for a range of sections that excludes the head.
     fn stack<'a>(
         &'a self,
-        run: &Range<usize>,
+        range: &Range<usize>,
         parameters: &Parameters,
         dropout: Dropout<'a>,
     ) -> Stack<'a> {
-        let blocks = run.clone().filter(|&section| section > 0);
-        let block = |number| {
-            let block = Block::of(parameters, number, &self.config, self.casts);
-            (number, block)
+        let blocks = range.clone().filter(|&section| section > 0);
+        let block = |index| {
+            let block = Block::new(parameters, index, &self.config, self.precision);
+            (index, block)
         };
         Stack {
-            embeddings: (run.start == 0).then(|| Embeddings::of(parameters, &self.config)),
+            embeddings: (range.start == 0).then(|| Embeddings::new(parameters, &self.config)),
             blocks: blocks.map(|section| block(section - 1)).collect(),
             attention: &self.attention,
             dropout,
@@ -136,44 +136,44 @@ impl GptLearner {
     }
 
     /// Reshapes activations from one row per sample to one row per token.
-    fn by_token(&self, activations: Tensor<2>) -> Tensor<2> {
+    fn to_token_rows(&self, activations: Tensor<2>) -> Tensor<2> {
         let [samples, _] = activations.dims();
         activations.reshape([samples * self.config.context, self.config.width])
     }
 
     /// Reshapes activations from one row per token to one row per sample.
-    fn by_sample(&self, rows: Tensor<2>) -> Tensor<2> {
+    fn to_sample_rows(&self, rows: Tensor<2>) -> Tensor<2> {
         let [num_tokens, width] = rows.dims();
         let context = self.config.context;
         rows.reshape([num_tokens / context, context * width])
     }
 
-    /// Calls `work` with the tokens, labels and input activations of each chunk of an evaluation
+    /// Calls `visit` with the tokens, labels and input activations of each chunk of an evaluation
     /// batch.
     fn for_each_chunk(
         &self,
         batch: &Batch,
         input: Option<Tensor<2>>,
-        mut work: impl FnMut(&[u32], &[u32], Option<Tensor<2>>) -> Result<(), LearnerError>,
+        mut visit: impl FnMut(&[u32], &[u32], Option<Tensor<2>>) -> Result<(), LearnerError>,
     ) -> Result<(), LearnerError> {
-        let tokens = self.check(batch)?;
-        let input = input.map(|input| self.by_token(input));
-        let part = WINDOWS_PER_EVALUATION * self.config.context;
-        let parts = tokens.chunks(part).zip(batch.labels.chunks(part));
-        for (number, (tokens, labels)) in parts.enumerate() {
-            let rows = number * part..number * part + tokens.len();
+        let tokens = self.validate_batch(batch)?;
+        let input = input.map(|input| self.to_token_rows(input));
+        let chunk_len = WINDOWS_PER_EVALUATION * self.config.context;
+        let chunks = tokens.chunks(chunk_len).zip(batch.labels.chunks(chunk_len));
+        for (index, (tokens, labels)) in chunks.enumerate() {
+            let rows = index * chunk_len..index * chunk_len + tokens.len();
             let rows = input.clone().map(|input| input.slice_dim(0, rows));
-            work(tokens, labels, rows)?;
+            visit(tokens, labels, rows)?;
         }
         Ok(())
     }
 }
 
-fn sections(config: &GptConfig) -> Vec<Section> {
+fn build_sections(config: &GptConfig) -> Vec<Section> {
     let num_inputs = config.context * config.width;
-    let blocks = (0..config.layers).map(|number| Section {
-        name: format!("h{}", number + 1),
-        entries: weights::entries_of_block(number).collect(),
+    let blocks = (0..config.layers).map(|index| Section {
+        name: format!("h{}", index + 1),
+        entries: weights::block_entries(index).collect(),
         num_inputs,
     });
     let embedding = Section {
@@ -181,7 +181,7 @@ fn sections(config: &GptConfig) -> Vec<Section> {
         entries: vec![WTE, WPE],
         num_inputs: 0,
     };
-    let last_norm = weights::entries_of_last_norm(config);
+    let last_norm = weights::final_norm_entries(config);
     let head = Section {
         name: "head".to_owned(),
         entries: [WTE].into_iter().chain(last_norm).collect(),
@@ -194,23 +194,24 @@ fn sections(config: &GptConfig) -> Vec<Section> {
         .collect()
 }
 
-/// State kept between the forward and backward passes of a run of sections that excludes the head.
-struct KeptRun<'a> {
+/// State kept between the forward and backward passes of a range of sections that excludes the
+/// head.
+struct BackwardState<'a> {
     learner: &'a GptLearner,
-    run: Range<usize>,
+    range: Range<usize>,
     shard: Shard<'a>,
     tokens: &'a [u32],
-    saved: SavedRun,
+    saved: SavedActivations,
 }
 
-impl Kept for KeptRun<'_> {
+impl Kept for BackwardState<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
         let learner = self.learner;
-        let stack = learner.stack(&self.run, parameters, learner.dropout(self.shard));
-        let gradient = learner.by_token(gradient);
+        let stack = learner.stack(&self.range, parameters, learner.dropout(self.shard));
+        let gradient = learner.to_token_rows(gradient);
         let gradients = stack.backward(gradient, self.saved, self.tokens, &mut |_, _| {});
         Gradients {
-            input: gradients.input.map(|input| learner.by_sample(input)),
+            input: gradients.input.map(|input| learner.to_sample_rows(input)),
             ..gradients
         }
     }
@@ -234,13 +235,13 @@ impl Chain for GptLearner {
             ..
         } = self.config;
         // Counts the values saved for the backward pass, and the temporary values.
-        let of = |num_samples: usize| {
+        let count_values = |num_samples: usize| {
             let num_tokens = num_samples * context;
             let (rows, scores) = (num_tokens * width, num_tokens * heads * context);
             let masks = usize::from(self.dropout > 0.0);
             match section {
                 0 => [masks * rows, 3 * rows],
-                _ if section == self.head() => [
+                _ if section == self.head_section() => [
                     0,
                     4 * rows + 2 * num_tokens.min(head::ROWS_PER_CHUNK) * vocabulary,
                 ],
@@ -250,7 +251,7 @@ impl Chain for GptLearner {
                 ],
             }
         };
-        let [saved, passing] = of(num_samples);
+        let [saved, passing] = count_values(num_samples);
         let kept = match self.recompute {
             Recompute::None => saved,
             Recompute::Blocks => saved.min(num_samples * context * width),
@@ -259,7 +260,9 @@ impl Chain for GptLearner {
             kept,
             recorded: 0,
             passing: passing + saved - kept,
-            evaluating: of(num_samples.min(WINDOWS_PER_EVALUATION)).iter().sum(),
+            evaluating: count_values(num_samples.min(WINDOWS_PER_EVALUATION))
+                .iter()
+                .sum(),
         }
     }
 
@@ -268,27 +271,27 @@ impl Chain for GptLearner {
     }
 
     fn first_values(&self, entry: &Entry, seed: u64, out: &mut [f32]) {
-        weights::first_values(entry, self.config.layers, seed, out);
+        weights::initialize(entry, self.config.layers, seed, out);
     }
 
     fn forward<'a>(
         &'a self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
     ) -> Result<(Tensor<2>, Box<dyn Kept + 'a>), LearnerError> {
-        let tokens = self.check(shard.batch)?;
-        let stack = self.stack(&run, parameters, self.dropout(shard));
-        let (rows, saved) = stack.forward(tokens, input.map(|input| self.by_token(input)));
-        let kept = KeptRun {
+        let tokens = self.validate_batch(shard.batch)?;
+        let stack = self.stack(&range, parameters, self.dropout(shard));
+        let (rows, saved) = stack.forward(tokens, input.map(|input| self.to_token_rows(input)));
+        let kept = BackwardState {
             learner: self,
-            run,
+            range,
             shard,
             tokens,
             saved,
         };
-        Ok((self.by_sample(rows), Box::new(kept)))
+        Ok((self.to_sample_rows(rows), Box::new(kept)))
     }
 
     fn finish<'a>(
@@ -299,19 +302,23 @@ impl Chain for GptLearner {
         input: Option<Tensor<2>>,
         on_gradient: GradientHook<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
-        let tokens = self.check(shard.batch)?;
+        let tokens = self.validate_batch(shard.batch)?;
         if tokens.is_empty() {
             return Err(LearnerError::no_samples());
         }
         let labels = &shard.batch.labels;
-        let stack = self.stack(&(first..self.head()), parameters, self.dropout(shard));
-        let output = Output::of(parameters, &self.config, self.casts);
+        let stack = self.stack(
+            &(first..self.head_section()),
+            parameters,
+            self.dropout(shard),
+        );
+        let output = Output::new(parameters, &self.config, self.precision);
 
-        let (rows, saved) = stack.forward(tokens, input.map(|input| self.by_token(input)));
-        let (last, norm) = output.ln_f.forward(rows);
-        let head = head::forward_and_backward(&last, &output.wte, labels, self.casts);
+        let (rows, saved) = stack.forward(tokens, input.map(|input| self.to_token_rows(input)));
+        let (hidden, norm) = output.ln_f.forward(rows);
+        let head = head::forward_and_backward(&hidden, &output.wte, labels, self.precision);
         let (gradient, last_norm) = output.ln_f.backward(head.activations, norm);
-        let last_norm = weights::entries_of_last_norm(&self.config)
+        let last_norm = weights::final_norm_entries(&self.config)
             .into_iter()
             .zip(last_norm);
         for (entry, values) in last_norm.clone() {
@@ -322,14 +329,14 @@ impl Chain for GptLearner {
         let grad_head = [(WTE, head.wte.flat())].into_iter().chain(last_norm);
         let grad_head = grad_head.map(|(entry, values)| (entry, Contribution::Values(values)));
         gradients.entries.extend(grad_head);
-        gradients.input = gradients.input.map(|input| self.by_sample(input));
-        let metrics = move || self.metrics(head.measured, labels);
+        gradients.input = gradients.input.map(|input| self.to_sample_rows(input));
+        let metrics = move || self.metrics(head.metrics, labels);
         Ok((gradients, Box::new(metrics)))
     }
 
     fn infer(
         &self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
         batch: &Batch,
         input: Option<Tensor<2>>,
@@ -337,13 +344,13 @@ impl Chain for GptLearner {
         if batch.labels.is_empty() {
             return Err(LearnerError::no_samples());
         }
-        let stack = self.stack(&run, parameters, Dropout::Off);
-        let mut parts = Vec::new();
+        let stack = self.stack(&range, parameters, Dropout::Off);
+        let mut chunks = Vec::new();
         self.for_each_chunk(batch, input, |tokens, _, rows| {
-            parts.push(stack.infer(tokens, rows));
+            chunks.push(stack.infer(tokens, rows));
             Ok(())
         })?;
-        Ok(self.by_sample(Tensor::cat(parts, 0)))
+        Ok(self.to_sample_rows(Tensor::cat(chunks, 0)))
     }
 
     fn measure(
@@ -353,13 +360,13 @@ impl Chain for GptLearner {
         batch: &Batch,
         input: Option<Tensor<2>>,
     ) -> Result<Metrics, LearnerError> {
-        let stack = self.stack(&(first..self.head()), parameters, Dropout::Off);
-        let output = Output::of(parameters, &self.config, self.casts);
+        let stack = self.stack(&(first..self.head_section()), parameters, Dropout::Off);
+        let output = Output::new(parameters, &self.config, self.precision);
         let mut metrics = Metrics::none();
         self.for_each_chunk(batch, input, |tokens, labels, rows| {
-            let (last, _) = output.ln_f.forward(stack.infer(tokens, rows));
-            let measured = head::forward(&last, &output.wte, labels, self.casts);
-            metrics.add(&self.metrics(measured, labels)?);
+            let (hidden, _) = output.ln_f.forward(stack.infer(tokens, rows));
+            let row_metrics = head::forward(&hidden, &output.wte, labels, self.precision);
+            metrics.add(&self.metrics(row_metrics, labels)?);
             Ok(())
         })?;
         Ok(metrics)

@@ -7,22 +7,22 @@ use muster_trainer::recipe::Precision;
 /// Added to the variance, as in PyTorch and GPT-2.
 const NORM_EPSILON: f64 = 1e-5;
 
-/// Casts for mixed precision. `narrow` converts matmul inputs to bf16 (the matmul precision), and
-/// `wide` converts the output back to f32. With f32 precision, both return the tensor unchanged,
-/// whatever the arena's type.
+/// Casts for mixed precision. `downcast` converts matmul inputs to bf16 (the matmul precision), and
+/// `upcast` converts the output back to f32. With f32 precision, both return the tensor unchanged,
+/// whatever type the parameters are stored in.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Casts {
+pub(super) struct MixedPrecision {
     is_bf16: bool,
 }
 
-impl Casts {
-    pub(super) fn new(precision: Precision) -> Casts {
-        Casts {
+impl MixedPrecision {
+    pub(super) fn new(precision: Precision) -> MixedPrecision {
+        MixedPrecision {
             is_bf16: precision == Precision::Bf16,
         }
     }
 
-    pub(super) fn narrow<const D: usize>(self, tensor: Tensor<D>) -> Tensor<D> {
+    pub(super) fn downcast<const D: usize>(self, tensor: Tensor<D>) -> Tensor<D> {
         if self.is_bf16 {
             tensor.into_bf16()
         } else {
@@ -30,7 +30,7 @@ impl Casts {
         }
     }
 
-    pub(super) fn wide<const D: usize>(self, tensor: Tensor<D>) -> Tensor<D> {
+    pub(super) fn upcast<const D: usize>(self, tensor: Tensor<D>) -> Tensor<D> {
         if self.is_bf16 {
             tensor.into_f32()
         } else {
@@ -40,7 +40,7 @@ impl Casts {
 }
 
 /// Multiplies `tensor` by `mask`, if there is one.
-pub(super) fn masked<const D: usize>(tensor: Tensor<D>, mask: Option<Tensor<D>>) -> Tensor<D> {
+pub(super) fn apply_mask<const D: usize>(tensor: Tensor<D>, mask: Option<Tensor<D>>) -> Tensor<D> {
     match mask {
         Some(mask) => tensor * mask,
         None => tensor,
@@ -49,7 +49,7 @@ pub(super) fn masked<const D: usize>(tensor: Tensor<D>, mask: Option<Tensor<D>>)
 
 /// Layer normalization over the rows of a matrix (Ba et al. 2016). Both parameters are
 /// `[1, width]`.
-pub(super) struct Norm {
+pub(super) struct LayerNorm {
     pub(super) weight: Tensor<2>,
     pub(super) bias: Tensor<2>,
 }
@@ -58,18 +58,18 @@ pub(super) struct Norm {
 pub(super) struct SavedNorm {
     normalized: Tensor<2>,
     /// The reciprocal of each row's standard deviation, `[rows, 1]`.
-    scale: Tensor<2>,
+    rstd: Tensor<2>,
 }
 
-impl Norm {
-    pub(super) fn forward(&self, rows: Tensor<2>) -> (Tensor<2>, SavedNorm) {
-        let mean = rows.clone().mean_dim(1);
-        let centred = rows - mean;
-        let variance = (centred.clone() * centred.clone()).mean_dim(1);
-        let scale = variance.add_scalar(NORM_EPSILON).sqrt().recip();
-        let normalized = centred * scale.clone();
-        let result = normalized.clone() * self.weight.clone() + self.bias.clone();
-        (result, SavedNorm { normalized, scale })
+impl LayerNorm {
+    pub(super) fn forward(&self, input: Tensor<2>) -> (Tensor<2>, SavedNorm) {
+        let mean = input.clone().mean_dim(1);
+        let centered = input - mean;
+        let variance = (centered.clone() * centered.clone()).mean_dim(1);
+        let rstd = variance.add_scalar(NORM_EPSILON).sqrt().recip();
+        let normalized = centered * rstd.clone();
+        let output = normalized.clone() * self.weight.clone() + self.bias.clone();
+        (output, SavedNorm { normalized, rstd })
     }
 
     /// Returns the input gradient, and the weight and bias gradients.
@@ -78,14 +78,14 @@ impl Norm {
         gradient: Tensor<2>,
         saved: SavedNorm,
     ) -> (Tensor<2>, [Tensor<1>; 2]) {
-        let SavedNorm { normalized, scale } = saved;
+        let SavedNorm { normalized, rstd } = saved;
         let grad_weight = (gradient.clone() * normalized.clone()).sum_dim(0);
         let grad_bias = gradient.clone().sum_dim(0);
-        let inner = gradient * self.weight.clone();
-        let mean = inner.clone().mean_dim(1);
-        let projection = (inner.clone() * normalized.clone()).mean_dim(1);
-        let grad_rows = (inner - mean - normalized * projection) * scale;
-        (grad_rows, [grad_weight.flat(), grad_bias.flat()])
+        let grad_normalized = gradient * self.weight.clone();
+        let mean = grad_normalized.clone().mean_dim(1);
+        let projection = (grad_normalized.clone() * normalized.clone()).mean_dim(1);
+        let grad_input = (grad_normalized - mean - normalized * projection) * rstd;
+        (grad_input, [grad_weight.flat(), grad_bias.flat()])
     }
 }
 
@@ -94,13 +94,13 @@ impl Norm {
 pub(super) struct Linear {
     pub(super) weight: Tensor<2>,
     pub(super) bias: Tensor<2>,
-    pub(super) casts: Casts,
+    pub(super) precision: MixedPrecision,
 }
 
 impl Linear {
     /// Takes inputs in matmul precision and returns outputs in f32.
     pub(super) fn forward(&self, inputs: Tensor<2>) -> Tensor<2> {
-        self.casts.wide(inputs.matmul(self.weight.clone())) + self.bias.clone()
+        self.precision.upcast(inputs.matmul(self.weight.clone())) + self.bias.clone()
     }
 
     /// Returns the input gradient, and the weight and bias gradients. `inputs` are the inputs of
@@ -111,11 +111,13 @@ impl Linear {
         inputs: Tensor<2>,
     ) -> (Tensor<2>, [Tensor<1>; 2]) {
         let grad_bias = gradient.clone().sum_dim(0);
-        let gradient = self.casts.narrow(gradient);
-        let grad_weight = self.casts.wide(inputs.transpose().matmul(gradient.clone()));
+        let gradient = self.precision.downcast(gradient);
+        let grad_weight = self
+            .precision
+            .upcast(inputs.transpose().matmul(gradient.clone()));
         let grad_inputs = self
-            .casts
-            .wide(gradient.matmul(self.weight.clone().transpose()));
+            .precision
+            .upcast(gradient.matmul(self.weight.clone().transpose()));
         let grad_parameters = [grad_weight.flat(), grad_bias.flat()];
         (grad_inputs, grad_parameters)
     }
@@ -125,32 +127,32 @@ impl Linear {
 /// too, because exponentials are slow on a CPU. In bf16 it is recomputed, because saving it would
 /// lose precision.
 pub(super) struct SavedGelu {
-    argument: Tensor<2>,
-    gate: Option<Tensor<2>>,
+    input: Tensor<2>,
+    sigmoid: Option<Tensor<2>>,
 }
 
-pub(super) fn gelu(argument: Tensor<2>, casts: Casts) -> (Tensor<2>, SavedGelu) {
+pub(super) fn gelu(input: Tensor<2>, precision: MixedPrecision) -> (Tensor<2>, SavedGelu) {
     // Round the input before using it, so that the gradient matches the value that was computed.
-    let saved = casts.narrow(argument);
-    let argument = casts.wide(saved.clone());
-    let gate = argument.clone().gelu_gate();
-    let result = argument * gate.clone();
+    let saved = precision.downcast(input);
+    let input = precision.upcast(saved.clone());
+    let sigmoid = input.clone().gelu_gate();
+    let output = input * sigmoid.clone();
     let saved = SavedGelu {
-        argument: saved,
-        gate: (!casts.is_bf16).then_some(gate),
+        input: saved,
+        sigmoid: (!precision.is_bf16).then_some(sigmoid),
     };
-    (result, saved)
+    (output, saved)
 }
 
 /// Recomputes GELU's output. Also returns a function that maps the output gradient to the input
 /// gradient.
 pub(super) fn recompute_gelu(
     saved: SavedGelu,
-    casts: Casts,
+    precision: MixedPrecision,
 ) -> (Tensor<2>, impl FnOnce(Tensor<2>) -> Tensor<2>) {
-    let argument = casts.wide(saved.argument);
-    let gate = saved.gate.unwrap_or_else(|| argument.clone().gelu_gate());
-    let result = argument.clone() * gate.clone();
-    let backward = move |gradient: Tensor<2>| gradient.gelu_gradient(argument, gate);
-    (result, backward)
+    let input = precision.upcast(saved.input);
+    let sigmoid = saved.sigmoid.unwrap_or_else(|| input.clone().gelu_gate());
+    let output = input.clone() * sigmoid.clone();
+    let backward = move |gradient: Tensor<2>| gradient.gelu_gradient(input, sigmoid);
+    (output, backward)
 }

@@ -1,6 +1,6 @@
-//! Forward and backward passes through a run of consecutive GPT sections (the embedding and blocks,
-//! but not the head). Implements activation checkpointing, which decides what stays in memory
-//! between the two passes.
+//! Forward and backward passes through a stack of consecutive GPT sections (the embedding and
+//! blocks, but not the head). Implements activation checkpointing, which decides what stays in
+//! memory between the two passes.
 
 use muster_tensor::{Indices, Tensor};
 use muster_trainer::chain::{Contribution, GradientHook, Gradients};
@@ -9,29 +9,29 @@ use muster_trainer::recipe::Recompute;
 use super::attention::Attention;
 use super::block::{Block, SavedBlock};
 use super::embedding;
-use super::ops::masked;
-use super::weights::{Embeddings, entries_of_block};
+use super::ops::apply_mask;
+use super::weights::{Embeddings, block_entries};
 use crate::dropout::Dropout;
 
 /// Consecutive sections before the head, with their parameters and shared settings.
 pub(super) struct Stack<'a> {
-    /// Set if the run starts with the embedding section.
+    /// Set if the stack starts with the embedding section.
     pub(super) embeddings: Option<Embeddings>,
-    /// The blocks of the run, each with its index in the model.
+    /// The blocks of the stack, each with its index in the model.
     pub(super) blocks: Vec<(usize, Block)>,
     pub(super) attention: &'a Attention,
     pub(super) dropout: Dropout<'a>,
     pub(super) recompute: Recompute,
 }
 
-/// The activations of a run that are saved for the backward pass.
-pub(super) struct SavedRun {
+/// The activations of a stack that are saved for the backward pass.
+pub(super) struct SavedActivations {
     embedding_mask: Option<Tensor<2>>,
-    blocks: Vec<Saved>,
+    blocks: Vec<BlockActivations>,
 }
 
 /// The activations of a block that stay in memory between its forward and backward passes.
-pub(super) enum Saved {
+pub(super) enum BlockActivations {
     /// All activations that the backward pass needs.
     All(Box<SavedBlock>),
     /// Only the block's input. The backward pass recomputes the rest.
@@ -40,11 +40,11 @@ pub(super) enum Saved {
 
 impl Stack<'_> {
     /// Returns the input of the first block, and the dropout mask that was applied to it.
-    fn enter(&self, tokens: &[u32], input: Option<Tensor<2>>) -> (Tensor<2>, Option<Tensor<2>>) {
+    fn embed(&self, tokens: &[u32], input: Option<Tensor<2>>) -> (Tensor<2>, Option<Tensor<2>>) {
         match &self.embeddings {
-            Some(tables) => {
-                let places = Indices::new(tokens.to_vec(), &tables.wte.device());
-                embedding::forward(tables, &places, tokens.len(), self.dropout)
+            Some(embeddings) => {
+                let token_ids = Indices::new(tokens.to_vec(), &embeddings.wte.device());
+                embedding::forward(embeddings, &token_ids, tokens.len(), self.dropout)
             }
             None => {
                 let rows = input.expect("invariant: only the first section takes tokens");
@@ -55,9 +55,9 @@ impl Stack<'_> {
 
     /// Returns the output of the last section without saving any activations.
     pub(super) fn infer(&self, tokens: &[u32], input: Option<Tensor<2>>) -> Tensor<2> {
-        let (mut rows, _) = self.enter(tokens, input);
-        for (number, block) in &self.blocks {
-            (rows, _) = block.forward(rows, self.attention, &site(*number), self.dropout);
+        let (mut rows, _) = self.embed(tokens, input);
+        for (index, block) in &self.blocks {
+            (rows, _) = block.forward(rows, self.attention, &block_name(*index), self.dropout);
         }
         rows
     }
@@ -68,60 +68,61 @@ impl Stack<'_> {
         &self,
         tokens: &[u32],
         input: Option<Tensor<2>>,
-    ) -> (Tensor<2>, SavedRun) {
-        let (mut rows, embedding_mask) = self.enter(tokens, input);
+    ) -> (Tensor<2>, SavedActivations) {
+        let (mut rows, embedding_mask) = self.embed(tokens, input);
         let mut blocks = Vec::with_capacity(self.blocks.len());
-        for (number, block) in &self.blocks {
+        for (index, block) in &self.blocks {
             let input = match self.recompute {
                 Recompute::None => None,
                 Recompute::Blocks => Some(rows.clone()),
             };
-            let (next, all) = block.forward(rows, self.attention, &site(*number), self.dropout);
+            let (output, activations) =
+                block.forward(rows, self.attention, &block_name(*index), self.dropout);
             blocks.push(match input {
-                None => Saved::All(Box::new(all)),
-                Some(input) => Saved::Input(input),
+                None => BlockActivations::All(Box::new(activations)),
+                Some(input) => BlockActivations::Input(input),
             });
-            rows = next;
+            rows = output;
         }
-        let saved = SavedRun {
+        let saved = SavedActivations {
             embedding_mask,
             blocks,
         };
         (rows, saved)
     }
 
-    /// Computes the gradients of the run from its output gradient.
+    /// Computes the gradients of the stack from its output gradient.
     pub(super) fn backward(
         &self,
         mut gradient: Tensor<2>,
-        saved: SavedRun,
+        saved: SavedActivations,
         tokens: &[u32],
         on_gradient: GradientHook<'_>,
     ) -> Gradients {
         let mut entries = Vec::new();
-        for ((number, block), saved) in self.blocks.iter().zip(saved.blocks).rev() {
+        for ((index, block), saved) in self.blocks.iter().zip(saved.blocks).rev() {
             let saved = match saved {
-                Saved::All(saved) => *saved,
+                BlockActivations::All(saved) => *saved,
                 // Same operations, inputs and masks, so the results are bitwise identical.
-                Saved::Input(rows) => {
-                    block.recompute(rows, self.attention, &site(*number), self.dropout)
+                BlockActivations::Input(rows) => {
+                    block.recompute(rows, self.attention, &block_name(*index), self.dropout)
                 }
             };
-            let (before, grad_block) = block.backward(gradient, saved, self.attention);
-            for (entry, values) in entries_of_block(*number).zip(grad_block) {
+            let (grad_input, grad_block) = block.backward(gradient, saved, self.attention);
+            for (entry, values) in block_entries(*index).zip(grad_block) {
                 on_gradient(entry, &values);
                 entries.push((entry, Contribution::Values(values)));
             }
-            gradient = before;
+            gradient = grad_input;
         }
-        let Some(tables) = &self.embeddings else {
+        let Some(embeddings) = &self.embeddings else {
             return Gradients {
                 input: Some(gradient),
                 entries,
             };
         };
-        let gradient = masked(gradient, saved.embedding_mask);
-        let [context, _] = tables.wpe.dims();
+        let gradient = apply_mask(gradient, saved.embedding_mask);
+        let [context, _] = embeddings.wpe.dims();
         entries.extend(embedding::backward(gradient, tokens, context));
         Gradients {
             input: None,
@@ -131,8 +132,8 @@ impl Stack<'_> {
 }
 
 /// Returns the name of a block, which seeds its dropout masks.
-fn site(number: usize) -> String {
-    format!("h{}", number + 1)
+fn block_name(index: usize) -> String {
+    format!("h{}", index + 1)
 }
 
 #[cfg(test)]
@@ -143,8 +144,8 @@ mod tests {
     use muster_trainer::rng::ShardRng;
 
     use super::super::config::GptConfig;
-    use super::super::ops::Casts;
-    use super::super::weights::{first_values, layout};
+    use super::super::ops::MixedPrecision;
+    use super::super::weights::{initialize, layout};
     use super::*;
 
     #[test]
@@ -159,15 +160,15 @@ mod tests {
             },
             Device::Host,
         );
-        let casts = Casts::new(Precision::F32);
+        let precision = MixedPrecision::new(Precision::F32);
         let layout = layout(&config);
-        let values = (0..).zip(layout.entries()).map(|(number, entry)| {
+        let values = (0..).zip(layout.entries()).map(|(index, entry)| {
             let mut values = vec![0.0; entry.len()];
-            first_values(entry, config.layers, 7, &mut values);
-            (number, Tensor::new(values, [entry.len()], &device))
+            initialize(entry, config.layers, 7, &mut values);
+            (index, Tensor::new(values, [entry.len()], &device))
         });
         let parameters = Parameters::new(&layout, values);
-        let attention = Attention::new(config.heads, config.context, casts, &device);
+        let attention = Attention::new(config.heads, config.context, precision, &device);
         let rng = ShardRng::new(1, 2, 3);
         let dropout = Dropout::On {
             rng: &rng,
@@ -175,9 +176,9 @@ mod tests {
         };
         let tokens = [0, 1, 2, 3, 4, 3, 2, 1];
         let stack = |blocks: std::ops::Range<usize>, recompute| Stack {
-            embeddings: (blocks.is_empty()).then(|| Embeddings::of(&parameters, &config)),
+            embeddings: (blocks.is_empty()).then(|| Embeddings::new(&parameters, &config)),
             blocks: blocks
-                .map(|number| (number, Block::of(&parameters, number, &config, casts)))
+                .map(|index| (index, Block::new(&parameters, index, &config, precision)))
                 .collect(),
             attention: &attention,
             dropout,
@@ -185,22 +186,22 @@ mod tests {
         };
         let rows = stack(0..0, Recompute::None).infer(&tokens, None);
         let forward = |recompute| {
-            let (last, saved) = stack(0..3, recompute).forward(&tokens, Some(rows.clone()));
-            (last, saved.blocks)
+            let (output, saved) = stack(0..3, recompute).forward(&tokens, Some(rows.clone()));
+            (output, saved.blocks)
         };
         let values = |rows: Tensor<2>| rows.into_vec().expect("readable");
 
-        let (last, saved) = forward(Recompute::None);
-        let is_all = |saved: &Saved| matches!(saved, Saved::All(_));
+        let (output, saved) = forward(Recompute::None);
+        let is_all = |saved: &BlockActivations| matches!(saved, BlockActivations::All(_));
         assert!(saved.len() == 3 && saved.iter().all(is_all));
-        let (same, saved) = forward(Recompute::Blocks);
-        assert_eq!(values(same), values(last));
+        let (recomputed_output, saved) = forward(Recompute::Blocks);
+        assert_eq!(values(recomputed_output), values(output));
         // Only one matrix per block is saved, the same size as the activations between blocks.
         let inputs: Vec<_> = saved
             .into_iter()
             .filter_map(|saved| match saved {
-                Saved::Input(rows) => Some(values(rows)),
-                Saved::All(_) => None,
+                BlockActivations::Input(rows) => Some(values(rows)),
+                BlockActivations::All(_) => None,
             })
             .collect();
         assert_eq!(inputs.len(), 3);

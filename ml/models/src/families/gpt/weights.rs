@@ -10,7 +10,7 @@ use muster_trainer::{Entry, Group, Layout};
 
 use super::block::Block;
 use super::config::GptConfig;
-use super::ops::{Casts, Linear, Norm};
+use super::ops::{LayerNorm, Linear, MixedPrecision};
 
 /// The layout index of `wte.weight`, the token embedding. The output head shares it (weight tying).
 pub(super) const WTE: usize = 0;
@@ -20,18 +20,18 @@ pub(super) const WPE: usize = 1;
 const ENTRIES_PER_BLOCK: usize = 12;
 
 /// Returns the layout indices of a block's parameters.
-pub(super) fn entries_of_block(block: usize) -> Range<usize> {
+pub(super) fn block_entries(block: usize) -> Range<usize> {
     let first = 2 + block * ENTRIES_PER_BLOCK;
     first..first + ENTRIES_PER_BLOCK
 }
 
 /// Returns the layout indices of the final layer norm's parameters.
-pub(super) fn entries_of_last_norm(config: &GptConfig) -> [usize; 2] {
-    let first = entries_of_block(config.layers).start;
+pub(super) fn final_norm_entries(config: &GptConfig) -> [usize; 2] {
+    let first = block_entries(config.layers).start;
     [first, first + 1]
 }
 
-/// The embedding tables, in the arena's precision.
+/// The embedding tables, in the precision that parameters are stored in.
 pub(super) struct Embeddings {
     /// The token embedding.
     pub(super) wte: Tensor<2>,
@@ -41,7 +41,7 @@ pub(super) struct Embeddings {
 
 /// The parameters of the output head, which maps activations to logits.
 pub(super) struct Output {
-    pub(super) ln_f: Norm,
+    pub(super) ln_f: LayerNorm,
     /// The token embedding, in matmul precision.
     pub(super) wte: Tensor<2>,
 }
@@ -92,16 +92,16 @@ pub(super) fn layout(config: &GptConfig) -> Layout {
 /// Initializes a parameter as GPT-2 does. Weights are normal with a standard deviation of 0.02.
 /// Layers that add to the residual stream (`c_proj`) are scaled by `1/sqrt(2*layers)`, because
 /// there are `2*layers` such additions. Biases are 0, and layer norm weights are 1.
-pub(super) fn first_values(entry: &Entry, layers: usize, seed: u64, values: &mut [f32]) {
+pub(super) fn initialize(entry: &Entry, layers: usize, seed: u64, values: &mut [f32]) {
     if entry.group == Group::Weight {
         // Square root and division are correctly rounded on every platform, so `libm` is not
         // needed.
-        let residual = 0.02 / (2.0 * layers as f64).sqrt();
+        let residual_std_dev = 0.02 / (2.0 * layers as f64).sqrt();
         let is_residual = entry.name.ends_with("c_proj.weight");
-        let deviation = if is_residual { residual } else { 0.02 } as f32;
+        let std_dev = if is_residual { residual_std_dev } else { 0.02 } as f32;
         ParamRng::new(seed, &entry.name).normal(values);
         for value in values {
-            *value *= deviation;
+            *value *= std_dev;
         }
     } else {
         let is_scale = entry.name.ends_with(".weight");
@@ -110,7 +110,7 @@ pub(super) fn first_values(entry: &Entry, layers: usize, seed: u64, values: &mut
 }
 
 impl Embeddings {
-    pub(super) fn of(parameters: &Parameters, config: &GptConfig) -> Self {
+    pub(super) fn new(parameters: &Parameters, config: &GptConfig) -> Self {
         let table = |entry, rows| parameters.get(entry).reshape([rows, config.width]);
         Self {
             wte: table(WTE, config.vocabulary),
@@ -120,33 +120,37 @@ impl Embeddings {
 }
 
 impl Output {
-    pub(super) fn of(parameters: &Parameters, config: &GptConfig, casts: Casts) -> Self {
-        let entries = entries_of_last_norm(config).into_iter();
+    pub(super) fn new(
+        parameters: &Parameters,
+        config: &GptConfig,
+        precision: MixedPrecision,
+    ) -> Self {
+        let entries = final_norm_entries(config).into_iter();
         let shape = [config.vocabulary, config.width];
         Self {
             ln_f: Cursor(parameters, entries).norm(config.width),
-            wte: casts.narrow(parameters.get(WTE).reshape(shape)),
+            wte: precision.downcast(parameters.get(WTE).reshape(shape)),
         }
     }
 }
 
 impl Block {
-    /// Returns the block with index `number`. Matrices are copied only if they need a cast.
-    pub(super) fn of(
+    /// Returns the block at `index`. Matrices are copied only if they need a cast.
+    pub(super) fn new(
         parameters: &Parameters,
-        number: usize,
+        index: usize,
         config: &GptConfig,
-        casts: Casts,
+        precision: MixedPrecision,
     ) -> Self {
         let width = config.width;
-        let mut cursor = Cursor(parameters, entries_of_block(number));
+        let mut cursor = Cursor(parameters, block_entries(index));
         Block {
             ln_1: cursor.norm(width),
-            c_attn: cursor.linear(width, 3 * width, casts),
-            c_proj: cursor.linear(width, width, casts),
+            c_attn: cursor.linear(width, 3 * width, precision),
+            c_proj: cursor.linear(width, width, precision),
             ln_2: cursor.norm(width),
-            c_fc: cursor.linear(width, 4 * width, casts),
-            mlp_proj: cursor.linear(4 * width, width, casts),
+            c_fc: cursor.linear(width, 4 * width, precision),
+            mlp_proj: cursor.linear(4 * width, width, precision),
         }
     }
 }
@@ -155,7 +159,7 @@ impl Block {
 struct Cursor<'a, I>(&'a Parameters, I);
 
 impl<I: Iterator<Item = usize>> Cursor<'_, I> {
-    fn take(&mut self, shape: [usize; 2]) -> Tensor<2> {
+    fn next_tensor(&mut self, shape: [usize; 2]) -> Tensor<2> {
         let entry = self
             .1
             .next()
@@ -163,18 +167,18 @@ impl<I: Iterator<Item = usize>> Cursor<'_, I> {
         self.0.get(entry).reshape(shape)
     }
 
-    fn norm(&mut self, width: usize) -> Norm {
-        Norm {
-            weight: self.take([1, width]),
-            bias: self.take([1, width]),
+    fn norm(&mut self, width: usize) -> LayerNorm {
+        LayerNorm {
+            weight: self.next_tensor([1, width]),
+            bias: self.next_tensor([1, width]),
         }
     }
 
-    fn linear(&mut self, inputs: usize, outputs: usize, casts: Casts) -> Linear {
+    fn linear(&mut self, inputs: usize, outputs: usize, precision: MixedPrecision) -> Linear {
         Linear {
-            weight: casts.narrow(self.take([inputs, outputs])),
-            bias: self.take([1, outputs]),
-            casts,
+            weight: precision.downcast(self.next_tensor([inputs, outputs])),
+            bias: self.next_tensor([1, outputs]),
+            precision,
         }
     }
 }

@@ -34,10 +34,10 @@ fn loss(arena: &[f64], samples: &[(Vec<Vec<f64>>, usize)]) -> f64 {
                     + product(&state, recurrent, column, 4 * HIDDEN)
             };
             let gates: Vec<f64> = (0..4 * HIDDEN).map(gates).collect();
-            for at in 0..HIDDEN {
-                let [input, forget] = [0, 1].map(|gate| sigmoid(gates[gate * HIDDEN + at]));
-                cell[at] = forget * cell[at] + input * gates[2 * HIDDEN + at].tanh();
-                state[at] = sigmoid(gates[3 * HIDDEN + at]) * cell[at].tanh();
+            for index in 0..HIDDEN {
+                let [input, forget] = [0, 1].map(|gate| sigmoid(gates[gate * HIDDEN + index]));
+                cell[index] = forget * cell[index] + input * gates[2 * HIDDEN + index].tanh();
+                state[index] = sigmoid(gates[3 * HIDDEN + index]) * cell[index].tanh();
             }
         }
         let scores = (0..CLASSES).map(|class| fc_bias[class] + product(&state, fc, class, CLASSES));
@@ -48,20 +48,20 @@ fn loss(arena: &[f64], samples: &[(Vec<Vec<f64>>, usize)]) -> f64 {
     losses.sum::<f64>() / samples.len() as f64
 }
 
-/// Checks samples of the given shape. `in_steps` splits a sample's values into time steps.
-fn check(shape: &[usize], in_steps: impl Fn(&[f32]) -> Vec<Vec<f64>>) {
+/// Checks samples of the given shape. `split_steps` splits a sample's values into time steps.
+fn assert_matches_reference(shape: &[usize], split_steps: impl Fn(&[f32]) -> Vec<Vec<f64>>) {
     let samples = SampleShape {
         shape: shape.to_vec(),
         num_classes: CLASSES,
     };
     let len = samples.num_features();
     let features: Vec<f32> = (0..4 * len)
-        .map(|at| ((at * 7 % 11) as f32 - 5.0) / 4.0)
+        .map(|index| ((index * 7 % 11) as f32 - 5.0) / 4.0)
         .collect();
     let labels = vec![0, 1, 1, 0];
     let model = options("lstm", &["hidden=3"]).unwrap();
-    let on = Computing::on(tensors(muster_trainer::Device::Cpu).unwrap());
-    let mut learner = build_model(&model, &samples, &on).unwrap();
+    let compute = Computing::on(tensors(muster_trainer::Device::Cpu).unwrap());
+    let mut learner = build_model(&model, &samples, &compute).unwrap();
     let values = learner.init(5);
     let mut gradient = vec![0.0; values.len()];
     let batch = Batch {
@@ -75,27 +75,27 @@ fn check(shape: &[usize], in_steps: impl Fn(&[f32]) -> Vec<Vec<f64>>) {
 
     let samples = features.chunks(len).zip(&labels);
     let samples: Vec<_> = samples
-        .map(|(values, label)| (in_steps(values), *label as usize))
+        .map(|(values, label)| (split_steps(values), *label as usize))
         .collect();
     let values: Vec<f64> = values.into_iter().map(f64::from).collect();
     let expected = loss(&values, &samples);
     // The tolerance allows for a few dozen f32 rounding errors.
     assert!((metrics.means()["loss"] - expected).abs() < 1e-6);
-    let mut num_moving = 0;
-    for (at, found) in gradient.into_iter().enumerate() {
-        let shifted = |by: f64| {
+    let mut num_nonzero = 0;
+    for (index, actual) in gradient.into_iter().enumerate() {
+        let shifted = |delta: f64| {
             let mut values = values.clone();
-            values[at] += by;
+            values[index] += delta;
             loss(&values, &samples)
         };
         let expected = (shifted(1e-5) - shifted(-1e-5)) / 2e-5;
         assert!(
-            (f64::from(found) - expected).abs() < 1e-6,
-            "element {at}: got {found}, expected {expected}"
+            (f64::from(actual) - expected).abs() < 1e-6,
+            "element {index}: got {actual}, expected {expected}"
         );
-        num_moving += usize::from(expected.abs() > 1e-4);
+        num_nonzero += usize::from(expected.abs() > 1e-4);
     }
-    assert!(num_moving > 50, "{num_moving}");
+    assert!(num_nonzero > 50, "{num_nonzero}");
 }
 
 #[test]
@@ -106,11 +106,16 @@ fn samples_are_read_step_by_step_and_images_row_by_row() {
             .map(|value| f64::from(*value))
             .collect::<Vec<_>>()
     };
-    check(&[5, 2], |values| values.chunks(2).map(row).collect());
-    check(&[5], |values| values.chunks(1).map(row).collect());
+    assert_matches_reference(&[5, 2], |values| values.chunks(2).map(row).collect());
+    assert_matches_reference(&[5], |values| values.chunks(1).map(row).collect());
     // Two channels, each with three rows of two values.
-    check(&[2, 3, 2], |values| {
-        let rows = (0..3).map(|at| [&values[2 * at..2 * at + 2], &values[6 + 2 * at..8 + 2 * at]]);
+    assert_matches_reference(&[2, 3, 2], |values| {
+        let rows = (0..3).map(|index| {
+            [
+                &values[2 * index..2 * index + 2],
+                &values[6 + 2 * index..8 + 2 * index],
+            ]
+        });
         rows.map(|parts| row(&parts.concat())).collect()
     });
 }

@@ -10,7 +10,7 @@ use crate::jobs::{check, schema};
 
 /// Applies each edit to [`JOB`] separately and checks the resulting errors. An edit `old => new`
 /// replaces one line, and `old => -` removes it.
-fn check_errors(edits: &str, expected: &Expect) {
+fn assert_errors(edits: &str, expected: &Expect) {
     let mut out = String::new();
     for edit in edits.trim().lines() {
         let (old, new) = edit
@@ -38,7 +38,7 @@ fn check_errors(edits: &str, expected: &Expect) {
 
 #[test]
 fn unknown_keys_and_sections_suggest_the_nearest_match() {
-    check_errors(
+    assert_errors(
         r#"
         global_batch_size = 64 => global_batchsize = 64
         seed = 7 => colour = 7
@@ -87,7 +87,7 @@ fn unknown_keys_and_sections_suggest_the_nearest_match() {
 
 #[test]
 fn invalid_toml_is_rejected_with_its_line_number() {
-    check_errors(
+    assert_errors(
         r#"
         seed = 7 => seed = = 7
         seed = 7 => seed 7
@@ -127,7 +127,7 @@ fn invalid_toml_is_rejected_with_its_line_number() {
 
 #[test]
 fn type_errors_name_the_expected_type() {
-    check_errors(
+    assert_errors(
         r#"
         seed = 7 => seed = "7"
         seed = 7 => seed = 7.0
@@ -189,7 +189,7 @@ fn type_errors_name_the_expected_type() {
 
 #[test]
 fn range_errors_name_the_valid_range() {
-    check_errors(
+    assert_errors(
         r#"
         seed = 7 => seed = -1
         global_batch_size = 64 => global_batch_size = 0
@@ -286,7 +286,7 @@ fn range_errors_name_the_valid_range() {
 
 #[test]
 fn unknown_choices_list_the_valid_ones() {
-    check_errors(
+    assert_errors(
         r#"
         family = "cnn" => family = "CNN"
         family = "cnn" => family = "transformer"
@@ -329,7 +329,7 @@ fn unknown_choices_list_the_valid_ones() {
 
 #[test]
 fn options_of_an_unselected_choice_are_rejected() {
-    check_errors(
+    assert_errors(
         r#"
         beta1 = 0.8 => momentum = 0.9
         kind = "adamw" => kind = "sgd"
@@ -354,7 +354,7 @@ fn options_of_an_unselected_choice_are_rejected() {
 
 #[test]
 fn conflicting_values_are_rejected() {
-    check_errors(
+    assert_errors(
         r#"
         logical_shards = 8 => logical_shards = 7
         logical_shards = 8 => logical_shards = 128
@@ -403,8 +403,8 @@ fn conflicting_values_are_rejected() {
 
 #[test]
 fn oversized_step_is_rejected_before_allocation() {
-    let set = ["train.global_batch_size=16777216", "train.logical_shards=4"];
-    let message = resolve_with(JOB, &set).unwrap_err().to_string();
+    let settings = ["train.global_batch_size=16777216", "train.logical_shards=4"];
+    let message = resolve_with(JOB, &settings).unwrap_err().to_string();
     expect!["--set train.global_batch_size: a layer has 4294967296 values for the 4194304 samples of a logical shard; expected at most 2147483648: use more logical_shards or a smaller batch"].assert_eq(&message);
 }
 
@@ -416,7 +416,7 @@ fn missing_key_errors_include_an_example_line() {
         job.toml: data.source is missing; add a section [data] with a line such as source = "digits.csv.gz"
         job.toml: data.shape is missing; add a section [data] with a line such as shape = [1, 8, 8]
         job.toml: data.num_classes is missing; add a section [data] with a line such as num_classes = 10"#]].assert_eq(&error_message(""));
-    check_errors(
+    assert_errors(
         r#"
         family = "cnn" => -
         shape = [1, 8, 8] => -
@@ -452,14 +452,14 @@ fn overrides_are_validated_like_lines_in_the_file() {
         "optimizer.momentum=0.5",
         "train.logical_shards=7",
     ] {
-        let message = Override::parse(text).and_then(|one| {
-            let draft = JobDraft::parse(schema(), JOB, "job.toml", "folder", &[one])?;
+        let message = Override::parse(text).and_then(|setting| {
+            let draft = JobDraft::parse(schema(), JOB, "job.toml", "folder", &[setting])?;
             check(&draft, Path::new("/"), "")
         });
         out.push_str(&format!("{text:?}\n    {}\n", message.unwrap_err()));
     }
-    let both = resolve_with(JOB, &["train.steps=3", "train.epochs=3"]).unwrap_err();
-    out.push_str(&format!("both\n    {both}\n"));
+    let conflict = resolve_with(JOB, &["train.steps=3", "train.epochs=3"]).unwrap_err();
+    out.push_str(&format!("both\n    {conflict}\n"));
     expect![[r#"
         "train.sed=1"
             --set train.sed: unknown key "sed" in [train]; did you mean "seed"?

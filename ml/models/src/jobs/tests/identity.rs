@@ -10,12 +10,12 @@ use crate::jobs::{check, schema};
 
 const JOB: &str = include_str!("../../../testdata/identity.toml");
 
-fn work(set: &str, base_dir: &str, data_digest: &str) -> Work {
-    let set: Vec<_> = set
+fn resolve_work(settings: &str, base_dir: &str, data_digest: &str) -> Work {
+    let settings: Vec<_> = settings
         .split_whitespace()
-        .map(|one| Override::parse(one).unwrap())
+        .map(|setting| Override::parse(setting).unwrap())
         .collect();
-    let draft = JobDraft::parse(schema(), JOB, "job.toml", "folder", &set).unwrap();
+    let draft = JobDraft::parse(schema(), JOB, "job.toml", "folder", &settings).unwrap();
     check(&draft, Path::new(base_dir), data_digest)
         .unwrap()
         .work
@@ -23,9 +23,9 @@ fn work(set: &str, base_dir: &str, data_digest: &str) -> Work {
 
 #[test]
 fn only_keys_that_affect_results_change_the_identity() {
-    let old = work("", "/a", "d1");
+    let old = resolve_work("", "/a", "d1");
     let mut out = String::new();
-    for set in [
+    for settings in [
         "name=other workers.min=2 workers.max=3",
         "checkpoint.folder=/x checkpoint.every_steps=7 checkpoint.keep=1",
         "train.evaluate_every_steps=5 train.audit_every=3 data.source=other.csv",
@@ -44,17 +44,20 @@ fn only_keys_that_affect_results_change_the_identity() {
         "schedule.decay_steps=600",
         "schedule.kind=constant",
     ] {
-        let new = work(set, "/b", "d1");
-        out.push_str(&format!("{set}\n"));
-        let same = if old.identity == new.identity {
+        let new = resolve_work(settings, "/b", "d1");
+        out.push_str(&format!("{settings}\n"));
+        let prefix = if old.identity == new.identity {
             "same identity: "
         } else {
             ""
         };
         let changed = old.table.changed(&new.table);
-        assert!(!changed.is_empty() || old.identity == new.identity, "{set}");
+        assert!(
+            !changed.is_empty() || old.identity == new.identity,
+            "{settings}"
+        );
         for change in changed {
-            out.push_str(&format!("    {same}{change}\n"));
+            out.push_str(&format!("    {prefix}{change}\n"));
         }
     }
     expect![[r#"
@@ -101,7 +104,7 @@ fn only_keys_that_affect_results_change_the_identity() {
             schedule.kind changed from cosine to constant
     "#]]
     .assert_eq(&out);
-    let changed = old.table.changed(&work("", "/a", "d2").table);
+    let changed = old.table.changed(&resolve_work("", "/a", "d2").table);
     let message = "the data file has changed since the job started";
     assert_eq!(changed[0].to_string(), message);
 }
@@ -109,7 +112,7 @@ fn only_keys_that_affect_results_change_the_identity() {
 #[test]
 fn only_compatible_changes_keep_the_training_state() {
     let describe_changes = |old: &str, new: &str| {
-        let (old, new) = (work(old, "/", "d1"), work(new, "/", "d1"));
+        let (old, new) = (resolve_work(old, "/", "d1"), resolve_work(new, "/", "d1"));
         let changes = old.table.changed(&new.table);
         let descriptions = changes
             .iter()
@@ -159,11 +162,18 @@ fn only_compatible_changes_keep_the_training_state() {
 #[test]
 fn stop_condition_affects_identity_only_if_the_schedule_spans_the_job() {
     for schedule in ["schedule.kind=constant", "schedule.decay_steps=600"] {
-        let with = |stop: &str| work(&format!("{schedule} {stop}"), "/", "d1").identity;
-        assert_eq!(with("train.epochs=1"), with("train.steps=1000"));
+        let identity_with =
+            |stop: &str| resolve_work(&format!("{schedule} {stop}"), "/", "d1").identity;
+        assert_eq!(
+            identity_with("train.epochs=1"),
+            identity_with("train.steps=1000")
+        );
     }
-    let with = |stop: &str| work(stop, "/", "d1").identity;
-    assert_ne!(with("train.steps=600"), with("train.steps=601"));
+    let identity_with = |stop: &str| resolve_work(stop, "/", "d1").identity;
+    assert_ne!(
+        identity_with("train.steps=600"),
+        identity_with("train.steps=601")
+    );
 }
 
 /// Stored jobs depend on exactly these keys and values being hashed into the identity.
@@ -185,7 +195,7 @@ fn identity_hashes_a_fixed_set_of_keys_for_each_kind_of_job() {
         kind = "adam"
         learning_rate = 0.001
     "#;
-    let later = [
+    let newer_keys = [
         "train.precision=bf16",
         "train.reduction=fast",
         "train.recompute=blocks",
@@ -200,16 +210,16 @@ fn identity_hashes_a_fixed_set_of_keys_for_each_kind_of_job() {
         "optimizer.momentum=0.9",
     ];
     let mlp = ["model.family=mlp", "data.scale=255"];
-    let all = "data.digest = d1be57
+    let common_keys = "data.digest = d1be57
         data.holdout = 0.2
         optimizer.learning_rate = 0.001
         schedule.warmup_steps = 0
         train.seed = 0
         workers.device = cpu";
-    for (text, set, keys) in [
+    for (text, settings, keys) in [
         (
             TOKENS,
-            &later[..],
+            &newer_keys[..],
             "data.format = tokens
             data.reading = as found
             data.vocabulary = 700
@@ -235,7 +245,7 @@ fn identity_hashes_a_fixed_set_of_keys_for_each_kind_of_job() {
             train.reduction = fast",
         ),
         (
-            super::SMALLEST,
+            super::MINIMAL_JOB,
             &resnet[..],
             "data.num_classes = 10
             data.scale = 1.0
@@ -250,7 +260,7 @@ fn identity_hashes_a_fixed_set_of_keys_for_each_kind_of_job() {
             train.logical_shards = 8",
         ),
         (
-            super::SMALLEST,
+            super::MINIMAL_JOB,
             &mlp[..],
             "data.num_classes = 10
             data.scale = 255.0
@@ -268,11 +278,11 @@ fn identity_hashes_a_fixed_set_of_keys_for_each_kind_of_job() {
             train.logical_shards = 8",
         ),
     ] {
-        let spec = super::resolve_with(text, set).unwrap();
-        let lines = all.lines().chain(keys.lines());
+        let spec = super::resolve_with(text, settings).unwrap();
+        let lines = common_keys.lines().chain(keys.lines());
         let keys = lines.filter_map(|line| line.trim().split_once(" = "));
         let expected = muster_trainer::job::table::identity(&keys.collect());
-        assert_eq!(spec.work.identity, expected, "{set:?}");
+        assert_eq!(spec.work.identity, expected, "{settings:?}");
     }
 }
 
@@ -281,5 +291,5 @@ fn identity_hashes_a_fixed_set_of_keys_for_each_kind_of_job() {
 #[test]
 fn identity_digest_is_stable() {
     expect!["44cdd3c3b2195a5acbffc540e115f451f1eada081d155fecf9b2c952769fd7b2"]
-        .assert_eq(&work("", "/", "d1").identity);
+        .assert_eq(&resolve_work("", "/", "d1").identity);
 }

@@ -12,7 +12,7 @@ use crate::jobs::{check, schema};
 
 #[test]
 fn pathological_input_is_rejected_quickly_with_a_short_error() {
-    let many = |line: &str| line.repeat(100_000);
+    let repeat_line = |line: &str| line.repeat(100_000);
     for text in [
         "[".repeat(500_000),
         format!("a = {}", "[".repeat(500_000)),
@@ -21,7 +21,7 @@ fn pathological_input_is_rejected_quickly_with_a_short_error() {
         "a.".repeat(400_000),
         format!("[{}]", vec!["a"; 400_000].join(".")),
         (0..100_000).map(|line| format!("k{line}=1\n")).collect(),
-        many("[[a]]\n"),
+        repeat_line("[[a]]\n"),
         "x".repeat(2_000_000),
         format!("name = \"{}\"", "x".repeat(1_000_000)),
     ] {
@@ -33,14 +33,15 @@ fn pathological_input_is_rejected_quickly_with_a_short_error() {
 
 /// Parses arbitrary text and checks the parser's guarantees: round-tripping, consistent values and
 /// well-formed errors.
-fn check_parsing(text: &str, set: &[Override]) -> Result<(), TestCaseError> {
-    let lines = match JobDraft::parse(schema(), text, "job.toml", "folder", set) {
+fn check_parsing(text: &str, overrides: &[Override]) -> Result<(), TestCaseError> {
+    let lines = match JobDraft::parse(schema(), text, "job.toml", "folder", overrides) {
         Ok(draft) => {
-            let again = JobDraft::parse(schema(), &draft.to_toml(schema()), "stored", "other", &[]);
-            prop_assert_eq!(again.as_ref(), Ok(&draft));
+            let reparsed =
+                JobDraft::parse(schema(), &draft.to_toml(schema()), "stored", "other", &[]);
+            prop_assert_eq!(reparsed.as_ref(), Ok(&draft));
             let spec = check(&draft, Path::new("/jobs"), "d1be57");
-            let spec_again = check(&again.unwrap(), Path::new("/jobs"), "d1be57");
-            prop_assert_eq!(spec_again.ok(), spec.as_ref().ok().cloned());
+            let reparsed_spec = check(&reparsed.unwrap(), Path::new("/jobs"), "d1be57");
+            prop_assert_eq!(reparsed_spec.ok(), spec.as_ref().ok().cloned());
             match spec {
                 Ok(spec) => {
                     let recipe = Recipe::of(&spec).unwrap();
@@ -73,7 +74,7 @@ fn check_parsing(text: &str, set: &[Override]) -> Result<(), TestCaseError> {
 
 /// Generates fragments that make a mutated file more likely to remain valid TOML and reach
 /// validation.
-fn piece() -> impl Strategy<Value = String> {
+fn fragment() -> impl Strategy<Value = String> {
     prop_oneof![
         any::<String>(),
         "[ -~\n]{0,6}",
@@ -96,30 +97,30 @@ proptest! {
 
     #[test]
     fn mutated_job_file_never_panics(
-        edits in proptest::collection::vec((any::<proptest::sample::Index>(), 0..12usize, piece()), 1..4),
+        edits in proptest::collection::vec((any::<proptest::sample::Index>(), 0..12usize, fragment()), 1..4),
     ) {
         let mut chars: Vec<char> = JOB.chars().collect();
-        for (at, num_removed, piece) in edits {
-            let start = at.index(chars.len().max(1)).min(chars.len());
+        for (index, num_removed, fragment) in edits {
+            let start = index.index(chars.len().max(1)).min(chars.len());
             let end = (start + num_removed).min(chars.len());
-            chars.splice(start..end, piece.chars());
+            chars.splice(start..end, fragment.chars());
         }
         check_parsing(&chars.into_iter().collect::<String>(), &[])?;
     }
 
     #[test]
     fn any_override_round_trips_through_the_canonical_text(
-        values in proptest::collection::vec((any::<proptest::sample::Index>(), piece()), 0..4),
+        values in proptest::collection::vec((any::<proptest::sample::Index>(), fragment()), 0..4),
     ) {
-        let set = values.iter().map(|(key, piece)| Override::parse(&format!("{}={piece}", key.get(&schema().paths()))));
-        let set = set.collect::<Result<Vec<_>, _>>().unwrap();
-        check_parsing(JOB, &set)?;
+        let overrides = values.iter().map(|(key, fragment)| Override::parse(&format!("{}={fragment}", key.get(&schema().paths()))));
+        let overrides = overrides.collect::<Result<Vec<_>, _>>().unwrap();
+        check_parsing(JOB, &overrides)?;
     }
 
     #[test]
     fn arbitrary_override_never_panics(text in any::<String>()) {
-        if let Ok(one) = Override::parse(&text) {
-            check_parsing(JOB, &[one])?;
+        if let Ok(setting) = Override::parse(&text) {
+            check_parsing(JOB, &[setting])?;
         }
     }
 }

@@ -5,9 +5,9 @@ use expect_test::expect;
 use muster_trainer::job::{Decides, JobSpec};
 use muster_trainer::recipe::{Precision, Recipe, Recompute};
 
-use super::{JOB, SMALLEST, get, normalize, resolve, resolve_with};
+use super::{JOB, MINIMAL_JOB, get, normalize, resolve, resolve_with};
 
-const GPT: &str = r#"name = "gpt"
+const GPT_JOB: &str = r#"name = "gpt"
 [model]
 family = "gpt"
 layers = 2
@@ -29,18 +29,18 @@ learning_rate = 0.001
 /// Formats the keys that affect a job's results, excluding the optimizer and schedule.
 fn identity_keys(spec: &JobSpec) -> String {
     let entries = spec.work.table.iter();
-    let decide = entries.filter(|(key, entry)| {
+    let relevant = entries.filter(|(key, entry)| {
         let is_other = key.starts_with("optim") || key.starts_with("sched");
         !is_other && matches!(entry.decides, Decides::State | Decides::Steps)
     });
-    decide
+    relevant
         .map(|(key, entry)| format!("{key} = {}\n", entry.text))
         .collect()
 }
 
 #[test]
 fn text_samples_are_windows_of_bytes() {
-    let spec = resolve(GPT).unwrap();
+    let spec = resolve(GPT_JOB).unwrap();
     let recipe = Recipe::of(&spec).unwrap();
     assert_eq!(
         (&recipe.data.shape[..], recipe.data.num_classes),
@@ -67,17 +67,17 @@ fn text_samples_are_windows_of_bytes() {
 
 #[test]
 fn gpt_defaults_match_gpt2_124m() {
-    let set = [
+    let settings = [
         "model.layers=12",
         "data.format=tokens",
         "data.vocabulary=50257",
     ];
-    let text = GPT
+    let text = GPT_JOB
         .replace("layers = 2\n", "")
         .replace("heads = 4\n", "")
         .replace("width = 64\n", "")
         .replace("context = 128\n", "");
-    let spec = resolve_with(&text, &set).unwrap();
+    let spec = resolve_with(&text, &settings).unwrap();
     let sizes = ["layers", "heads", "width", "context", "dropout"];
     let sizes = sizes.map(|key| get(&spec, &format!("model.{key}")));
     assert_eq!(sizes, ["12", "12", "768", "1024", "0.0"]);
@@ -87,8 +87,8 @@ fn gpt_defaults_match_gpt2_124m() {
 /// Keeps the identity of jobs that were stored before these keys existed.
 #[test]
 fn newer_keys_affect_the_identity_only_with_non_default_values() {
-    let with = |set: &str| resolve_with(GPT, &[set]).unwrap().work;
-    let plain = with("train.seed=0");
+    let resolve_setting = |settings: &str| resolve_with(GPT_JOB, &[settings]).unwrap().work;
+    let baseline = resolve_setting("train.seed=0");
     for (default, other, description) in [
         (
             "precision=f32",
@@ -106,10 +106,10 @@ fn newer_keys_affect_the_identity_only_with_non_default_values() {
             "train.not_finite changed from stop to skip",
         ),
     ] {
-        assert_eq!(with(&format!("train.{default}")), plain);
-        let other = with(&format!("train.{other}"));
-        assert_ne!(other.identity, plain.identity);
-        let changed = plain.table.changed(&other.table);
+        assert_eq!(resolve_setting(&format!("train.{default}")), baseline);
+        let other = resolve_setting(&format!("train.{other}"));
+        assert_ne!(other.identity, baseline.identity);
+        let changed = baseline.table.changed(&other.table);
         let changed: Vec<_> = changed.iter().map(ToString::to_string).collect();
         assert_eq!(changed, [description]);
     }
@@ -117,26 +117,29 @@ fn newer_keys_affect_the_identity_only_with_non_default_values() {
 
 #[test]
 fn activation_checkpointing_does_not_affect_the_identity() {
-    let with = |set: &str| resolve_with(GPT, &[set]).unwrap();
-    let (kept, again) = (with("train.recompute=none"), with("train.recompute=blocks"));
-    assert_eq!(kept, with("train.seed=0"));
-    let recipe = Recipe::of(&again).unwrap();
+    let resolve_setting = |settings: &str| resolve_with(GPT_JOB, &[settings]).unwrap();
+    let (baseline, checkpointed) = (
+        resolve_setting("train.recompute=none"),
+        resolve_setting("train.recompute=blocks"),
+    );
+    assert_eq!(baseline, resolve_setting("train.seed=0"));
+    let recipe = Recipe::of(&checkpointed).unwrap();
     assert_eq!(recipe.train.recompute, Recompute::Blocks);
-    assert_eq!(again.work.identity, kept.work.identity);
+    assert_eq!(checkpointed.work.identity, baseline.work.identity);
 }
 
 #[test]
 fn resnet_has_a_default_width_and_accepts_images() {
-    let set = ["model.family=resnet", "data.shape=[3, 32, 32]"];
-    let spec = resolve_with(SMALLEST, &set).unwrap();
+    let settings = ["model.family=resnet", "data.shape=[3, 32, 32]"];
+    let spec = resolve_with(MINIMAL_JOB, &settings).unwrap();
     assert!(identity_keys(&spec).contains("model.family = resnet\nmodel.width = 64\n"));
 }
 
 #[test]
 fn incompatible_settings_are_rejected() {
-    let gpt = |set: &[&str]| resolve_with(GPT, set).unwrap_err().to_string();
-    let cnn = |set: &[&str]| resolve_with(JOB, set).unwrap_err().to_string();
-    let without_format = GPT.replace("format = \"text\"\n", "");
+    let gpt = |settings: &[&str]| resolve_with(GPT_JOB, settings).unwrap_err().to_string();
+    let cnn = |settings: &[&str]| resolve_with(JOB, settings).unwrap_err().to_string();
+    let without_format = GPT_JOB.replace("format = \"text\"\n", "");
     let errors = [
         gpt(&["model.heads=3"]),
         gpt(&["data.vocabulary=255"]),
@@ -155,14 +158,15 @@ fn incompatible_settings_are_rejected() {
         cnn(&["data.vocabulary=300"]),
         cnn(&["train.precision=bf16"]),
         cnn(&["train.recompute=blocks"]),
-        resolve_with(SMALLEST, &["model.family=resnet", "data.shape=[64]"])
+        resolve_with(MINIMAL_JOB, &["model.family=resnet", "data.shape=[64]"])
             .unwrap_err()
             .to_string(),
-        resolve_with(SMALLEST, &["model.family=resnet", "model.dropout=0.5"])
+        resolve_with(MINIMAL_JOB, &["model.family=resnet", "model.dropout=0.5"])
             .unwrap_err()
             .to_string(),
         resolve(
-            &GPT.replace("family = \"gpt\"", "family = \"mlp\"")
+            &GPT_JOB
+                .replace("family = \"gpt\"", "family = \"mlp\"")
                 .replace("layers = 2\nheads = 4\nwidth = 64\ncontext = 128\n", ""),
         )
         .unwrap_err()

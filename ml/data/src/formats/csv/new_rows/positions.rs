@@ -3,14 +3,14 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use crate::encoding::encoding_of;
+use crate::encoding::detect_encoding;
 use crate::error::{DataError, quoted_list};
-use crate::formats::csv::cell::{composed, folded, number};
-use crate::formats::csv::look::{dialect, unsupported};
-use crate::formats::csv::preparation::{Field, Preparation};
-use crate::formats::csv::reading::{Reading, Separator};
+use crate::formats::csv::cell::{fold_case, normalize_nfc, parse_number};
+use crate::formats::csv::inspect::{dialect, unsupported};
+use crate::formats::csv::preprocessing::{Field, Preparation};
 use crate::formats::csv::records::Record;
-use crate::formats::csv::write::records;
+use crate::formats::csv::settings::{ParseSettings, Separator};
+use crate::formats::csv::write::open_records;
 use crate::humanize::counted;
 
 /// The number of leading rows searched for a header.
@@ -24,53 +24,67 @@ pub(super) struct Positions {
     pub(super) width: usize,
 }
 
-pub(super) fn find(path: &Path, wanted: &Preparation) -> Result<(Reading, Positions), DataError> {
+pub(super) fn locate_columns(
+    path: &Path,
+    model: &Preparation,
+) -> Result<(ParseSettings, Positions), DataError> {
     let to_error = |problem| DataError::unsuitable(path, problem);
-    if let Some(problem) = unsupported::type_of(&crate::head::read_head(path)?.0) {
+    if let Some(problem) = unsupported::describe_file_type(&crate::head::read_head(path)?.0) {
         return Err(to_error(problem));
     }
-    let encoding = encoding_of(path)?;
-    let reading = |separator, first_line| Reading {
+    let encoding = detect_encoding(path)?;
+    let make_settings = |separator, first_line| ParseSettings {
         encoding: Some(encoding.name().to_lowercase()),
         separator,
         first_line,
-        ..Reading::default()
+        ..ParseSettings::default()
     };
-    let dialect = dialect::find(path, encoding);
-    if wanted.has_names() {
-        let named = dialect
+    let dialect = dialect::detect(path, encoding);
+    if model.has_names() {
+        let name_match = dialect
             .as_ref()
             .ok()
-            .and_then(|found| Some((found, by_name(found.names.as_ref()?, wanted))));
-        if let Some((found, Ok(positions))) = named {
-            return Ok((reading(found.separator, found.first_line), positions));
+            .and_then(|detected| Some((detected, match_by_name(detected.names.as_ref()?, model))));
+        if let Some((detected, Ok(positions))) = name_match {
+            return Ok((
+                make_settings(detected.separator, detected.first_line),
+                positions,
+            ));
         }
         // Dialect detection fails on a few rows or a single column, so search for the column names.
         for separator in Separator::ALL {
-            if let Some((line, positions)) = header(path, &reading(separator, 0), wanted) {
-                return Ok((reading(separator, line + 1), positions));
+            if let Some((line, positions)) = find_header(path, &make_settings(separator, 0), model)
+            {
+                return Ok((make_settings(separator, line + 1), positions));
             }
         }
-        if let Some((_, Err(problem))) = named {
+        if let Some((_, Err(problem))) = name_match {
             return Err(to_error(problem));
         }
     }
-    let (reading, width) = match dialect {
-        Ok(found) => (reading(found.separator, found.first_line), found.width),
-        Err(_) if wanted.columns.len() == 1 => (reading(Separator::Semicolon, 0), 1),
+    let (settings, width) = match dialect {
+        Ok(detected) => (
+            make_settings(detected.separator, detected.first_line),
+            detected.width,
+        ),
+        Err(_) if model.columns.len() == 1 => (make_settings(Separator::Semicolon, 0), 1),
         Err(error) => return Err(error),
     };
-    Ok((reading, by_position(width, wanted).map_err(to_error)?))
+    Ok((settings, match_by_position(width, model).map_err(to_error)?))
 }
 
 /// Finds the line that contains all of the model's column names.
-fn header(path: &Path, reading: &Reading, wanted: &Preparation) -> Option<(u64, Positions)> {
+fn find_header(
+    path: &Path,
+    settings: &ParseSettings,
+    model: &Preparation,
+) -> Option<(u64, Positions)> {
     // Any data row could match numeric column names, so check only the first row in that case.
-    let are_numbers = wanted
+    let are_numbers = model
         .columns
         .iter()
-        .all(|column| number(&column.name, false).is_some());
-    let (mut records, mut record) = (records(path, reading).ok()?, Record::default());
+        .all(|column| parse_number(&column.name, false).is_some());
+    let (mut records, mut record) = (open_records(path, settings).ok()?, Record::default());
     (0..if are_numbers {
         1
     } else {
@@ -83,24 +97,27 @@ fn header(path: &Path, reading: &Reading, wanted: &Preparation) -> Option<(u64, 
                 .filter(|is_present| *is_present)?;
             let names: Vec<String> = record
                 .fields()
-                .map(|name| composed(name).into_owned())
+                .map(|name| normalize_nfc(name).into_owned())
                 .collect();
-            Some((record.line, by_name(&names, wanted).ok()?))
+            Some((record.line, match_by_name(&names, model).ok()?))
         })
 }
 
-fn by_name(names: &[String], wanted: &Preparation) -> Result<Positions, String> {
-    let mut alike: HashMap<String, Vec<usize>> = HashMap::new();
+fn match_by_name(names: &[String], model: &Preparation) -> Result<Positions, String> {
+    let mut by_folded_name: HashMap<String, Vec<usize>> = HashMap::new();
     for (position, name) in names
         .iter()
         .enumerate()
         .filter(|(_, name)| !name.is_empty())
     {
-        alike.entry(folded(name)).or_default().push(position);
+        by_folded_name
+            .entry(fold_case(name))
+            .or_default()
+            .push(position);
     }
-    let find = |column: &Field| {
-        let mut positions = alike
-            .get(&folded(&column.name))
+    let candidates = |column: &Field| {
+        let mut positions = by_folded_name
+            .get(&fold_case(&column.name))
             .cloned()
             .unwrap_or_default();
         if positions.len() > 1 {
@@ -108,10 +125,10 @@ fn by_name(names: &[String], wanted: &Preparation) -> Result<Positions, String> 
         }
         positions
     };
-    let (mut columns, mut absent) = (Vec::new(), Vec::new());
-    for column in &wanted.columns {
-        match find(column)[..] {
-            [] => absent.push(column.name.clone()),
+    let (mut columns, mut missing) = (Vec::new(), Vec::new());
+    for column in &model.columns {
+        match candidates(column)[..] {
+            [] => missing.push(column.name.clone()),
             [position] => columns.push(position),
             _ => {
                 return Err(format!(
@@ -121,46 +138,46 @@ fn by_name(names: &[String], wanted: &Preparation) -> Result<Positions, String> 
             }
         }
     }
-    if !absent.is_empty() {
+    if !missing.is_empty() {
         return Err(format!(
             "the table is missing {}, which the model was trained on; it has {}: add or \
              rename columns",
-            quoted_list(&absent),
+            quoted_list(&missing),
             quoted_list(names)
         ));
     }
     Ok(Positions {
         columns,
-        label: find(&wanted.label).first().copied(),
+        label: candidates(&model.label).first().copied(),
         width: names.len(),
     })
 }
 
-fn by_position(width: usize, wanted: &Preparation) -> Result<Positions, String> {
+fn match_by_position(width: usize, model: &Preparation) -> Result<Positions, String> {
     let (positions, label) = (
-        wanted.columns.iter().map(|column| column.place),
-        wanted.label.place,
+        model.columns.iter().map(|column| column.index),
+        model.label.index,
     );
-    let columns = if width == wanted.width {
+    let columns = if width == model.width {
         positions.collect()
-    } else if width + 1 == wanted.width {
+    } else if width + 1 == model.width {
         positions
             .map(|position| position - usize::from(position > label))
             .collect()
-    } else if width == wanted.columns.len() {
+    } else if width == model.columns.len() {
         (0..width).collect()
     } else {
         return Err(format!(
             "rows have {}; expected {} as in the training data, or {} without the label: \
              provide the same columns",
             counted(width as u64, "field"),
-            wanted.width,
-            wanted.width - 1
+            model.width,
+            model.width - 1
         ));
     };
     Ok(Positions {
         columns,
-        label: (width == wanted.width).then_some(label),
+        label: (width == model.width).then_some(label),
         width,
     })
 }

@@ -9,7 +9,11 @@ const TREES: &str =
     "height,soil,species\n1.5,clay,oak\n,sand,fir\n3.25,,oak\n4,sand,fir\n2,sand,oak\n7,clay,fir\n";
 
 /// Builds the samples of a job, optionally one that fine-tunes a model trained on `earlier`.
-fn samples(text: &str, missing: Fill, earlier: Option<&Samples>) -> Result<Samples, DataError> {
+fn build_samples(
+    text: &str,
+    missing: Fill,
+    pretrained: Option<&Samples>,
+) -> Result<Samples, DataError> {
     let folder = tempfile::tempdir().unwrap();
     let source = folder.path().join("rows.csv");
     std::fs::write(&source, text).unwrap();
@@ -19,9 +23,9 @@ fn samples(text: &str, missing: Fill, earlier: Option<&Samples>) -> Result<Sampl
         ..DataHints::of(&FORMAT)
     };
     let mut found = look::find(&source, &hints)?;
-    if let Some(earlier) = earlier {
-        earlier.preparation().unwrap().align_with_model(
-            &earlier.facts().classes,
+    if let Some(pretrained) = pretrained {
+        pretrained.preparation().unwrap().align_with_model(
+            &pretrained.facts().classes,
             &source,
             &mut found,
         )?;
@@ -36,10 +40,10 @@ fn samples(text: &str, missing: Fill, earlier: Option<&Samples>) -> Result<Sampl
         holdout: 0.2,
         reading: found.reading,
     };
-    Samples::open_in(&Cache::at(folder.path()), &spec)
+    Samples::open_in(&Cache::new(folder.path()), &spec)
 }
 
-fn all_of(samples: &Samples) -> (Vec<f32>, Vec<u32>) {
+fn all_rows(samples: &Samples) -> (Vec<f32>, Vec<u32>) {
     let (mut features, mut labels) = (Vec::new(), Vec::new());
     for row in 0..samples.training().len() + samples.held_out().len() {
         samples.read_row(row as u64, &mut features, &mut labels);
@@ -47,7 +51,7 @@ fn all_of(samples: &Samples) -> (Vec<f32>, Vec<u32>) {
     (features, labels)
 }
 
-fn read(trained: &Samples, text: &str) -> Result<(Vec<f32>, Vec<u32>), DataError> {
+fn read_for_inference(trained: &Samples, text: &str) -> Result<(Vec<f32>, Vec<u32>), DataError> {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();
     let mut rows = NewRows::open(
@@ -65,10 +69,10 @@ fn read(trained: &Samples, text: &str) -> Result<(Vec<f32>, Vec<u32>), DataError
 #[test]
 fn rows_match_their_training_samples() {
     for missing in [Fill::Mean, Fill::Value(7.0), Fill::Drop] {
-        let trained = samples(TREES, missing, None).unwrap();
+        let trained = build_samples(TREES, missing, None).unwrap();
         assert_eq!(
-            read(&trained, TREES).unwrap(),
-            all_of(&trained),
+            read_for_inference(&trained, TREES).unwrap(),
+            all_rows(&trained),
             "{missing:?}"
         );
     }
@@ -76,7 +80,7 @@ fn rows_match_their_training_samples() {
 
 #[test]
 fn single_row_is_read_in_any_dialect() {
-    let trained = samples(TREES, Fill::Mean, None).unwrap();
+    let trained = build_samples(TREES, Fill::Mean, None).unwrap();
     for text in [
         "1.5,clay",
         "1.5,clay,oak\n",
@@ -86,8 +90,8 @@ fn single_row_is_read_in_any_dialect() {
         "{\"soil\": \"clay\", \"height\": 1.5}\n",
     ] {
         assert_eq!(
-            read(&trained, text).expect(text).0,
-            all_of(&trained).0[..3],
+            read_for_inference(&trained, text).expect(text).0,
+            all_rows(&trained).0[..3],
             "{text:?}"
         );
     }
@@ -95,8 +99,8 @@ fn single_row_is_read_in_any_dialect() {
 
 #[test]
 fn invalid_input_is_reported() {
-    let trained = samples(TREES, Fill::Mean, None).unwrap();
-    for (text, words) in [
+    let trained = build_samples(TREES, Fill::Mean, None).unwrap();
+    for (text, expected) in [
         ("width,soil\n1,clay\n2,sand\n", "is missing \"height\""),
         (
             "height,height,soil\n1,2,clay\n",
@@ -113,19 +117,24 @@ fn invalid_input_is_reported() {
         ),
         ("", "empty"),
     ] {
-        let error_text = read(&trained, text).expect_err(text).to_string();
-        assert!(error_text.contains(words), "{error_text}");
+        let error_text = read_for_inference(&trained, text)
+            .expect_err(text)
+            .to_string();
+        assert!(error_text.contains(expected), "{error_text}");
     }
 }
 
 #[test]
 fn fine_tuning_uses_the_preprocessing_of_the_saved_model() {
-    let trained = samples(TREES, Fill::Mean, None).unwrap();
+    let trained = build_samples(TREES, Fill::Mean, None).unwrap();
     let other = "height,soil,species\n40.5,sand,fir\n50,clay,oak\n60,sand,oak\n70,clay,fir\n";
-    let later = samples(other, Fill::Mean, Some(&trained)).unwrap();
-    assert_eq!(all_of(&later), read(&trained, other).unwrap());
+    let fine_tuned = build_samples(other, Fill::Mean, Some(&trained)).unwrap();
+    assert_eq!(
+        all_rows(&fine_tuned),
+        read_for_inference(&trained, other).unwrap()
+    );
     let swapped = "soil,height,species\nsand,4.5,fir\nclay,5,oak\nsand,6,oak\n";
-    let error_text = samples(swapped, Fill::Mean, Some(&trained))
+    let error_text = build_samples(swapped, Fill::Mean, Some(&trained))
         .unwrap_err()
         .to_string();
     assert!(
@@ -137,22 +146,30 @@ fn fine_tuning_uses_the_preprocessing_of_the_saved_model() {
 #[test]
 fn other_columns_do_not_get_the_statistics_of_a_saved_model() {
     let (trained, other) = (
-        samples(TREES, Fill::Mean, None).unwrap(),
+        build_samples(TREES, Fill::Mean, None).unwrap(),
         TREES.replace("height", "age").replace("1.5", "90"),
     );
-    let [later, alone] = [Some(&trained), None]
-        .map(|earlier| all_of(&samples(&other, Fill::Mean, earlier).unwrap()));
-    assert_eq!(later, alone);
+    let [fine_tuned, from_scratch] = [Some(&trained), None]
+        .map(|pretrained| all_rows(&build_samples(&other, Fill::Mean, pretrained).unwrap()));
+    assert_eq!(fine_tuned, from_scratch);
 }
 
 #[test]
 fn row_count_is_exact_for_one_column_or_numeric_names() {
-    let one = samples("age,species\n1,oak\n,fir\n3,oak\n", Fill::Mean, None).unwrap();
-    assert_eq!(read(&one, "age\n1\n\"\"\n3\n").unwrap().0, all_of(&one).0);
-    let rows = "1.5,2.5,3.5,oak\n4.5,1.5,2.5,fir\n".repeat(6);
-    let spectra = samples(&format!("400,500,600,species\n{rows}"), Fill::Mean, None).unwrap();
+    let single_column =
+        build_samples("age,species\n1,oak\n,fir\n3,oak\n", Fill::Mean, None).unwrap();
     assert_eq!(
-        read(&spectra, "600,400,500\n3.5,1.5,2.5\n").unwrap().0,
-        all_of(&spectra).0[..3]
+        read_for_inference(&single_column, "age\n1\n\"\"\n3\n")
+            .unwrap()
+            .0,
+        all_rows(&single_column).0
+    );
+    let rows = "1.5,2.5,3.5,oak\n4.5,1.5,2.5,fir\n".repeat(6);
+    let spectra = build_samples(&format!("400,500,600,species\n{rows}"), Fill::Mean, None).unwrap();
+    assert_eq!(
+        read_for_inference(&spectra, "600,400,500\n3.5,1.5,2.5\n")
+            .unwrap()
+            .0,
+        all_rows(&spectra).0[..3]
     );
 }

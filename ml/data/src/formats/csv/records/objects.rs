@@ -9,7 +9,7 @@ use crate::error::quoted;
 ///
 /// # Errors
 /// Returns an error if the line is not a flat object, or has a key that the first line lacks.
-pub(super) fn read(
+pub(super) fn parse_object(
     line: &[u8],
     keys: &mut Vec<String>,
     text: &mut Vec<u8>,
@@ -25,10 +25,10 @@ pub(super) fn read(
         keys.extend(object.keys().cloned());
         keys.sort_unstable();
     }
-    if let Some(new) = object.keys().find(|key| keys.binary_search(key).is_err()) {
+    if let Some(unknown_key) = object.keys().find(|key| keys.binary_search(key).is_err()) {
         return Err(format!(
             "the key {} is not in the first line; include all keys in the first line",
-            quoted(new)
+            quoted(unknown_key)
         ));
     }
     for key in keys {

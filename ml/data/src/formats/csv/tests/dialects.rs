@@ -10,7 +10,7 @@ fn rows(fields: impl Fn(usize) -> String) -> String {
 const TREES: [&str; 3] = ["oak", "elm", "ash"];
 
 /// Returns a table with two decimal features and a tree species as the label.
-fn trees() -> String {
+fn tree_table() -> String {
     rows(|row| {
         format!(
             "{}.5,{}.25,{}",
@@ -22,8 +22,8 @@ fn trees() -> String {
 }
 
 /// Returns the `trees` table with numeric classes.
-fn numbers() -> String {
-    let text = trees();
+fn numeric_table() -> String {
+    let text = tree_table();
     let text = text.replace("oak", "0").replace("elm", "1");
     text.replace("ash", "2")
 }
@@ -39,7 +39,7 @@ fn header_is_detected_for_any_column_names() {
             TREES[row % 3]
         )
     });
-    let first = rows(|row| {
+    let label_first = rows(|row| {
         format!(
             "{},{}.5,{}.25,{row}.5",
             row % 3,
@@ -47,12 +47,12 @@ fn header_is_detected_for_any_column_names() {
             row * 100 % 37
         )
     });
-    let index: String = numbers()
+    let with_index: String = numeric_table()
         .lines()
         .zip(0..)
-        .map(|(line, at)| format!("{at},{line}\n"))
+        .map(|(line, index)| format!("{index},{line}\n"))
         .collect();
-    let named = rows(|row| {
+    let with_row_names = rows(|row| {
         format!(
             "row {row},{}.5,{}.25,{}",
             row * 7 % 13,
@@ -67,7 +67,7 @@ fn header_is_detected_for_any_column_names() {
         );
         format!("{},{colour},{size},{}", row + 1, TREES[row % 3])
     });
-    for (what, text, names) in [
+    for (description, text, names) in [
         (
             "years",
             format!("region,2019,2020,2021,kind\n{years}"),
@@ -75,28 +75,32 @@ fn header_is_detected_for_any_column_names() {
         ),
         (
             "numbers after the label",
-            format!("label,1,2,3\n{first}"),
+            format!("label,1,2,3\n{label_first}"),
             ["label", "1", "2"],
         ),
         (
             "wavelengths",
-            format!("label,400.5,410.5,420.5\n{first}"),
+            format!("label,400.5,410.5,420.5\n{label_first}"),
             ["label", "400.5", "410.5"],
         ),
-        ("pandas", format!("0,1,2\n{}", numbers()), ["0", "1", "2"]),
+        (
+            "pandas",
+            format!("0,1,2\n{}", numeric_table()),
+            ["0", "1", "2"],
+        ),
         (
             "pandas with its index",
-            format!(",0,1,2\n{index}"),
+            format!(",0,1,2\n{with_index}"),
             ["1", "0", "1"],
         ),
         (
             "counts and classes, as scikit-learn writes them",
-            format!("60,oak,elm\n{}", numbers()),
+            format!("60,oak,elm\n{}", numeric_table()),
             ["60", "oak", "elm"],
         ),
         (
             "unnamed column of row names",
-            format!(",1940,1945,1950\n{named}"),
+            format!(",1940,1945,1950\n{with_row_names}"),
             ["1", "1940", "1945"],
         ),
         (
@@ -106,83 +110,83 @@ fn header_is_detected_for_any_column_names() {
         ),
         (
             "a column named after one of its values",
-            format!("length,width,oak\n{}", trees()),
+            format!("length,width,oak\n{}", tree_table()),
             ["length", "width", "oak"],
         ),
         (
             "a title with a comma",
-            format!("Trees, Berlin\nlength,width,kind\n{}", trees()),
+            format!("Trees, Berlin\nlength,width,kind\n{}", tree_table()),
             ["length", "width", "kind"],
         ),
         (
             "trailing separator on each row",
-            format!("length,width,kind\n{}", trees().replace('\n', ",\n")),
+            format!("length,width,kind\n{}", tree_table().replace('\n', ",\n")),
             ["length", "width", "kind"],
         ),
         (
             "trailing separator on the header",
-            format!("length,width,kind,\n{}", trees()),
+            format!("length,width,kind,\n{}", tree_table()),
             ["length", "width", "kind"],
         ),
     ] {
-        let found = found(&text);
+        let found = inspect(&text);
         let columns = found.columns.iter().map(|column| column.name.as_str());
-        assert_eq!(columns.take(3).collect::<Vec<_>>(), names, "{what}");
-        assert_eq!((found.number, found.num_classes), (60, 3), "{what}");
+        assert_eq!(columns.take(3).collect::<Vec<_>>(), names, "{description}");
+        assert_eq!((found.number, found.num_classes), (60, 3), "{description}");
     }
 }
 
 #[test]
 fn last_non_empty_column_is_the_label() {
-    let small = rows(|row| format!("{},{}.5,{}", row % 4, row * 7 % 13, row % 3));
-    let found_in = found(&small.replace('\n', ",,,\n"));
+    let table = rows(|row| format!("{},{}.5,{}", row % 4, row * 7 % 13, row % 3));
+    let inspection = inspect(&table.replace('\n', ",,,\n"));
     assert_eq!(
-        (reading(&found_in).label, found_in.num_features),
+        (settings(&inspection).label, inspection.num_features),
         (Some(2), 2)
     );
     // One invalid class must not move the label to another column. Jobs with purely numeric tables
     // rely on this.
-    let wrong = small.replacen(",2\n", ",3\n", 1);
-    let job = DataHints {
+    let invalid_class = table.replacen(",2\n", ",3\n", 1);
+    let job_hints = DataHints {
         num_features: Some(2),
         num_classes: Some(3),
         ..hints()
     };
     assert_eq!(
-        error_text(&wrong, &job),
+        error_text(&invalid_class, &job_hints),
         "rows.csv:3: the label has 4 classes, but data.num_classes is 3; the rarest is \
          \"3\" (1 of the rows)"
     );
     // The label must not move either if the table is an excerpt with only one class.
-    let part = rows(|row| format!("{},{}.5,2", row % 3, row * 7 % 13));
-    let problem = error_text(&part, &job);
+    let excerpt = rows(|row| format!("{},{}.5,2", row % 3, row * 7 % 13));
+    let problem = error_text(&excerpt, &job_hints);
     assert!(
         problem.starts_with("rows.csv: neither the last column (only one value)"),
         "{problem}"
     );
-    let letter = small.replacen(",0\n", ",O\n", 1);
+    let letter = table.replacen(",0\n", ",O\n", 1);
     assert_eq!(
         error_text(&letter, &hints()),
         "rows.csv:1: the label is \"O\" here but a number in all other rows; fix it, or set \
          data.num_classes = 4 to accept it as a class"
     );
-    let empty = small.replacen(",0\n", ",\n", 1);
+    let empty = table.replacen(",0\n", ",\n", 1);
     let problem = error_text(&empty, &hints());
     assert!(
         problem.starts_with("rows.csv:1: the label is missing; "),
         "{problem}"
     );
-    let nothing = DataHints {
+    let label_last = DataHints {
         label: Some(Label::Last),
-        ..job
+        ..job_hints
     };
     assert_eq!(
-        error_text(&small.replace('\n', ",\n"), &nothing),
+        error_text(&table.replace('\n', ",\n"), &label_last),
         "rows.csv: the label is empty in all rows; select the label column with data.label"
     );
     let letters = rows(|row| format!("{},{},{}", ["L", "B"][row % 2], row * 7 % 13, row * 5 % 7));
     assert_eq!(
-        found(&letters).warnings,
+        inspect(&letters).warnings,
         [
             "column 1 could also be the label (\"L\", \"B\"); if it is, set data.label = \
              \"first\""
@@ -201,50 +205,50 @@ fn none_and_minus_are_classes_among_similar_values() {
                 names[row / 3 % 2]
             )
         });
-        reading(&found(&text)).classes
+        settings(&inspect(&text)).classes
     };
     assert_eq!(classes(["+", "-"]), ["+", "-"]);
     assert_eq!(classes(["None", "Apnea"]), ["None", "Apnea"]);
     let sign = |row: usize| ["+", "-"][row % 2];
     let signs = rows(|row| format!("{},{},{}", sign(row), sign(row / 2), sign(row / 4)));
     assert_eq!(
-        found(&signs).number,
+        inspect(&signs).number,
         60,
         "a row of only minus signs is counted"
     );
     // In a numeric column, both are missing values.
-    let text = numbers().replacen("0.5,", "None,", 1);
+    let text = numeric_table().replacen("0.5,", "None,", 1);
     let problem = error_text(&text, &hints());
     assert!(
         problem.starts_with("rows.csv:1: field 1 is \"None\"; fill it in"),
         "{problem}"
     );
-    let drop = DataHints {
+    let drop_hints = DataHints {
         missing: Some(Fill::Drop),
         ..hints()
     };
-    let found = find_in("rows.csv", text.as_bytes(), &drop).expect("a table");
+    let found = inspect_bytes("rows.csv", text.as_bytes(), &drop_hints).expect("a table");
     assert_eq!(found.columns[0].missing, 1);
 }
 
 #[test]
 fn row_identifier_is_not_a_feature() {
     let numbered = |name: &str| {
-        let rows = trees();
+        let rows = tree_table();
         let rows = rows
             .lines()
             .zip(0..)
-            .map(|(line, at)| format!("{},{line}\n", at * 37 % 61));
+            .map(|(line, index)| format!("{},{line}\n", index * 37 % 61));
         format!("{name},length,width,kind\n{}", rows.collect::<String>())
     };
     for name in ["", "Unnamed: 0", "Id"] {
         assert_eq!(
-            reading(&found(&numbered(name))).features,
+            settings(&inspect(&numbered(name))).features,
             [(1, 2)],
             "{name:?}"
         );
     }
-    assert_eq!(found(&numbered("height")).num_features, 3);
+    assert_eq!(inspect(&numbered("height")).num_features, 3);
 }
 
 #[test]
@@ -252,7 +256,7 @@ fn column_with_many_distinct_numbers_is_a_feature() {
     let text: String = (0..3000)
         .map(|row| format!("{}.5,{}.25,{}\n", row * 7 % 2999, row * 11 % 2999, row % 3))
         .collect();
-    assert_eq!(found(&text).reading, "");
+    assert_eq!(inspect(&text).reading, "");
 }
 
 #[test]
@@ -278,9 +282,9 @@ fn feature_equivalent_to_the_label_is_rejected() {
 
 #[test]
 fn ambiguous_fields_are_split_as_intended() {
-    let decimals = numbers().replace(',', " ").replace('.', ",");
+    let decimals = numeric_table().replace(',', " ").replace('.', ",");
     assert_eq!(
-        found(&decimals).reading,
+        inspect(&decimals).reading,
         r#"{"separator":" ","decimal_comma":true}"#
     );
     let quoted = rows(|row| {
@@ -292,22 +296,22 @@ fn ambiguous_fields_are_split_as_intended() {
             TREES[row % 3]
         )
     });
-    let found_in = found(&format!("\"Name\",  \"Age\", \"Kind\"\n{quoted}"));
-    let reading = reading(&found_in);
-    assert_eq!(reading.texts[&0], ["a, 0", "a, 1"]);
-    assert_eq!(reading.classes, TREES);
-    assert_eq!(found_in.columns[2].name, "Kind");
+    let inspection = inspect(&format!("\"Name\",  \"Age\", \"Kind\"\n{quoted}"));
+    let settings = settings(&inspection);
+    assert_eq!(settings.texts[&0], ["a, 0", "a, 1"]);
+    assert_eq!(settings.classes, TREES);
+    assert_eq!(inspection.columns[2].name, "Kind");
     // DOS writes this character after the last row.
-    assert_eq!(found(&format!("{}\u{1a}", numbers())).reading, "");
+    assert_eq!(inspect(&format!("{}\u{1a}", numeric_table())).reading, "");
 }
 
 #[test]
 fn misleading_input_is_rejected_with_its_cause() {
-    let open = rows(|row| {
+    let unclosed_quote = rows(|row| {
         let position = if row == 5 || row == 9 { "\"in" } else { "on" };
         format!("{}.5,{position},{}", row * 7 % 13, TREES[row % 3])
     });
-    let percent = trees().replace(".5,", "%,");
+    let percent = tree_table().replace(".5,", "%,");
     let thousands = rows(|row| {
         let price = ["500", "1 200"][row % 2];
         format!("{price},{}.5,{}", row * 7 % 13, TREES[row / 2 % 3])
@@ -315,7 +319,7 @@ fn misleading_input_is_rejected_with_its_cause() {
     let lines = "It was the best of times, it was the worst of times,\nit was the epoch of belief, it was the epoch\n";
     for (text, expected) in [
         (
-            open,
+            unclosed_quote,
             "rows.csv:6: a quote opened here encloses the following rows",
         ),
         (
@@ -338,21 +342,24 @@ fn misleading_input_is_rejected_with_its_cause() {
             "{problem}\nexpected {expected}"
         );
     }
-    let some = DataHints {
+    let selected_columns = DataHints {
         columns: vec!["length".to_owned()],
         ..hints()
     };
-    let problem = error_text(&format!("length,length,kind\n{}", trees()), &some);
+    let problem = error_text(
+        &format!("length,length,kind\n{}", tree_table()),
+        &selected_columns,
+    );
     assert!(
         problem.contains("columns 1 and 2 both have that name"),
         "{problem}"
     );
     // An excluded column may have any content.
     let sums = rows(|row| format!("{}.5,\"1,{row:03}\",{}", row * 7 % 13, TREES[row % 3]));
-    let found = find_in(
+    let found = inspect_bytes(
         "rows.csv",
         format!("length,sum,kind\n{sums}").as_bytes(),
-        &some,
+        &selected_columns,
     );
     assert_eq!(found.map(|found| found.num_features), Ok(1));
 }
@@ -360,12 +367,12 @@ fn misleading_input_is_rejected_with_its_cause() {
 /// Modelled on the drive type column of R's `mpg` data set.
 #[test]
 fn categories_can_have_numeric_names() {
-    let rows = |odd: &str| -> String {
+    let rows = |typo: &str| -> String {
         let drives = ["4", "f", "r", "4.0"];
         let rows = (0..24).map(|row| {
             let drive = drives[row % 4];
-            let drive = if row == 7 && !odd.is_empty() {
-                odd
+            let drive = if row == 7 && !typo.is_empty() {
+                typo
             } else {
                 drive
             };
@@ -373,10 +380,10 @@ fn categories_can_have_numeric_names() {
         });
         format!("drive,size,class\n{}", rows.collect::<String>())
     };
-    let car = found(&rows(""));
+    let car = inspect(&rows(""));
     assert_eq!(car.num_features, 4);
-    assert_eq!(reading(&car).texts[&0], ["4", "f", "r"]);
+    assert_eq!(settings(&car).texts[&0], ["4", "f", "r"]);
     // A value that occurs only once is a typo.
-    let rejected = error_text(&rows("s"), &hints());
-    assert!(rejected.contains("expected a finite number"), "{rejected}");
+    let problem = error_text(&rows("s"), &hints());
+    assert!(problem.contains("expected a finite number"), "{problem}");
 }

@@ -7,12 +7,12 @@ use std::path::Path;
 
 use encoding_rs::{Encoding, UTF_8};
 
-use crate::encoding::{Decoded, Lines};
+use crate::decompress;
+use crate::encoding::{Lines, TextDecoder};
 use crate::error::DataError;
-use crate::formats::csv::cell::{Cell, cell, composed, number};
-use crate::formats::csv::reading::Separator;
+use crate::formats::csv::cell::{Cell, normalize_nfc, parse_cell, parse_number};
 use crate::formats::csv::records::{Record, Records, text_error};
-use crate::unpack;
+use crate::formats::csv::settings::Separator;
 
 /// Limits on the file prefix used to detect the dialect.
 const MAX_LINES: usize = 1000;
@@ -45,37 +45,37 @@ struct SplitRows {
     width: usize,
     /// A score from 0 to 1. It is high if rows have equal length and fields contain no other
     /// separator.
-    fit: f64,
+    score: f64,
     /// The fraction of fields that are numbers, and the fraction that are numbers with a decimal
     /// comma.
-    numbers: f64,
-    commas: f64,
+    number_fraction: f64,
+    comma_fraction: f64,
 }
 
 impl SplitRows {
     fn is_better_than(&self, other: &Self) -> bool {
         // Space-separated numbers with decimal commas also split evenly at commas, but into halves.
-        let are_decimals = self.separator == Separator::Blanks
-            && self.numbers > other.numbers
-            && self.commas >= 0.5;
-        self.fit > other.fit + 1e-9 || are_decimals && self.fit > other.fit - 1e-9
+        let are_decimals = self.separator == Separator::Whitespace
+            && self.number_fraction > other.number_fraction
+            && self.comma_fraction >= 0.5;
+        self.score > other.score + 1e-9 || are_decimals && self.score > other.score - 1e-9
     }
 
     /// Whether the file is prose rather than a table. A table need not contain numbers, but its
     /// rows have equal length.
     fn is_prose(&self) -> bool {
-        self.fit < 0.3 || self.numbers < 0.1 && self.fit < 0.8
+        self.score < 0.3 || self.number_fraction < 0.1 && self.score < 0.8
     }
 }
 
 /// Detects the dialect of a file.
-pub(in crate::formats::csv) fn find(
+pub(in crate::formats::csv) fn detect(
     path: &Path,
     encoding: &'static Encoding,
 ) -> Result<Dialect, DataError> {
-    let (text, is_entire_file) = head_of(path, encoding)?;
+    let (text, is_entire_file) = read_prefix(path, encoding)?;
     if text.trim_ascii_start().starts_with(b"{") {
-        return dialect_of_objects(path, encoding);
+        return json_lines_dialect(path, encoding);
     }
     let (declared, text_start) = declared_separator(&text);
     let separators = declared.map_or(Separator::ALL.to_vec(), |separator| vec![separator]);
@@ -87,91 +87,93 @@ pub(in crate::formats::csv) fn find(
             best = Some(rows);
         }
     }
-    let Some(found) = best else {
+    let Some(split) = best else {
         let problem = "no rows with two or more fields were found; expected a table with features and a \
              class on each line, separated by commas, semicolons, tabs or spaces";
         return Err(DataError::unsuitable(path, problem));
     };
-    if found.width > MAX_FIELDS {
+    if split.width > MAX_FIELDS {
         let problem = "a row has more than the maximum of 16,777,217 fields";
         return Err(DataError::unsuitable(path, problem));
     }
-    if found.is_prose() {
+    if split.is_prose() {
         let problem = "this looks like prose, because its lines have no common field structure; expected \
              a table, or set data.format = \"text\" to train on text";
         return Err(DataError::unsuitable(path, problem));
     }
-    let rows = found.rows.iter().filter(|(line, _)| *line >= text_start);
+    let rows = split.rows.iter().filter(|(line, _)| *line >= text_start);
     let rows: Vec<_> = rows.collect();
     // Lines before the first complete row are a title, unless one is a data row with the wrong
     // number of fields. The full pass over the file rejects such a row.
-    let is_broken = |fields: &[String]| {
-        let numbers = fields
-            .iter()
-            .filter(|field| number(field, true).or(number(field, false)).is_some());
+    let is_malformed_row = |fields: &[String]| {
+        let numbers = fields.iter().filter(|field| {
+            parse_number(field, true)
+                .or(parse_number(field, false))
+                .is_some()
+        });
         fields.len() > 1 && numbers.count() * 2 > fields.len()
     };
     // Spreadsheets export a title as a row in which only the first field is set.
     let is_title = |fields: &[String]| fields[1..].iter().all(String::is_empty);
     let is_row = |(_, fields): &&(u64, Vec<String>)| {
-        fields.len() == found.width && !is_title(fields) || is_broken(fields)
+        fields.len() == split.width && !is_title(fields) || is_malformed_row(fields)
     };
     let first = rows.iter().position(is_row).unwrap_or(0);
     let body: Vec<&[String]> = rows[first..]
         .iter()
         .map(|(_, fields)| &fields[..])
-        .filter(|fields| fields.len() == found.width)
+        .filter(|fields| fields.len() == split.width)
         .collect();
     // Whether a column is empty or a constant string. Skip the first row, which may be the header.
-    let is_constant = |at: usize| {
-        let mut fields = body.iter().skip(1).map(|fields| &fields[at]);
+    let is_constant = |index: usize| {
+        let mut fields = body.iter().skip(1).map(|fields| &fields[index]);
         let first = fields.next();
-        let is_same = fields.all(|field| Some(field) == first);
-        first.is_none_or(|first| is_same && (first.is_empty() || is_text(first)))
+        let all_equal = fields.all(|field| Some(field) == first);
+        first.is_none_or(|first| all_equal && (first.is_empty() || is_text(first)))
     };
-    let last_filled = (0..found.width)
-        .rposition(|at| !is_constant(at))
+    let last_filled = (0..split.width)
+        .rposition(|index| !is_constant(index))
         .unwrap_or(0);
-    let is_empty = |at: usize| body.iter().all(|fields| fields[at].is_empty());
+    let is_empty = |index: usize| body.iter().all(|fields| fields[index].is_empty());
     // The header's length may differ from the rows', even after dropping its trailing separators.
-    let other = first
+    let header_above = first
         .checked_sub(1)
-        .map(|before| without_empty_end(&rows[before].1))
+        .map(|previous| trim_empty_fields(&rows[previous].1))
         .filter(|names| names.len() > 1 && names.iter().all(|name| is_text(name)))
-        .and_then(|names| match found.width.checked_sub(names.len()) {
+        .and_then(|names| match split.width.checked_sub(names.len()) {
             Some(0) => Some(names.to_vec()),
             // The data rows have a trailing separator, but the header does not.
-            Some(1) if is_empty(found.width - 1) => Some([names, &[String::new()]].concat()),
+            Some(1) if is_empty(split.width - 1) => Some([names, &[String::new()]].concat()),
             // R omits the name of the first column, which holds the row names.
             Some(1) => Some([&[String::new()], names].concat()),
             _ => None,
         });
-    let dialect = |first_row: usize, names: Option<Vec<String>>, num_before: usize| Dialect {
-        separator: found.separator,
-        width: found.width,
+    let dialect = |first_row: usize, names: Option<Vec<String>>, num_title_rows: usize| Dialect {
+        separator: split.separator,
+        width: split.width,
         last_filled,
         first_line: rows.get(first_row).map_or(u64::MAX, |(line, _)| *line),
         names,
-        has_title: num_before > 0,
+        has_title: num_title_rows > 0,
     };
     if body.len() > 1 && is_header(body[0], &body[1..]) {
         let names = body[0]
             .iter()
-            .map(|name| composed(name).into_owned())
+            .map(|name| normalize_nfc(name).into_owned())
             .collect();
         return Ok(dialect(first + 1, Some(names), first));
     }
-    if let Some(names) = other {
-        let names = names.iter().map(|name| composed(name).into_owned());
+    if let Some(names) = header_above {
+        let names = names.iter().map(|name| normalize_nfc(name).into_owned());
         return Ok(dialect(first, Some(names.collect()), first - 1));
     }
     Ok(dialect(first, None, first))
 }
 
 /// Returns the dialect of a JSON Lines file.
-fn dialect_of_objects(path: &Path, encoding: &'static Encoding) -> Result<Dialect, DataError> {
-    let lines = Lines::new(Decoded::new(unpack::open(path)?.bytes, encoding));
-    let mut records = Records::new(path, lines, Separator::Objects);
+fn json_lines_dialect(path: &Path, encoding: &'static Encoding) -> Result<Dialect, DataError> {
+    let lines = Lines::new(TextDecoder::new(decompress::open(path)?.bytes, encoding));
+    let mut records = Records::new(path, lines, Separator::JsonLines);
     records.read(&mut Record::default())?;
     if records.keys.is_empty() {
         let problem = "no line contains a key and value; expected one object per line, such as \
@@ -179,7 +181,7 @@ fn dialect_of_objects(path: &Path, encoding: &'static Encoding) -> Result<Dialec
         return Err(DataError::unsuitable(path, problem));
     }
     Ok(Dialect {
-        separator: Separator::Objects,
+        separator: Separator::JsonLines,
         width: records.keys.len(),
         last_filled: records.keys.len().saturating_sub(1),
         first_line: 1,
@@ -189,11 +191,11 @@ fn dialect_of_objects(path: &Path, encoding: &'static Encoding) -> Result<Dialec
 }
 
 /// Returns the first lines of a file as UTF-8, and whether they are the entire file.
-fn head_of(path: &Path, encoding: &'static Encoding) -> Result<(Vec<u8>, bool), DataError> {
-    let mut lines = Lines::new(Decoded::new(unpack::open(path)?.bytes, encoding));
+fn read_prefix(path: &Path, encoding: &'static Encoding) -> Result<(Vec<u8>, bool), DataError> {
+    let mut lines = Lines::new(TextDecoder::new(decompress::open(path)?.bytes, encoding));
     let mut text = Vec::new();
     for _ in 0..MAX_LINES {
-        let number = lines.number + 1;
+        let number = lines.line_number + 1;
         match lines.next() {
             Ok(Some(line)) => text.extend_from_slice(line),
             Ok(None) => return Ok((text, true)),
@@ -215,8 +217,11 @@ fn declared_separator(text: &[u8]) -> (Option<Separator>, u64) {
         .trim_ascii_end()
         .strip_prefix(b"sep=")
         .and_then(|rest| rest.first());
-    let separator =
-        declared.and_then(|byte| Separator::ALL.into_iter().find(|one| one.byte() == *byte));
+    let separator = declared.and_then(|byte| {
+        Separator::ALL
+            .into_iter()
+            .find(|candidate| candidate.byte() == *byte)
+    });
     (separator, if separator.is_some() { 2 } else { 1 })
 }
 
@@ -226,7 +231,7 @@ fn split_by(
     separator: Separator,
     is_entire_file: bool,
 ) -> Result<SplitRows, DataError> {
-    let decoded = Decoded::new(Box::new(Cursor::new(text.to_vec())), UTF_8);
+    let decoded = TextDecoder::new(Box::new(Cursor::new(text.to_vec())), UTF_8);
     let mut records = Records::new(path, Lines::new(decoded), separator);
     let mut record = Record::default();
     let mut rows = Vec::new();
@@ -246,8 +251,11 @@ fn split_by(
     }
     let mut widths: Vec<usize> = rows.iter().map(|(_, fields)| fields.len()).collect();
     widths.sort_unstable();
-    let runs = widths.chunk_by(|a, b| a == b);
-    let (count, width) = runs.map(|run| (run.len(), run[0])).max().unwrap_or((0, 0));
+    let groups = widths.chunk_by(|a, b| a == b);
+    let (count, width) = groups
+        .map(|group| (group.len(), group[0]))
+        .max()
+        .unwrap_or((0, 0));
     let fields = rows
         .iter()
         .filter(|(_, fields)| fields.len() == width)
@@ -260,31 +268,31 @@ fn split_by(
         num_numbers += usize::from(is_number);
         num_commas += usize::from(is_number && field.contains(','));
     }
-    let share = |part: usize, whole: usize| part as f64 / whole.max(1) as f64;
-    let fit = share(count, rows.len()) * share(num_clean, num_fields);
+    let fraction = |part: usize, total: usize| part as f64 / total.max(1) as f64;
+    let score = fraction(count, rows.len()) * fraction(num_clean, num_fields);
     Ok(SplitRows {
         separator,
         rows,
         width,
-        fit,
-        numbers: share(num_numbers, num_fields),
-        commas: share(num_commas, num_fields),
+        score,
+        number_fraction: fraction(num_numbers, num_fields),
+        comma_fraction: fraction(num_commas, num_fields),
     })
 }
 
 /// Strips the trailing empty fields of a row.
-fn without_empty_end(fields: &[String]) -> &[String] {
+fn trim_empty_fields(fields: &[String]) -> &[String] {
     let last = fields.iter().rposition(|field| !field.is_empty());
     &fields[..last.map_or(0, |last| last + 1)]
 }
 
 fn is_text(field: &str) -> bool {
-    matches!(cell(field, true), Cell::Text(_))
+    matches!(parse_cell(field, true), Cell::Text(_))
 }
 
 fn is_number(field: &str) -> bool {
-    number(field, true)
-        .or_else(|| number(field, false))
+    parse_number(field, true)
+        .or_else(|| parse_number(field, false))
         .is_some()
 }
 
@@ -294,78 +302,84 @@ fn is_number(field: &str) -> bool {
 /// - It numbers the columns, as tools do when they have no column names.
 /// - It has an evenly spaced series, such as years or wavelengths, next to strings that no other
 ///   row has.
-fn is_header(first: &[String], others: &[&[String]]) -> bool {
+fn is_header(first: &[String], data_rows: &[&[String]]) -> bool {
     let mut num_texts = 0;
     // The counted strings that appear in no other row.
     let mut names: HashSet<&String> = HashSet::new();
     // Whether one of the row's strings recurs in the same column, as a class label usually does.
-    let mut repeats = false;
+    let mut value_recurs = false;
     // The number of columns whose strings repeat in the other rows, except for the first row's.
-    let mut num_new = 0;
+    let mut num_novel_strings = 0;
     // The number of columns in which only the first row has no decimal point.
     let mut num_decimals = 0;
-    let mut counted: Vec<f64> = Vec::new();
-    for (at, field) in first.iter().enumerate() {
-        let below = others.iter().map(|row| &row[at]);
-        let num_numbers = below
+    let mut header_numbers: Vec<f64> = Vec::new();
+    for (index, field) in first.iter().enumerate() {
+        let column_values = data_rows.iter().map(|row| &row[index]);
+        let num_numbers = column_values
             .clone()
             .filter(|field| is_number(field.as_str()))
             .count();
-        let holds_numbers = num_numbers * 2 > others.len();
-        if let (true, Some(value)) = (holds_numbers, number(field, false)) {
-            counted.push(value);
+        let holds_numbers = num_numbers * 2 > data_rows.len();
+        if let (true, Some(value)) = (holds_numbers, parse_number(field, false)) {
+            header_numbers.push(value);
             let has_point = |field: &String| field.contains('.');
-            num_decimals += usize::from(!has_point(field) && below.clone().all(has_point));
+            num_decimals += usize::from(!has_point(field) && column_values.clone().all(has_point));
         } else if holds_numbers && is_text(field) {
             num_texts += 1;
-            if !below.clone().any(|other| other == field) {
+            if !column_values.clone().any(|other| other == field) {
                 names.insert(field);
             }
         } else if !holds_numbers && !field.is_empty() {
-            let different: HashSet<&String> = below.collect();
-            repeats |= different.contains(field);
-            num_new += usize::from(is_text(field) && different.len() * 4 <= others.len());
+            let distinct: HashSet<&String> = column_values.collect();
+            value_recurs |= distinct.contains(field);
+            num_novel_strings +=
+                usize::from(is_text(field) && distinct.len() * 4 <= data_rows.len());
         }
     }
-    let counts_up = counted
+    let is_column_numbering = header_numbers
         .iter()
         .zip(0..)
-        .all(|(value, at)| *value == f64::from(at));
-    let steps = || counted.windows(2).map(|pair| pair[1] - pair[0]);
-    let is_scale = counted.len() >= 3
-        && steps().all(|step| step > 0.0 && (step - (counted[1] - counted[0])).abs() < 1e-6 * step);
-    let all_are_text = others
+        .all(|(value, index)| *value == f64::from(index));
+    let steps = || header_numbers.windows(2).map(|pair| pair[1] - pair[0]);
+    let is_even_series = header_numbers.len() >= 3
+        && steps().all(|step| {
+            step > 0.0 && (step - (header_numbers[1] - header_numbers[0])).abs() < 1e-6 * step
+        });
+    let all_are_text = data_rows
         .iter()
         .all(|row| !row.iter().any(|field| is_number(field)));
     // The last field of a data row is usually a label that other rows share.
-    let ends_alone = first
+    let last_field_is_unique = first
         .last()
-        .is_some_and(|last| !others.iter().any(|row| row.last() == Some(last)));
+        .is_some_and(|last| !data_rows.iter().any(|row| row.last() == Some(last)));
     // Many tools write row names in an unnamed column.
-    let row_names: Vec<&String> = others.iter().map(|row| &row[0]).collect();
-    let numbers = row_names.iter().map(|name| number(name, false));
+    let row_names: Vec<&String> = data_rows.iter().map(|row| &row[0]).collect();
+    let numbers = row_names.iter().map(|name| parse_number(name, false));
     // The numbers need not be consecutive, as some rows may have been removed.
-    let count_up = numbers.is_sorted_by(|a, b| a < b)
+    let are_row_numbers = numbers.is_sorted_by(|a, b| a < b)
         && row_names
             .iter()
             .all(|name| name.bytes().all(|byte| byte.is_ascii_digit()));
-    let differ = || row_names.iter().collect::<HashSet<_>>().len() == row_names.len();
+    let are_distinct = || row_names.iter().collect::<HashSet<_>>().len() == row_names.len();
     let has_row_names = first[0].is_empty()
-        && others.len() > 2
-        && (count_up || row_names.iter().all(|name| is_text(name)) && differ());
+        && data_rows.len() > 2
+        && (are_row_numbers || row_names.iter().all(|name| is_text(name)) && are_distinct());
     // A data row does not match any of these patterns by accident.
     let is_certain = has_row_names
-        || num_decimals > 0 && counted.len() > 1 && others.len() > 9
-        || counted.len() > 3 && ends_alone
-        || counted.len() > 7;
-    match (num_texts, counted.len()) {
+        || num_decimals > 0 && header_numbers.len() > 1 && data_rows.len() > 9
+        || header_numbers.len() > 3 && last_field_is_unique
+        || header_numbers.len() > 7;
+    match (num_texts, header_numbers.len()) {
         // Two different typos in the same row are unlikely.
         (2.., _) if names.len() == num_texts => true,
         (1.., _) if has_row_names => true,
-        _ if repeats => false,
+        _ if value_recurs => false,
         (1.., 0) => true,
-        (1.., 3..) => counts_up || is_scale,
-        (0, 1..) => counts_up && is_certain || (num_new > 0 || has_row_names) && is_scale,
+        (1.., 3..) => is_column_numbering || is_even_series,
+        (0, 1..) => {
+            is_column_numbering && is_certain
+                || (num_novel_strings > 0 || has_row_names) && is_even_series
+        }
         (0, 0) => all_are_text || has_row_names,
         _ => false,
     }

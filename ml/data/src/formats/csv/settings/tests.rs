@@ -1,13 +1,13 @@
 //! Tests for serializing a table's parse settings to `data.reading`.
 
 use super::*;
-use crate::reading::{from_text, to_text};
+use crate::settings::{deserialize, serialize};
 
 #[test]
 fn default_is_empty_and_other_settings_round_trip() {
-    assert_eq!(to_text(&Reading::default()), "");
-    assert_eq!(from_text(""), Ok(Reading::default()));
-    let reading = Reading {
+    assert_eq!(serialize(&ParseSettings::default()), "");
+    assert_eq!(deserialize(""), Ok(ParseSettings::default()));
+    let settings = ParseSettings {
         encoding: Some("utf-16le".to_owned()),
         separator: Separator::Tab,
         decimal_comma: true,
@@ -21,13 +21,13 @@ fn default_is_empty_and_other_settings_round_trip() {
         standardize: true,
         statistics: None,
     };
-    assert_eq!(from_text(&to_text(&reading)), Ok(reading));
+    assert_eq!(deserialize(&serialize(&settings)), Ok(settings));
 }
 
 #[test]
 fn invalid_reading_suggests_a_fix() {
     for text in ["{", "{\"newer\":1}", "{\"separator\":\"/\"}"] {
-        let problem = from_text::<Reading>(text).expect_err("invalid settings");
+        let problem = deserialize::<ParseSettings>(text).expect_err("invalid settings");
         assert!(
             problem.starts_with("data.reading is invalid")
                 && problem.ends_with("remove it to detect the settings again"),

@@ -1,6 +1,6 @@
 //! Determinism tests. Every operation that the networks use must give bitwise-identical results and
-//! gradients with 1, 2 and 4 threads, at several parameter offsets in the arena, and after
-//! unrelated work. Full shard gradients and the canary are checked too.
+//! gradients with 1, 2 and 4 threads, at several parameter offsets in the arena (the flat parameter
+//! buffer), and after unrelated work. Full shard gradients and the canary are checked too.
 //!
 //! The thread count is fixed per process, so the test runs its own binary with different thread
 //! counts and compares the output of the child processes.
@@ -16,7 +16,7 @@ use muster_trainer::{Arena, Batch, Learner};
 
 /// Environment variable that makes a child process print its hashes. Its value selects whether the
 /// child does unrelated work first.
-const CHILD: &str = "MUSTER_TEST_BITS_CHILD";
+const CHILD_ENV_VAR: &str = "MUSTER_TEST_BITS_CHILD";
 
 /// Arena offsets, in elements, at which an operation's parameters are placed.
 const OFFSETS: [usize; 4] = [0, 1, 7, 1023];
@@ -27,12 +27,12 @@ type Operation = fn(Var<4>, &[Var<1>]) -> Var<2>;
 /// Returns the name, sample shape, parameter lengths and function of each operation. Each appears
 /// at the size of the digits example, and at a size large enough to use several threads.
 fn operations() -> Vec<(&'static str, [usize; 4], Vec<usize>, Operation)> {
-    fn flat(x: Var<4>) -> Var<2> {
+    fn flatten(x: Var<4>) -> Var<2> {
         let [samples, channels, height, width] = x.dims();
         x.reshape([samples, channels * height * width])
     }
-    fn linear_to(x: Var<4>, p: &[Var<1>]) -> Var<2> {
-        let x = flat(x);
+    fn linear(x: Var<4>, p: &[Var<1>]) -> Var<2> {
+        let x = flatten(x);
         let shape = [x.dims()[1], p[1].dims()[0]];
         x.linear(p[0].clone().reshape(shape), Some(p[1].clone()))
     }
@@ -43,9 +43,9 @@ fn operations() -> Vec<(&'static str, [usize; 4], Vec<usize>, Operation)> {
             stride: 1,
             padding: 1,
         };
-        flat(x.conv2d(kernels, Some(p[1].clone()), geometry))
+        flatten(x.conv2d(kernels, Some(p[1].clone()), geometry))
     }
-    fn strided(x: Var<4>, p: &[Var<1>]) -> Var<2> {
+    fn strided_conv(x: Var<4>, p: &[Var<1>]) -> Var<2> {
         let inputs = x.dims()[1];
         let outputs = p[0].dims()[0] / (9 * inputs);
         let kernels = p[0].clone().reshape([outputs, inputs, 3, 3]);
@@ -53,41 +53,41 @@ fn operations() -> Vec<(&'static str, [usize; 4], Vec<usize>, Operation)> {
             stride: 2,
             padding: 1,
         };
-        flat(x.conv2d(kernels, None, geometry))
+        flatten(x.conv2d(kernels, None, geometry))
     }
     fn batch_norm(x: Var<4>, p: &[Var<1>]) -> Var<2> {
-        flat(x.batch_norm([p[0].clone(), p[1].clone()]).0)
+        flatten(x.batch_norm([p[0].clone(), p[1].clone()]).0)
     }
-    fn means(x: Var<4>, _: &[Var<1>]) -> Var<2> {
+    fn global_mean(x: Var<4>, _: &[Var<1>]) -> Var<2> {
         x.means()
     }
     fn pool(x: Var<4>, _: &[Var<1>]) -> Var<2> {
-        flat(x.max_pool())
+        flatten(x.max_pool())
     }
     fn relu(x: Var<4>, _: &[Var<1>]) -> Var<2> {
-        flat(x).relu()
+        flatten(x).relu()
     }
     fn log_softmax(x: Var<4>, _: &[Var<1>]) -> Var<2> {
-        flat(x).log_softmax()
+        flatten(x).log_softmax()
     }
     fn mask(x: Var<4>, p: &[Var<1>]) -> Var<2> {
-        let x = flat(x);
+        let x = flatten(x);
         let shape = x.dims();
         x * p[0].clone().reshape(shape)
     }
     fn gates(x: Var<4>, _: &[Var<1>]) -> Var<2> {
-        let x = flat(x);
+        let x = flatten(x);
         let half = x.dims()[1] / 2;
         let gate = x.clone().slice_dim(1, 0..half).sigmoid();
         gate.clone() + gate * x.slice_dim(1, half..2 * half).tanh()
     }
     vec![
-        ("linear, digits", [8, 1, 8, 8], vec![64 * 16, 16], linear_to),
+        ("linear, digits", [8, 1, 8, 8], vec![64 * 16, 16], linear),
         (
             "linear, large",
             [64, 1, 28, 28],
             vec![784 * 512, 512],
-            linear_to,
+            linear,
         ),
         ("conv2d, digits", [8, 1, 8, 8], vec![16 * 9, 16], conv),
         (
@@ -102,12 +102,12 @@ fn operations() -> Vec<(&'static str, [usize; 4], Vec<usize>, Operation)> {
             vec![32 * 16 * 9, 32],
             conv,
         ),
-        ("strided, digits", [8, 3, 8, 8], vec![8 * 27], strided),
+        ("strided, digits", [8, 3, 8, 8], vec![8 * 27], strided_conv),
         (
             "strided, large",
             [16, 16, 32, 32],
             vec![32 * 16 * 9],
-            strided,
+            strided_conv,
         ),
         ("batch norm, digits", [8, 3, 8, 8], vec![3, 3], batch_norm),
         (
@@ -116,8 +116,8 @@ fn operations() -> Vec<(&'static str, [usize; 4], Vec<usize>, Operation)> {
             vec![32, 32],
             batch_norm,
         ),
-        ("means, digits", [8, 16, 4, 4], vec![], means),
-        ("means, large", [32, 64, 28, 28], vec![], means),
+        ("means, digits", [8, 16, 4, 4], vec![], global_mean),
+        ("means, large", [32, 64, 28, 28], vec![], global_mean),
         ("max_pool2d, digits", [8, 16, 8, 8], vec![], pool),
         ("max_pool2d, large", [32, 32, 28, 28], vec![], pool),
         ("relu, digits", [8, 16, 8, 8], vec![], relu),
@@ -131,7 +131,7 @@ fn operations() -> Vec<(&'static str, [usize; 4], Vec<usize>, Operation)> {
     ]
 }
 
-fn numbers(name: &str, len: usize) -> Vec<f32> {
+fn random_values(name: &str, len: usize) -> Vec<f32> {
     let mut values = vec![0.0; len];
     ParamRng::new(5, name).normal(&mut values);
     values
@@ -144,29 +144,29 @@ fn operation_hash(
 ) -> String {
     let mut arena = vec![0.25; offset];
     for (i, &len) in lengths.iter().enumerate() {
-        arena.extend(numbers(&format!("{name} {i}"), len));
+        arena.extend(random_values(&format!("{name} {i}"), len));
     }
     arena.extend([0.5; 3]);
     let arena_len = arena.len();
-    let flat = Tensor::new(arena, [arena_len], &Device::Host);
+    let arena_tensor = Tensor::new(arena, [arena_len], &Device::Host);
     let tape = Tape::default();
     let mut start = offset;
     let parameters: Vec<Var<1>> = lengths
         .iter()
         .map(|&len| {
-            let view = flat.clone().slice_dim(0, start..start + len);
+            let view = arena_tensor.clone().slice_dim(0, start..start + len);
             start += len;
             tape.parameter(view)
         })
         .collect();
-    let samples = numbers(name, shape.iter().product());
+    let samples = random_values(name, shape.iter().product());
     let samples = tape.parameter(Tensor::new(samples, *shape, &Device::Host));
 
     let result = operation(samples.clone(), &parameters);
     let mut bits = result.value().into_vec().expect("readable");
-    let weights = numbers("weights", bits.len());
-    let weights = Tensor::new(weights, result.dims(), &Device::Host);
-    let mut gradients = result.backward(weights);
+    let grad_output = random_values("weights", bits.len());
+    let grad_output = Tensor::new(grad_output, result.dims(), &Device::Host);
+    let mut gradients = result.backward(grad_output);
     let gradient = gradients
         .take(&samples)
         .expect("the samples have a gradient");
@@ -183,7 +183,7 @@ fn operation_hash(
 /// Hashes a shard's gradient and loss.
 fn contribution_hash(
     learner: &mut dyn Learner,
-    samples: Samples,
+    samples: BatchGenerator,
     arena: &Arena,
     shard: u64,
 ) -> String {
@@ -198,31 +198,31 @@ fn contribution_hash(
 }
 
 /// Generates a batch from a seed name and a sample count.
-type Samples = fn(&str, usize) -> Batch;
+type BatchGenerator = fn(&str, usize) -> Batch;
 
-fn digits(name: &str, samples: usize) -> Batch {
+fn digit_batch(name: &str, samples: usize) -> Batch {
     batch(name, samples, &[1, 8, 8], 10)
 }
 
-fn texts(name: &str, samples: usize) -> Batch {
+fn token_batch(name: &str, samples: usize) -> Batch {
     windows(name, samples, 64, 256)
 }
 
-fn learners() -> Vec<(&'static str, Box<dyn Learner>, Samples)> {
+fn learners() -> Vec<(&'static str, Box<dyn Learner>, BatchGenerator)> {
     let gpt = gpt([2, 4, 64, 64], 0.25);
     vec![
         (
             "cnn",
             learner(&cnn(&[16, 32], 64, 0.25), &[1, 8, 8], 10),
-            digits,
+            digit_batch,
         ),
         (
             "mlp",
             learner(&mlp(&[64, 32], 0.25), &[1, 8, 8], 10),
-            digits,
+            digit_batch,
         ),
-        ("resnet", learner(&resnet(8), &[1, 8, 8], 10), digits),
-        ("gpt", learner(&gpt, &[64], 256), texts),
+        ("resnet", learner(&resnet(8), &[1, 8, 8], 10), digit_batch),
+        ("gpt", learner(&gpt, &[64], 256), token_batch),
     ]
 }
 
@@ -251,12 +251,12 @@ fn report() -> String {
 }
 
 /// Runs unrelated work, whose side effects on threads and allocations must not change any result.
-fn other_work() {
-    let noise = Tensor::new(numbers("noise", 300 * 300), [300, 300], &Device::Host);
+fn run_unrelated_work() {
+    let noise = Tensor::new(random_values("noise", 300 * 300), [300, 300], &Device::Host);
     let _ = noise.clone().matmul(noise).into_vec();
     let mut other = learner(&cnn(&[5], 9, 0.5), &[1, 8, 8], 10);
     let arena = Arena::Host(other.init(3));
-    contribution_hash(&mut *other, digits, &arena, 77);
+    contribution_hash(&mut *other, digit_batch, &arena, 77);
 }
 
 fn child_report(threads: usize, other_work_first: bool) -> String {
@@ -270,7 +270,7 @@ fn child_report(threads: usize, other_work_first: bool) -> String {
         ])
         .env("RAYON_NUM_THREADS", threads.to_string())
         .env(
-            CHILD,
+            CHILD_ENV_VAR,
             if other_work_first {
                 "after other work"
             } else {
@@ -295,11 +295,11 @@ fn child_report(threads: usize, other_work_first: bool) -> String {
 /// The entry point of the child processes. Does nothing in a normal test run.
 #[test]
 fn child_prints_its_hashes() {
-    let Ok(mode) = std::env::var(CHILD) else {
+    let Ok(mode) = std::env::var(CHILD_ENV_VAR) else {
         return;
     };
     if mode == "after other work" {
-        other_work();
+        run_unrelated_work();
     }
     println!("\nBEGIN\n{}\nEND", report());
 }
@@ -309,14 +309,14 @@ fn results_do_not_depend_on_threads_or_earlier_work() {
     let reference = child_report(1, false);
     assert!(reference.lines().count() > 60, "{reference}");
     for (threads, other_work_first) in [(2, false), (4, false), (4, true)] {
-        let found = child_report(threads, other_work_first);
-        for (expected, found) in reference.lines().zip(found.lines()) {
+        let actual = child_report(threads, other_work_first);
+        for (expected, actual) in reference.lines().zip(actual.lines()) {
             assert_eq!(
-                expected, found,
+                expected, actual,
                 "{threads} threads, other work first: {other_work_first}"
             );
         }
-        assert_eq!(reference.lines().count(), found.lines().count());
+        assert_eq!(reference.lines().count(), actual.lines().count());
     }
 }
 
@@ -358,7 +358,7 @@ fn gradient_is_unchanged_after_other_shards_and_evaluations() {
         learner
             .evaluate(&other, &samples("evaluation", 33))
             .expect("a valid batch");
-        other_work();
+        run_unrelated_work();
         assert_eq!(
             first,
             contribution_hash(&mut *learner, samples, &arena, 0),

@@ -47,7 +47,7 @@ impl TokenType {
 /// settings as a string (`data.reading`), which is part of its identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Reading {
+pub(super) struct ParseSettings {
     /// The type of the ids; a header takes precedence.
     #[serde(skip_serializing_if = "is_u16")]
     pub(super) token_type: TokenType,
@@ -63,9 +63,9 @@ fn is_u16(token_type: &TokenType) -> bool {
 
 /// Decodes one id. The length of `bytes` must equal the type's width.
 pub(super) fn read_id(token_type: TokenType, bytes: &[u8]) -> i64 {
-    let mut whole = [0; 8];
-    whole[..bytes.len()].copy_from_slice(bytes);
-    let value = i64::from_le_bytes(whole);
+    let mut padded = [0; 8];
+    padded[..bytes.len()].copy_from_slice(bytes);
+    let value = i64::from_le_bytes(padded);
     if token_type == TokenType::I32 {
         i64::from(value as i32)
     } else {

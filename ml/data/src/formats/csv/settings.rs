@@ -8,16 +8,16 @@ use super::options::Fill;
 
 /// The maximum length of `data.reading` in bytes. A job's text is limited to 1 MiB, and escaping a
 /// quote there takes two bytes.
-pub(super) const MAX_READING: usize = 1 << 19;
+pub(super) const MAX_SETTINGS_BYTES: usize = 1 << 19;
 
 /// The settings for converting a table to samples: the inspection results and the job's hints. The
 /// job stores the non-default fields as a string (`data.reading`), which is part of its identity.
 ///
-/// [`Reading::default`] is comma-separated UTF-8 without a header: numeric features followed by a
-/// 0-based class index.
+/// [`ParseSettings::default`] is comma-separated UTF-8 without a header: numeric features followed
+/// by a 0-based class index.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Reading {
+pub(super) struct ParseSettings {
     /// The name of the encoding, unless it is UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) encoding: Option<String>,
@@ -90,10 +90,10 @@ pub(super) enum Separator {
     Bar,
     /// Any run of spaces and tabs.
     #[serde(rename = " ")]
-    Blanks,
+    Whitespace,
     /// No separator: each line is a JSON object, whose keys name the columns.
     #[serde(rename = "{")]
-    Objects,
+    JsonLines,
 }
 
 impl Separator {
@@ -103,7 +103,7 @@ impl Separator {
         Self::Semicolon,
         Self::Tab,
         Self::Bar,
-        Self::Blanks,
+        Self::Whitespace,
     ];
 
     fn is_comma(&self) -> bool {
@@ -117,7 +117,7 @@ impl Separator {
             Self::Semicolon => b';',
             Self::Tab => b'\t',
             Self::Bar => b'|',
-            Self::Blanks | Self::Objects => b' ',
+            Self::Whitespace | Self::JsonLines => b' ',
         }
     }
 
@@ -128,8 +128,8 @@ impl Separator {
             Self::Semicolon => "semicolons",
             Self::Tab => "tabs",
             Self::Bar => "pipes",
-            Self::Blanks => "spaces",
-            Self::Objects => "keys",
+            Self::Whitespace => "spaces",
+            Self::JsonLines => "keys",
         }
     }
 }

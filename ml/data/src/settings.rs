@@ -5,7 +5,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Serializes parse settings.
-pub(crate) fn to_text<T: Serialize + Default + PartialEq>(reading: &T) -> String {
+pub(crate) fn serialize<T: Serialize + Default + PartialEq>(reading: &T) -> String {
     if *reading == T::default() {
         return String::new();
     }
@@ -16,7 +16,7 @@ pub(crate) fn to_text<T: Serialize + Default + PartialEq>(reading: &T) -> String
 ///
 /// # Errors
 /// Returns a message for the user if the string is invalid.
-pub(crate) fn from_text<T: DeserializeOwned + Default>(text: &str) -> Result<T, String> {
+pub(crate) fn deserialize<T: DeserializeOwned + Default>(text: &str) -> Result<T, String> {
     if text.is_empty() {
         return Ok(T::default());
     }

@@ -5,50 +5,52 @@ use std::path::Path;
 
 use super::dialect::Dialect;
 use crate::error::{DataError, quoted};
-use crate::formats::csv::cell::{Cell, cell, class_name, may_be_text, may_be_thousands, number};
-use crate::formats::csv::reading::{Reading, Separator};
+use crate::formats::csv::cell::{
+    Cell, class_name, may_be_text, may_be_thousands, parse_cell, parse_number,
+};
 use crate::formats::csv::records::Record;
+use crate::formats::csv::settings::{ParseSettings, Separator};
 use crate::formats::csv::write;
 
 /// A column with more distinct strings is not a feature: it holds names, tickets or addresses.
-pub(super) const MAX_TEXTS: usize = 1000;
+pub(super) const MAX_DISTINCT_STRINGS: usize = 1000;
 /// A column that mixes strings and numbers is categorical if it has at most this many distinct
 /// values.
-const MAX_CATEGORIES: usize = 20;
+const MAX_MIXED_CATEGORIES: usize = 20;
 /// The maximum number of classes.
 pub(super) const MAX_CLASSES: usize = 1 << 16;
 
 /// The line number and field text of the first occurrence of something in a column.
 pub(super) type Occurrence = Option<(u64, String)>;
 
-/// The profile of a column. `numbers`, `texts` and `missing` count rows.
+/// The profile of a column. The `num_*` fields count rows.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Profile {
-    pub(super) numbers: u64,
-    pub(super) texts: u64,
-    pub(super) missing: u64,
+    pub(super) num_numbers: u64,
+    pub(super) num_texts: u64,
+    pub(super) num_missing: u64,
     pub(super) first_text: Occurrence,
     pub(super) first_missing: Occurrence,
-    pub(super) lowest: f64,
-    pub(super) highest: f64,
+    pub(super) min: f64,
+    pub(super) max: f64,
     /// Whether all numbers are integers.
     pub(super) is_integer: bool,
     /// The distinct values: strings for every column, numbers only for label candidates. Stops
     /// growing once there are too many for a feature or a label.
-    pub(super) values: HashMap<String, Value>,
+    pub(super) values: HashMap<String, ValueStats>,
     decimals: DecimalSigns,
     /// A hash of all values in row order.
     pub(super) hash: u64,
     /// A hash of how the values partition the rows. It is equal for columns that form the same
     /// groups under different names. Only meaningful if the distinct values are tracked.
-    pub(super) groups: u64,
+    pub(super) partition_hash: u64,
     /// Whether the values are 0, 1, 2, ... or 1, 2, 3, ...
-    pub(super) counts_rows: bool,
+    pub(super) is_row_counter: bool,
 }
 
 /// One distinct value of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Value {
+pub(super) struct ValueStats {
     /// The value's index in order of first appearance.
     pub(super) order: usize,
     /// The number of rows that have the value.
@@ -65,24 +67,24 @@ pub(super) struct Table {
 }
 
 /// Profiles all rows. Tracks distinct numbers only in columns for which `may_be_label` is true.
-pub(super) fn read(
+pub(super) fn profile(
     path: &Path,
     dialect: &Dialect,
-    reading: &Reading,
+    settings: &ParseSettings,
     may_be_label: impl Fn(usize) -> bool,
     width_problem: impl Fn(usize) -> String,
 ) -> Result<Table, DataError> {
-    let mut records = write::records(path, reading)?;
+    let mut records = write::open_records(path, settings)?;
     let mut record = Record::default();
-    let kept: Vec<bool> = (0..dialect.width).map(may_be_label).collect();
-    let new = Profile {
-        lowest: f64::INFINITY,
-        highest: f64::NEG_INFINITY,
+    let tracked: Vec<bool> = (0..dialect.width).map(may_be_label).collect();
+    let empty_profile = Profile {
+        min: f64::INFINITY,
+        max: f64::NEG_INFINITY,
         is_integer: true,
-        counts_rows: true,
+        is_row_counter: true,
         ..Profile::default()
     };
-    let mut columns = vec![new; dialect.width];
+    let mut columns = vec![empty_profile; dialect.width];
     let mut rows = 0;
     while records.read(&mut record)? {
         if record.len() != dialect.width {
@@ -92,26 +94,26 @@ pub(super) fn read(
                 width_problem(record.len()),
             ));
         }
-        let holds_rows = |text: &str| holds_rows(text, reading.separator, dialect.width);
-        if record.has_lines() && record.fields().any(holds_rows) {
+        let contains_rows = |text: &str| contains_rows(text, settings.separator, dialect.width);
+        if record.is_multiline() && record.fields().any(contains_rows) {
             let problem = "a quote opened here encloses the following rows; close it, or write \"\" for a \
                  quote inside a quoted field";
             return Err(DataError::row(path, record.line, problem));
         }
-        for ((column, text), is_kept) in columns.iter_mut().zip(record.fields()).zip(&kept) {
-            let mut found = cell(text, false);
-            if let Cell::Text(text) = found
-                && let Some(value) = number(text, true)
+        for ((column, text), is_tracked) in columns.iter_mut().zip(record.fields()).zip(&tracked) {
+            let mut parsed = parse_cell(text, false);
+            if let Cell::Text(text) = parsed
+                && let Some(value) = parse_number(text, true)
             {
-                column.decimals.comma(record.line, text);
-                found = Cell::Number(value);
-            } else if matches!(found, Cell::Number(_))
+                column.decimals.record_comma(record.line, text);
+                parsed = Cell::Number(value);
+            } else if matches!(parsed, Cell::Number(_))
                 && column.decimals.point.is_none()
                 && text.contains('.')
             {
                 column.decimals.point = Some((record.line, text.to_owned()));
             }
-            column.add(rows, (record.line, text), found, *is_kept);
+            column.add(rows, (record.line, text), parsed, *is_tracked);
         }
         rows += 1;
     }
@@ -122,7 +124,7 @@ pub(super) fn read(
 }
 
 /// Whether a quoted field contains entire rows, because an unclosed quote ran on to a later one.
-fn holds_rows(text: &str, separator: Separator, width: usize) -> bool {
+fn contains_rows(text: &str, separator: Separator, width: usize) -> bool {
     if !text.contains('\n') || width < 3 {
         return false;
     }
@@ -132,7 +134,7 @@ fn holds_rows(text: &str, separator: Separator, width: usize) -> bool {
     let parts = text.split([separator, '\n']);
     num_separators == num_lines * (width - 1)
         && parts
-            .filter(|part| number(part.trim(), false).is_some())
+            .filter(|part| parse_number(part.trim(), false).is_some())
             .count()
             >= num_lines
 }
@@ -143,9 +145,11 @@ impl Table {
     pub(super) fn mixed_columns(&self) -> Vec<usize> {
         let columns = self.columns.iter().enumerate();
         let mixed = columns.filter(|(_, column)| {
-            column.numbers > 0 && column.texts > 1 && column.values.len() <= MAX_CATEGORIES
+            column.num_numbers > 0
+                && column.num_texts > 1
+                && column.values.len() <= MAX_MIXED_CATEGORIES
         });
-        mixed.map(|(at, _)| at).collect()
+        mixed.map(|(index, _)| index).collect()
     }
 
     /// Whether the numbers in these columns use a decimal comma.
@@ -154,9 +158,10 @@ impl Table {
         path: &Path,
         columns: impl Iterator<Item = usize>,
     ) -> Result<bool, DataError> {
-        let all = columns.map(|at| self.columns[at].decimals.clone());
-        all.fold(DecimalSigns::default(), DecimalSigns::merged)
-            .decide_comma(path)
+        let signs = columns.map(|index| self.columns[index].decimals.clone());
+        signs
+            .fold(DecimalSigns::default(), DecimalSigns::merge)
+            .uses_comma(path)
     }
 }
 
@@ -166,26 +171,26 @@ struct DecimalSigns {
     point: Occurrence,
     comma: Occurrence,
     /// Whether some number has a comma that cannot be a thousands separator.
-    is_certain: bool,
+    has_unambiguous_comma: bool,
 }
 
 impl DecimalSigns {
-    fn comma(&mut self, line: u64, text: &str) {
-        self.is_certain = self.is_certain || !may_be_thousands(text);
+    fn record_comma(&mut self, line: u64, text: &str) {
+        self.has_unambiguous_comma = self.has_unambiguous_comma || !may_be_thousands(text);
         if self.comma.is_none() {
             self.comma = Some((line, text.to_owned()));
         }
     }
 
-    fn merged(self, other: Self) -> Self {
-        let first = |a: Occurrence, b: Occurrence| match (a, b) {
+    fn merge(self, other: Self) -> Self {
+        let earliest = |a: Occurrence, b: Occurrence| match (a, b) {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
         };
         Self {
-            point: first(self.point, other.point),
-            comma: first(self.comma, other.comma),
-            is_certain: self.is_certain || other.is_certain,
+            point: earliest(self.point, other.point),
+            comma: earliest(self.comma, other.comma),
+            has_unambiguous_comma: self.has_unambiguous_comma || other.has_unambiguous_comma,
         }
     }
 
@@ -193,20 +198,20 @@ impl DecimalSigns {
     ///
     /// # Errors
     /// Returns an error if both separators occur, or if every comma could be a thousands separator.
-    fn decide_comma(self, path: &Path) -> Result<bool, DataError> {
+    fn uses_comma(self, path: &Path) -> Result<bool, DataError> {
         let Some((line, comma)) = self.comma else {
             return Ok(false);
         };
         let comma = quoted(&comma);
-        if let Some((other, point)) = self.point {
+        if let Some((point_line, point)) = self.point {
             let point = quoted(&point);
             let problem = format!(
-                "{comma} uses a decimal comma, but {point} on line {other} uses a decimal \
+                "{comma} uses a decimal comma, but {point} on line {point_line} uses a decimal \
                  point; use one notation for all numbers"
             );
             return Err(DataError::row(path, line, problem));
         }
-        if !self.is_certain {
+        if !self.has_unambiguous_comma {
             let problem = format!(
                 "the comma in {comma} could be a thousands separator or a decimal comma; \
                  write numbers with a decimal point and without thousands separators"
@@ -221,98 +226,98 @@ impl Profile {
     fn add(
         &mut self,
         row: u64,
-        (line, written): (u64, &str),
-        found: Cell<'_>,
-        keeps_numbers: bool,
+        (line, raw_text): (u64, &str),
+        parsed: Cell<'_>,
+        tracks_numbers: bool,
     ) {
-        match found {
+        match parsed {
             Cell::Number(value) => {
-                self.numbers += 1;
-                self.lowest = self.lowest.min(value);
-                self.highest = self.highest.max(value);
+                self.num_numbers += 1;
+                self.min = self.min.min(value);
+                self.max = self.max.max(value);
                 self.is_integer &= value.fract() == 0.0;
-                let counted = row as f64;
-                self.counts_rows &=
-                    value == self.lowest + counted && (0.0..=1.0).contains(&self.lowest);
+                let row_index = row as f64;
+                self.is_row_counter &=
+                    value == self.min + row_index && (0.0..=1.0).contains(&self.min);
                 self.hash_word(value.to_bits());
             }
             Cell::Text(text) => {
-                self.texts += 1;
-                self.counts_rows = false;
+                self.num_texts += 1;
+                self.is_row_counter = false;
                 if self.first_text.is_none() {
                     self.first_text = Some((line, text.to_owned()));
                 }
                 self.hash_text(text);
             }
             // `resolve_ambiguous` classifies these after all rows have been read.
-            Cell::Missing if may_be_text(written) => {
-                self.counts_rows = false;
-                self.hash_text(written);
+            Cell::Missing if may_be_text(raw_text) => {
+                self.is_row_counter = false;
+                self.hash_text(raw_text);
             }
             Cell::Missing => {
-                self.missing += 1;
-                self.counts_rows = false;
+                self.num_missing += 1;
+                self.is_row_counter = false;
                 if self.first_missing.is_none() {
-                    self.first_missing = Some((line, written.to_owned()));
+                    self.first_missing = Some((line, raw_text.to_owned()));
                 }
                 self.hash_word(u64::MAX);
             }
         }
-        let found = match found {
-            Cell::Missing if may_be_text(written) => Cell::Text(written),
-            found => found,
+        let parsed = match parsed {
+            Cell::Missing if may_be_text(raw_text) => Cell::Text(raw_text),
+            parsed => parsed,
         };
-        let is_text = matches!(found, Cell::Text(_));
-        if !(is_text || keeps_numbers) {
+        let is_text = matches!(parsed, Cell::Text(_));
+        if !(is_text || tracks_numbers) {
             return;
         }
-        let Some(name) = class_name(found) else {
+        let Some(name) = class_name(parsed) else {
             return;
         };
-        let most = if keeps_numbers {
+        let max_values = if tracks_numbers {
             MAX_CLASSES
         } else {
-            MAX_TEXTS
+            MAX_DISTINCT_STRINGS
         };
         let mut order = self.values.len();
         if let Some(value) = self.values.get_mut(&*name) {
             value.rows += 1;
             order = value.order;
-        } else if order <= most || may_be_text(written) {
-            let value = Value {
+        } else if order <= max_values || may_be_text(raw_text) {
+            let value = ValueStats {
                 order,
                 rows: 1,
                 line,
             };
             self.values.insert(name.into_owned(), value);
         }
-        self.groups = fold_hash(self.groups, order as u64);
+        self.partition_hash = fold_hash(self.partition_hash, order as u64);
     }
 
     /// Classifies ambiguous placeholders as strings or missing values. `None` is a string if the
     /// column has other strings and no numbers, and `-` is a string if the column has `+`.
     fn resolve_ambiguous(&mut self) {
         let has_plus = self.values.contains_key("+");
-        let has_texts = self.texts > 0 && self.numbers == 0;
+        let has_texts = self.num_texts > 0 && self.num_numbers == 0;
         let is_text = |word: &str| if word == "-" { has_plus } else { has_texts };
-        let mut texts = 0;
+        let mut num_placeholder_strings = 0;
         let mut missing = Vec::new();
         self.values.retain(|word, value| {
-            let stays = !may_be_text(word) || is_text(word);
-            if !stays {
+            let is_retained = !may_be_text(word) || is_text(word);
+            if !is_retained {
                 missing.push((value.line, word.clone(), value.rows));
             } else if may_be_text(word) {
-                texts += value.rows;
+                num_placeholder_strings += value.rows;
             }
-            stays
+            is_retained
         });
-        self.texts += texts;
+        self.num_texts += num_placeholder_strings;
         missing.sort_unstable();
         for (line, word, rows) in missing {
-            self.missing += rows;
-            let position = self.first_missing.get_or_insert((line, word.clone()));
-            if line < position.0 {
-                *position = (line, word);
+            self.num_missing += rows;
+            let earliest = self.first_missing.get_or_insert((line, word.clone()));
+            if line < earliest.0 {
+                *earliest = (line, word);
             }
         }
     }
@@ -331,28 +336,28 @@ impl Profile {
 
     /// Whether no row has a value.
     pub(super) fn is_empty(&self) -> bool {
-        self.numbers + self.texts == 0
+        self.num_numbers + self.num_texts == 0
     }
 
     /// Whether all non-missing values are the same string.
     pub(super) fn is_constant_text(&self) -> bool {
-        self.texts > 0 && self.numbers == 0 && self.values.len() == 1
+        self.num_texts > 0 && self.num_numbers == 0 && self.values.len() == 1
     }
 
     /// Whether the column is categorical with some numeric category names, such as `4`, `front` and
     /// `rear`. A value that occurs only once is treated as a typo.
     pub(super) fn is_category(&self) -> bool {
         let mut rows = self.values.values().map(|value| value.rows);
-        self.texts > 0
-            && self.numbers > 0
-            && self.values.len() <= MAX_CATEGORIES
-            && rows.clone().sum::<u64>() == self.numbers + self.texts
+        self.num_texts > 0
+            && self.num_numbers > 0
+            && self.values.len() <= MAX_MIXED_CATEGORIES
+            && rows.clone().sum::<u64>() == self.num_numbers + self.num_texts
             && rows.all(|rows| rows > 1)
     }
 
     /// Returns the distinct values in order of first appearance.
-    pub(super) fn in_order(&self) -> Vec<(&str, Value)> {
-        let mut values: Vec<(&str, Value)> = self
+    pub(super) fn values_in_order(&self) -> Vec<(&str, ValueStats)> {
+        let mut values: Vec<(&str, ValueStats)> = self
             .values
             .iter()
             .map(|(name, value)| (name.as_str(), *value))

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::cell::{folded, number};
+use super::cell::{fold_case, parse_number};
 use super::options::Fill;
-use super::reading::{MAX_READING, Reading};
+use super::settings::{MAX_SETTINGS_BYTES, ParseSettings};
 use crate::error::{DataError, quoted, quoted_list};
 use crate::findings::{Found, Role};
 
@@ -42,7 +42,8 @@ pub struct Field {
     /// The name in the header. Empty if there is no header.
     pub name: String,
     /// The 0-based column index.
-    pub place: usize,
+    #[serde(rename = "place")]
+    pub index: usize,
     /// The categories, each of which is a one-hot feature. Empty for a numeric column.
     pub texts: Vec<String>,
 }
@@ -50,7 +51,7 @@ pub struct Field {
 impl Field {
     pub(super) fn display_name(&self) -> String {
         match self.name.as_str() {
-            "" => format!("column {}", self.place.saturating_add(1)),
+            "" => format!("column {}", self.index.saturating_add(1)),
             name => quoted(name),
         }
     }
@@ -71,11 +72,11 @@ impl Preparation {
     pub fn is_valid(&self) -> bool {
         [0, self.num_features()].contains(&self.means.len())
             && [0, self.means.len()].contains(&self.deviations.len())
-            && self.label.place < self.width
+            && self.label.index < self.width
             && self
                 .columns
                 .iter()
-                .all(|column| column.place < self.width && column.place != self.label.place)
+                .all(|column| column.index < self.width && column.index != self.label.index)
     }
 
     /// Whether every column has a unique name.
@@ -98,65 +99,73 @@ impl Preparation {
         found: &mut Found,
     ) -> Result<(), DataError> {
         let to_error = |problem| DataError::unsuitable(path, problem);
-        let mut reading: Reading = crate::reading::from_text(&found.reading).map_err(to_error)?;
+        let mut settings: ParseSettings =
+            crate::settings::deserialize(&found.reading).map_err(to_error)?;
         let columns = found.columns.iter().enumerate();
-        let used: Vec<_> = columns
-            .filter(|(_, one)| matches!(one.role, Role::Number | Role::Text))
+        let features: Vec<_> = columns
+            .filter(|(_, column)| matches!(column.role, Role::Number | Role::Text))
             .collect();
-        if used.len() != self.columns.len() {
+        if features.len() != self.columns.len() {
             // Images may have a different size. The model decides whether it accepts them.
             return Ok(());
         }
-        let names: HashSet<String> = self.columns.iter().map(|own| folded(&own.name)).collect();
-        for ((position, column), own) in used.into_iter().zip(&self.columns) {
-            let (name, shown) = (folded(&column.name), quoted(&column.name));
+        let names: HashSet<String> = self
+            .columns
+            .iter()
+            .map(|saved| fold_case(&saved.name))
+            .collect();
+        for ((position, column), saved) in features.into_iter().zip(&self.columns) {
+            let (name, quoted_name) = (fold_case(&column.name), quoted(&column.name));
             let is_named = column.name != (position + 1).to_string();
-            if is_named && !own.name.is_empty() && name != folded(&own.name) {
-                let other = format!(
-                    "{shown} is in the position where the model in model.from has {}",
-                    own.display_name()
+            if is_named && !saved.name.is_empty() && name != fold_case(&saved.name) {
+                let mismatch = format!(
+                    "{quoted_name} is in the position where the model in model.from has {}",
+                    saved.display_name()
                 );
                 if names.contains(&name) {
                     return Err(to_error(format!(
-                        "{other}; reorder the columns to match the model"
+                        "{mismatch}; reorder the columns to match the model"
                     )));
                 }
                 found.warnings.push(format!(
-                    "{other}, so the columns are treated as new features and preprocessed \
+                    "{mismatch}, so the columns are treated as new features and preprocessed \
                      from scratch"
                 ));
                 return Ok(());
             }
             if column.role == Role::Number
-                && !own.texts.is_empty()
-                && !own.texts.iter().any(|text| number(text, false).is_some())
+                && !saved.texts.is_empty()
+                && !saved
+                    .texts
+                    .iter()
+                    .any(|text| parse_number(text, false).is_some())
             {
                 return Err(to_error(format!(
-                    "{shown} contains numbers, but the model in model.from expects {}; use \
+                    "{quoted_name} contains numbers, but the model in model.from expects {}; use \
                      those values",
-                    quoted_list(&own.texts)
+                    quoted_list(&saved.texts)
                 )));
             }
-            let texts = reading.texts.remove(&position).unwrap_or_default();
-            if let Some(new) = texts.iter().find(|text| !own.texts.contains(text)) {
+            let categories = settings.texts.remove(&position).unwrap_or_default();
+            if let Some(unknown) = categories.iter().find(|text| !saved.texts.contains(text)) {
                 return Err(to_error(format!(
-                    "{shown} contains {}, for which the model in model.from has no input; \
+                    "{quoted_name} contains {}, for which the model in model.from has no input; \
                      remove such rows",
-                    quoted(new)
+                    quoted(unknown)
                 )));
             }
-            if !own.texts.is_empty() {
-                reading.texts.insert(position, own.texts.clone());
-                reading.width = Some(found.columns.len());
+            if !saved.texts.is_empty() {
+                settings.texts.insert(position, saved.texts.clone());
+                settings.width = Some(found.columns.len());
             }
         }
-        if reading.classes.iter().collect::<HashSet<_>>() == classes.iter().collect() {
-            reading.classes = classes.to_vec();
+        if settings.classes.iter().collect::<HashSet<_>>() == classes.iter().collect() {
+            settings.classes = classes.to_vec();
         }
-        if reading.standardize && !self.deviations.is_empty() {
-            reading.statistics = Some((self.means.clone(), self.deviations.clone()));
-            if crate::reading::to_text(&reading).len() > MAX_READING {
-                reading.statistics = None;
+        if settings.standardize && !self.deviations.is_empty() {
+            settings.statistics = Some((self.means.clone(), self.deviations.clone()));
+            if crate::settings::serialize(&settings).len() > MAX_SETTINGS_BYTES {
+                settings.statistics = None;
                 found.warnings.push(
                     "model.from has too many means and standard deviations to store in a \
                      job; computing them from this file instead"
@@ -165,7 +174,7 @@ impl Preparation {
             }
         }
         (found.reading, found.num_features) =
-            (crate::reading::to_text(&reading), self.num_features());
+            (crate::settings::serialize(&settings), self.num_features());
         Ok(())
     }
 }

@@ -6,27 +6,27 @@ use super::*;
 
 const TEXT: &[u8] = b"a,b\n1,2\n";
 
-fn unpacked(bytes: &[u8]) -> Result<(Option<&'static str>, Vec<u8>), String> {
+fn decompress(bytes: &[u8]) -> Result<(Option<&'static str>, Vec<u8>), String> {
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(file.path(), bytes).expect("writable");
     let name = file.path().display().to_string();
-    let mut opened = open(file.path()).map_err(|error| error.to_string().replace(&name, "FILE"))?;
+    let mut stream = open(file.path()).map_err(|error| error.to_string().replace(&name, "FILE"))?;
     let mut text = Vec::new();
-    opened
+    stream
         .bytes
         .read_to_end(&mut text)
         .map_err(|error| error.to_string())?;
-    Ok((opened.compression, text))
+    Ok((stream.compression, text))
 }
 
-fn gzipped(text: &[u8]) -> Vec<u8> {
+fn gzip(text: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
     encoder.write_all(text).expect("memory");
     encoder.finish().expect("memory")
 }
 
 /// Builds a zip file with the given members.
-fn zipped(members: &[(&str, &[u8])]) -> Vec<u8> {
+fn zip_archive(members: &[(&str, &[u8])]) -> Vec<u8> {
     let mut archive = zip::ZipWriter::new(io::Cursor::new(Vec::new()));
     for (name, text) in members {
         let options = zip::write::SimpleFileOptions::default();
@@ -41,20 +41,20 @@ fn compression_is_detected_from_the_contents() {
     let mut bzipped = bzip2::write::BzEncoder::new(Vec::new(), bzip2::Compression::fast());
     bzipped.write_all(TEXT).expect("memory");
     let zstd = ruzstd::encoding::compress_to_vec(TEXT, ruzstd::encoding::CompressionLevel::Fastest);
-    let twice = [gzipped(&TEXT[..4]), gzipped(&TEXT[4..])].concat();
+    let concatenated = [gzip(&TEXT[..4]), gzip(&TEXT[4..])].concat();
     for (compression, bytes) in [
         (None, TEXT.to_vec()),
-        (Some("gzip"), gzipped(TEXT)),
-        (Some("gzip"), twice),
+        (Some("gzip"), gzip(TEXT)),
+        (Some("gzip"), concatenated),
         (Some("bzip2"), bzipped.finish().expect("memory")),
         (Some("zstd"), zstd),
         (
             Some("zip"),
-            zipped(&[("a.csv", TEXT), ("__MACOSX/._a.csv", b"x")]),
+            zip_archive(&[("a.csv", TEXT), ("__MACOSX/._a.csv", b"x")]),
         ),
     ] {
         assert_eq!(
-            unpacked(&bytes),
+            decompress(&bytes),
             Ok((compression, TEXT.to_vec())),
             "{compression:?}"
         );
@@ -66,12 +66,12 @@ fn consecutive_zstd_frames_are_concatenated() {
     let frame = |text: &[u8]| {
         ruzstd::encoding::compress_to_vec(text, ruzstd::encoding::CompressionLevel::Fastest)
     };
-    let both = [frame(&TEXT[..3]), frame(&TEXT[3..])].concat();
-    assert_eq!(unpacked(&both), Ok((Some("zstd"), TEXT.to_vec())));
+    let concatenated = [frame(&TEXT[..3]), frame(&TEXT[3..])].concat();
+    assert_eq!(decompress(&concatenated), Ok((Some("zstd"), TEXT.to_vec())));
     // pzstd writes each frame's length before the frame. Other tools append a table of all frames.
     let length = [0x50, 0x2a, 0x4d, 0x18, 4, 0, 0, 0, 9, 9, 9, 9];
     let parts = [&length[..], &frame(TEXT), &length].concat();
-    assert_eq!(unpacked(&parts), Ok((Some("zstd"), TEXT.to_vec())));
+    assert_eq!(decompress(&parts), Ok((Some("zstd"), TEXT.to_vec())));
 }
 
 #[test]
@@ -86,9 +86,9 @@ fn checksum_detects_a_flipped_bit() {
     let frame =
         ruzstd::encoding::compress_to_vec(TEXT, ruzstd::encoding::CompressionLevel::Uncompressed);
     for mut compressed in [stored, frame] {
-        let at = compressed.windows(TEXT.len()).position(|part| part == TEXT);
-        compressed[at.expect("stored verbatim")] ^= 1;
-        let problem = unpacked(&compressed).expect_err("damaged");
+        let offset = compressed.windows(TEXT.len()).position(|part| part == TEXT);
+        compressed[offset.expect("stored verbatim")] ^= 1;
+        let problem = decompress(&compressed).expect_err("damaged");
         assert_eq!(problem, "checksum mismatch");
     }
 }
@@ -113,7 +113,8 @@ fn folders_pipes_and_devices_are_rejected_immediately() {
 
 #[test]
 fn zip_file_without_exactly_one_member_is_rejected() {
-    let error_text = |members: &[(&str, &[u8])]| unpacked(&zipped(members)).expect_err("refused");
+    let error_text =
+        |members: &[(&str, &[u8])]| decompress(&zip_archive(members)).expect_err("refused");
     assert_eq!(
         error_text(&[("a.csv", TEXT), ("b.csv", TEXT)]),
         "FILE: this zip file contains several files, including \"a.csv\" and \"b.csv\"; \

@@ -17,7 +17,7 @@ use zip::CompressionMethod;
 use crate::error::DataError;
 
 /// The read buffer size in bytes.
-const BUFFER: usize = 1 << 18;
+const BUFFER_BYTES: usize = 1 << 18;
 
 /// A progress callback, called after every 16 MiB with the path, the bytes read so far, and the
 /// file size.
@@ -34,8 +34,8 @@ pub fn listen(listener: Listener) {
 struct ProgressReader {
     file: File,
     path: PathBuf,
-    done: u64,
-    total: u64,
+    bytes_read: u64,
+    total_bytes: u64,
 }
 
 impl ProgressReader {
@@ -50,8 +50,8 @@ impl ProgressReader {
         Ok(Self {
             file,
             path: path.to_owned(),
-            done: 0,
-            total: metadata.len(),
+            bytes_read: 0,
+            total_bytes: metadata.len(),
         })
     }
 }
@@ -59,12 +59,16 @@ impl ProgressReader {
 impl Read for ProgressReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.file.read(buffer)?;
-        let before = self.done / Self::REPORT_BYTES;
-        self.done += read as u64;
-        if self.done / Self::REPORT_BYTES > before
+        let previous_reports = self.bytes_read / Self::REPORT_BYTES;
+        self.bytes_read += read as u64;
+        if self.bytes_read / Self::REPORT_BYTES > previous_reports
             && let Some(listener) = LISTENER.get()
         {
-            listener(&self.path, self.done.min(self.total), self.total);
+            listener(
+                &self.path,
+                self.bytes_read.min(self.total_bytes),
+                self.total_bytes,
+            );
         }
         Ok(read)
     }
@@ -74,14 +78,14 @@ impl Read for ProgressReader {
 /// can block forever. Also rejects devices, whose data may never end.
 fn open_file(path: &Path) -> Result<File, DataError> {
     let io_error = |error| DataError::io(path, error);
-    let kind = std::fs::metadata(path).map_err(io_error)?;
-    if kind.is_dir() {
+    let metadata = std::fs::metadata(path).map_err(io_error)?;
+    if metadata.is_dir() {
         return Err(DataError::unsuitable(
             path,
             "this is a folder; specify a file in it",
         ));
     }
-    if !kind.is_file() {
+    if !metadata.is_file() {
         let problem = "this is a pipe or a device, but the data must be read more than once; save it to a \
              regular file";
         return Err(DataError::unsuitable(path, problem));
@@ -94,7 +98,7 @@ fn open_file(path: &Path) -> Result<File, DataError> {
 pub(crate) struct FileStamp(u64, u64, i64, i64);
 
 impl FileStamp {
-    pub(crate) fn of(path: &Path) -> Result<Self, DataError> {
+    pub(crate) fn read(path: &Path) -> Result<Self, DataError> {
         let metadata = std::fs::metadata(path).map_err(|error| DataError::io(path, error))?;
         Ok(Self(
             metadata.ino(),
@@ -118,7 +122,7 @@ pub fn digest_file(path: &Path) -> Result<String, DataError> {
 }
 
 /// A stream of a file's decompressed contents.
-pub(crate) struct Unpacked {
+pub(crate) struct Stream {
     pub(crate) bytes: Box<dyn Read>,
     /// The name of the compression type.
     pub(crate) compression: Option<&'static str>,
@@ -129,13 +133,13 @@ pub(crate) struct Unpacked {
 /// # Errors
 /// Returns an error if the file cannot be read, or is a zip file with several members or a
 /// password.
-pub(crate) fn open(path: &Path) -> Result<Unpacked, DataError> {
+pub(crate) fn open(path: &Path) -> Result<Stream, DataError> {
     let io_error = |error| DataError::io(path, error);
     let mut file = ProgressReader::open(path)?;
     let mut head = [0; 4];
     let length = read_up_to(&mut file.file, &mut head).map_err(io_error)?;
     file.file.seek(SeekFrom::Start(0)).map_err(io_error)?;
-    let buffered = |file| BufReader::with_capacity(BUFFER, file);
+    let buffered = |file| BufReader::with_capacity(BUFFER_BYTES, file);
     let (compression, bytes): (_, Box<dyn Read>) = match &head[..length] {
         [0x1f, 0x8b, 8, ..] => (Some("gzip"), Box::new(MultiGzDecoder::new(buffered(file)))),
         [b'B', b'Z', b'h', b'1'..=b'9'] => {
@@ -149,10 +153,10 @@ pub(crate) fn open(path: &Path) -> Result<Unpacked, DataError> {
             };
             (Some("zstd"), Box::new(frames))
         }
-        [b'P', b'K', 3, 4] | [b'P', b'K', 5, 6] => (Some("zip"), zip_member(path, file.file)?),
+        [b'P', b'K', 3, 4] | [b'P', b'K', 5, 6] => (Some("zip"), open_zip_member(path, file.file)?),
         _ => (None, Box::new(file)),
     };
-    Ok(Unpacked { bytes, compression })
+    Ok(Stream { bytes, compression })
 }
 
 /// Reads until `buffer` is full or the source ends. Returns the number of bytes read.
@@ -170,7 +174,7 @@ pub(crate) fn read_up_to(source: &mut dyn Read, buffer: &mut [u8]) -> io::Result
 }
 
 /// Opens the single member of a zip file.
-fn zip_member(path: &Path, file: File) -> Result<Box<dyn Read>, DataError> {
+fn open_zip_member(path: &Path, file: File) -> Result<Box<dyn Read>, DataError> {
     let io_error = |error: zip::result::ZipError| DataError::io(path, error.into());
     let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(io_error)?;
     // Check all members, because tools write the parts of a workbook in different orders.
@@ -181,7 +185,7 @@ fn zip_member(path: &Path, file: File) -> Result<Box<dyn Read>, DataError> {
             return Err(DataError::unsuitable(path, problem));
         }
     }
-    let mut found: Option<(String, ZipMember)> = None;
+    let mut selected: Option<(String, ZipMember)> = None;
     for index in 0..archive.len() {
         let member = archive.by_index_raw(index).map_err(io_error)?;
         let name = member.name().map_err(io_error)?.into_owned();
@@ -194,22 +198,22 @@ fn zip_member(path: &Path, file: File) -> Result<Box<dyn Read>, DataError> {
                 "this zip file is password-protected; extract it and specify the data file inside";
             return Err(DataError::unsuitable(path, problem));
         }
-        if let Some((first, _)) = &found {
+        if let Some((first, _)) = &selected {
             let problem = format!(
                 "this zip file contains several files, including {first:?} and {name:?}; \
                  extract it and specify one of them"
             );
             return Err(DataError::unsuitable(path, problem));
         }
-        let position = ZipMember {
+        let location = ZipMember {
             start: member.data_start().unwrap_or_default(),
             size: member.compressed_size(),
             method: member.compression(),
             checksum: member.crc32(),
         };
-        found = Some((name, position));
+        selected = Some((name, location));
     }
-    let Some((_, member)) = found else {
+    let Some((_, member)) = selected else {
         return Err(DataError::unsuitable(
             path,
             "this zip file is empty; specify a file that contains data",
@@ -254,13 +258,13 @@ impl Read for ChecksumReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.bytes.read(buffer)?;
         if read == 0 && !buffer.is_empty() && self.bytes.crc().sum() != self.expected {
-            return Err(wrong_checksum());
+            return Err(checksum_error());
         }
         Ok(read)
     }
 }
 
-fn wrong_checksum() -> io::Error {
+fn checksum_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch")
 }
 
@@ -274,7 +278,7 @@ struct ZstdFrames {
 
 impl ZstdFrames {
     /// Advances the decoder to the next data frame. Returns `false` at the end of the file.
-    fn next(&mut self) -> Result<bool, io::Error> {
+    fn next_frame(&mut self) -> Result<bool, io::Error> {
         let corrupt = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         while !self.source.fill_buf()?.is_empty() {
             match self.decoder.init(&mut self.source) {
@@ -283,8 +287,8 @@ impl ZstdFrames {
                     length,
                     ..
                 })) => {
-                    let mut other = (&mut self.source).take(u64::from(length));
-                    io::copy(&mut other, &mut io::sink())?;
+                    let mut skipped = (&mut self.source).take(u64::from(length));
+                    io::copy(&mut skipped, &mut io::sink())?;
                 }
                 Err(error) => return Err(corrupt(error)),
             }
@@ -295,11 +299,11 @@ impl ZstdFrames {
 
 impl Read for ZstdFrames {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.is_in_frame || self.next()? {
+        while self.is_in_frame || self.next_frame()? {
             self.is_in_frame = true;
             while self.decoder.can_collect() == 0 && !self.decoder.is_finished() {
-                let one = BlockDecodingStrategy::UptoBlocks(1);
-                let decoded = self.decoder.decode_blocks(&mut self.source, one);
+                let strategy = BlockDecodingStrategy::UptoBlocks(1);
+                let decoded = self.decoder.decode_blocks(&mut self.source, strategy);
                 decoded.map_err(io::Error::other)?;
             }
             let read = self.decoder.read(buffer)?;
@@ -307,9 +311,11 @@ impl Read for ZstdFrames {
                 return Ok(read);
             }
             // The frame was read to its end, so the checksum covers all of it.
-            let written = self.decoder.get_checksum_from_data();
-            if written.is_some() && written != self.decoder.get_calculated_checksum() {
-                return Err(wrong_checksum());
+            let stored_checksum = self.decoder.get_checksum_from_data();
+            if stored_checksum.is_some()
+                && stored_checksum != self.decoder.get_calculated_checksum()
+            {
+                return Err(checksum_error());
             }
             self.is_in_frame = false;
         }

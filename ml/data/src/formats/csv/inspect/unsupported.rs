@@ -1,28 +1,31 @@
 //! Detection of files that are not text tables, so that an error can name the file type.
 
-use crate::file_type::{TABLE, binary, container, described, images};
+use crate::file_type::{
+    TABLE_HINT, describe_binary_format, describe_container, describe_idx_file, format_message,
+};
 
-/// Text formats that are not tables: the prefix, the name of the type, and advice for the user.
-const TEXTS: [(&str, &str, &str); 4] = [
-    ("<!doctype html", "a web page", PAGE),
-    ("<html", "a web page", PAGE),
+/// Text formats that are not tables: the prefix, the name of the type, and a hint for the user.
+const TEXT_FORMATS: [(&str, &str, &str); 4] = [
+    ("<!doctype html", "a web page", WEB_PAGE_HINT),
+    ("<html", "a web page", WEB_PAGE_HINT),
     ("@relation", "an ARFF file", "save its rows as CSV"),
-    ("[", "JSON", TABLE),
+    ("[", "JSON", TABLE_HINT),
 ];
 
-const PAGE: &str =
+const WEB_PAGE_HINT: &str =
     "the download may have returned a login or error page, so download the file itself";
 
 /// Describes an unsupported file type from the file's first bytes. Returns `None` if the file could
 /// be a table.
-pub(in crate::formats::csv) fn type_of(head: &[u8]) -> Option<String> {
-    binary(head, 1)
-        .or_else(|| text(head))
-        .or_else(|| images(head))
-        .or_else(|| container(head))
+pub(in crate::formats::csv) fn describe_file_type(head: &[u8]) -> Option<String> {
+    describe_binary_format(head, 1)
+        .or_else(|| describe_text_format(head))
+        .or_else(|| describe_idx_file(head))
+        .or_else(|| describe_container(head))
 }
 
-fn text(head: &[u8]) -> Option<String> {
+/// Describes a text format that is not a table, such as HTML or JSON.
+fn describe_text_format(head: &[u8]) -> Option<String> {
     let text = head
         .strip_prefix(b"\xef\xbb\xbf")
         .unwrap_or(head)
@@ -33,35 +36,36 @@ fn text(head: &[u8]) -> Option<String> {
         .by_ref()
         .take_while(|line| line.starts_with(b"%") || line.trim_ascii().is_empty());
     let after_comments = &text[comments.map(<[u8]>::len).sum::<usize>()..];
-    let begins = |start: &str| {
-        let same = after_comments
-            .get(..start.len())
-            .map(|text| text.eq_ignore_ascii_case(start.as_bytes()));
-        same == Some(true)
+    let starts_with = |prefix: &str| {
+        let is_match = after_comments
+            .get(..prefix.len())
+            .map(|text| text.eq_ignore_ascii_case(prefix.as_bytes()));
+        is_match == Some(true)
     };
-    if let Some((_, what, advice)) = TEXTS.iter().find(|(start, ..)| begins(start)) {
-        return Some(described(what, advice));
+    if let Some((_, file_type, hint)) = TEXT_FORMATS.iter().find(|(prefix, ..)| starts_with(prefix))
+    {
+        return Some(format_message(file_type, hint));
     }
-    is_sparse(text).then(|| {
-        let advice = "convert it to CSV, with all features and then the class on each row";
-        described("a LIBSVM file, which omits zeros", advice)
+    is_libsvm(text).then(|| {
+        let hint = "convert it to CSV, with all features and then the class on each row";
+        format_message("a LIBSVM file, which omits zeros", hint)
     })
 }
 
 /// Whether the first line has a class followed by indexed features: `-1 3:0.5 17:1`.
-fn is_sparse(text: &[u8]) -> bool {
+fn is_libsvm(text: &[u8]) -> bool {
     let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);
     let mut fields = line.split_ascii_whitespace();
-    let is_class = fields
+    let starts_with_class = fields
         .next()
         .is_some_and(|field| field.parse::<f64>().is_ok());
-    let numbers: Option<Vec<u32>> = fields
+    let indices: Option<Vec<u32>> = fields
         .map(|field| field.split_once(':')?.0.parse().ok())
         .collect();
     // Times of day also contain colons, so require increasing feature indices.
-    is_class
-        && numbers.is_some_and(|numbers| numbers.len() > 1 && numbers.is_sorted_by(|a, b| a < b))
+    starts_with_class
+        && indices.is_some_and(|indices| indices.len() > 1 && indices.is_sorted_by(|a, b| a < b))
 }
 
 #[cfg(test)]
@@ -70,7 +74,7 @@ mod tests {
 
     #[test]
     fn file_type_is_detected_from_the_first_bytes() {
-        for (head, what) in [
+        for (head, expected) in [
             (&b"PAR1\x15\x04"[..], "this is a Parquet file; "),
             (b"\x93NUMPY\x01\0v\0{'descr'", "this is a NumPy array; "),
             (
@@ -86,8 +90,8 @@ mod tests {
                 "this is a safetensors file",
             ),
         ] {
-            let found = type_of(head).expect("known");
-            assert!(found.starts_with(what), "{found}");
+            let description = describe_file_type(head).expect("known");
+            assert!(description.starts_with(expected), "{description}");
         }
         for head in [
             &b"1,2,3\n"[..],
@@ -98,7 +102,7 @@ mod tests {
             b"3 10:15 10:15\n",
             b"3 4\n",
         ] {
-            assert_eq!(type_of(head), None, "{head:?}");
+            assert_eq!(describe_file_type(head), None, "{head:?}");
         }
     }
 }
