@@ -110,7 +110,7 @@ pub enum Refusal {
     #[error(
         "job {job} already exists with different settings: {}; submit under another name, \
          or start over with --fresh",
-        list(changes)
+        format_changes(changes)
     )]
     OtherIdentity {
         /// The existing job.
@@ -123,7 +123,7 @@ pub enum Refusal {
         "job {job} is running with different settings: {}; run `muster cancel {job}` and \
          submit it again once it has stopped, to resume from its last step with the new \
          settings",
-        list(changes)
+        format_changes(changes)
     )]
     OtherSettings {
         /// The running job.
@@ -135,20 +135,20 @@ pub enum Refusal {
     #[error("job {0} is running; cancel it before starting over with --fresh")]
     StillRunning(JobName),
     /// The job has already ended.
-    #[error("job {job} has already ended ({how}); there is nothing to stop")]
+    #[error("job {job} has already ended ({outcome_name}); there is nothing to stop")]
     AlreadyEnded {
         /// The job to stop.
         job: JobName,
         /// The name of its outcome, such as `completed`.
-        how: &'static str,
+        outcome_name: &'static str,
     },
     /// The command refers to a world other than the job's newest one.
-    #[error("rejected {what} for generation {got}: job {job} is at generation {current}")]
+    #[error("rejected {command} for generation {got}: job {job} is at generation {current}")]
     Stale {
         /// The job that the command refers to.
         job: JobName,
         /// A description of the rejected command, for the message.
-        what: &'static str,
+        command: &'static str,
         /// The generation that the command was created for.
         got: Generation,
         /// The job's current generation.
@@ -218,7 +218,7 @@ pub enum Refusal {
 }
 
 /// Formats changes as a comma-separated list.
-fn list(changes: &[Change]) -> String {
+fn format_changes(changes: &[Change]) -> String {
     changes
         .iter()
         .map(ToString::to_string)

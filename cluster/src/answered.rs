@@ -8,8 +8,8 @@ use crate::answer::{Answer, Effect, Refusal};
 use crate::ids::RequestId;
 
 /// The lower and upper bounds on the number of answers that eviction leaves in the cache.
-const MIN_ANSWERED: usize = 4096;
-const MAX_ANSWERED: usize = 1 << 16;
+const MIN_ANSWERS: usize = 4096;
+const MAX_ANSWERS: usize = 1 << 16;
 
 /// The time for which an answer is kept, measured by log timestamps. Clients stop retrying long
 /// before it expires.
@@ -20,44 +20,44 @@ pub type Remembered = Result<Effect, String>;
 
 /// The cached answers, oldest first.
 #[derive(Clone, Debug, Default)]
-pub struct Answered {
+pub struct AnswerCache {
     answers: VecDeque<(u64, RequestId, Remembered)>,
     /// The number of evicted answers, all of which are older than the front of `answers`.
-    num_forgotten: u64,
+    num_evicted: u64,
     /// The position of each answer, counted from the first answer ever cached. The key is the
     /// request id as an integer, because ids are random and integers compare quickly.
-    places: BTreeMap<u128, u64>,
+    positions: BTreeMap<u128, u64>,
 }
 
-impl Answered {
+impl AnswerCache {
     /// Returns the cached answer to a request, if any.
     #[must_use]
     pub fn answer_to(&self, request: RequestId) -> Option<Answer> {
-        let place = self.places.get(&number(request))? - self.num_forgotten;
-        let (_, _, answer) = self.answers.get(usize::try_from(place).ok()?)?;
+        let position = self.positions.get(&request_key(request))? - self.num_evicted;
+        let (_, _, answer) = self.answers.get(usize::try_from(position).ok()?)?;
         Some(answer.clone().map_err(Refusal::Earlier))
     }
 
     /// Caches the answer to a log entry with the given timestamp, and evicts expired answers.
-    pub fn remember(&mut self, request: RequestId, answer: &Answer, stamp_ms: u64) {
+    pub fn insert(&mut self, request: RequestId, answer: &Answer, stamp_ms: u64) {
         let answer = answer.clone().map_err(|refusal| refusal.to_string());
         self.restore(stamp_ms, request, answer);
         while let Some((stamp, oldest, _)) = self.answers.front()
-            && self.answers.len() > MIN_ANSWERED
-            && (self.answers.len() > MAX_ANSWERED || stamp.saturating_add(RETENTION_MS) < stamp_ms)
+            && self.answers.len() > MIN_ANSWERS
+            && (self.answers.len() > MAX_ANSWERS || stamp.saturating_add(RETENTION_MS) < stamp_ms)
         {
-            self.places.remove(&number(*oldest));
+            self.positions.remove(&request_key(*oldest));
             self.answers.pop_front();
-            self.num_forgotten += 1;
+            self.num_evicted += 1;
         }
     }
 
     /// Appends an answer without evicting any, as when restoring a snapshot.
     pub fn restore(&mut self, stamp_ms: u64, request: RequestId, answer: Remembered) {
-        let place = self.num_forgotten + self.answers.len() as u64;
-        match self.places.entry(number(request)) {
+        let position = self.num_evicted + self.answers.len() as u64;
+        match self.positions.entry(request_key(request)) {
             Entry::Vacant(vacant) => {
-                vacant.insert(place);
+                vacant.insert(position);
                 self.answers.push_back((stamp_ms, request, answer));
             }
             Entry::Occupied(_) => {}
@@ -71,7 +71,7 @@ impl Answered {
     }
 }
 
-fn number(request: RequestId) -> u128 {
+fn request_key(request: RequestId) -> u128 {
     u128::from_le_bytes(request)
 }
 
@@ -85,32 +85,32 @@ mod tests {
 
     #[test]
     fn old_answer_is_evicted_once_enough_newer_ones_exist() {
-        let mut answered = Answered::default();
+        let mut cache = AnswerCache::default();
         let refusal = Refusal::UnknownJob("a".to_owned());
-        answered.remember(request(0), &Err(refusal.clone()), 0);
-        let again = answered.answer_to(request(0)).unwrap().unwrap_err();
-        assert_eq!(again.to_string(), refusal.to_string());
-        for number in 1..=MIN_ANSWERED as u64 {
-            answered.remember(request(number), &Ok(Effect::Registered), RETENTION_MS);
+        cache.insert(request(0), &Err(refusal.clone()), 0);
+        let cached = cache.answer_to(request(0)).unwrap().unwrap_err();
+        assert_eq!(cached.to_string(), refusal.to_string());
+        for number in 1..=MIN_ANSWERS as u64 {
+            cache.insert(request(number), &Ok(Effect::Registered), RETENTION_MS);
         }
         assert!(
-            answered.answer_to(request(0)).is_some(),
+            cache.answer_to(request(0)).is_some(),
             "the answer has not expired yet"
         );
-        answered.remember(request(9999), &Ok(Effect::Registered), RETENTION_MS + 1);
-        assert!(answered.answer_to(request(0)).is_none());
-        assert_eq!(answered.answer_to(request(1)), Some(Ok(Effect::Registered)));
-        assert_eq!(answered.iter().count(), answered.places.len());
+        cache.insert(request(9999), &Ok(Effect::Registered), RETENTION_MS + 1);
+        assert!(cache.answer_to(request(0)).is_none());
+        assert_eq!(cache.answer_to(request(1)), Some(Ok(Effect::Registered)));
+        assert_eq!(cache.iter().count(), cache.positions.len());
     }
 
     #[test]
     fn oldest_answer_is_evicted_when_the_cache_is_full() {
-        let mut answered = Answered::default();
-        for number in 0..=MAX_ANSWERED as u64 {
-            answered.remember(request(number), &Ok(Effect::Registered), 0);
+        let mut cache = AnswerCache::default();
+        for number in 0..=MAX_ANSWERS as u64 {
+            cache.insert(request(number), &Ok(Effect::Registered), 0);
         }
-        assert_eq!(answered.answer_to(request(0)), None);
-        assert_eq!(answered.answer_to(request(1)), Some(Ok(Effect::Registered)));
-        assert_eq!(answered.iter().count(), MAX_ANSWERED);
+        assert_eq!(cache.answer_to(request(0)), None);
+        assert_eq!(cache.answer_to(request(1)), Some(Ok(Effect::Registered)));
+        assert_eq!(cache.iter().count(), MAX_ANSWERS);
     }
 }

@@ -27,9 +27,9 @@ impl ClusterState {
         {
             return answer;
         }
-        let answer = self.change(stamped.command);
+        let answer = self.apply_command(stamped.command);
         if let Some(request) = stamped.request {
-            self.answered.remember(request, &answer, self.stamp_ms);
+            self.answered.insert(request, &answer, self.stamp_ms);
         }
         answer
     }
@@ -74,13 +74,13 @@ impl ClusterState {
         }
     }
 
-    fn change(&mut self, command: Command) -> Answer {
+    fn apply_command(&mut self, command: Command) -> Answer {
         match command {
             Command::Submit { submission, spec } => self.submit(submission, spec),
-            Command::Stop { job, why } => self.stop(&job, why),
+            Command::Stop { job, why: reason } => self.stop(&job, reason),
             Command::RegisterWorker { worker, node } => {
-                let known = self.nodes.get(&worker);
-                if known.is_some_and(|known| known.incarnation > node.incarnation) {
+                let job_state = self.nodes.get(&worker);
+                if job_state.is_some_and(|job_state| job_state.incarnation > node.incarnation) {
                     return Err(Refusal::OlderIncarnation {
                         worker: worker.to_string(),
                     });
@@ -119,24 +119,27 @@ impl ClusterState {
                 reason,
             } => self.distrust(job, generation, worker, reason),
             Command::AbandonState { job } => {
-                let known = self.job_mut(&job)?;
-                if !known.has_world() {
+                let job_state = self.job_mut(&job)?;
+                if !job_state.has_world() {
                     return Err(Refusal::NothingToAbandon(job));
                 }
-                known.abandoned = Some(known.generation);
+                job_state.abandoned = Some(job_state.generation);
                 Ok(Effect::StateAbandoned { job })
             }
             Command::CommitManifest { job, manifest } => self.commit_manifest(&job, manifest),
             Command::RejectManifest {
                 job, history, step, ..
             } => {
-                let known = self.job_mut(&job)?;
-                let is_it = |known: &Manifest| (known.history, known.step) == (history, step);
+                let job_state = self.job_mut(&job)?;
+                let is_rejected =
+                    |job_state: &Manifest| (job_state.history, job_state.step) == (history, step);
                 // Without this checkpoint the job would start over, which the user did not request.
-                if matches!(&known.manifests[..], [only] if is_it(only)) {
+                if matches!(&job_state.manifests[..], [only] if is_rejected(only)) {
                     return Err(Refusal::OnlyCheckpoint { job, step });
                 }
-                known.manifests.retain(|known| !is_it(known));
+                job_state
+                    .manifests
+                    .retain(|job_state| !is_rejected(job_state));
                 Ok(Effect::ManifestRejected { job, step })
             }
             Command::Finish {
@@ -154,16 +157,16 @@ impl ClusterState {
             .ok_or_else(|| Refusal::UnknownJob(name.to_string()))
     }
 
-    fn stop(&mut self, name: &JobName, why: StopWhy) -> Answer {
+    fn stop(&mut self, name: &JobName, reason: StopWhy) -> Answer {
         let job = self.job_mut(name)?;
         match &job.phase {
             Phase::Ended(outcome) => Err(Refusal::AlreadyEnded {
                 job: name.clone(),
-                how: outcome.kind.as_str(),
+                outcome_name: outcome.kind.as_str(),
             }),
             Phase::Queued => {
                 let outcome =
-                    job.outcome_at_checkpoint(why.into(), STOPPED_WHILE_QUEUED.to_owned());
+                    job.outcome_at_checkpoint(reason.into(), STOPPED_WHILE_QUEUED.to_owned());
                 job.end(outcome);
                 self.open.remove(name);
                 Ok(Effect::Stopping {
@@ -172,7 +175,7 @@ impl ClusterState {
                 })
             }
             Phase::Running | Phase::Stopping(_) => {
-                job.phase = Phase::Stopping(why);
+                job.phase = Phase::Stopping(reason);
                 Ok(Effect::Stopping {
                     job: name.clone(),
                     at_rest: false,
@@ -194,15 +197,15 @@ impl ClusterState {
         let job = self.job_mut(name)?;
         // The state may have changed since the plan was made. A job that ended and was submitted
         // again is in a later history, which a stale plan must not revert.
-        let follows = if world.finish.is_some() {
-            job.is_healed_by(&world)
+        let is_valid = if world.finish.is_some() {
+            job.is_valid_recovery(&world)
         } else {
-            job.is_followed_by(&world)
+            job.is_valid_restart(&world)
         };
-        if !follows || world.generation != job.generation.next() || job.is_over() {
+        if !is_valid || world.generation != job.generation.next() || job.is_over() {
             return Err(Refusal::Stale {
                 job: name.clone(),
-                what: "a new world",
+                command: "a new world",
                 got: world.generation,
                 current: job.generation,
             });
@@ -233,7 +236,7 @@ impl ClusterState {
             job.phase = Phase::Running;
         }
         let reason = match job.ran_with.take() {
-            Some(before) => with_changes(reason, &before.changed(&job.spec.work.table)),
+            Some(previous) => with_changes(reason, &previous.changed(&job.spec.work.table)),
             None => reason,
         };
         let mut entry = LedgerEntry {
@@ -246,8 +249,8 @@ impl ClusterState {
             stamp_ms,
             hash: String::new(),
         };
-        let before = job.ledger.last().map_or("", |before| &before.hash);
-        entry.hash = entry.chained_hash(before);
+        let previous = job.ledger.last().map_or("", |previous| &previous.hash);
+        entry.hash = entry.chained_hash(previous);
         job.ledger.push(entry);
         job.world = Some(world);
         Ok(Effect::WorldStarted { job: name.clone() })
@@ -258,7 +261,7 @@ impl ClusterState {
         if !job.has_world() || process != job.newest_process.next() {
             return Err(Refusal::Stale {
                 job: name.clone(),
-                what: "a new standby",
+                command: "a new standby",
                 got: job.generation,
                 current: job.generation,
             });
@@ -294,7 +297,7 @@ impl ClusterState {
         if generation != job.generation || !job.has_world() {
             return Err(Refusal::Stale {
                 job: name,
-                what: "a worker exclusion",
+                command: "a worker exclusion",
                 got: generation,
                 current: job.generation,
             });
@@ -338,7 +341,7 @@ impl ClusterState {
         if generation != job.generation || !job.has_world() {
             return Err(Refusal::Stale {
                 job: name.clone(),
-                what: "an outcome",
+                command: "an outcome",
                 got: generation,
                 current: job.generation,
             });

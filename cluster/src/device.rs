@@ -53,13 +53,13 @@ impl FromStr for Device {
     type Err = InvalidDevice;
 
     fn from_str(text: &str) -> Result<Self, InvalidDevice> {
-        let none = || InvalidDevice {
+        let invalid = || InvalidDevice {
             text: text.to_owned(),
             expected: "\"cpu\" or \"cuda:N\"",
         };
         match text {
             "cpu" => Ok(Device::Cpu),
-            _ => index(text).map(Device::Cuda).ok_or_else(none),
+            _ => parse_cuda_index(text).map(Device::Cuda).ok_or_else(invalid),
         }
     }
 }
@@ -101,7 +101,7 @@ impl FromStr for DeviceSpec {
     type Err = InvalidDevice;
 
     fn from_str(text: &str) -> Result<Self, InvalidDevice> {
-        let none = || InvalidDevice {
+        let invalid = || InvalidDevice {
             text: text.to_owned(),
             expected: "\"cpu\", \"cuda\", \"cuda:N\" or \"auto\"",
         };
@@ -109,15 +109,15 @@ impl FromStr for DeviceSpec {
             "cpu" => Ok(DeviceSpec::Cpu),
             "cuda" => Ok(DeviceSpec::Cuda(None)),
             "auto" => Ok(DeviceSpec::Auto),
-            _ => index(text)
+            _ => parse_cuda_index(text)
                 .map(|index| DeviceSpec::Cuda(Some(index)))
-                .ok_or_else(none),
+                .ok_or_else(invalid),
         }
     }
 }
 
 /// Parses the number in `cuda:N`, accepting only its canonical spelling.
-fn index(text: &str) -> Option<u32> {
+fn parse_cuda_index(text: &str) -> Option<u32> {
     let digits = text.strip_prefix("cuda:")?;
     let index: u32 = digits.parse().ok()?;
     (index.to_string() == digits).then_some(index)
@@ -186,13 +186,13 @@ mod tests {
             assert_eq!(device.to_string().parse(), Ok(device));
             assert_eq!(Device::of(device.cuda()), device);
         }
-        let all = [
+        let specs = [
             DeviceSpec::Cpu,
             DeviceSpec::Cuda(None),
             DeviceSpec::Cuda(Some(3)),
             DeviceSpec::Auto,
         ];
-        for spec in all {
+        for spec in specs {
             assert_eq!(spec.to_string().parse(), Ok(spec));
         }
     }

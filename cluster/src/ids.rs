@@ -70,12 +70,12 @@ pub struct BadName {
     name: String,
 }
 
-fn is_name(text: &str) -> bool {
-    let first_is_plain = text.starts_with(|c: char| c.is_ascii_alphanumeric());
+fn is_valid_name(text: &str) -> bool {
+    let starts_alphanumeric = text.starts_with(|c: char| c.is_ascii_alphanumeric());
     let all_are_safe = text
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    first_is_plain && all_are_safe && text.len() <= 63
+    starts_alphanumeric && all_are_safe && text.len() <= 63
 }
 
 // Names are stored in many places, so clones share the string.
@@ -92,7 +92,7 @@ macro_rules! name {
             /// # Errors
             /// Returns [`BadName`] if `text` breaks this rule.
             pub fn new(text: &str) -> Result<Self, BadName> {
-                if is_name(text) { Ok(Self(text.into())) } else { Err(BadName { name: text.to_owned() }) }
+                if is_valid_name(text) { Ok(Self(text.into())) } else { Err(BadName { name: text.to_owned() }) }
             }
 
             /// Returns the name as a string.

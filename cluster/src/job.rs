@@ -12,10 +12,10 @@
 //! contributes its own. This crate defines only the control plane's keys and knows nothing about
 //! models, optimizers or data formats. It opens no files: the caller supplies the text.
 
+mod closest_match;
 pub mod draft;
 mod error;
 pub mod key;
-mod nearest;
 pub mod resolve;
 pub mod schema;
 pub mod spec;

@@ -13,15 +13,15 @@
 //!
 //! 1. [`Model`], [`Timings`] and [`Setting`] are the inputs from which [`choose`] selects an
 //!    [`Arrangement`].
-//! 2. [`order()`] builds a stage's schedule. [`judge()`] simulates it to check that it terminates
+//! 2. [`order()`] builds a stage's schedule. [`simulate()`] runs it to check that it terminates
 //!    and to estimate its duration.
 //! 3. `pipelines` assigns fields to ranks. `memory` and `time` estimate the cost.
 
 mod choice;
-mod judge;
 mod memory;
 mod order;
 mod pipelines;
+mod simulate;
 #[cfg(test)]
 mod tests;
 mod time;
@@ -30,9 +30,9 @@ use std::fmt;
 use std::ops::Range;
 
 pub use choice::{Candidate, Choice, bytes, choose, seconds, shortage};
-pub use judge::{ScheduleError, StageCost, Verdict, judge};
 pub use memory::Need;
 pub use order::{Op, order};
+pub use simulate::{ScheduleError, SimulationResult, StageCost, simulate};
 
 use crate::ids::RankId;
 use crate::job::spec::{Partition, Redundancy};
@@ -43,7 +43,7 @@ use crate::tree::{self, Run};
 /// The sizes of a job's model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Model {
-    /// The sections in execution order, which is also the order of their parameters in the arena.
+    /// The sections in execution order, which is also their order in the flat parameter buffer.
     /// Never empty.
     pub sections: Vec<SectionSize>,
     /// The size of the leading parameters of the first section that the last section also uses
@@ -178,7 +178,10 @@ impl Model {
     /// Returns the total size of the parameters.
     #[must_use]
     pub fn parameter_bytes(&self) -> u64 {
-        self.sections.iter().map(|one| one.parameter_bytes).sum()
+        self.sections
+            .iter()
+            .map(|section| section.parameter_bytes)
+            .sum()
     }
 
     /// Describes a range of sections, such as `embedding to h3`.
@@ -186,16 +189,16 @@ impl Model {
     pub fn names(&self, sections: &Range<usize>) -> String {
         match &self.sections[sections.clone()] {
             [] => String::new(),
-            [one] => one.name.clone(),
+            [section] => section.name.clone(),
             [first, .., last] => format!("{} to {}", first.name, last.name),
         }
     }
 
     /// Returns the size of the tied parameters that a range of sections needs in addition to its
     /// own.
-    fn tied_bytes_of(&self, sections: &Range<usize>) -> u64 {
-        let has_them = sections.start > 0 && sections.end == self.sections.len();
-        self.tied_bytes * u64::from(has_them)
+    fn extra_tied_bytes(&self, sections: &Range<usize>) -> u64 {
+        let needs_tied = sections.start > 0 && sections.end == self.sections.len();
+        self.tied_bytes * u64::from(needs_tied)
     }
 }
 
@@ -220,7 +223,7 @@ impl Timings {
     }
 
     /// Returns the forward and backward time of one shard in a stage with these sections.
-    fn of_stage(&self, sections: &Range<usize>) -> [f64; 2] {
+    fn stage_times(&self, sections: &Range<usize>) -> [f64; 2] {
         let sum =
             |part: fn(&SectionTime) -> f64| self.sections[sections.clone()].iter().map(part).sum();
         if sections.end == self.sections.len() {
@@ -234,9 +237,9 @@ impl Timings {
     /// the whole model.
     #[must_use]
     pub fn share(&self, sections: &Range<usize>) -> f64 {
-        let time = |sections| self.of_stage(sections).iter().sum::<f64>();
-        let all = 0..self.sections.len();
-        time(sections) / time(&all)
+        let time = |sections| self.stage_times(sections).iter().sum::<f64>();
+        let all_sections = 0..self.sections.len();
+        time(sections) / time(&all_sections)
     }
 }
 
@@ -250,12 +253,15 @@ impl Setting {
         num_shards: u32,
         redundancy: Redundancy,
     ) -> Option<Self> {
-        let runs = tree::runs(num_shards, num_ranks)?;
-        let holders = initial_holders(redundancy, Partition::Auto, runs.len());
-        let ranks = (0u32..).map(RankId).zip(runs).map(|(rank, shards)| Rank {
+        let ranges = tree::runs(num_shards, num_ranks)?;
+        let holders = initial_holders(redundancy, Partition::Auto, ranges.len());
+        let ranks = (0u32..).map(RankId).zip(ranges).map(|(rank, shards)| Rank {
             room,
             shards,
-            num_kept: holders.iter().map(|one| u32::from(one.has(rank))).sum(),
+            num_kept: holders
+                .iter()
+                .map(|holders| u32::from(holders.has(rank)))
+                .sum(),
             crowd: 1.0,
         });
         Some(Self {
@@ -268,13 +274,13 @@ impl Setting {
     /// Returns the minimum memory over all ranks.
     #[must_use]
     pub fn min_memory(&self) -> MemoryLimit {
-        let rooms = || self.ranks.iter().map(|rank| rank.room);
+        let limits = || self.ranks.iter().map(|rank| rank.room);
         MemoryLimit {
-            host_bytes: rooms()
-                .map(|room| room.host_bytes)
+            host_bytes: limits()
+                .map(|limit| limit.host_bytes)
                 .min()
                 .unwrap_or_default(),
-            device_bytes: rooms().filter_map(|room| room.device_bytes).min(),
+            device_bytes: limits().filter_map(|limit| limit.device_bytes).min(),
         }
     }
 
@@ -282,7 +288,7 @@ impl Setting {
     /// rounding, not a speed difference.
     fn speeds(&self) -> Vec<f64> {
         let counts = || self.ranks.iter().map(|rank| rank.shards.num_shards());
-        let is_even = counts().max() <= counts().min().map(|least| least + 1);
+        let is_even = counts().max() <= counts().min().map(|min| min + 1);
         let mean = counts().map(f64::from).sum::<f64>() / self.ranks.len() as f64;
         let speed = |count| {
             if is_even {
@@ -317,7 +323,7 @@ impl Arrangement {
     #[must_use]
     pub fn stage_of(&self, rank: RankId) -> (&[RankId], usize) {
         let found = self.pipelines.iter().find_map(|ranks| {
-            let stage = ranks.iter().position(|one| *one == rank)?;
+            let stage = ranks.iter().position(|member| *member == rank)?;
             Some((&ranks[..], stage))
         });
         found.expect("invariant: each rank is a stage of one pipeline")
@@ -327,13 +333,15 @@ impl Arrangement {
 impl fmt::Display for Arrangement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let depths = || self.pipelines.iter().map(Vec::len);
-        let (least, most) = (depths().min().unwrap_or(1), depths().max().unwrap_or(1));
+        let (min, max) = (depths().min().unwrap_or(1), depths().max().unwrap_or(1));
         match (self.way, self.pipelines.len()) {
             (Way::Borrowed, _) => f.write_str("segments"),
-            _ if most == 1 => f.write_str("1 stage"),
-            (_, 1) => write!(f, "{most} stages"),
-            (_, number) if least == most => write!(f, "{number} pipelines of {most} stages"),
-            (_, number) => write!(f, "{number} pipelines of {least} or {most} stages"),
+            _ if max == 1 => f.write_str("1 stage"),
+            (_, 1) => write!(f, "{max} stages"),
+            (_, num_pipelines) if min == max => {
+                write!(f, "{num_pipelines} pipelines of {max} stages")
+            }
+            (_, num_pipelines) => write!(f, "{num_pipelines} pipelines of {min} or {max} stages"),
         }
     }
 }

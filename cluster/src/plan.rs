@@ -1,5 +1,5 @@
-//! The leader's planner: decides which world each job gets, and why a job waits. It is a pure
-//! function of the replicated state, the leader's observations and the time.
+//! The leader's planner: decides which world (set of ranks) each job gets, and why a job waits. It
+//! is a pure function of the replicated state, the leader's observations and the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,34 +9,34 @@ use crate::state::{ClusterState, Job, Outcome, Phase};
 
 mod balance;
 mod devices;
-mod distrust;
+mod exclusion;
 mod finish;
-mod heal;
 mod next_world;
 mod observed;
 mod observed_world;
-mod pace;
-mod place;
+mod placement;
 mod poison;
 mod rank_status;
+mod recovery;
 mod reservations;
 mod segments;
 mod standby;
+mod straggler;
 mod timeouts;
 mod verdict;
 mod world_reason;
 
 pub use observed::Observed;
 pub use observed_world::{Closed, Failures, ObservedWorld, Standby, Suspect};
-pub use pace::{Activity, Pace, Slow, Speed, slow};
 pub use poison::MAX_POISONED_WORLDS;
+pub use straggler::{Activity, Pace, Slow, Speed, slow};
 pub use timeouts::Timeouts;
 pub use verdict::{Closing, Wait};
 
 pub(crate) use segments::initial as initial_holders;
 
 use next_world::last_failure;
-use place::{WorldRequest, place};
+use placement::{WorldRequest, place_world};
 use rank_status::RunningJob;
 use reservations::Reservations;
 use verdict::Verdict;
@@ -57,7 +57,7 @@ pub struct Plan {
     /// can use their devices.
     pub stuck: BTreeMap<JobName, BTreeSet<ProcessId>>,
     /// The jobs whose shards should be rebalanced if the imbalance persists.
-    pub uneven: BTreeSet<JobName>,
+    pub imbalanced: BTreeSet<JobName>,
 }
 
 /// Computes the decisions for every job.
@@ -73,27 +73,29 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
         let observed_world = observed
             .worlds
             .get(name)
-            .filter(|seen| seen.generation == job.generation);
-        let (why, since, poison) = match &job.phase {
+            .filter(|observations| observations.generation == job.generation);
+        let (reason, since, poison) = match &job.phase {
             Phase::Ended(_) => continue,
-            Phase::Queued if !reservations.unreserved().serve(job.spec.workers.device) => {
+            Phase::Queued if !reservations.unreserved().can_serve(job.spec.workers.device) => {
                 // No suitable device is free, so skip the search for a placement.
-                let (kind, why) = devices::kind(state, observed, job, None, (timeouts, now_ms));
-                let is_reserved = reservations.free().serve(job.spec.workers.device);
-                let (why, position) = (why.as_deref(), reservations.position(job, kind));
-                let wait = place::nothing_is_free(state, job, kind, why, position, is_reserved);
+                let (kind, reason) =
+                    devices::choose_kind(state, observed, job, None, (timeouts, now_ms));
+                let is_reserved = reservations.free().can_serve(job.spec.workers.device);
+                let (reason, position) = (reason.as_deref(), reservations.position(job, kind));
+                let wait =
+                    placement::no_free_devices(state, job, kind, reason, position, is_reserved);
                 plan.waits.insert(name.clone(), wait);
                 continue;
             }
             Phase::Queued => {
-                let why = match job.committed_step() {
+                let reason = match job.committed_step() {
                     Step(0) => "job started".to_owned(),
                     step => format!("resuming from the checkpoint at step {step}"),
                 };
                 // A queued job has no world, so there is no generation to compare.
                 let observed_world = observed.worlds.get(name);
-                let since = observed_world.and_then(|seen| seen.gathering_since_ms);
-                (why, since, None)
+                let since = observed_world.and_then(|observations| observations.gathering_since_ms);
+                (reason, since, None)
             }
             Phase::Running | Phase::Stopping(_) => {
                 let running = RunningJob {
@@ -105,20 +107,20 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
                     timeouts,
                     now_ms,
                 };
-                if let Some(command) = distrust::next(&running) {
+                if let Some(command) = exclusion::next(&running) {
                     // Decide on the job's world only after the exclusion is committed.
                     plan.commands.push(command);
                     continue;
                 }
-                let verdict = heal::decide(&running);
-                let Verdict::FallBack(why, poison) = verdict else {
+                let verdict = recovery::decide(&running);
+                let Verdict::FallBack(reason, poison) = verdict else {
                     plan.keep_running(&running, verdict, &mut reservations);
                     continue;
                 };
-                let end = end_of(job, observed_world, &why);
-                if let Some(outcome) =
-                    end.or_else(|| poison::end(job, observed_world, poison.as_ref(), &why))
-                {
+                let outcome = final_outcome(job, observed_world, &reason);
+                if let Some(outcome) = outcome.or_else(|| {
+                    poison::failure_outcome(job, observed_world, poison.as_ref(), &reason)
+                }) {
                     plan.commands.push(Command::Finish {
                         job: name.clone(),
                         generation: job.generation,
@@ -128,39 +130,40 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
                 }
                 // A step before the checkpoint will not run again, so its shards need no tracking.
                 let poison = poison.filter(|poison| poison.step >= job.committed_step());
-                let since = observed_world.and_then(|seen| seen.gathering_since_ms);
-                (why, since, poison)
+                let since = observed_world.and_then(|observations| observations.gathering_since_ms);
+                (reason, since, poison)
             }
         };
         // A lost world keeps its devices until its successor is committed. Later jobs in the queue
         // must not get them.
         let is_new = matches!(job.phase, Phase::Queued);
-        let mut offered = if is_new {
+        let mut available = if is_new {
             reservations.unreserved()
         } else {
             reservations.free()
         }
         .clone();
-        offered.release(state, job);
-        let last_class = place::class_of_checkpoint(job);
-        let (kind, chosen) = devices::kind(state, observed, job, last_class, (timeouts, now_ms));
+        available.release(state, job);
+        let last_class = placement::class_of_checkpoint(job);
+        let (kind, kind_reason) =
+            devices::choose_kind(state, observed, job, last_class, (timeouts, now_ms));
         let request = WorldRequest {
             name,
             job,
-            why,
+            reason,
             since,
             observed_world,
             poison,
             kind,
-            chosen,
+            kind_reason,
             position: reservations.position(job, kind),
         };
-        match place(&mut offered, state, request, (timeouts, now_ms)) {
+        match place_world(&mut available, state, request, (timeouts, now_ms)) {
             Ok(command) => {
                 if is_new {
                     reservations.start_world(&command);
                 } else {
-                    reservations.replace_world(&command, offered);
+                    reservations.replace_world(&command, available);
                 }
                 plan.commands.push(command);
             }
@@ -179,13 +182,13 @@ impl Plan {
         if let Some(Closing::Now(_)) = self.closing.get(job) {
             observed_world.closing_since_ms.get_or_insert(now_ms);
         }
-        let keep = |holds: bool, since: &mut Option<u64>| {
+        let update_since = |holds: bool, since: &mut Option<u64>| {
             *since = holds.then(|| since.unwrap_or(now_ms));
         };
         let gathers = self.waits.get(job).is_some_and(|wait| wait.gathers);
-        keep(gathers, &mut observed_world.gathering_since_ms);
-        keep(
-            self.uneven.contains(job),
+        update_since(gathers, &mut observed_world.gathering_since_ms);
+        update_since(
+            self.imbalanced.contains(job),
             &mut observed_world.speed.uneven_since_ms,
         );
     }
@@ -197,69 +200,85 @@ impl Plan {
         verdict: Verdict,
         reservations: &mut Reservations<'_>,
     ) {
-        let is_quiet = matches!(
+        let is_stable = matches!(
             verdict,
             Verdict::Healthy | Verdict::Close(Closing::AfterStep(_), None)
         );
-        if is_quiet && balance::uneven(running).is_some() {
-            self.uneven.insert(running.name.clone());
+        if is_stable && balance::find_imbalance(running).is_some() {
+            self.imbalanced.insert(running.name.clone());
         }
         match verdict {
-            Verdict::Heal(command) => {
+            Verdict::Recover(command) => {
                 // Standbys are planned once the new world exists.
                 self.commands.push(command);
                 return;
             }
-            Verdict::Close(closing, why) => {
+            Verdict::Close(closing, message) => {
                 self.closing.insert(running.name.clone(), closing);
-                if let Some(why) = why {
+                if let Some(message) = message {
                     let gathers = false;
-                    self.waits
-                        .insert(running.name.clone(), Wait { gathers, why });
+                    self.waits.insert(
+                        running.name.clone(),
+                        Wait {
+                            gathers,
+                            why: message,
+                        },
+                    );
                 }
             }
             Verdict::Wait {
                 closing,
-                why,
-                stuck,
+                message,
+                stuck: unresponsive,
             } => {
                 let (name, gathers) = (running.name, false);
                 self.closing.insert(name.clone(), closing);
-                self.waits.insert(name.clone(), Wait { gathers, why });
-                if !stuck.is_empty() {
-                    self.stuck.insert(name.clone(), stuck);
+                self.waits.insert(
+                    name.clone(),
+                    Wait {
+                        gathers,
+                        why: message,
+                    },
+                );
+                if !unresponsive.is_empty() {
+                    self.stuck.insert(name.clone(), unresponsive);
                 }
             }
             Verdict::Healthy | Verdict::FallBack(..) => {}
         }
-        let is_short = || standby::is_short(running);
-        let next = reservations.choose_standby(is_short, |free| standby::next(running, free));
+        let is_short_of_ranks = || standby::is_short_of_ranks(running);
+        let next =
+            reservations.choose_standby(is_short_of_ranks, |free| standby::next(running, free));
         self.commands.extend(next);
     }
 }
 
 /// Returns the outcome of a job whose world is lost, or `None` if the job gets another world.
-fn end_of(job: &Job, observed_world: Option<&ObservedWorld>, why: &str) -> Option<Outcome> {
+fn final_outcome(
+    job: &Job,
+    observed_world: Option<&ObservedWorld>,
+    reason: &str,
+) -> Option<Outcome> {
     if let Phase::Stopping(stop) = job.phase {
         let reason =
-            format!("the job lost its ranks before it could write another checkpoint: {why}");
+            format!("the job lost its ranks before it could write another checkpoint: {reason}");
         return Some(job.outcome_at_checkpoint(stop.into(), reason));
     }
-    let progressed = observed_world.is_some_and(|seen| seen.progressed);
+    let progressed = observed_world.is_some_and(|observations| observations.progressed);
     let num_without_progress = job.num_worlds_without_progress.saturating_add(1);
-    let most = job
+    let max = job
         .spec
         .restarts
-        .map_or(MAX_WORLDS_WITHOUT_PROGRESS, |most| most.saturating_add(1));
-    let is_exhausted = !progressed && num_without_progress >= most;
+        .map_or(MAX_WORLDS_WITHOUT_PROGRESS, |max| max.saturating_add(1));
+    let is_exhausted = !progressed && num_without_progress >= max;
     is_exhausted.then(|| {
         let reason = match job.spec.restarts {
-            Some(_) => last_failure(why, num_without_progress),
+            Some(_) => last_failure(reason, num_without_progress),
             None => format!(
-                "{num_without_progress} consecutive attempts completed no step; last failure: {why}"
+                "{num_without_progress} consecutive attempts completed no step; last failure: {reason}"
             ),
         };
-        job.failed(reason, observed_world.and_then(|seen| seen.program_failure))
+        job.failed(reason, observed_world.and_then(|observations| observations.program_failure))
     })
 }
 

@@ -1,5 +1,5 @@
-//! Segments of a sharded optimizer state: their number, the ranks that hold them, and their
-//! transfers between ranks. The trainer decides which elements belong to which segment.
+//! Segments (fixed slices) of a sharded optimizer state: their number, the ranks that hold them,
+//! and their transfers between ranks. The trainer decides which elements belong to which segment.
 
 use crate::ids::RankId;
 use crate::tree::{self, Run};
@@ -50,13 +50,13 @@ pub struct Move {
     pub to: RankId,
 }
 
-/// Merges segment numbers into the fewest contiguous runs, in order.
+/// Merges segment numbers into the fewest contiguous ranges, in order.
 #[must_use]
 pub fn runs(segments: impl IntoIterator<Item = u32>) -> Vec<Run> {
-    let runs = segments
+    let ranges = segments
         .into_iter()
         .map(|segment| Run::new(segment, segment + 1));
-    tree::union(&runs.collect::<Vec<_>>())
+    tree::union(&ranges.collect::<Vec<_>>())
 }
 
 /// Returns the hash of an optimizer state: BLAKE3, in hex, over the digests of all segments in

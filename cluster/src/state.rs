@@ -1,5 +1,5 @@
-//! The state that Raft replicates: jobs, worlds, manifests and nodes. Heartbeats, rank progress and
-//! metrics are not replicated; the leader observes them.
+//! The state that Raft replicates: jobs, worlds (sets of ranks), checkpoint manifests and nodes.
+//! Heartbeats, rank progress and metrics are not replicated; the leader observes them.
 
 mod hash;
 mod ledger;
@@ -10,7 +10,7 @@ mod world;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::answered::Answered;
+use crate::answered::AnswerCache;
 use crate::device::{Device, Gpu, NumericsClass};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, RankId, Step, WorkerName};
 use crate::job::{JobSpec, Table};
@@ -37,7 +37,7 @@ pub struct ClusterState {
     /// The latest timestamp of a log entry, in milliseconds since the epoch. It never decreases.
     pub stamp_ms: u64,
     /// The answers to recent requests, so that a retry gets the original answer.
-    pub answered: Answered,
+    pub answered: AnswerCache,
 }
 
 /// A machine, as registered by its worker.
@@ -177,7 +177,8 @@ impl Job {
         }
     }
 
-    /// Returns the outcome of a failed job, with the program failure that caused it if there is one.
+    /// Returns the outcome of a failed job, with the program failure that caused it if there is
+    /// one.
     #[must_use]
     pub fn failed(&self, reason: String, program_failure: Option<ProgramFailure>) -> Outcome {
         Outcome {
@@ -223,14 +224,14 @@ impl Job {
     /// Returns whether `world` validly starts from the last checkpoint with new processes. If it
     /// replaces another world, the job falls back to a new history, so each history has exactly one
     /// such world.
-    pub(crate) fn is_followed_by(&self, world: &World) -> bool {
+    pub(crate) fn is_valid_restart(&self, world: &World) -> bool {
         let history = if self.has_world() {
             self.history.next()
         } else {
             self.history
         };
         let mut newest = self.newest_process;
-        self.is_kept_in(world)
+        self.has_valid_holders(world)
             && world.history == history
             && world.first_step == self.committed_step()
             && world.ranks.iter().all(|rank| {
@@ -240,7 +241,7 @@ impl Job {
     }
 
     /// Returns whether `world` has valid holders for every segment of the optimizer state.
-    fn is_kept_in(&self, world: &World) -> bool {
+    fn has_valid_holders(&self, world: &World) -> bool {
         let size = world.ranks.len();
         let is_rank = |rank: RankId| (rank.0 as usize) < size;
         let num_segments = if self.spec.workers.redundancy.is_shared() {
@@ -259,13 +260,13 @@ impl Job {
     /// Returns whether `world` validly continues from the in-memory state of the current world: its
     /// ranks are current ranks or standbys, and each has a [`Part`]. Its first step may be one that
     /// only failed ranks had applied, because repeating a step gives bitwise-identical results.
-    pub(crate) fn is_healed_by(&self, world: &World) -> bool {
+    pub(crate) fn is_valid_recovery(&self, world: &World) -> bool {
         let mut members = BTreeSet::new();
-        let is_whole = |finish: &Finish| finish.parts.len() == world.ranks.len();
-        self.is_kept_in(world)
+        let has_all_parts = |finish: &Finish| finish.parts.len() == world.ranks.len();
+        self.has_valid_holders(world)
             && world.history == self.history
             && self.has_world()
-            && world.finish.as_ref().is_some_and(is_whole)
+            && world.finish.as_ref().is_some_and(has_all_parts)
             && world
                 .ranks
                 .iter()

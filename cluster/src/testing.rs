@@ -11,9 +11,9 @@ use crate::job::{Decides, JobSpec, Table, Work};
 use crate::state::{Manifest, Node, Outcome, OutcomeKind, Placement, Seat};
 use crate::tree::Run;
 
-/// Returns a small job with eight shards. `set` holds overrides, such as `workers.max=2`. Unknown
+/// Returns a small job with eight shards. `overrides` are settings such as `workers.max=2`. Unknown
 /// keys go into the work table, which is opaque to the control plane.
-pub(crate) fn spec(name: &str, set: &[&str]) -> JobSpec {
+pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
     let mut spec = JobSpec {
         name: job(name),
         owner: String::new(),
@@ -40,8 +40,8 @@ pub(crate) fn spec(name: &str, set: &[&str]) -> JobSpec {
     table.set("train.seed", 0, Decides::State);
     table.set("train.steps", 1000, Decides::Course);
     table.set("optimizer.learning_rate", 0.1, Decides::Steps);
-    for one in set {
-        let (key, value) = one.split_once('=').unwrap();
+    for setting in overrides {
+        let (key, value) = setting.split_once('=').unwrap();
         let value = value.trim_matches(['"', '\'']);
         match key {
             "workers.min" => spec.workers.min = value.parse().unwrap(),
@@ -60,12 +60,12 @@ pub(crate) fn spec(name: &str, set: &[&str]) -> JobSpec {
             _ => spec.work.table.set(key, value, Decides::Steps),
         }
     }
-    spec.work.identity = identity_of(&spec.work.table);
+    spec.work.identity = table_identity(&spec.work.table);
     spec
 }
 
 /// Hashes the table without the stop condition, which does not affect the result of any step.
-fn identity_of(table: &Table) -> String {
+fn table_identity(table: &Table) -> String {
     let keys = table.iter();
     let keys = keys.filter(|(_, entry)| entry.decides != Decides::Course);
     let texts = keys.map(|(key, entry)| (key, entry.text.as_str()));
@@ -73,14 +73,14 @@ fn identity_of(table: &Table) -> String {
 }
 
 /// Returns the command that submits a small job.
-pub(crate) fn submit(name: &str, set: &[&str]) -> Command {
-    submit_with(name, set, |_| {})
+pub(crate) fn submit(name: &str, overrides: &[&str]) -> Command {
+    submit_with(name, overrides, |_| {})
 }
 
 /// Like [`submit`], but lets `change` modify the submission.
 pub(crate) fn submit_with(
     name: &str,
-    set: &[&str],
+    overrides: &[&str],
     change: impl FnOnce(&mut Submission),
 ) -> Command {
     let mut submission = Submission {
@@ -88,7 +88,7 @@ pub(crate) fn submit_with(
         ..Submission::default()
     };
     change(&mut submission);
-    let spec = Some(Box::new(spec(name, set)));
+    let spec = Some(Box::new(spec(name, overrides)));
     Command::Submit { submission, spec }
 }
 
@@ -101,18 +101,18 @@ pub(crate) fn worker(name: &str) -> WorkerName {
 }
 
 /// Returns a rank on a CPU slot of a worker's first incarnation.
-pub(crate) fn placement(process: ProcessId, on: &str, shards: Run) -> Placement {
+pub(crate) fn placement(process: ProcessId, worker_name: &str, shards: Run) -> Placement {
     Placement {
         process,
-        seat: seat(on),
+        seat: seat(worker_name),
         shards,
     }
 }
 
 /// Returns a CPU slot of a worker's first incarnation.
-pub(crate) fn seat(on: &str) -> Seat {
+pub(crate) fn seat(worker_name: &str) -> Seat {
     Seat {
-        worker: worker(on),
+        worker: worker(worker_name),
         incarnation: Incarnation(1),
         device: Device::Cpu,
     }

@@ -5,8 +5,8 @@
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             out.push(',');
         }
         out.push(digit);
@@ -17,12 +17,12 @@ pub fn grouped(number: u64) -> String {
 /// Formats a count with its noun: `1 row`, `2 rows`, `3 classes`.
 #[must_use]
 pub fn counted(number: u64, singular: &str) -> String {
-    let ending = match number {
+    let suffix = match number {
         1 => "",
         _ if singular.ends_with('s') => "es",
         _ => "s",
     };
-    format!("{} {singular}{ending}", grouped(number))
+    format!("{} {singular}{suffix}", grouped(number))
 }
 
 #[cfg(test)]

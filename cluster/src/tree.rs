@@ -7,35 +7,35 @@
 
 use std::fmt;
 
-/// A contiguous run of logical shards `[start, end)`.
+/// A half-open range `[start, end)` of logical shards, or of optimizer state segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Run {
-    /// The first shard of the run.
+    /// The first shard of the range.
     pub start: u32,
-    /// One past the last shard of the run.
+    /// One past the last shard of the range.
     pub end: u32,
 }
 
 impl Run {
-    /// Creates the run `[start, end)`.
+    /// Creates the range `[start, end)`.
     #[must_use]
     pub fn new(start: u32, end: u32) -> Self {
-        debug_assert!(start <= end, "a run must not end before it starts");
+        debug_assert!(start <= end, "a range must not end before it starts");
         Self { start, end }
     }
 
-    /// Returns the number of shards in the run.
+    /// Returns the number of shards in the range.
     #[must_use]
     pub fn num_shards(self) -> u32 {
         self.end - self.start
     }
 
-    /// Iterates over the shards of the run, in order.
+    /// Iterates over the shards of the range, in order.
     pub fn shards(self) -> impl Iterator<Item = u32> {
         self.start..self.end
     }
 
-    /// Returns whether `other` is entirely inside this run.
+    /// Returns whether `other` is entirely inside this range.
     #[must_use]
     pub fn contains(self, other: Run) -> bool {
         self.start <= other.start && other.end <= self.end
@@ -48,37 +48,37 @@ impl fmt::Display for Run {
     }
 }
 
-/// Returns the two children of the node over `run`, or `None` for a single shard.
+/// Returns the two children of the node over `range`, or `None` for a single shard.
 #[must_use]
-pub fn split(run: Run) -> Option<(Run, Run)> {
-    let num_shards = run.num_shards();
+pub fn split(range: Run) -> Option<(Run, Run)> {
+    let num_shards = range.num_shards();
     if num_shards < 2 {
         return None;
     }
     let left = 1u32 << (31 - (num_shards - 1).leading_zeros());
-    let middle = run.start + left;
-    Some((Run::new(run.start, middle), Run::new(middle, run.end)))
+    let middle = range.start + left;
+    Some((Run::new(range.start, middle), Run::new(middle, range.end)))
 }
 
-/// Returns the fewest nodes of the tree over `0..num_shards` that exactly cover `run`, in order.
+/// Returns the fewest nodes of the tree over `0..num_shards` that exactly cover `range`, in order.
 ///
-/// A rank that holds `run` sends one vector per node.
+/// A rank that holds `range` sends one vector per node.
 #[must_use]
-pub fn subtrees(num_shards: u32, run: Run) -> Vec<Run> {
-    fn cover(node: Run, run: Run, out: &mut Vec<Run>) {
-        if run.contains(node) {
+pub fn subtrees(num_shards: u32, range: Run) -> Vec<Run> {
+    fn cover(node: Run, range: Run, out: &mut Vec<Run>) {
+        if range.contains(node) {
             out.push(node);
         } else if let Some((left, right)) = split(node)
-            && node.start < run.end
-            && run.start < node.end
+            && node.start < range.end
+            && range.start < node.end
         {
-            cover(left, run, out);
-            cover(right, run, out);
+            cover(left, range, out);
+            cover(right, range, out);
         }
     }
     let mut out = Vec::new();
-    if run.num_shards() > 0 {
-        cover(Run::new(0, num_shards), run, &mut out);
+    if range.num_shards() > 0 {
+        cover(Run::new(0, num_shards), range, &mut out);
     }
     out
 }
@@ -88,51 +88,51 @@ pub fn subtrees(num_shards: u32, run: Run) -> Vec<Run> {
 #[must_use]
 pub fn cover(num_shards: u32, shards: &[Run]) -> Vec<Run> {
     let shards = union(shards);
-    let nodes = shards.iter().flat_map(|run| subtrees(num_shards, *run));
+    let nodes = shards.iter().flat_map(|range| subtrees(num_shards, *range));
     nodes.collect()
 }
 
-/// Merges `shards` into the fewest runs, in order.
+/// Merges `shards` into the fewest ranges, in order.
 #[must_use]
 pub fn union(shards: &[Run]) -> Vec<Run> {
-    let mut runs: Vec<Run> = shards.to_vec();
-    runs.sort_unstable();
+    let mut ranges: Vec<Run> = shards.to_vec();
+    ranges.sort_unstable();
     let mut merged: Vec<Run> = Vec::new();
-    for run in runs {
+    for range in ranges {
         match merged.last_mut() {
-            Some(last) if run.start <= last.end => last.end = last.end.max(run.end),
-            _ => merged.push(run),
+            Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
+            _ => merged.push(range),
         }
     }
     merged
 }
 
-/// Returns the shards that are in both sets, as the fewest runs, in order.
+/// Returns the shards that are in both sets, as the fewest ranges, in order.
 #[must_use]
-pub fn intersection(these: &[Run], those: &[Run]) -> Vec<Run> {
-    let common = these.iter().flat_map(|this| {
-        those.iter().filter_map(move |that| {
-            let (start, end) = (this.start.max(that.start), this.end.min(that.end));
+pub fn intersection(first: &[Run], second: &[Run]) -> Vec<Run> {
+    let common = first.iter().flat_map(|a| {
+        second.iter().filter_map(move |b| {
+            let (start, end) = (a.start.max(b.start), a.end.min(b.end));
             (start < end).then_some(Run { start, end })
         })
     });
     union(&common.collect::<Vec<_>>())
 }
 
-/// Returns the shards of `these` that are not in `those`, as the fewest runs, in order.
+/// Returns the shards of `first` that are not in `second`, as the fewest ranges, in order.
 #[must_use]
-pub fn difference(these: &[Run], those: &[Run]) -> Vec<Run> {
-    let mut rest = union(these);
-    for that in those {
-        let cut = |run: Run| {
-            let left = (run.start, run.end.min(that.start));
-            let right = (run.start.max(that.end), run.end);
+pub fn difference(first: &[Run], second: &[Run]) -> Vec<Run> {
+    let mut rest = union(first);
+    for b in second {
+        let subtract = |range: Run| {
+            let left = (range.start, range.end.min(b.start));
+            let right = (range.start.max(b.end), range.end);
             [left, right]
                 .into_iter()
                 .filter(|(start, end)| start < end)
                 .map(|(start, end)| Run { start, end })
         };
-        rest = rest.into_iter().flat_map(cut).collect();
+        rest = rest.into_iter().flat_map(subtract).collect();
     }
     rest
 }
@@ -154,8 +154,8 @@ pub fn fold<T>(
     Some(add(left, right))
 }
 
-/// Splits `0..num_shards` into `num_ranks` contiguous runs whose lengths differ by at most one, the
-/// longer ones first. Every rank gets at least one shard.
+/// Splits `0..num_shards` into `num_ranks` contiguous ranges whose lengths differ by at most one,
+/// the longer ones first. Every rank gets at least one shard.
 ///
 /// Returns `None` if `num_ranks` is zero or exceeds the number of shards.
 #[must_use]
@@ -163,27 +163,27 @@ pub fn runs(num_shards: u32, num_ranks: u32) -> Option<Vec<Run>> {
     if num_ranks == 0 || num_ranks > num_shards {
         return None;
     }
-    let (base, longer) = (num_shards / num_ranks, num_shards % num_ranks);
+    let (base, num_longer) = (num_shards / num_ranks, num_shards % num_ranks);
     let mut start = 0;
-    let runs = (0..num_ranks).map(|rank| {
-        let end = start + base + u32::from(rank < longer);
-        let run = Run::new(start, end);
+    let ranges = (0..num_ranks).map(|rank| {
+        let end = start + base + u32::from(rank < num_longer);
+        let range = Run::new(start, end);
         start = end;
-        run
+        range
     });
-    Some(runs.collect())
+    Some(ranges.collect())
 }
 
-/// Returns whether `runs` partitions `0..num_shards` into non-empty contiguous runs, in order.
+/// Returns whether `ranges` partitions `0..num_shards` into non-empty contiguous ranges, in order.
 #[must_use]
-pub fn is_division(num_shards: u32, runs: &[Run]) -> bool {
+pub fn is_division(num_shards: u32, ranges: &[Run]) -> bool {
     let mut next = 0;
-    let follow = runs.iter().all(|run| {
-        let follows = run.start == next && run.start < run.end;
-        next = run.end;
+    let is_contiguous = ranges.iter().all(|range| {
+        let follows = range.start == next && range.start < range.end;
+        next = range.end;
         follows
     });
-    follow && next == num_shards && !runs.is_empty()
+    is_contiguous && next == num_shards && !ranges.is_empty()
 }
 
 #[cfg(test)]
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn text(num_shards: u32, start: u32, end: u32) -> String {
+    fn format_subtrees(num_shards: u32, start: u32, end: u32) -> String {
         let parts = subtrees(num_shards, Run::new(start, end));
         parts
             .iter()
@@ -201,17 +201,17 @@ mod tests {
     }
 
     #[test]
-    fn aligned_run_is_one_subtree_and_unaligned_run_is_few() {
-        assert_eq!(text(8, 0, 4), "0..4");
-        assert_eq!(text(8, 0, 3), "0..2 2..3");
-        assert_eq!(text(8, 3, 6), "3..4 4..6");
-        assert_eq!(text(6, 0, 6), "0..6");
-        assert_eq!(text(6, 4, 6), "4..6");
+    fn aligned_range_is_one_subtree_and_unaligned_range_is_few() {
+        assert_eq!(format_subtrees(8, 0, 4), "0..4");
+        assert_eq!(format_subtrees(8, 0, 3), "0..2 2..3");
+        assert_eq!(format_subtrees(8, 3, 6), "3..4 4..6");
+        assert_eq!(format_subtrees(6, 0, 6), "0..6");
+        assert_eq!(format_subtrees(6, 4, 6), "4..6");
     }
 
     #[test]
-    fn division_covers_all_shards_with_no_empty_run() {
-        let runs = |ends: &[(u32, u32)]| -> Vec<Run> {
+    fn partition_covers_all_shards_with_no_empty_range() {
+        let ranges = |ends: &[(u32, u32)]| -> Vec<Run> {
             ends.iter()
                 .map(|(start, end)| Run {
                     start: *start,
@@ -219,7 +219,7 @@ mod tests {
                 })
                 .collect()
         };
-        assert!(is_division(8, &runs(&[(0, 6), (6, 7), (7, 8)])));
+        assert!(is_division(8, &ranges(&[(0, 6), (6, 7), (7, 8)])));
         for bad in [
             &[][..],
             &[(0, 7)],
@@ -231,25 +231,25 @@ mod tests {
             &[(4, 8), (0, 4)],
             &[(0, 8), (8, 4), (4, 8)],
         ] {
-            assert!(!is_division(8, &runs(bad)), "{bad:?}");
+            assert!(!is_division(8, &ranges(bad)), "{bad:?}");
         }
     }
 
-    /// Returns one run for each shard whose bit is set.
-    fn of_bits(bits: u32) -> Vec<Run> {
-        let runs = (0..32).filter(|shard| bits >> shard & 1 == 1);
-        runs.map(|shard| Run::new(shard, shard + 1)).collect()
+    /// Returns one range for each shard whose bit is set.
+    fn from_bits(bits: u32) -> Vec<Run> {
+        let ranges = (0..32).filter(|shard| bits >> shard & 1 == 1);
+        ranges.map(|shard| Run::new(shard, shard + 1)).collect()
     }
 
     proptest! {
         #[test]
-        fn run_operations_match_bit_set_operations(a in any::<u32>(), b in any::<u32>()) {
-            let (left, right) = (of_bits(a), of_bits(b));
+        fn range_operations_match_bit_set_operations(a in any::<u32>(), b in any::<u32>()) {
+            let (left, right) = (from_bits(a), from_bits(b));
             let both = [left.clone(), right.clone()].concat();
-            prop_assert_eq!(union(&both), union(&of_bits(a | b)));
-            prop_assert_eq!(intersection(&left, &right), union(&of_bits(a & b)));
-            prop_assert_eq!(difference(&left, &right), union(&of_bits(a & !b)));
-            let covered: u32 = cover(32, &left).iter().flat_map(|run| run.shards()).map(|s| 1 << s).sum();
+            prop_assert_eq!(union(&both), union(&from_bits(a | b)));
+            prop_assert_eq!(intersection(&left, &right), union(&from_bits(a & b)));
+            prop_assert_eq!(difference(&left, &right), union(&from_bits(a & !b)));
+            let covered: u32 = cover(32, &left).iter().flat_map(|range| range.shards()).map(|s| 1 << s).sum();
             prop_assert_eq!(covered, a);
             for node in cover(32, &left) {
                 prop_assert_eq!(subtrees(32, node), vec![node]);
@@ -262,13 +262,13 @@ mod tests {
             // The sum is a parenthesized string, so equal strings imply bitwise-identical sums.
             let mut add = |a: String, b: String| format!("({a}+{b})");
             let mut single = |node: Run| (node.num_shards() == 1).then(|| node.start.to_string());
-            let all = Run::new(0, num_shards);
-            let whole = fold(all, &mut single, &mut add).expect("all shards are present");
+            let root = Run::new(0, num_shards);
+            let expected = fold(root, &mut single, &mut add).expect("all shards are present");
 
             let held: Vec<Run> = runs(num_shards, num_ranks)
                 .expect("no more ranks than shards")
                 .into_iter()
-                .flat_map(|run| subtrees(num_shards, run))
+                .flat_map(|range| subtrees(num_shards, range))
                 .collect();
             let mut from_ranks = |node: Run| {
                 held.contains(&node).then(|| {
@@ -276,7 +276,7 @@ mod tests {
                 })
             };
             let mut add = |a: String, b: String| format!("({a}+{b})");
-            prop_assert_eq!(fold(all, &mut from_ranks, &mut add), Some(whole));
+            prop_assert_eq!(fold(root, &mut from_ranks, &mut add), Some(expected));
         }
     }
 }

@@ -24,31 +24,31 @@ pub(crate) const MAX_NUMBER: u64 = u64::MAX / 4;
 
 /// The reason why a message is not passed to raft-rs.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum Rejection {
     /// A correct replica never sends this message. It is ignored.
-    Garbage(&'static str),
+    Invalid(&'static str),
     /// The sender's log contradicts the local log, so some replica has lost durable state.
-    Impossible(String),
+    SafetyViolation(String),
 }
 
-use Refusal::Garbage;
+use Rejection::Invalid;
 
 /// Decodes a message and checks every precondition that raft-rs assumes.
-pub(crate) fn check(raft: &Raft<Log>, from: ReplicaId, bytes: &[u8]) -> Result<Message, Refusal> {
+pub(crate) fn check(raft: &Raft<Log>, from: ReplicaId, bytes: &[u8]) -> Result<Message, Rejection> {
     if bytes.len() > MAX_MESSAGE_BYTES {
-        return Err(Garbage("message is too large"));
+        return Err(Invalid("message is too large"));
     }
     let mut message = Message::default();
     message
         .merge_from_bytes(bytes)
-        .map_err(|_| Garbage("message cannot be decoded"))?;
+        .map_err(|_| Invalid("message cannot be decoded"))?;
     if message.from != from.0 || message.to != raft.id || from.0 == raft.id {
-        return Err(Garbage("wrong sender or recipient"));
+        return Err(Invalid("wrong sender or recipient"));
     }
     // Term 0 marks a local message, which bypasses all checks in raft-rs. Replicas never set a
     // priority.
     if message.term == 0 || message.priority != 0 || message.deprecated_priority != 0 {
-        return Err(Garbage("term is 0 or a priority is set"));
+        return Err(Invalid("term is 0 or a priority is set"));
     }
     check_context(&message)?;
     let is_response = matches!(
@@ -61,12 +61,12 @@ pub(crate) fn check(raft: &Raft<Log>, from: ReplicaId, bytes: &[u8]) -> Result<M
     // Only responses are checked: the sender of a request may have joined the group through an
     // entry that has not arrived here yet.
     if is_response && raft.prs().get(from.0).is_none() {
-        return Err(Garbage(
+        return Err(Invalid(
             "response from a replica that is not a member of the group",
         ));
     }
     if message.has_snapshot() != (message.msg_type == MessageType::MsgSnapshot) {
-        return Err(Garbage("unexpected or missing snapshot"));
+        return Err(Invalid("unexpected or missing snapshot"));
     }
     let numbers = [
         message.term,
@@ -77,7 +77,7 @@ pub(crate) fn check(raft: &Raft<Log>, from: ReplicaId, bytes: &[u8]) -> Result<M
         message.reject_hint,
     ];
     if numbers.iter().any(|number| *number > MAX_NUMBER) {
-        return Err(Garbage("term or index is out of range"));
+        return Err(Invalid("term or index is out of range"));
     }
     match message.msg_type {
         MessageType::MsgAppend => check_append(raft, &message)?,
@@ -85,35 +85,35 @@ pub(crate) fn check(raft: &Raft<Log>, from: ReplicaId, bytes: &[u8]) -> Result<M
         MessageType::MsgSnapshot => check_snapshot(raft, &message)?,
         MessageType::MsgTimeoutNow => {
             let leader = raft.leader_id;
-            let is_other = leader != raft::INVALID_ID && leader != message.from;
-            if message.term > raft.term || message.term == raft.term && is_other {
-                return Err(Garbage(
+            let is_other_leader = leader != raft::INVALID_ID && leader != message.from;
+            if message.term > raft.term || message.term == raft.term && is_other_leader {
+                return Err(Invalid(
                     "leadership transfer from a replica that is not the leader",
                 ));
             }
         }
         MessageType::MsgAppendResponse => check_append_response(raft, &message)?,
-        MessageType::MsgHeartbeatResponse => check_commit_of_follower(raft, &message)?,
+        MessageType::MsgHeartbeatResponse => check_follower_commit(raft, &message)?,
         MessageType::MsgRequestVoteResponse => {
             // A candidate requests votes only once its whole log is durable. raft-rs asserts this
             // when the candidate wins.
             if raft.state == StateRole::Candidate
                 && raft.raft_log.persisted != raft.raft_log.last_index()
             {
-                return Err(Garbage("vote was not requested"));
+                return Err(Invalid("vote was not requested"));
             }
         }
         MessageType::MsgRequestVote
         | MessageType::MsgRequestPreVote
         | MessageType::MsgRequestPreVoteResponse => {}
-        _ => return Err(Garbage("unexpected message type")),
+        _ => return Err(Invalid("unexpected message type")),
     }
     Ok(message)
 }
 
 /// Checks the context field, which may only force a vote (leadership transfer) or identify a read.
-fn check_context(message: &Message) -> Result<(), Refusal> {
-    let is_known = match message.msg_type {
+fn check_context(message: &Message) -> Result<(), Rejection> {
+    let is_valid = match message.msg_type {
         MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => {
             message.context.is_empty() || message.context.len() == size_of::<u64>()
         }
@@ -122,33 +122,33 @@ fn check_context(message: &Message) -> Result<(), Refusal> {
         }
         _ => message.context.is_empty(),
     };
-    if is_known {
+    if is_valid {
         Ok(())
     } else {
-        Err(Garbage("invalid context"))
+        Err(Invalid("invalid context"))
     }
 }
 
-fn check_snapshot(raft: &Raft<Log>, message: &Message) -> Result<(), Refusal> {
+fn check_snapshot(raft: &Raft<Log>, message: &Message) -> Result<(), Rejection> {
     let metadata = message.get_snapshot().get_metadata();
     let (index, term) = (metadata.index, metadata.term);
     if index == 0 || index > MAX_NUMBER || term == 0 || term > message.term {
-        return Err(Garbage("snapshot has an invalid index or term"));
+        return Err(Invalid("snapshot has an invalid index or term"));
     }
-    let membership = log::membership_of(metadata.get_conf_state());
-    let is_group = membership.is_some_and(|membership| {
-        let both = membership.voters.intersection(&membership.learners);
-        !membership.voters.is_empty() && both.count() == 0 && !membership.has(ReplicaId(0))
+    let membership = log::membership_from_raft(metadata.get_conf_state());
+    let is_valid_membership = membership.is_some_and(|membership| {
+        let overlap = membership.voters.intersection(&membership.learners);
+        !membership.voters.is_empty() && overlap.count() == 0 && !membership.has(ReplicaId(0))
     });
-    if !is_group {
-        return Err(Garbage("snapshot has an invalid membership"));
+    if !is_valid_membership {
+        return Err(Invalid("snapshot has an invalid membership"));
     }
-    if from_leader(raft, message)?
+    if is_from_current_leader(raft, message)?
         && index <= raft.raft_log.committed
         && index >= raft.raft_log.first_index()
         && !raft.raft_log.match_term(index, term)
     {
-        return Err(Refusal::Impossible(format!(
+        return Err(Rejection::SafetyViolation(format!(
             "replica {} has a snapshot through entry {index} of term {term}, but a \
              different entry is committed at that index; a replica has lost durable state",
             message.from
@@ -159,56 +159,56 @@ fn check_snapshot(raft: &Raft<Log>, message: &Message) -> Result<(), Refusal> {
 
 /// Returns whether raft-rs will act on this message from a leader. Messages from older terms are
 /// answered based on their term alone.
-fn from_leader(raft: &Raft<Log>, message: &Message) -> Result<bool, Refusal> {
+fn is_from_current_leader(raft: &Raft<Log>, message: &Message) -> Result<bool, Rejection> {
     if message.term == raft.term {
         if raft.state == StateRole::Leader {
-            return Err(Garbage(
+            return Err(Invalid(
                 "message from a second leader in the term that this replica leads",
             ));
         }
         if raft.leader_id != raft::INVALID_ID && raft.leader_id != message.from {
-            return Err(Garbage("message from a second leader in the same term"));
+            return Err(Invalid("message from a second leader in the same term"));
         }
     }
     Ok(message.term >= raft.term)
 }
 
-fn check_append(raft: &Raft<Log>, message: &Message) -> Result<(), Refusal> {
+fn check_append(raft: &Raft<Log>, message: &Message) -> Result<(), Rejection> {
     // raft-rs reports term 0 for an index past the end of the log, so a `log_term` of 0 would match
     // there.
     if (message.log_term == 0) != (message.index == 0) {
-        return Err(Garbage("previous index and term are inconsistent"));
+        return Err(Invalid("previous index and term are inconsistent"));
     }
     let (mut index, mut term) = (message.index, message.log_term);
     for entry in &message.entries {
         index += 1;
         if entry.index != index || entry.term < term.max(1) || entry.term > message.term {
-            return Err(Garbage("entries are out of order"));
+            return Err(Invalid("entries are out of order"));
         }
-        let is_known = match entry.entry_type {
+        let is_valid = match entry.entry_type {
             EntryType::EntryNormal => true,
             EntryType::EntryConfChange => change::decode(&entry.data).is_some(),
             EntryType::EntryConfChangeV2 => false,
         };
-        if !is_known {
-            return Err(Garbage("invalid membership change"));
+        if !is_valid {
+            return Err(Invalid("invalid membership change"));
         }
         term = entry.term;
     }
-    if !from_leader(raft, message)? {
+    if !is_from_current_leader(raft, message)? {
         return Ok(());
     }
     // A leader has every committed entry (Raft §5.4.3), so its entries must match the locally
     // committed ones.
-    let theirs = message
+    let leader_entries = message
         .entries
         .iter()
         .map(|entry| (entry.index, entry.term));
-    for (index, term) in std::iter::once((message.index, message.log_term)).chain(theirs) {
+    for (index, term) in std::iter::once((message.index, message.log_term)).chain(leader_entries) {
         // Entries that were compacted into a snapshot cannot be compared.
-        let is_here = index + 1 >= raft.raft_log.first_index();
-        if is_here && index <= raft.raft_log.committed && !raft.raft_log.match_term(index, term) {
-            return Err(Refusal::Impossible(format!(
+        let is_in_log = index + 1 >= raft.raft_log.first_index();
+        if is_in_log && index <= raft.raft_log.committed && !raft.raft_log.match_term(index, term) {
+            return Err(Rejection::SafetyViolation(format!(
                 "replica {}, the leader of term {}, has entry {index} with term {term}, but \
                  a different entry is committed at that index; a replica has lost durable \
                  state",
@@ -219,36 +219,37 @@ fn check_append(raft: &Raft<Log>, message: &Message) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn check_heartbeat(raft: &Raft<Log>, message: &Message) -> Result<(), Refusal> {
-    let last = raft.raft_log.last_index();
-    if from_leader(raft, message)? && message.commit > last {
-        return Err(Refusal::Impossible(format!(
+fn check_heartbeat(raft: &Raft<Log>, message: &Message) -> Result<(), Rejection> {
+    let last_index = raft.raft_log.last_index();
+    if is_from_current_leader(raft, message)? && message.commit > last_index {
+        return Err(Rejection::SafetyViolation(format!(
             "replica {} reports that entry {} is committed and stored on this replica, but \
-             the local log ends at {last}; the tail of the local log was lost",
+             the local log ends at {last_index}; the tail of the local log was lost",
             message.from, message.commit
         )));
     }
     Ok(())
 }
 
-fn check_append_response(raft: &Raft<Log>, message: &Message) -> Result<(), Refusal> {
-    let last = raft.raft_log.last_index();
+fn check_append_response(raft: &Raft<Log>, message: &Message) -> Result<(), Rejection> {
+    let last_index = raft.raft_log.last_index();
     if message.request_snapshot != raft::INVALID_INDEX {
-        return Err(Garbage("unexpected snapshot request"));
+        return Err(Invalid("unexpected snapshot request"));
     }
-    if is_response_to_leader(raft, message) && (message.index > last || message.reject_hint > last)
+    if is_response_to_leader(raft, message)
+        && (message.index > last_index || message.reject_hint > last_index)
     {
-        return Err(Garbage("acknowledgement of entries that were never sent"));
+        return Err(Invalid("acknowledgement of entries that were never sent"));
     }
-    check_commit_of_follower(raft, message)
+    check_follower_commit(raft, message)
 }
 
-fn check_commit_of_follower(raft: &Raft<Log>, message: &Message) -> Result<(), Refusal> {
-    let last = raft.raft_log.last_index();
-    if is_response_to_leader(raft, message) && message.commit > last {
-        return Err(Refusal::Impossible(format!(
+fn check_follower_commit(raft: &Raft<Log>, message: &Message) -> Result<(), Rejection> {
+    let last_index = raft.raft_log.last_index();
+    if is_response_to_leader(raft, message) && message.commit > last_index {
+        return Err(Rejection::SafetyViolation(format!(
             "replica {} reports that entry {} is committed, but this leader's log ends at \
-             {last}; replicas have lost durable state",
+             {last_index}; replicas have lost durable state",
             message.from, message.commit
         )));
     }

@@ -34,7 +34,7 @@ pub enum Error {
     },
     /// The terms in the recovered log decrease.
     #[error(
-        "recovered log: entry {index} has term {term}, but follows an entry with term {before}"
+        "recovered log: entry {index} has term {term}, but follows an entry with term {previous_term}"
     )]
     TermDecreases {
         /// The index of the entry.
@@ -42,18 +42,18 @@ pub enum Error {
         /// The term of the entry.
         term: u64,
         /// The term of the previous entry.
-        before: u64,
+        previous_term: u64,
     },
     /// The log contains an entry whose term is newer than the hard state's term.
     #[error(
-        "recovered log ends in term {last}, but the hard state is only at term {seen}; a \
+        "recovered log ends in term {last}, but the hard state is only at term {hard_state_term}; a \
          write was lost"
     )]
-    TermUnseen {
+    TermAheadOfHardState {
         /// The term of the last entry.
         last: u64,
         /// The term of the hard state.
-        seen: u64,
+        hard_state_term: u64,
     },
     /// The log ends before the commit index.
     #[error(
@@ -66,10 +66,10 @@ pub enum Error {
         last: u64,
     },
     /// A term or index is larger than any real cluster reaches, and incrementing it could overflow.
-    #[error("recovered {what} {value} is implausibly large; the store is corrupt")]
+    #[error("recovered {name} {value} is implausibly large; the store is corrupt")]
     TooLarge {
         /// The name of the value, as shown in the message.
-        what: &'static str,
+        name: &'static str,
         /// The recovered value.
         value: u64,
     },

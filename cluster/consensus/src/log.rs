@@ -53,10 +53,14 @@ impl Log {
     /// raft-rs always passes the end of its log, so any later entry came from a deposed leader.
     pub(crate) fn append(&mut self, entries: &[eraftpb::Entry]) {
         if let Some(first) = entries.first() {
-            let kept = self.position(first.index);
-            let kept = kept.expect("entries covered by a snapshot are never rewritten");
-            assert!(kept <= self.entries.len(), "raft-rs appends without gaps");
-            self.entries.truncate(kept);
+            let retained_len = self.position(first.index);
+            let retained_len =
+                retained_len.expect("entries covered by a snapshot are never rewritten");
+            assert!(
+                retained_len <= self.entries.len(),
+                "raft-rs appends without gaps"
+            );
+            self.entries.truncate(retained_len);
             self.entries.extend_from_slice(entries);
         }
     }
@@ -92,7 +96,7 @@ impl Log {
 
 impl Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let conf_state = conf_state_of(&self.snapshot.membership);
+        let conf_state = membership_to_raft(&self.snapshot.membership);
         Ok(RaftState::new(self.hard_state.clone(), conf_state))
     }
 
@@ -107,22 +111,22 @@ impl Storage for Log {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         let range = self.position(low).zip(self.position(high));
-        let found = range.and_then(|(low, high)| self.entries.get(low..high));
-        let mut found = found
+        let entries = range.and_then(|(low, high)| self.entries.get(low..high));
+        let mut entries = entries
             .ok_or(raft::Error::Store(StorageError::Unavailable))?
             .to_vec();
-        raft::util::limit_size(&mut found, max_size.into());
-        Ok(found)
+        raft::util::limit_size(&mut entries, max_size.into());
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         if index == self.base.0 {
             return Ok(self.base.1);
         }
-        let Some(at) = self.position(index) else {
+        let Some(position) = self.position(index) else {
             return Err(raft::Error::Store(StorageError::Compacted));
         };
-        match self.entries.get(at) {
+        match self.entries.get(position) {
             Some(entry) => Ok(entry.term),
             None => Err(raft::Error::Store(StorageError::Unavailable)),
         }
@@ -138,20 +142,20 @@ impl Storage for Log {
 
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<eraftpb::Snapshot> {
         if self.snapshot.index == 0 || self.snapshot.index < request_index {
-            let later = StorageError::SnapshotTemporarilyUnavailable;
-            return Err(raft::Error::Store(later));
+            let unavailable = StorageError::SnapshotTemporarilyUnavailable;
+            return Err(raft::Error::Store(unavailable));
         }
         // Metadata only: the snapshot's contents are transferred separately as a file.
         let mut snapshot = eraftpb::Snapshot::default();
         let metadata = snapshot.mut_metadata();
         metadata.index = self.snapshot.index;
         metadata.term = self.snapshot.term;
-        metadata.set_conf_state(conf_state_of(&self.snapshot.membership));
+        metadata.set_conf_state(membership_to_raft(&self.snapshot.membership));
         Ok(snapshot)
     }
 }
 
-fn conf_state_of(membership: &Membership) -> eraftpb::ConfState {
+fn membership_to_raft(membership: &Membership) -> eraftpb::ConfState {
     let ids = |ids: &std::collections::BTreeSet<ReplicaId>| -> Vec<u64> {
         ids.iter().map(|id| id.0).collect()
     };
@@ -159,12 +163,12 @@ fn conf_state_of(membership: &Membership) -> eraftpb::ConfState {
 }
 
 /// Converts a raft-rs membership. Returns `None` for a joint (two-phase) configuration.
-pub(crate) fn membership_of(conf_state: &eraftpb::ConfState) -> Option<Membership> {
+pub(crate) fn membership_from_raft(conf_state: &eraftpb::ConfState) -> Option<Membership> {
     let ids = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect();
-    let is_plain = conf_state.voters_outgoing.is_empty()
+    let is_simple = conf_state.voters_outgoing.is_empty()
         && conf_state.learners_next.is_empty()
         && !conf_state.auto_leave;
-    is_plain.then(|| Membership {
+    is_simple.then(|| Membership {
         voters: ids(&conf_state.voters),
         learners: ids(&conf_state.learners),
     })

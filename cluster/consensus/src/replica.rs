@@ -6,7 +6,7 @@
 //! until [`Input::Persisted`]. A leader's own messages are sent immediately (Raft thesis §10.2.1).
 
 mod group;
-mod proposing;
+mod proposals;
 mod reads;
 mod start;
 mod status;
@@ -18,12 +18,12 @@ use raft::eraftpb::{self, EntryType, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 use slog::{Discard, Logger, o};
 
-use crate::check::{self, Refusal};
+use crate::check::{self, Rejection};
 use crate::error::Error;
 use crate::io::{Input, Output};
 use crate::log::{self, Log};
 use crate::types::{Entry, EntryKind, HardState, Mark, Membership, Options, Recovered, ReplicaId};
-use proposing::QueuedProposals;
+use proposals::QueuedProposals;
 use reads::PendingReads;
 pub use status::{Peer, Role, Status};
 
@@ -69,11 +69,11 @@ struct Announced {
 struct PendingBatch {
     batch: u64,
     /// The number of the last raft-rs `Ready` that becomes durable with this batch.
-    through: u64,
+    last_ready: u64,
     /// Messages to send once the batch is durable.
     messages: Vec<Message>,
     /// The snapshot to restore once the batch is durable.
-    restored: Option<Mark>,
+    snapshot_to_restore: Option<Mark>,
 }
 
 impl Replica {
@@ -122,13 +122,13 @@ impl Replica {
             num_refused: 0,
             is_broken: false,
         };
-        if replica.is_alone() {
+        if replica.is_only_member() {
             replica
                 .node
                 .campaign()
                 .map_err(|error| Error::Library(error.to_string()))?;
         }
-        replica.settle(outputs);
+        replica.drain_ready(outputs);
         Ok(replica)
     }
 
@@ -160,7 +160,9 @@ impl Replica {
                     self.node.transfer_leader(to.0);
                 }
             }
-            Input::Snapshotted { mark, num_kept } => self.snapshotted(mark, num_kept, outputs),
+            Input::Snapshotted { mark, num_kept } => {
+                self.on_snapshot_taken(mark, num_kept, outputs);
+            }
             Input::SnapshotSent { to, delivered } => {
                 let status = if delivered {
                     SnapshotStatus::Finish
@@ -171,10 +173,10 @@ impl Replica {
             }
             Input::Unreachable { peer } => self.node.report_unreachable(peer.0),
             Input::Message { from, bytes } => self.receive(from, &bytes, outputs),
-            Input::Persisted { batch } => self.persisted(batch, outputs),
+            Input::Persisted { batch } => self.on_persisted(batch, outputs),
         }
         if !self.is_broken {
-            self.settle(outputs);
+            self.drain_ready(outputs);
         }
     }
 
@@ -205,13 +207,13 @@ impl Replica {
     }
 
     /// Whether this replica is the only member of the group.
-    fn is_alone(&self) -> bool {
+    fn is_only_member(&self) -> bool {
         self.applied.membership == Membership::of([self.options.id])
     }
 
     /// Returns the reason for rejecting proposals and reads, or `None` if this replica is the
     /// leader.
-    fn not_leading(&self) -> Option<String> {
+    fn not_leader_reason(&self) -> Option<String> {
         if self.node.raft.state == StateRole::Leader {
             return None;
         }
@@ -221,8 +223,13 @@ impl Replica {
         })
     }
 
-    fn proposed(&mut self, request: u64, refusal: Option<String>, outputs: &mut Vec<Output>) {
-        match refusal {
+    fn record_proposal(
+        &mut self,
+        request: u64,
+        rejection: Option<String>,
+        outputs: &mut Vec<Output>,
+    ) {
+        match rejection {
             Some(reason) => outputs.push(Output::Dropped { request, reason }),
             None => {
                 let raft = &self.node.raft;
@@ -238,8 +245,8 @@ impl Replica {
                 if message.msg_type == MessageType::MsgTimeoutNow && self.is_restoring() => {}
             // raft-rs returns an error when it ignores a message, which needs no handling.
             Ok(message) => drop(self.node.step(message)),
-            Err(Refusal::Garbage(_)) => self.num_refused += 1,
-            Err(Refusal::Impossible(reason)) => {
+            Err(Rejection::Invalid(_)) => self.num_refused += 1,
+            Err(Rejection::SafetyViolation(reason)) => {
                 self.is_broken = true;
                 outputs.push(Output::Broken { reason });
             }
@@ -251,17 +258,17 @@ impl Replica {
     pub fn is_restoring(&self) -> bool {
         self.pending
             .iter()
-            .any(|pending| pending.restored.is_some())
+            .any(|pending| pending.snapshot_to_restore.is_some())
     }
 
-    fn persisted(&mut self, batch: u64, outputs: &mut Vec<Output>) {
+    fn on_persisted(&mut self, batch: u64, outputs: &mut Vec<Output>) {
         if !self.pending.iter().any(|pending| pending.batch == batch) {
             self.num_refused += 1;
             return;
         }
         while let Some(pending) = self.pending.pop_front_if(|pending| pending.batch <= batch) {
-            self.node.on_persist_ready(pending.through);
-            if let Some(mark) = pending.restored {
+            self.node.on_persist_ready(pending.last_ready);
+            if let Some(mark) = pending.snapshot_to_restore {
                 self.restore(mark, outputs);
             }
             self.send(pending.messages, outputs);
@@ -271,11 +278,11 @@ impl Replica {
 
 impl Replica {
     /// Emits all work that raft-rs has ready, then announces the leader if it has changed.
-    fn settle(&mut self, outputs: &mut Vec<Output>) {
+    fn drain_ready(&mut self, outputs: &mut Vec<Output>) {
         while self.node.has_ready() {
-            self.take_ready(outputs);
+            self.process_ready(outputs);
         }
-        self.settle_reads(outputs);
+        self.complete_reads(outputs);
         // raft-rs picks a random timeout on every role change. Override it, before anything reads
         // it, with one derived from the seed and the term, so that runs are reproducible.
         let ticks = election_timeout(&self.options, self.node.raft.term);
@@ -283,12 +290,12 @@ impl Replica {
         self.announce(outputs);
     }
 
-    fn take_ready(&mut self, outputs: &mut Vec<Output>) {
+    fn process_ready(&mut self, outputs: &mut Vec<Output>) {
         let mut ready = self.node.ready();
         let number = ready.number();
         let entries = ready.take_entries();
-        let restored = self.restored(ready.snapshot());
-        if let Some(mark) = &restored {
+        let snapshot_to_restore = self.snapshot_mark(ready.snapshot());
+        if let Some(mark) = &snapshot_to_restore {
             self.node.mut_store().restore(mark.clone());
         }
         self.node.mut_store().append(&entries);
@@ -301,16 +308,16 @@ impl Replica {
         // A membership change takes effect when it is committed, so that commit must be durable. A
         // replica that lost it would request votes from the old members, of which too few may
         // remain.
-        let changes = |entry: &eraftpb::Entry| entry.entry_type != EntryType::EntryNormal;
+        let is_config_change = |entry: &eraftpb::Entry| entry.entry_type != EntryType::EntryNormal;
         let must_sync = ready.must_sync()
-            || self.unsaved.is_some() && ready.committed_entries().iter().any(changes);
+            || self.unsaved.is_some() && ready.committed_entries().iter().any(is_config_change);
         if must_sync {
             let entries = entries.iter().map(log::from_raft).collect();
             outputs.push(Output::Persist {
                 batch: number,
                 entries,
                 hard_state: self.unsaved.take(),
-                restore: restored.clone(),
+                restore: snapshot_to_restore.clone(),
             });
         }
         self.send(ready.take_messages(), outputs);
@@ -322,13 +329,13 @@ impl Replica {
         match self.pending.back_mut() {
             _ if must_sync => self.pending.push_back(PendingBatch {
                 batch: number,
-                through: number,
+                last_ready: number,
                 messages,
-                restored,
+                snapshot_to_restore,
             }),
             // There is nothing to write, but raft-rs requires each `Ready` to complete in order.
             Some(last) => {
-                last.through = number;
+                last.last_ready = number;
                 last.messages.extend(messages);
             }
             None => {
@@ -367,7 +374,7 @@ impl Replica {
                 data,
             } = log::from_raft(entry);
             match kind {
-                EntryKind::Config => self.changed(index, term, &data, request, outputs),
+                EntryKind::Config => self.apply_change(index, term, &data, request, outputs),
                 // The empty entry that a new leader appends at the start of its term.
                 EntryKind::Normal if data.is_empty() => {}
                 EntryKind::Normal => outputs.push(Output::Apply {
@@ -403,15 +410,15 @@ impl Replica {
         // The first entry of a leader's term follows all entries committed by earlier leaders (Raft
         // §8).
         let is_me = raft.state == StateRole::Leader && raft.apply_to_current_term();
-        let now = Announced {
+        let current = Announced {
             term: raft.term,
             leader,
             is_me,
         };
-        if now != self.announced {
-            self.announced = now;
+        if current != self.announced {
+            self.announced = current;
             outputs.push(Output::Leader {
-                term: now.term,
+                term: current.term,
                 leader,
                 is_me,
             });
@@ -437,8 +444,8 @@ impl std::fmt::Debug for Replica {
 /// Returns a timeout in `election_ticks..2 * election_ticks`, derived from the seed, the replica id
 /// and the term.
 fn election_timeout(options: &Options, term: u64) -> usize {
-    let drawn = mix(mix(mix(options.seed) ^ options.id.0) ^ term);
-    (options.election_ticks + (drawn % u64::from(options.election_ticks)) as u32) as usize
+    let random = mix(mix(mix(options.seed) ^ options.id.0) ^ term);
+    (options.election_ticks + (random % u64::from(options.election_ticks)) as u32) as usize
 }
 
 /// Advances a SplitMix64 counter by one step and applies its finalizer (Steele, Lea, Flood 2014).
@@ -452,7 +459,7 @@ fn mix(value: u64) -> u64 {
 #[cfg(test)]
 mod fuzz;
 #[cfg(test)]
-mod refusals;
+mod rejection_tests;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]

@@ -29,11 +29,11 @@ impl ClusterState {
         }
         let name = spec.name.clone();
         let found = submission.found.filter(|_| !is_fresh);
-        let is_alone = submission.alone;
+        let has_no_process = submission.alone;
         let Some(job) = self.jobs.get_mut(&name).map(Arc::make_mut) else {
             let mut job = new_job(spec, self.stamp_ms);
             if let Some(found) = found
-                && found.fits(&job.spec)
+                && found.is_resumable_by(&job.spec)
             {
                 job.adopt(*found);
             }
@@ -44,21 +44,21 @@ impl ClusterState {
         let changes = job.spec.work.table.changed(&spec.work.table);
         // A job without a checkpoint may be submitted with the settings of other checkpoints: those
         // set aside by a fresh start, or those found in its folder. It then resumes from them.
-        let starts_over = job.manifests.is_empty() && (job.is_over() || is_alone);
-        let left = match starts_over && !is_fresh {
+        let starts_over = job.manifests.is_empty() && (job.is_over() || has_no_process);
+        let checkpoints = match starts_over && !is_fresh {
             true => {
-                let aside = job.aside.clone().into_iter();
-                let mut all = aside.chain(found.map(|found| *found));
-                all.find(|left| left.is_of(&spec))
+                let set_aside = job.aside.clone().into_iter();
+                let mut candidates = set_aside.chain(found.map(|found| *found));
+                candidates.find(|checkpoints| checkpoints.matches_identity(&spec))
             }
             false => None,
         };
         if is_fresh {
-            if !job.is_over() && !is_alone {
+            if !job.is_over() && !has_no_process {
                 return Err(Refusal::StillRunning(name));
             }
             job.set_aside();
-        } else if left.is_none() {
+        } else if checkpoints.is_none() {
             if changes.iter().any(|change| !change.is_resumable()) {
                 let incompatible = changes.into_iter();
                 let incompatible = incompatible.filter(|change| !change.is_resumable());
@@ -66,8 +66,8 @@ impl ClusterState {
                 return Err(Refusal::OtherIdentity { job: name, changes });
             }
             // No process is left that could continue with the old settings.
-            let takes_over = is_alone && is_changed(&job.spec, &spec);
-            if !job.is_over() && !takes_over {
+            let replaces_job = has_no_process && is_changed(&job.spec, &spec);
+            if !job.is_over() && !replaces_job {
                 if job.spec.work.identity != spec.work.identity {
                     return Err(Refusal::OtherSettings { job: name, changes });
                 }
@@ -89,7 +89,7 @@ impl ClusterState {
             if let Phase::Ended(outcome) = &job.phase
                 && outcome.kind == OutcomeKind::Completed
                 && match outcome.reason.as_str() {
-                    "" => is_enough(job.spec.stop, spec.stop, outcome.step),
+                    "" => has_enough_steps(job.spec.stop, spec.stop, outcome.step),
                     // The ranks stopped early, and only they can determine whether different
                     // settings would train further.
                     _ => changes.is_empty(),
@@ -103,15 +103,15 @@ impl ClusterState {
             }
         }
         if !is_fresh && !changes.is_empty() {
-            job.settings_change();
+            job.prepare_settings_change();
         }
         if !job.is_over() {
             // The previous run left the job open, but none of its processes is alive.
             job.end(job.outcome_at_checkpoint(OutcomeKind::Interrupted, String::new()));
         }
         job.queue(spec, self.stamp_ms);
-        if let Some(left) = left {
-            job.adopt(left);
+        if let Some(checkpoints) = checkpoints {
+            job.adopt(checkpoints);
             job.aside = None;
         }
         let from = job.committed_step();
@@ -166,7 +166,7 @@ fn is_changed(old: &JobSpec, new: &JobSpec) -> bool {
 }
 
 /// Returns whether a job that ran until `old` has also run all the steps that `new` requires.
-fn is_enough(old: StopSpec, new: StopSpec, step: Step) -> bool {
+fn has_enough_steps(old: StopSpec, new: StopSpec, step: Step) -> bool {
     match (old, new) {
         (StopSpec::Epochs(old), StopSpec::Epochs(new)) => new <= old,
         (_, StopSpec::Steps(new)) => new <= step.0,
@@ -190,14 +190,14 @@ impl Job {
 
     /// Prepares the job for different settings. Its checkpoints keep the digest of the settings
     /// that produced them, and the reason for its next world lists the changes.
-    fn settings_change(&mut self) {
-        self.name_identity();
+    fn prepare_settings_change(&mut self) {
+        self.label_checkpoints();
         if self.ran_with.is_none() {
             self.ran_with = Some(self.spec.work.table.settings());
         }
     }
 
-    fn name_identity(&mut self) {
+    fn label_checkpoints(&mut self) {
         let unlabelled = self.manifests.iter_mut();
         for manifest in unlabelled.filter(|manifest| manifest.identity.is_empty()) {
             manifest.identity.clone_from(&self.spec.work.identity);
@@ -210,7 +210,7 @@ impl Job {
         if self.manifests.is_empty() {
             return;
         }
-        self.name_identity();
+        self.label_checkpoints();
         self.aside = Some(Found {
             settings: self.spec.work.table.settings(),
             manifests: std::mem::take(&mut self.manifests),
@@ -241,12 +241,12 @@ impl Job {
 
 impl Found {
     /// Returns whether a job can resume from these checkpoints, possibly with different settings.
-    fn fits(&self, spec: &JobSpec) -> bool {
+    fn is_resumable_by(&self, spec: &JobSpec) -> bool {
         self.settings.can_resume_with(&spec.work.table)
     }
 
     /// Returns whether running `spec` from the start would reproduce these checkpoints bit for bit.
-    fn is_of(&self, spec: &JobSpec) -> bool {
+    fn matches_identity(&self, spec: &JobSpec) -> bool {
         let newest = self.manifests.last();
         newest.is_some_and(|newest| newest.identity == spec.work.identity)
     }

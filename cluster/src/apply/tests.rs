@@ -43,12 +43,12 @@ fn world(job: Option<&Job>, add_generation: u64, add_history: u64, add_step: u64
     }
 }
 
-fn known<'a>(state: &'a ClusterState, name: &str) -> Option<&'a Job> {
+fn find_job<'a>(state: &'a ClusterState, name: &str) -> Option<&'a Job> {
     state.jobs.get(&job(name)).map(Arc::as_ref)
 }
 
 fn start(state: &mut ClusterState, name: &str, progressed: bool) -> Answer {
-    let world = world(known(state, name), 0, 0, 0);
+    let world = world(find_job(state, name), 0, 0, 0);
     apply(state, start_world(name, world, progressed))
 }
 
@@ -63,7 +63,7 @@ fn start_world(name: &str, world: World, progressed: bool) -> Command {
 }
 
 /// Returns a world of these processes that recovers the job's current world.
-fn healing(job: &Job, processes: &[u64]) -> World {
+fn recovery_world(job: &Job, processes: &[u64]) -> World {
     let rank = |process: &u64| placement(ProcessId(*process), "w1", Run::new(0, 8));
     World {
         history: job.history,
@@ -114,7 +114,7 @@ fn duplicate_finish_does_not_end_a_resubmitted_job() {
 fn world_planned_before_a_resubmission_does_not_revert_the_history() {
     let mut state = ClusterState::default();
     apply(&mut state, submit("a")).unwrap();
-    let planned = world(known(&state, "a"), 0, 0, 0);
+    let planned = world(find_job(&state, "a"), 0, 0, 0);
     let stop = Command::Stop {
         job: job("a"),
         why: StopWhy::Cancelled,
@@ -144,42 +144,42 @@ fn recovery_accepts_only_current_ranks_and_standbys() {
     start_standby(&mut state, "a", 3).unwrap();
     assert_eq!(state.busy_slots()[&worker("w1")], 3);
 
-    let fits = healing(&state.jobs[&job("a")], &[1, 2]);
+    let valid = recovery_world(&state.jobs[&job("a")], &[1, 2]);
     let mut refused = Vec::new();
-    for wrong in [&[1, 4][..], &[1, 1], &[2, 1, 2]] {
-        refused.push(healing(&state.jobs[&job("a")], wrong));
+    for processes in [&[1, 4][..], &[1, 1], &[2, 1, 2]] {
+        refused.push(recovery_world(&state.jobs[&job("a")], processes));
     }
-    let mut partless = fits.clone();
-    partless.finish = Some(Finish {
+    let mut without_parts = valid.clone();
+    without_parts.finish = Some(Finish {
         evaluated: false,
         parts: Vec::new(),
         moves: Vec::new(),
         gather: false,
     });
-    let mut stale = fits.clone();
+    let mut stale = valid.clone();
     stale.generation = Generation(1);
-    let mut fallen_back = fits.clone();
+    let mut fallen_back = valid.clone();
     fallen_back.history = History(2);
-    refused.extend([partless, stale, fallen_back]);
+    refused.extend([without_parts, stale, fallen_back]);
     for world in refused {
         apply(&mut state, start_world("a", world, true)).unwrap_err();
     }
 
-    apply(&mut state, start_world("a", fits, true)).unwrap();
-    let known = &state.jobs[&job("a")];
-    let waiting: Vec<_> = known.standbys.keys().collect();
+    apply(&mut state, start_world("a", valid, true)).unwrap();
+    let job_state = &state.jobs[&job("a")];
+    let waiting: Vec<_> = job_state.standbys.keys().collect();
     assert_eq!(
         waiting,
         [&ProcessId(3)],
         "a process that joined is not a standby"
     );
-    assert_eq!(known.newest_process, ProcessId(3));
+    assert_eq!(job_state.newest_process, ProcessId(3));
     assert_eq!(
-        (known.history, known.generation),
+        (job_state.history, job_state.generation),
         (History(1), Generation(2))
     );
 
-    let planned = healing(known, &[1, 3]);
+    let planned = recovery_world(job_state, &[1, 3]);
     let end = Command::EndStandby {
         job: job("a"),
         process: ProcessId(3),
@@ -202,15 +202,15 @@ fn fallback_drops_standbys_and_keeps_suspected_shards() {
     };
     let command = Command::StartWorld {
         job: job("a"),
-        world: world(known(&state, "a"), 0, 0, 0),
+        world: world(find_job(&state, "a"), 0, 0, 0),
         reason: "a test".to_owned(),
         predecessor_progressed: true,
         poison: Some(poison.clone()),
     };
     apply(&mut state, command).unwrap();
-    let known = &state.jobs[&job("a")];
-    assert!(known.standbys.is_empty());
-    assert_eq!(known.poison, Some(poison));
+    let job_state = &state.jobs[&job("a")];
+    assert!(job_state.standbys.is_empty());
+    assert_eq!(job_state.poison, Some(poison));
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn worlds_without_progress_are_counted_unless_a_rank_was_lost() {
         (&[2], false),
         (&[2], true),
     ] {
-        let world = healing(&state.jobs[&job("a")], processes);
+        let world = recovery_world(&state.jobs[&job("a")], processes);
         apply(&mut state, start_world("a", world, progressed)).unwrap();
         counts.push(state.jobs[&job("a")].num_worlds_without_progress);
     }
@@ -237,8 +237,8 @@ fn worlds_without_progress_are_counted_unless_a_rank_was_lost() {
 #[test]
 fn job_scales_between_min_workers_and_shard_count() {
     let mut state = ClusterState::default();
-    let set = ["workers.min=2", "workers.max=4"];
-    apply(&mut state, crate::testing::submit("a", &set)).unwrap();
+    let overrides = ["workers.min=2", "workers.max=4"];
+    apply(&mut state, crate::testing::submit("a", &overrides)).unwrap();
     let mut scale = |max| apply(&mut state, Command::Scale { job: job("a"), max });
     assert!(matches!(
         scale(1),
@@ -285,12 +285,12 @@ fn oldest_checkpoints_are_dropped_beyond_the_keep_limit() {
         let job = job("a");
         apply(&mut state, Command::CommitManifest { job, manifest }).unwrap();
     }
-    let kept: Vec<u64> = state.jobs[&job("a")]
+    let steps: Vec<u64> = state.jobs[&job("a")]
         .manifests
         .iter()
         .map(|manifest| manifest.step.0)
         .collect();
-    assert_eq!(kept, [20, 30]);
+    assert_eq!(steps, [20, 30]);
 }
 
 #[test]

@@ -5,15 +5,15 @@
 //! ([`super::resolve`]).
 
 mod overrides;
-mod reading;
+mod reader;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use toml_edit::Document;
 
-use self::reading::{Reading, place_in};
-use super::error::{Error, plain, quoted};
+use self::reader::{DraftReader, format_location};
+use super::error::{Error, escaped, quoted};
 use super::schema::Schema;
 
 pub use self::overrides::Override;
@@ -24,16 +24,16 @@ pub use self::overrides::Override;
 pub struct JobDraft {
     file_name: String,
     /// The values by key path, such as `train.seed`.
-    values: BTreeMap<String, Written>,
+    values: BTreeMap<String, LocatedValue>,
     /// The location of each section header.
     sections: BTreeMap<&'static str, String>,
 }
 
 /// A value and its source location, such as `job.toml:14` or `--set train.seed`.
 #[derive(Clone, Debug)]
-struct Written {
+struct LocatedValue {
     value: Value,
-    place: String,
+    location: String,
 }
 
 /// A value in a job file.
@@ -55,12 +55,12 @@ pub enum Value {
 
 impl PartialEq for JobDraft {
     fn eq(&self, other: &Self) -> bool {
-        let same = |a: &Written, b: &Written| a.value == b.value;
+        let has_same_value = |a: &LocatedValue, b: &LocatedValue| a.value == b.value;
         self.values.len() == other.values.len()
             && self
                 .values
                 .iter()
-                .all(|(path, a)| other.values.get(path).is_some_and(|b| same(a, b)))
+                .all(|(path, a)| other.values.get(path).is_some_and(|b| has_same_value(a, b)))
     }
 }
 
@@ -99,7 +99,7 @@ impl JobDraft {
         default_name: &str,
         overrides: &[Override],
     ) -> Result<Self, Error> {
-        let file_name = plain(file_name);
+        let file_name = escaped(file_name);
         if text.len() > Self::MAX_BYTES {
             let message = format!(
                 "the job file is too large ({} bytes); expected at most {}",
@@ -109,8 +109,8 @@ impl JobDraft {
             return Err(Error::new(&file_name, message));
         }
         let document = Document::parse(text).map_err(|error| {
-            let place = place_in(&file_name, text, error.span());
-            Error::new(&place, format!("invalid TOML: {}", error.message()))
+            let location = format_location(&file_name, text, error.span());
+            Error::new(&location, format!("invalid TOML: {}", error.message()))
         })?;
         let keys: Vec<&str> = document.iter().map(|(key, _)| key).collect();
         let mut draft = JobDraft {
@@ -118,19 +118,19 @@ impl JobDraft {
             values: BTreeMap::new(),
             sections: BTreeMap::new(),
         };
-        let mut reading = Reading {
+        let mut reader = DraftReader {
             schema: schema_for(&keys),
             text,
             draft: &mut draft,
             error: Error::default(),
         };
-        reading.document(document.as_table());
-        reading.overrides(overrides);
-        let error = reading.error;
-        let place = draft.file_name.clone();
-        let name = || Written {
+        reader.read_document(document.as_table());
+        reader.apply_overrides(overrides);
+        let error = reader.error;
+        let location = draft.file_name.clone();
+        let name = || LocatedValue {
             value: Value::Text(default_name.to_owned()),
-            place,
+            location,
         };
         draft.values.entry("name".to_owned()).or_insert_with(name);
         error.or(draft)
@@ -141,14 +141,14 @@ impl JobDraft {
     /// # Errors
     /// Returns an error for unknown keys and values of the wrong type.
     pub fn merge(&mut self, schema: &Schema, overrides: &[Override]) -> Result<(), Error> {
-        let mut reading = Reading {
+        let mut reader = DraftReader {
             schema,
             text: "",
             draft: self,
             error: Error::default(),
         };
-        reading.overrides(overrides);
-        reading.error.or(())
+        reader.apply_overrides(overrides);
+        reader.error.or(())
     }
 
     /// Returns the canonical text that a client submits, with the name filled in and overrides
@@ -158,15 +158,17 @@ impl JobDraft {
         let mut out = String::new();
         let mut section = "";
         for path in schema.paths() {
-            let Some(written) = self.values.get(&path) else {
+            let Some(located) = self.values.get(&path) else {
                 continue;
             };
-            let (of, name) = path.split_once('.').unwrap_or(("", &path));
-            if of != section {
-                out.push_str(&format!("\n[{of}]\n"));
-                section = schema.section(of).map_or("", |section| section.name);
+            let (section_name, name) = path.split_once('.').unwrap_or(("", &path));
+            if section_name != section {
+                out.push_str(&format!("\n[{section_name}]\n"));
+                section = schema
+                    .section(section_name)
+                    .map_or("", |section| section.name);
             }
-            out.push_str(&format!("{name} = {}\n", written.value.to_toml()));
+            out.push_str(&format!("{name} = {}\n", located.value.to_toml()));
         }
         out
     }
@@ -189,15 +191,15 @@ impl JobDraft {
     /// Returns the value of a key, as written.
     #[must_use]
     pub fn value(&self, path: &str) -> Option<&Value> {
-        self.values.get(path).map(|written| &written.value)
+        self.values.get(path).map(|located| &located.value)
     }
 
     /// Returns the location of `path`, falling back to its section header and then to the file.
     #[must_use]
     pub fn place(&self, path: &str) -> String {
         let section = path.split_once('.').map_or("", |(section, _)| section);
-        let written = self.values.get(path).map(|written| &written.place);
-        written
+        let located = self.values.get(path).map(|located| &located.location);
+        located
             .or_else(|| self.sections.get(section))
             .unwrap_or(&self.file_name)
             .clone()
@@ -227,9 +229,9 @@ impl Value {
             Value::Wholes(values) => format!("{values:?}"),
             Value::Flag(value) => value.to_string(),
             Value::Texts(values) => {
-                let shown: Vec<String> = values.iter().take(8).map(|text| quoted(text)).collect();
+                let items: Vec<String> = values.iter().take(8).map(|text| quoted(text)).collect();
                 let rest = if values.len() > 8 { " and more" } else { "" };
-                format!("[{}]{rest}", shown.join(", "))
+                format!("[{}]{rest}", items.join(", "))
             }
         }
     }

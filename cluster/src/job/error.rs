@@ -25,15 +25,15 @@ impl Error {
 
     /// Creates an error with one problem.
     #[must_use]
-    pub fn new(place: &str, message: impl fmt::Display) -> Self {
+    pub fn new(location: &str, message: impl fmt::Display) -> Self {
         let mut error = Self::default();
-        error.refuse(place, message);
+        error.push(location, message);
         error
     }
 
-    pub(super) fn refuse(&mut self, place: &str, message: impl fmt::Display) {
+    pub(super) fn push(&mut self, location: &str, message: impl fmt::Display) {
         if !self.is_full() {
-            self.lines.push(one_line(&format!("{place}: {message}")));
+            self.lines.push(one_line(&format!("{location}: {message}")));
         }
     }
 
@@ -68,7 +68,7 @@ pub(super) fn quoted(text: &str) -> String {
 }
 
 /// Like [`quoted`], but without the quotes. Used for key and section names.
-pub(super) fn plain(text: &str) -> String {
+pub(super) fn escaped(text: &str) -> String {
     shortened(text).escape_debug().to_string()
 }
 
@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn echoed_input_stays_on_one_line() {
         let mut error = Error::new("a\nb.toml", quoted("\u{1b}[2J\u{202e}\n"));
-        error.refuse("c", plain(&"x".repeat(1_000_000)));
+        error.push("c", escaped(&"x".repeat(1_000_000)));
         let expected = format!(
             "a\\nb.toml: \"\\u{{1b}}[2J\\u{{202e}}\\n\"\nc: {}...",
             "x".repeat(60)

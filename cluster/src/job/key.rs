@@ -7,12 +7,12 @@ use std::ops::Bound::{self, Excluded, Included};
 /// The type and range of a key's value.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
-    /// An integer from `least` to `most`.
+    /// An integer from `min` to `max`.
     Whole {
         /// The minimum.
-        least: u64,
+        min: u64,
         /// The maximum.
-        most: u64,
+        max: u64,
     },
     /// A finite number between these bounds. Integers are accepted too.
     Number {
@@ -21,12 +21,12 @@ pub enum Kind {
         /// The upper bound.
         high: Bound<f64>,
     },
-    /// An array of 1 to `max_len` integers, each from 1 to `most`.
+    /// An array of 1 to `max_len` integers, each from 1 to `max`.
     Wholes {
         /// The maximum length.
         max_len: usize,
         /// The maximum value of an entry.
-        most: u32,
+        max: u32,
     },
     /// A string.
     Text,
@@ -35,7 +35,7 @@ pub enum Kind {
     /// One of a fixed set of strings.
     Choice {
         /// The noun used in the message "unknown ...".
-        what: &'static str,
+        noun: &'static str,
         /// The accepted strings. A key that selects among a section's alternatives accepts their
         /// names instead.
         names: &'static [&'static str],
@@ -111,10 +111,10 @@ impl Key {
         }
     }
 
-    /// Creates a key for an integer from `least` to `most`.
+    /// Creates a key for an integer from `min` to `max`.
     #[must_use]
-    pub const fn whole(name: &'static str, least: u64, most: u64, example: &'static str) -> Self {
-        Self::new(name, Kind::Whole { least, most }, example)
+    pub const fn whole(name: &'static str, min: u64, max: u64, example: &'static str) -> Self {
+        Self::new(name, Kind::Whole { min, max }, example)
     }
 
     /// Creates a key for a number in a range.
@@ -142,26 +142,26 @@ impl Key {
         Self::number(name, Included(1e-30), Included(1e30), example)
     }
 
-    /// Creates a key for an array of 1 to `max_len` integers, each from 1 to `most`.
+    /// Creates a key for an array of 1 to `max_len` integers, each from 1 to `max`.
     #[must_use]
     pub const fn wholes(
         name: &'static str,
         max_len: usize,
-        most: u32,
+        max: u32,
         example: &'static str,
     ) -> Self {
-        Self::new(name, Kind::Wholes { max_len, most }, example)
+        Self::new(name, Kind::Wholes { max_len, max }, example)
     }
 
-    /// Creates a key for one of `names`. `what` is the noun used in the message "unknown ...".
+    /// Creates a key for one of `names`. `noun` is used in the message "unknown ...".
     #[must_use]
     pub const fn choice(
         name: &'static str,
-        what: &'static str,
+        noun: &'static str,
         names: &'static [&'static str],
         example: &'static str,
     ) -> Self {
-        Self::new(name, Kind::Choice { what, names }, example)
+        Self::new(name, Kind::Choice { noun, names }, example)
     }
 
     /// Creates a key of any kind.
@@ -221,7 +221,7 @@ impl Key {
     }
 
     /// Returns whether the job file template sets the key instead of commenting it out.
-    pub(super) fn is_written(&self) -> bool {
+    pub(super) fn is_required(&self) -> bool {
         matches!(self.default, Default::Required(_))
     }
 

@@ -7,10 +7,10 @@ use std::ops::Bound::{self, Excluded, Included};
 use std::ops::RangeBounds as _;
 use std::path::Path;
 
+use super::closest_match::closest_match;
 use super::draft::{JobDraft, Value, resolve_path};
 use super::error::{Error, quoted};
 use super::key::{Decides, Default, Key, Kind};
-use super::nearest::nearest;
 use super::schema::{Choice, Schema, Section};
 use super::table::Table;
 use crate::device::DeviceSpec;
@@ -54,7 +54,7 @@ impl Resolved<'_> {
 
     /// Records an error for an invalid or missing key.
     pub fn refuse(&mut self, path: &str, message: impl fmt::Display) {
-        self.error.refuse(&self.draft.place(path), message);
+        self.error.push(&self.draft.place(path), message);
     }
 
     /// Returns whether no error has been recorded.
@@ -91,7 +91,7 @@ impl Resolver<'_, '_> {
         let chosen = choice
             .alternatives
             .iter()
-            .find(|one| Some(one.name) == chosen);
+            .find(|alternative| Some(alternative.name) == chosen);
         // If the choice is invalid, there is no way to determine which other keys apply.
         let Some(chosen) = chosen.copied() else {
             return;
@@ -122,18 +122,18 @@ impl Resolver<'_, '_> {
             }
             _ => owners.join(""),
         };
-        let by = choice.key.name;
-        let message = format!("{path} applies only to {owners}, but {by} is {chosen:?}");
+        let selector = choice.key.name;
+        let message = format!("{path} applies only to {owners}, but {selector} is {chosen:?}");
         self.resolved
-            .refuse(&path, format!("{message}; remove it or change {by}"));
+            .refuse(&path, format!("{message}; remove it or change {selector}"));
     }
 
     /// Stores the value of a key, or its default. If the key selects an alternative, `names` lists
     /// the alternatives.
     fn key(&mut self, section: &Section, key: &Key, names: &[&str]) {
         let path = section.path(key.name);
-        let written = self.resolved.draft.value(&path);
-        let text = match (written, key.default) {
+        let value = self.resolved.draft.value(&path);
+        let text = match (value, key.default) {
             (Some(value), _) => match self.validate(&path, key, value, names) {
                 Ok(text) => text,
                 Err(message) => return self.resolved.refuse(&path, message),
@@ -164,7 +164,7 @@ impl Resolver<'_, '_> {
         value: &Value,
         names: &[&str],
     ) -> Result<String, String> {
-        let of_other_type = || {
+        let type_error = || {
             let (found, expected) = (value.describe(), key.kind.words());
             format!(
                 "{path} is {found}; expected {expected}, e.g. {}",
@@ -172,52 +172,62 @@ impl Resolver<'_, '_> {
             )
         };
         match (key.kind, value) {
-            (Kind::Whole { least, most }, Value::Whole(whole)) => match u64::try_from(*whole) {
-                Ok(number) if (least..=most).contains(&number) => Ok(number.to_string()),
+            (Kind::Whole { min, max }, Value::Whole(integer)) => match u64::try_from(*integer) {
+                Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
                 _ => Err(format!(
-                    "{path} is {whole}; expected an integer from {least} to {most}"
+                    "{path} is {integer}; expected an integer from {min} to {max}"
                 )),
             },
             (Kind::Number { low, high }, Value::Whole(_) | Value::Number(_)) => {
                 let number = match value {
-                    Value::Whole(whole) => *whole as f64,
+                    Value::Whole(integer) => *integer as f64,
                     Value::Number(number) => *number,
-                    _ => return Err(of_other_type()),
+                    _ => return Err(type_error()),
                 };
                 if (low, high).contains(&number) {
                     return Ok(Value::Number(number).to_text());
                 }
-                let expected = format!("expected a number {} and {}", above(low), below(high));
+                let expected = format!(
+                    "expected a number {} and {}",
+                    describe_lower_bound(low),
+                    describe_upper_bound(high)
+                );
                 Err(format!("{path} is {number:?}; {expected}"))
             }
-            (Kind::Wholes { max_len, most }, Value::Wholes(values)) => {
-                let fits = |value: &i64| (1..=i64::from(most)).contains(value);
-                if (1..=max_len).contains(&values.len()) && values.iter().all(fits) {
+            (Kind::Wholes { max_len, max }, Value::Wholes(values)) => {
+                let is_in_range = |value: &i64| (1..=i64::from(max)).contains(value);
+                if (1..=max_len).contains(&values.len()) && values.iter().all(is_in_range) {
                     return Ok(value.to_text());
                 }
-                let expected = format!("1 to {max_len} integers, each from 1 to {most}");
+                let expected = format!("1 to {max_len} integers, each from 1 to {max}");
                 Err(format!(
                     "{path} is {}; expected {expected}",
                     value.describe()
                 ))
             }
             (Kind::Path, Value::Text(text)) => self.path(path, text),
-            (Kind::Choice { what, names: own }, Value::Text(text)) => {
-                let names = if names.is_empty() { own } else { names };
+            (
+                Kind::Choice {
+                    noun,
+                    names: key_names,
+                },
+                Value::Text(text),
+            ) => {
+                let names = if names.is_empty() { key_names } else { names };
                 if names.contains(&text.as_str()) {
                     return Ok(text.clone());
                 }
-                Err(unknown(what, text, names))
+                Err(unknown_value_message(noun, text, names))
             }
             (Kind::Device, Value::Text(text)) => match text.parse::<DeviceSpec>() {
                 Ok(device) => Ok(device.to_string()),
-                Err(_) => Err(unknown("device", text, &DeviceSpec::NAMES)),
+                Err(_) => Err(unknown_value_message("device", text, &DeviceSpec::NAMES)),
             },
             (Kind::Text | Kind::TextOrNumber, Value::Text(_))
             | (Kind::Flag, Value::Flag(_))
             | (Kind::Texts, Value::Texts(_))
             | (Kind::TextOrNumber, Value::Whole(_) | Value::Number(_)) => Ok(value.to_text()),
-            _ => Err(of_other_type()),
+            _ => Err(type_error()),
         }
     }
 
@@ -235,15 +245,15 @@ impl Resolver<'_, '_> {
     }
 }
 
-fn unknown(what: &str, text: &str, names: &[&str]) -> String {
+fn unknown_value_message(noun: &str, text: &str, names: &[&str]) -> String {
     let list: Vec<_> = names.iter().map(|name| format!("{name:?}")).collect();
-    let near = nearest(text, names.iter().copied());
-    let hint = near.map(|near| format!("; did you mean {near:?}?"));
+    let suggestion = closest_match(text, names.iter().copied());
+    let hint = suggestion.map(|suggestion| format!("; did you mean {suggestion:?}?"));
     let (text, list, hint) = (quoted(text), list.join(", "), hint.unwrap_or_default());
-    format!("unknown {what} {text}; expected one of {list}{hint}")
+    format!("unknown {noun} {text}; expected one of {list}{hint}")
 }
 
-fn above(low: Bound<f64>) -> String {
+fn describe_lower_bound(low: Bound<f64>) -> String {
     match low {
         Included(low) => format!("of at least {low:?}"),
         Excluded(low) => format!("above {low:?}"),
@@ -251,7 +261,7 @@ fn above(low: Bound<f64>) -> String {
     }
 }
 
-fn below(high: Bound<f64>) -> String {
+fn describe_upper_bound(high: Bound<f64>) -> String {
     match high {
         Included(high) => format!("at most {high:?}"),
         Excluded(high) => format!("below {high:?}"),

@@ -43,16 +43,17 @@ pub struct Alternative {
 impl Choice {
     /// Returns the names of all alternatives.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
-        self.alternatives.iter().map(|one| one.name)
+        self.alternatives.iter().map(|alternative| alternative.name)
     }
 
     /// Returns the names of the alternatives that have the key `name`.
     pub(super) fn owners(&self, name: &str) -> Vec<&'static str> {
-        let has = |one: &&Alternative| one.keys.iter().any(|key| key.name == name);
+        let has_key =
+            |alternative: &&Alternative| alternative.keys.iter().any(|key| key.name == name);
         self.alternatives
             .iter()
-            .filter(has)
-            .map(|one| one.name)
+            .filter(has_key)
+            .map(|alternative| alternative.name)
             .collect()
     }
 }
@@ -63,7 +64,10 @@ impl Section {
     pub(super) fn all_keys(&self) -> impl Iterator<Item = &Key> {
         let choice = self.choice.iter();
         let chosen = choice.flat_map(|choice| {
-            let keys = choice.alternatives.iter().flat_map(|one| one.keys);
+            let keys = choice
+                .alternatives
+                .iter()
+                .flat_map(|alternative| alternative.keys);
             std::iter::once(&choice.key).chain(keys)
         });
         self.keys.iter().chain(chosen)
@@ -87,8 +91,9 @@ impl Section {
         let chosen = choice.flat_map(|choice| {
             let name = table.get(&self.path(choice.key.name)).map(str::to_owned);
             let alternatives = choice.alternatives.iter();
-            let its = alternatives.filter(move |one| Some(one.name) == name.as_deref());
-            its.flat_map(|one| one.keys)
+            let selected =
+                alternatives.filter(move |alternative| Some(alternative.name) == name.as_deref());
+            selected.flat_map(|alternative| alternative.keys)
         });
         let keys: Vec<&Key> = self.keys.iter().chain(chosen).collect();
         for key in keys {
@@ -142,11 +147,11 @@ impl Schema {
     /// Returns every key path once, in file order.
     #[must_use]
     pub fn paths(&self) -> Vec<String> {
-        let of = |section: &Section| {
+        let section_paths = |section: &Section| {
             let names = section.names().into_iter();
             names.map(|name| section.path(name)).collect::<Vec<_>>()
         };
-        self.sections.iter().flat_map(of).collect()
+        self.sections.iter().flat_map(section_paths).collect()
     }
 
     /// Returns a valid job file template that documents every key. Optional keys are commented out
@@ -159,26 +164,30 @@ impl Schema {
                 out.push_str(&format!("\n[{}]\n", section.name));
             }
             for key in &section.keys {
-                explain(&mut out, key, &[], &[], key.is_written());
+                write_key(&mut out, key, &[], &[], key.is_required());
             }
             let Some(choice) = &section.choice else {
                 continue;
             };
             let chosen = choice.key.default.value();
-            let is_required = choice.key.is_written();
+            let is_required = choice.key.is_required();
             let names: Vec<_> = choice.names().collect();
-            explain(&mut out, &choice.key, &names, &[], is_required);
+            write_key(&mut out, &choice.key, &names, &[], is_required);
             let mut documented: Vec<&Key> = Vec::new();
-            for key in choice.alternatives.iter().flat_map(|one| one.keys) {
+            for key in choice
+                .alternatives
+                .iter()
+                .flat_map(|alternative| alternative.keys)
+            {
                 if documented.contains(&key) {
                     continue;
                 }
                 documented.push(key);
                 let owners = choice.alternatives.iter();
-                let owners = owners.filter(|one| one.keys.contains(key));
-                let owners: Vec<_> = owners.map(|one| one.name).collect();
-                let is_written = key.is_written() && owners.contains(&chosen);
-                explain(&mut out, key, &[], &owners, is_written);
+                let owners = owners.filter(|alternative| alternative.keys.contains(key));
+                let owners: Vec<_> = owners.map(|alternative| alternative.name).collect();
+                let is_required = key.is_required() && owners.contains(&chosen);
+                write_key(&mut out, key, &[], &owners, is_required);
             }
         }
         out
@@ -187,7 +196,7 @@ impl Schema {
 
 /// Writes a key with its description. The description is prefixed with the alternatives that have
 /// the key (`owners`) and followed by the accepted values (`names`).
-fn explain(out: &mut String, key: &Key, names: &[&str], owners: &[&str], is_written: bool) {
+fn write_key(out: &mut String, key: &Key, names: &[&str], owners: &[&str], is_required: bool) {
     let owners = match owners {
         [] => String::new(),
         owners => format!("{}: ", owners.join(", ")),
@@ -201,9 +210,9 @@ fn explain(out: &mut String, key: &Key, names: &[&str], owners: &[&str], is_writ
         let names: Vec<_> = names.iter().map(|name| format!("{name:?}")).collect();
         about = format!("{about} One of {}.", names.join(", "));
     }
-    let mark = if is_written { "" } else { "# " };
+    let comment_prefix = if is_required { "" } else { "# " };
     out.push_str(&format!(
-        "# {owners}{about}\n{mark}{}\n",
+        "# {owners}{about}\n{comment_prefix}{}\n",
         key.example_line()
     ));
 }

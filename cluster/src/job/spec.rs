@@ -123,7 +123,7 @@ pub struct CheckpointSpec {
     pub keep: u32,
 }
 
-const WORKERS: [Key; 7] = [
+const WORKERS_KEYS: [Key; 7] = [
     Key::whole("min", 1, MAX_SHARDS as u64, "1")
         .or_example()
         .about("Minimum number of ranks; the job is elastic between min and max."),
@@ -162,7 +162,7 @@ const WORKERS: [Key; 7] = [
         ),
 ];
 
-const CHECKPOINT: [Key; 3] = [
+const CHECKPOINT_KEYS: [Key; 3] = [
     Key::of("folder", Kind::Path, "\"checkpoints\"")
         .or_nothing()
         .about(
@@ -202,8 +202,8 @@ pub fn sections() -> [Section; 2] {
         choice: None,
     };
     [
-        section("workers", &WORKERS),
-        section("checkpoint", &CHECKPOINT),
+        section("workers", &WORKERS_KEYS),
+        section("checkpoint", &CHECKPOINT_KEYS),
     ]
 }
 
@@ -223,10 +223,10 @@ impl JobSpec {
         // One character over the limit is enough to fail validation, and keeps the message short.
         let name: String = resolved.draft().name().chars().take(64).collect();
         let name = JobName::new(&name);
-        if let Err(bad) = &name {
+        if let Err(error) = &name {
             resolved.refuse(
                 "name",
-                format!("{bad}; set a valid one, e.g. name = \"digits\""),
+                format!("{error}; set a valid one, e.g. name = \"digits\""),
             );
         }
         let partition = resolved.table.get("workers.partition");
@@ -242,8 +242,8 @@ impl JobSpec {
             let message = "stages requires partition = \"stages\"; set that, or remove stages";
             resolved.refuse("workers.stages", message);
         }
-        let own = Own::of(&resolved.table, num_shards);
-        if let Ok(Own { workers, .. }) = &own {
+        let settings = ControlPlaneSettings::from_table(&resolved.table, num_shards);
+        if let Ok(ControlPlaneSettings { workers, .. }) = &settings {
             let WorkersSpec { min, max, .. } = workers;
             if *max > num_shards {
                 let message = format!("max = {max} is more than logical_shards = {num_shards}");
@@ -259,10 +259,10 @@ impl JobSpec {
         }
         let mut table = resolved.finish()?;
         let invalid = |error: &dyn std::fmt::Display| Error::new("the job", error);
-        let Own {
+        let ControlPlaneSettings {
             workers,
             checkpoint,
-        } = own.map_err(|error| invalid(&error))?;
+        } = settings.map_err(|error| invalid(&error))?;
         table.remove("name");
         for section in sections() {
             for key in &section.keys {
@@ -304,13 +304,13 @@ impl WorkersSpec {
 }
 
 /// The values of the control plane's own sections.
-struct Own {
+struct ControlPlaneSettings {
     workers: WorkersSpec,
     checkpoint: CheckpointSpec,
 }
 
-impl Own {
-    fn of(table: &Table, num_shards: u32) -> Result<Self, TableError> {
+impl ControlPlaneSettings {
+    fn from_table(table: &Table, num_shards: u32) -> Result<Self, TableError> {
         Ok(Self {
             workers: WorkersSpec {
                 min: table.value("workers.min")?,
@@ -409,13 +409,16 @@ impl std::str::FromStr for Partition {
     type Err = ();
 
     fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let all = [
+        let variants = [
             Partition::Whole,
             Partition::Segments,
             Partition::Stages(None),
             Partition::Auto,
         ];
-        all.into_iter().find(|one| one.name() == name).ok_or(())
+        variants
+            .into_iter()
+            .find(|variant| variant.name() == name)
+            .ok_or(())
     }
 }
 
@@ -423,7 +426,10 @@ impl std::str::FromStr for Redundancy {
     type Err = ();
 
     fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let all = [Redundancy::Full, Redundancy::Shadow, Redundancy::None];
-        all.into_iter().find(|one| one.name() == name).ok_or(())
+        let variants = [Redundancy::Full, Redundancy::Shadow, Redundancy::None];
+        variants
+            .into_iter()
+            .find(|variant| variant.name() == name)
+            .ok_or(())
     }
 }

@@ -112,7 +112,7 @@ impl Table {
         let inner = text
             .strip_prefix('[')
             .and_then(|text| text.strip_suffix(']'));
-        let numbers = inner.map(|inner| inner.split(',').map(|one| one.trim().parse().ok()));
+        let numbers = inner.map(|inner| inner.split(',').map(|item| item.trim().parse().ok()));
         let numbers = numbers.and_then(Iterator::collect);
         numbers.ok_or_else(|| TableError::new(key, Some(text), "an array of integers"))
     }
@@ -125,7 +125,7 @@ impl Table {
         let text = self.text(key)?;
         let array = text.parse::<toml_edit::Value>().ok();
         let array = array.as_ref().and_then(toml_edit::Value::as_array);
-        let texts = array.map(|array| array.iter().map(|one| one.as_str().map(str::to_owned)));
+        let texts = array.map(|array| array.iter().map(|item| item.as_str().map(str::to_owned)));
         let texts = texts.and_then(Iterator::collect);
         texts.ok_or_else(|| TableError::new(key, Some(text), "an array of strings"))
     }
@@ -141,9 +141,9 @@ impl Table {
     #[must_use]
     pub fn settings(&self) -> Self {
         let entries = self.entries.iter();
-        let decide = entries.filter(|(_, entry)| entry.decides != Decides::Nothing);
+        let relevant = entries.filter(|(_, entry)| entry.decides != Decides::Nothing);
         Self {
-            entries: decide
+            entries: relevant
                 .map(|(key, entry)| (key.clone(), entry.clone()))
                 .collect(),
         }
@@ -159,8 +159,8 @@ impl Table {
         let change = |key: &String| {
             let (old, new) = (self.entries.get(key), new.entries.get(key));
             let text = |entry: Option<&Entry>| entry.map(|entry| entry.text.clone());
-            let decides = |entry: &Entry| entry.decides != Decides::Nothing;
-            let matters = old.into_iter().chain(new).any(decides);
+            let affects_job = |entry: &Entry| entry.decides != Decides::Nothing;
+            let matters = old.into_iter().chain(new).any(affects_job);
             (matters && text(old) != text(new)).then(|| Change {
                 key: key.clone(),
                 old: old.cloned(),
@@ -265,26 +265,31 @@ mod tests {
             ("a.end", "5", Course),
             ("a.folder", "/x", Nothing),
         ]);
-        let with = |key: &str, text: &str, decides| {
+        let with_value = |key: &str, text: &str, decides| {
             let mut new = old.clone();
             new.set(key, text, decides);
             new
         };
-        assert_eq!(old.changed(&with("a.folder", "/y", Nothing)), []);
-        for (new, keeps) in [
-            (with("a.rate", "0.2", Steps), true),
-            (with("a.end", "6", Course), true),
-            (with("a.width", "9", State), false),
-            (with("a.other", "1", State), false),
+        assert_eq!(old.changed(&with_value("a.folder", "/y", Nothing)), []);
+        for (new, can_resume) in [
+            (with_value("a.rate", "0.2", Steps), true),
+            (with_value("a.end", "6", Course), true),
+            (with_value("a.width", "9", State), false),
+            (with_value("a.other", "1", State), false),
             // A key that was added later, at its default value.
-            (with("a.other", "1", Nothing), true),
+            (with_value("a.other", "1", Nothing), true),
         ] {
-            assert_eq!(old.can_resume_with(&new), keeps, "{:?}", old.changed(&new));
-            assert_eq!(old.settings().can_resume_with(&new.settings()), keeps);
+            assert_eq!(
+                old.can_resume_with(&new),
+                can_resume,
+                "{:?}",
+                old.changed(&new)
+            );
+            assert_eq!(old.settings().can_resume_with(&new.settings()), can_resume);
         }
-        let message = old.changed(&with("a.rate", "0.2", Steps))[0].to_string();
+        let message = old.changed(&with_value("a.rate", "0.2", Steps))[0].to_string();
         assert_eq!(message, "a.rate changed from 0.1 to 0.2");
-        let message = old.changed(&with("data.reading", "x", State))[0].to_string();
+        let message = old.changed(&with_value("data.reading", "x", State))[0].to_string();
         assert_eq!(message, "the data file is parsed differently than before");
     }
 
@@ -314,7 +319,7 @@ mod tests {
 
     #[test]
     fn identity_separates_keys_from_values() {
-        let of = |key, value| identity(&BTreeMap::from([(key, value)]));
-        assert_ne!(of("a", "bc"), of("ab", "c"));
+        let hash_pair = |key, value| identity(&BTreeMap::from([(key, value)]));
+        assert_ne!(hash_pair("a", "bc"), hash_pair("ab", "c"));
     }
 }

@@ -101,12 +101,12 @@ fn keys_of_other_alternatives_and_invalid_values_are_rejected() {
 /// A stored job lacks the keys that were added later, and must keep its behaviour.
 #[test]
 fn stored_table_gets_defaults_for_later_keys() {
-    let whole = resolve("").unwrap();
-    let mut stored = whole.clone();
+    let complete_table = resolve("").unwrap();
+    let mut stored = complete_table.clone();
     stored.remove("toy.colour");
-    assert!(stored.changed(&whole).is_empty());
+    assert!(stored.changed(&complete_table).is_empty());
     schema().sections[1].complete(&mut stored);
-    assert_eq!(stored, whole);
+    assert_eq!(stored, complete_table);
     // Other keys have always existed, so a table without one is corrupt and stays incomplete.
     stored.remove("toy.speed");
     schema().sections[1].complete(&mut stored);

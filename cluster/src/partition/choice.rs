@@ -1,9 +1,9 @@
-//! Chooses the fastest arrangement that the job allows and that fits in memory, and explains the
-//! choice.
+//! Chooses the fastest arrangement (assignment of work to ranks) that the job allows and that fits
+//! in memory, and explains the choice.
 
 use std::collections::BTreeSet;
 
-use super::memory::{Need, need};
+use super::memory::{Need, estimate_memory};
 use super::{Arrangement, MemoryLimit, Model, Setting, Timings, Way, pipelines, time};
 use crate::job::spec::{MAX_STAGES, Partition, Redundancy, WorkersSpec};
 use crate::segments::NUM_SEGMENTS;
@@ -33,18 +33,21 @@ pub struct Choice {
 /// Chooses the arrangement for a world.
 #[must_use]
 pub fn choose(model: &Model, timings: &Timings, setting: &Setting, partition: Partition) -> Choice {
-    let mut all: Vec<Candidate> = candidates(model, timings, setting, partition).collect();
-    for candidate in &mut all {
+    let mut ranked: Vec<Candidate> = candidates(model, timings, setting, partition).collect();
+    for candidate in &mut ranked {
         candidate.step_s = time::step_s(model, timings, setting, &candidate.arrangement);
     }
-    let risk = |one: &Candidate| one.fill.max(Need::SAFE);
-    all.sort_by(|one, other| {
-        risk(one)
+    let risk = |candidate: &Candidate| candidate.fill.max(Need::SAFE);
+    ranked.sort_by(|candidate, other| {
+        risk(candidate)
             .total_cmp(&risk(other))
-            .then(one.step_s.total_cmp(&other.step_s))
+            .then(candidate.step_s.total_cmp(&other.step_s))
     });
-    let best = all.remove(0);
-    Choice { best, others: all }
+    let best = ranked.remove(0);
+    Choice {
+        best,
+        others: ranked,
+    }
 }
 
 /// Returns the arrangements that a job allows, without step times. There is always at least one.
@@ -72,36 +75,40 @@ fn candidates(
         .map(|depth| (size / depth.max(1)).max(size.div_ceil(deepest)))
         .collect();
     let staged = counts.into_iter().rev().map(move |count| {
-        let with = |lead| {
+        let with_lead = |lead| {
             let arrangement =
                 pipelines::arrange(model, timings, setting, count, Way::Resident { lead });
-            Candidate::of(model, setting, arrangement)
+            Candidate::new(model, setting, arrangement)
         };
         // More shards in flight are worth the extra memory, but not a worse split.
-        let (eager, frugal) = (with(2), with(1));
-        let is_free =
-            eager.fill <= Need::SAFE && eager.arrangement.fields == frugal.arrangement.fields;
-        if is_free { eager } else { frugal }
+        let (with_lead_two, with_lead_one) = (with_lead(2), with_lead(1));
+        let is_affordable = with_lead_two.fill <= Need::SAFE
+            && with_lead_two.arrangement.fields == with_lead_one.arrangement.fields;
+        if is_affordable {
+            with_lead_two
+        } else {
+            with_lead_one
+        }
     });
-    let borrowed = matches!(partition, Partition::Segments | Partition::Auto).then(|| {
-        Candidate::of(
+    let per_section = matches!(partition, Partition::Segments | Partition::Auto).then(|| {
+        Candidate::new(
             model,
             setting,
-            pipelines::uncut(model, setting, Way::Borrowed),
+            pipelines::data_parallel(model, setting, Way::Borrowed),
         )
     });
-    borrowed.into_iter().chain(staged)
+    per_section.into_iter().chain(staged)
 }
 
 impl Candidate {
-    fn of(model: &Model, setting: &Setting, arrangement: Arrangement) -> Self {
+    fn new(model: &Model, setting: &Setting, arrangement: Arrangement) -> Self {
         let mut needs = Vec::new();
         for ranks in &arrangement.pipelines {
             for (stage, &rank) in ranks.iter().enumerate() {
                 let field = arrangement.field(rank);
                 needs.push((
                     rank,
-                    need(
+                    estimate_memory(
                         model,
                         setting,
                         rank,
@@ -114,12 +121,12 @@ impl Candidate {
         }
         needs.sort_by_key(|(rank, _)| *rank);
         let needs: Vec<Need> = needs.into_iter().map(|(_, need)| need).collect();
-        let fills = needs
+        let utilizations = needs
             .iter()
             .zip(&setting.ranks)
             .map(|(need, rank)| need.fill(rank.room));
         Self {
-            fill: fills.fold(0.0, f64::max),
+            fill: utilizations.fold(0.0, f64::max),
             arrangement,
             needs,
             step_s: 0.0,
@@ -134,22 +141,24 @@ impl Candidate {
 
     /// Describes the rank with the highest memory utilization, such as
     /// `1.20 GB of the 990 MB available to rank 2`.
-    fn fullest(&self, setting: &Setting) -> String {
+    fn describe_peak_memory(&self, setting: &Setting) -> String {
         let mut ranks = self.needs.iter().zip(&setting.ranks).enumerate();
-        let fullest = ranks.find(|(_, (need, rank))| need.fill(rank.room) >= self.fill);
-        let (number, (need, rank)) = fullest.expect("invariant: some rank has the maximum fill");
-        let on_host = need.fill(MemoryLimit {
+        let peak = ranks.find(|(_, (need, rank))| need.fill(rank.room) >= self.fill);
+        let (rank_index, (need, rank)) = peak.expect("invariant: some rank has the maximum fill");
+        let host_utilization = need.fill(MemoryLimit {
             device_bytes: None,
             ..rank.room
         });
-        let (need, room, whose) = match rank.room.device_bytes {
-            Some(room) if on_host < self.fill => (need.device_bytes, room, "on the GPU of rank"),
+        let (need, limit, owner) = match rank.room.device_bytes {
+            Some(limit) if host_utilization < self.fill => {
+                (need.device_bytes, limit, "on the GPU of rank")
+            }
             _ => (need.host_bytes, rank.room.host_bytes, "to rank"),
         };
         format!(
-            "{} of the {} available {whose} {number}",
+            "{} of the {} available {owner} {rank_index}",
             bytes(need),
-            bytes(room)
+            bytes(limit)
         )
     }
 }
@@ -159,20 +168,20 @@ impl Choice {
     #[must_use]
     pub fn reason(&self, setting: &Setting) -> String {
         let best = &self.best;
-        let why = match self.others.is_empty() {
+        let summary = match self.others.is_empty() {
             _ if !best.fits() => "attempted despite insufficient memory",
             true => "the only layout that the job allows",
             false if best.fill > Need::SAFE => "the layout that needs the least memory",
             false => "the fastest layout that fits",
         };
-        let mut reason = format!("{why}: about {} per step", seconds(best.step_s));
+        let mut reason = format!("{summary}: about {} per step", seconds(best.step_s));
         if setting.ranks.len() > 1 {
             reason += &format!(
                 " over links of {}/s",
                 bytes(setting.link.bytes_per_s as u64)
             );
         }
-        reason += &format!(", using {}", best.fullest(setting));
+        reason += &format!(", using {}", best.describe_peak_memory(setting));
         for other in self.others.iter().take(3) {
             let name = &other.arrangement;
             reason += &match other.fill > Need::SAFE {
@@ -189,31 +198,31 @@ impl Choice {
 
 impl Model {
     /// Returns the minimum number of ranks on which the model fits with a safety margin, or `None`
-    /// if no number suffices. `room` maps a world size to the memory of each rank.
+    /// if no number suffices. `limit` maps a world size to the memory of each rank.
     pub fn fewest_ranks(
         &self,
         workers: &WorkersSpec,
-        room: impl Fn(u32) -> MemoryLimit,
+        limit: impl Fn(u32) -> MemoryLimit,
     ) -> Option<u32> {
         // At this size each rank holds at most one segment, so more ranks do not help.
-        let most = self.num_shards.min(2 * NUM_SEGMENTS);
-        let fits = |size: &u32| self.fits(workers, *size, room(*size));
+        let max_ranks = self.num_shards.min(2 * NUM_SEGMENTS);
+        let fits = |size: &u32| self.fits(workers, *size, limit(*size));
         // Large worlds are slow to evaluate, so scan them only if the largest one fits.
         (1..=8)
             .find(fits)
-            .or_else(|| (9..=Some(most).filter(fits)?).find(fits))
+            .or_else(|| (9..=Some(max_ranks).filter(fits)?).find(fits))
     }
 
-    fn fits(&self, workers: &WorkersSpec, size: u32, room: MemoryLimit) -> bool {
-        let setting = Setting::uniform(size, room, self.num_shards, workers.redundancy);
+    fn fits(&self, workers: &WorkersSpec, size: u32, limit: MemoryLimit) -> bool {
+        let setting = Setting::uniform(size, limit, self.num_shards, workers.redundancy);
         let state_bytes = (1 + self.num_vectors) * self.parameter_bytes();
-        if state_bytes / u64::from(size) > room.host_bytes {
+        if state_bytes / u64::from(size) > limit.host_bytes {
             return false;
         }
         let timings = Timings::by_size(self);
         setting.is_some_and(|setting| {
             candidates(self, &timings, &setting, workers.partition)
-                .any(|one| one.fill <= Need::SAFE)
+                .any(|candidate| candidate.fill <= Need::SAFE)
         })
     }
 }
@@ -223,23 +232,23 @@ impl Model {
 #[must_use]
 pub fn shortage(model: &Model, setting: &Setting, workers: &WorkersSpec) -> Option<String> {
     let timings = Timings::by_size(model);
-    let all = candidates(model, &timings, setting, workers.partition);
-    let least = all
-        .min_by(|one, other| one.fill.total_cmp(&other.fill))
-        .filter(|least| !least.fits())?;
-    let room = setting.min_memory();
+    let layouts = candidates(model, &timings, setting, workers.partition);
+    let smallest = layouts
+        .min_by(|a, b| a.fill.total_cmp(&b.fill))
+        .filter(|smallest| !smallest.fits())?;
+    let limit = setting.min_memory();
     let size = u32::try_from(setting.ranks.len()).unwrap_or(u32::MAX);
-    let mut ways = Vec::new();
+    let mut remedies = Vec::new();
     let auto = WorkersSpec {
         partition: Partition::Auto,
         ..*workers
     };
-    if model.fits(&auto, size, room) {
-        ways.push("with workers.partition = \"auto\"".to_owned());
+    if model.fits(&auto, size, limit) {
+        remedies.push("with workers.partition = \"auto\"".to_owned());
     }
-    if let Some(fewest) = model.fewest_ranks(workers, |_| room) {
+    if let Some(fewest) = model.fewest_ranks(workers, |_| limit) {
         let key = if fewest > size { "min" } else { "max" };
-        ways.push(format!(
+        remedies.push(format!(
             "on {fewest} ranks with this much memory each (workers.{key} = {fewest})"
         ));
     }
@@ -247,20 +256,20 @@ pub fn shortage(model: &Model, setting: &Setting, workers: &WorkersSpec) -> Opti
         redundancy: Redundancy::None,
         ..*workers
     };
-    if model.fits(&without_shadows, size, room) {
-        ways.push("with workers.redundancy = \"none\"".to_owned());
+    if model.fits(&without_shadows, size, limit) {
+        remedies.push("with workers.redundancy = \"none\"".to_owned());
     }
-    let advice = match ways.is_empty() {
+    let suggestion = match remedies.is_empty() {
         true => "give the ranks more memory, raise train.logical_shards to allow more ranks and \
              smaller activations, or use a smaller model"
             .to_owned(),
-        false => format!("it would fit {}", ways.join(", or ")),
+        false => format!("it would fit {}", remedies.join(", or ")),
     };
     let ranks = if size == 1 { "rank" } else { "ranks" };
     Some(format!(
-        "the model does not fit on {size} {ranks}: with {} it needs {}; {advice}",
-        least.arrangement,
-        least.fullest(setting)
+        "the model does not fit on {size} {ranks}: with {} it needs {}; {suggestion}",
+        smallest.arrangement,
+        smallest.describe_peak_memory(setting)
     ))
 }
 

@@ -1,5 +1,5 @@
-//! Estimates the peak memory that a rank needs for its field. `docs/partitions.md` explains the
-//! formulas.
+//! Estimates the peak memory that a rank needs for its field (its shards and model sections).
+//! `docs/partitions.md` explains the formulas.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use crate::segments::NUM_SEGMENTS;
 use crate::tree::{self, Run};
 
 /// The fixed memory for the executable, its threads and their buffers, independent of the model.
-const PROGRAM_BYTES: u64 = 48_000_000;
+const BASE_MEMORY_BYTES: u64 = 48_000_000;
 
 /// Returns the measured allocator overhead, in percent. Fetching one section at a time interleaves
 /// short-lived and long-lived vectors, which causes more fragmentation.
@@ -38,14 +38,14 @@ impl Need {
     /// estimation error.
     pub const SAFE: f64 = 0.9;
 
-    /// Returns the fraction of `room` that is needed. A value above 1 does not fit.
+    /// Returns the fraction of `limit` that is needed. A value above 1 does not fit.
     #[must_use]
-    pub fn fill(self, room: MemoryLimit) -> f64 {
-        let part = |need: u64, room: u64| need as f64 / room.max(1) as f64;
-        let of_device = room
+    pub fn fill(self, limit: MemoryLimit) -> f64 {
+        let part = |need: u64, limit: u64| need as f64 / limit.max(1) as f64;
+        let device_fraction = limit
             .device_bytes
-            .map_or(0.0, |room| part(self.device_bytes, room));
-        part(self.host_bytes, room.host_bytes).max(of_device)
+            .map_or(0.0, |limit| part(self.device_bytes, limit));
+        part(self.host_bytes, limit.host_bytes).max(device_fraction)
     }
 }
 
@@ -53,13 +53,13 @@ impl Need {
 #[derive(Clone, Copy)]
 struct Phase {
     /// The memory on the compute device.
-    computing: u64,
+    compute_bytes: u64,
     /// The memory that is always on the host.
-    summing: u64,
+    host_only_bytes: u64,
 }
 
 /// Estimates the peak memory of a rank that is stage `stage` of `depth`.
-pub(super) fn need(
+pub(super) fn estimate_memory(
     model: &Model,
     setting: &Setting,
     rank: RankId,
@@ -67,105 +67,115 @@ pub(super) fn need(
     way: Way,
     [stage, depth]: [usize; 2],
 ) -> Need {
-    let own = setting.ranks[rank.0 as usize];
+    let resources = setting.ranks[rank.0 as usize];
     let segment = model.parameter_bytes() / u64::from(NUM_SEGMENTS);
-    let kept = segment * u64::from(own.num_kept);
-    let owned = setting.holders.iter().filter(|one| one.owner == rank);
+    let held_bytes = segment * u64::from(resources.num_kept);
+    let owned = setting
+        .holders
+        .iter()
+        .filter(|holders| holders.owner == rank);
     let checkpoint = (1 + model.num_vectors) * segment * owned.count() as u64;
     let phases = match way {
-        Way::Borrowed => borrowed(model, field.shards, kept),
+        Way::Borrowed => per_section_phases(model, field.shards, held_bytes),
         Way::Resident { lead } => {
-            let open = |stage| {
+            let in_flight = |stage| {
                 field
                     .shards
                     .num_shards()
                     .min(num_ahead(stage, depth, lead) + 1)
             };
-            resident(
+            resident_phases(
                 model,
                 field,
-                [stage, 0].map(|stage| open(stage).into()),
-                kept,
+                [stage, 0].map(|stage| in_flight(stage).into()),
+                held_bytes,
             )
         }
     };
-    let most = |part: fn(&Phase) -> u64| phases.iter().map(part).max().unwrap_or_default();
-    let (work, device_bytes) = match own.room.device_bytes {
-        None => (most(|phase| phase.computing + phase.summing), 0),
-        Some(_) => (most(|phase| phase.summing), most(|phase| phase.computing)),
+    let max_over = |part: fn(&Phase) -> u64| phases.iter().map(part).max().unwrap_or_default();
+    let (work, device_bytes) = match resources.room.device_bytes {
+        None => (
+            max_over(|phase| phase.compute_bytes + phase.host_only_bytes),
+            0,
+        ),
+        Some(_) => (
+            max_over(|phase| phase.host_only_bytes),
+            max_over(|phase| phase.compute_bytes),
+        ),
     };
-    let with = |extra_bytes: u64, waits_for_checkpoints| {
-        let asked = (1 + model.num_vectors) * kept + extra_bytes;
+    let estimate = |extra_bytes: u64, waits_for_checkpoints| {
+        let requested = (1 + model.num_vectors) * held_bytes + extra_bytes;
         Need {
-            host_bytes: PROGRAM_BYTES + asked + asked / 100 * allocator_percent(way),
+            host_bytes: BASE_MEMORY_BYTES + requested + requested / 100 * allocator_percent(way),
             device_bytes,
             waits_for_checkpoints,
         }
     };
-    let overlapped = with(work + checkpoint, false);
-    if overlapped.host_bytes as f64 <= Need::SAFE * own.room.host_bytes as f64 {
+    let overlapped = estimate(work + checkpoint, false);
+    if overlapped.host_bytes as f64 <= Need::SAFE * resources.room.host_bytes as f64 {
         overlapped
     } else {
-        with(work.max(checkpoint), true)
+        estimate(work.max(checkpoint), true)
     }
 }
 
 /// Returns the phases of a pipeline stage: computing, sending gradient sums to the segment holders,
-/// and evaluating. The stage has `open` shards in flight, and the first stage has `open_at_first`.
-fn resident(
+/// and evaluating. `in_flight` counts the shards of this stage, and `in_flight_at_first` those of
+/// the first stage.
+fn resident_phases(
     model: &Model,
     field: &Field,
-    [open, open_at_first]: [u64; 2],
+    [in_flight, in_flight_at_first]: [u64; 2],
     sums: u64,
 ) -> Vec<Phase> {
     let sections = || model.sections[field.sections.clone()].iter();
     let sum = |part: fn(&SectionSize) -> u64| sections().map(part).sum::<u64>();
-    let most = |part: fn(&SectionSize) -> u64| sections().map(part).max().unwrap_or_default();
+    let max_over = |part: fn(&SectionSize) -> u64| sections().map(part).max().unwrap_or_default();
     let parameters = parameters(model, &field.sections);
     let input = model.sections[field.sections.start].input_bytes;
-    let activations = open * (input + sum(|one| one.kept_bytes))
-        + sum(|one| one.recorded_bytes)
-        + most(|one| one.passing_bytes);
-    let tied = (open_at_first - 1) * model.tied_bytes_of(&field.sections);
-    let [waiting, left] = num_sums(model, field.shards);
+    let activations = in_flight * (input + sum(|section| section.kept_bytes))
+        + sum(|section| section.recorded_bytes)
+        + max_over(|section| section.passing_bytes);
+    let tied = (in_flight_at_first - 1) * model.extra_tied_bytes(&field.sections);
+    let [num_pending, num_final] = num_sums(model, field.shards);
     vec![
         Phase {
-            computing: 2 * parameters + activations + tied,
-            summing: waiting * parameters,
+            compute_bytes: 2 * parameters + activations + tied,
+            host_only_bytes: num_pending * parameters,
         },
         Phase {
-            computing: 0,
-            summing: left * parameters + sums,
+            compute_bytes: 0,
+            host_only_bytes: num_final * parameters + sums,
         },
         Phase {
-            computing: parameters + most(|one| one.evaluation_bytes),
-            summing: 0,
+            compute_bytes: parameters + max_over(|section| section.evaluation_bytes),
+            host_only_bytes: 0,
         },
     ]
 }
 
 /// Returns the phases of a rank that passes all its shards through one section at a time: computing
 /// and summing, or evaluating, for each section.
-fn borrowed(model: &Model, shards: Run, sums: u64) -> Vec<Phase> {
+fn per_section_phases(model: &Model, shards: Run, sums: u64) -> Vec<Phase> {
     let sections = model.sections.iter();
-    let of_shard: u64 = sections
+    let bytes_per_shard: u64 = sections
         .clone()
-        .map(|one| one.input_bytes + one.kept_bytes)
+        .map(|section| section.input_bytes + section.kept_bytes)
         .sum();
-    let activations = u64::from(shards.num_shards()) * (of_shard + model.tied_bytes);
-    let [waiting, left] = num_sums(model, shards);
-    let phases = sections.enumerate().flat_map(|(number, section)| {
-        let parameters = parameters(model, &(number..number + 1));
-        let passing = section.recorded_bytes + section.passing_bytes;
+    let activations = u64::from(shards.num_shards()) * (bytes_per_shard + model.tied_bytes);
+    let [num_pending, num_final] = num_sums(model, shards);
+    let phases = sections.enumerate().flat_map(|(index, section)| {
+        let parameters = parameters(model, &(index..index + 1));
+        let temporary = section.recorded_bytes + section.passing_bytes;
         [
             // The gradient, its flattened copy, the data received from peers, and the total.
             Phase {
-                computing: 2 * parameters + activations + passing,
-                summing: (waiting.max(left) + 3) * parameters + sums,
+                compute_bytes: 2 * parameters + activations + temporary,
+                host_only_bytes: (num_pending.max(num_final) + 3) * parameters + sums,
             },
             Phase {
-                computing: parameters + section.evaluation_bytes,
-                summing: 0,
+                compute_bytes: parameters + section.evaluation_bytes,
+                host_only_bytes: 0,
             },
         ]
     });
@@ -174,16 +184,16 @@ fn borrowed(model: &Model, shards: Run, sums: u64) -> Vec<Phase> {
 
 /// Returns the size of the parameters that a range of sections uses, including tied ones.
 pub(super) fn parameters(model: &Model, sections: &Range<usize>) -> u64 {
-    let own = model.sections[sections.clone()].iter();
-    own.map(|one| one.parameter_bytes).sum::<u64>() + model.tied_bytes_of(sections)
+    let sizes = model.sections[sections.clone()].iter();
+    sizes.map(|section| section.parameter_bytes).sum::<u64>() + model.extra_tied_bytes(sections)
 }
 
 /// Returns the maximum number of partial sums held while a shard is computed, and the number left
 /// at the end.
 pub(super) fn num_sums(model: &Model, shards: Run) -> [u64; 2] {
     let subtrees = tree::subtrees(model.num_shards, shards);
-    let waiting = (0..)
+    let num_pending = (0..)
         .zip(&subtrees)
-        .map(|(before, run)| before + u64::from(run.num_shards().ilog2()));
-    [waiting.max().unwrap_or_default(), subtrees.len() as u64]
+        .map(|(before, range)| before + u64::from(range.num_shards().ilog2()));
+    [num_pending.max().unwrap_or_default(), subtrees.len() as u64]
 }

@@ -28,21 +28,21 @@ pub(super) fn num_ahead(stage: usize, depth: usize, lead: u32) -> u32 {
 /// next.
 #[must_use]
 pub fn order(stage: usize, depth: usize, shards: Run, lead: u32, is_tied: bool) -> Vec<Op> {
-    let in_turns = |first: fn(ShardId) -> Op, second: fn(ShardId) -> Op, num_ahead: u32| {
-        let mut early = shards.shards().map(ShardId).map(first);
-        let mut ops: Vec<Op> = early.by_ref().take(num_ahead as usize).collect();
+    let interleave = |first: fn(ShardId) -> Op, second: fn(ShardId) -> Op, num_ahead: u32| {
+        let mut leading = shards.shards().map(ShardId).map(first);
+        let mut ops: Vec<Op> = leading.by_ref().take(num_ahead as usize).collect();
         for shard in shards.shards().map(ShardId) {
-            ops.extend(early.next());
+            ops.extend(leading.next());
             ops.push(second(shard));
         }
         ops
     };
     if stage + 1 < depth {
-        in_turns(Op::Forward, Op::Backward, num_ahead(stage, depth, lead))
+        interleave(Op::Forward, Op::Backward, num_ahead(stage, depth, lead))
     } else if is_tied && depth > 1 {
         // Mirror the first stage's schedule, which sends a shard's tied gradient before the next
         // activations.
-        in_turns(Op::Backward, Op::Tie, num_ahead(0, depth, lead))
+        interleave(Op::Backward, Op::Tie, num_ahead(0, depth, lead))
     } else {
         shards.shards().map(ShardId).map(Op::Backward).collect()
     }

@@ -3,13 +3,13 @@
 
 use std::ops::Range;
 
-use super::memory::{Need, need};
+use super::memory::{Need, estimate_memory};
 use super::{Arrangement, Field, Model, SectionTime, Setting, Timings, Way};
 use crate::ids::RankId;
 use crate::tree::Run;
 
 /// Returns the arrangement in which every rank passes its own shards through all sections.
-pub(super) fn uncut(model: &Model, setting: &Setting, way: Way) -> Arrangement {
+pub(super) fn data_parallel(model: &Model, setting: &Setting, way: Way) -> Arrangement {
     let fields = setting.ranks.iter().map(|rank| Field {
         sections: 0..model.sections.len(),
         shards: rank.shards,
@@ -31,11 +31,11 @@ pub(super) fn arrange(
     num_pipelines: usize,
     way: Way,
 ) -> Arrangement {
-    let mut arrangement = uncut(model, setting, way);
+    let mut arrangement = data_parallel(model, setting, way);
     if num_pipelines == setting.ranks.len() {
         return arrangement;
     }
-    let (ranks, speeds) = (by_segments(setting), setting.speeds());
+    let (ranks, speeds) = (ranks_by_segments(setting), setting.speeds());
     let pipeline = |first: usize| {
         ranks[first..]
             .iter()
@@ -45,16 +45,16 @@ pub(super) fn arrange(
     };
     arrangement.pipelines = (0..num_pipelines).map(pipeline).collect();
     // Prefix sums of the section times, for the last stage and for the other stages.
-    let running = |time: fn(&SectionTime) -> f64| {
+    let prefix_sums = |time: fn(&SectionTime) -> f64| {
         let mut sums = vec![0.0];
         for section in &timings.sections {
             sums.push(sums[sums.len() - 1] + time(section));
         }
         sums
     };
-    let (joined, separate) = (
-        running(|time| time.both_s),
-        running(|time| time.forward_s + time.backward_s),
+    let (fused, separate) = (
+        prefix_sums(|time| time.both_s),
+        prefix_sums(|time| time.forward_s + time.backward_s),
     );
     let mut start = 0;
     for ranks in &arrangement.pipelines {
@@ -65,14 +65,14 @@ pub(super) fn arrange(
         let shards = Run::new(start, start + num_shards);
         start = shards.end;
         let time = |stage: usize, sections: &Range<usize>| {
-            let before = if sections.end == model.sections.len() {
-                &joined
+            let prefix = if sections.end == model.sections.len() {
+                &fused
             } else {
                 &separate
             };
-            (before[sections.end] - before[sections.start]) / speeds[ranks[stage].0 as usize]
+            (prefix[sections.end] - prefix[sections.start]) / speeds[ranks[stage].0 as usize]
         };
-        let fill = |stage: usize, sections: &Range<usize>| {
+        let utilization = |stage: usize, sections: &Range<usize>| {
             let (rank, field) = (
                 ranks[stage],
                 Field {
@@ -80,21 +80,22 @@ pub(super) fn arrange(
                     shards,
                 },
             );
-            need(model, setting, rank, &field, way, [stage, ranks.len()])
+            estimate_memory(model, setting, rank, &field, way, [stage, ranks.len()])
                 .fill(setting.ranks[rank.0 as usize].room)
         };
         let sizes = [model.sections.len(), ranks.len()];
-        let fits = |stage, sections: &Range<usize>| fill(stage, sections) <= Need::SAFE;
-        let cut = minimax_split(sizes, time, |_, _| true)
-            .filter(|cut| {
-                cut.iter()
+        let fits = |stage, sections: &Range<usize>| utilization(stage, sections) <= Need::SAFE;
+        let split = minimax_split(sizes, time, |_, _| true)
+            .filter(|split| {
+                split
+                    .iter()
                     .enumerate()
                     .all(|(stage, sections)| fits(stage, sections))
             })
             .or_else(|| minimax_split(sizes, time, fits))
-            .or_else(|| minimax_split(sizes, fill, |_, _| true));
-        let cut = cut.expect("invariant: there is a section for each stage");
-        for (rank, sections) in ranks.iter().zip(cut) {
+            .or_else(|| minimax_split(sizes, utilization, |_, _| true));
+        let split = split.expect("invariant: there is a section for each stage");
+        for (rank, sections) in ranks.iter().zip(split) {
             arrangement.fields[rank.0 as usize] = Field { sections, shards };
         }
     }
@@ -103,7 +104,7 @@ pub(super) fn arrange(
 
 /// Orders the ranks by the segments that they hold, because a stage that holds its own parameters
 /// needs no transfer.
-fn by_segments(setting: &Setting) -> Vec<RankId> {
+fn ranks_by_segments(setting: &Setting) -> Vec<RankId> {
     let mut ranks: Vec<RankId> = (0u32..).map(RankId).take(setting.ranks.len()).collect();
     ranks.sort_by_cached_key(|&rank| {
         let (mut sum, mut count) = (0, 0);
@@ -123,51 +124,51 @@ fn minimax_split(
     cost: impl Fn(usize, &Range<usize>) -> f64,
     is_allowed: impl Fn(usize, &Range<usize>) -> bool,
 ) -> Option<Vec<Range<usize>>> {
-    let highest = |cut: &[Range<usize>]| {
-        let costs = cut
+    let max_cost = |split: &[Range<usize>]| {
+        let costs = split
             .iter()
             .enumerate()
             .map(|(stage, sections)| cost(stage, sections));
         costs.fold(0.0, f64::max)
     };
     let mut best = fill_from_last(sizes, &is_allowed)?;
-    let (mut low, mut high) = (0.0, highest(&best));
+    let (mut low, mut high) = (0.0, max_cost(&best));
     while high - low > high * 1e-3 {
         let bound = f64::midpoint(low, high);
         match fill_from_last(sizes, |stage, sections| {
             cost(stage, sections) <= bound && is_allowed(stage, sections)
         }) {
-            Some(cut) => (high, best) = (highest(&cut), cut),
+            Some(split) => (high, best) = (max_cost(&split), split),
             None => low = bound,
         }
     }
     Some(best)
 }
 
-/// Greedily gives each stage as many sections as `takes` allows, starting with the last stage,
+/// Greedily gives each stage as many sections as `is_allowed` allows, starting with the last stage,
 /// which stores the fewest activations.
 fn fill_from_last(
     [num_sections, depth]: [usize; 2],
-    takes: impl Fn(usize, &Range<usize>) -> bool,
+    is_allowed: impl Fn(usize, &Range<usize>) -> bool,
 ) -> Option<Vec<Range<usize>>> {
-    let (mut cut, mut end) = (Vec::new(), num_sections);
+    let (mut split, mut end) = (Vec::new(), num_sections);
     for stage in (0..depth).rev() {
         // Each earlier stage needs one section, and the first stage takes all that remain.
         let mut start = if stage == 0 { 0 } else { end - 1 };
-        if !takes(stage, &(start..end)) {
+        if !is_allowed(stage, &(start..end)) {
             return None;
         }
         // Exponential search, so that a short stage of a long model is found in a few attempts.
-        let (mut stride, mut grows) = (1, true);
+        let (mut stride, mut is_growing) = (1, true);
         while stride > 0 {
-            let goes = start >= stage + stride && takes(stage, &(start - stride..end));
-            start -= if goes { stride } else { 0 };
-            grows &= goes;
-            stride = if grows { 2 * stride } else { stride / 2 };
+            let can_extend = start >= stage + stride && is_allowed(stage, &(start - stride..end));
+            start -= if can_extend { stride } else { 0 };
+            is_growing &= can_extend;
+            stride = if is_growing { 2 * stride } else { stride / 2 };
         }
-        cut.push(start..end);
+        split.push(start..end);
         end = start;
     }
-    cut.reverse();
-    Some(cut)
+    split.reverse();
+    Some(split)
 }

@@ -11,7 +11,7 @@ use crate::job::spec::WorkersSpec;
 
 const MB: u64 = 1_000_000;
 
-fn orders(depth: usize, shards: Run, lead: u32, is_tied: bool) -> Vec<Vec<Op>> {
+fn schedules(depth: usize, shards: Run, lead: u32, is_tied: bool) -> Vec<Vec<Op>> {
     (0..depth)
         .map(|stage| order(stage, depth, shards, lead, is_tied))
         .collect()
@@ -32,15 +32,21 @@ fn pipeline_bubble_of_equal_stages_matches_the_formula() {
     for (depth, num_shards) in [(1, 4), (2, 16), (4, 4), (4, 16), (8, 3), (8, 64)] {
         for (lead, is_tied) in [(1, false), (1, true), (2, false), (2, true)] {
             let shards = Run::new(5, 5 + num_shards);
-            let orders = orders(depth, shards, lead, is_tied);
-            let verdict =
-                judge(&orders, &equal_stages(depth), shards, is_tied, Link::FREE).unwrap();
+            let schedules = schedules(depth, shards, lead, is_tied);
+            let result = simulate(
+                &schedules,
+                &equal_stages(depth),
+                shards,
+                is_tied,
+                Link::FREE,
+            )
+            .unwrap();
             // A bubble of (P - 1) / (m + P - 1).
             assert_eq!(
-                verdict.time_s,
+                result.time_s,
                 3.0 * (f64::from(num_shards) + depth as f64 - 1.0)
             );
-            assert_eq!(verdict.busy_s, vec![3.0 * f64::from(num_shards); depth]);
+            assert_eq!(result.busy_s, vec![3.0 * f64::from(num_shards); depth]);
         }
     }
 }
@@ -55,8 +61,8 @@ fn lead_of_two_hides_link_time_except_at_both_ends_of_a_step() {
         },
     );
     let time = |lead| {
-        judge(
-            &orders(2, shards, lead, false),
+        simulate(
+            &schedules(2, shards, lead, false),
             &equal_stages(2),
             shards,
             false,
@@ -72,31 +78,31 @@ fn lead_of_two_hides_link_time_except_at_both_ends_of_a_step() {
 #[test]
 fn simulation_detects_invalid_schedules() {
     let shards = Run::new(0, 4);
-    let spoiled = |spoil: fn(&mut [Vec<Op>])| {
-        let mut orders = orders(2, shards, 1, true);
-        spoil(&mut orders);
-        judge(&orders, &equal_stages(2), shards, true, Link::FREE).unwrap_err()
+    let error_after = |corrupt: fn(&mut [Vec<Op>])| {
+        let mut schedules = schedules(2, shards, 1, true);
+        corrupt(&mut schedules);
+        simulate(&schedules, &equal_stages(2), shards, true, Link::FREE).unwrap_err()
     };
     let [first, second] = [0, 1].map(ShardId);
     assert_eq!(
-        spoiled(|orders| orders[1].truncate(7)),
+        error_after(|schedules| schedules[1].truncate(7)),
         ScheduleError::Incomplete(1)
     );
     assert_eq!(
-        spoiled(|orders| orders[0][1] = orders[0][0]),
+        error_after(|schedules| schedules[0][1] = schedules[0][0]),
         ScheduleError::Incomplete(0)
     );
     assert_eq!(
-        spoiled(|orders| orders[0].swap(0, 2)),
-        ScheduleError::Stuck(0, Op::Backward(first))
+        error_after(|schedules| schedules[0].swap(0, 2)),
+        ScheduleError::Deadlock(0, Op::Backward(first))
     );
     assert_eq!(
-        spoiled(|orders| orders[1].swap(0, 1)),
-        ScheduleError::OutOfTurn(1, Op::Backward(second))
+        error_after(|schedules| schedules[1].swap(0, 1)),
+        ScheduleError::OutOfOrder(1, Op::Backward(second))
     );
     assert_eq!(
-        spoiled(|orders| orders[1].swap(1, 2)),
-        ScheduleError::OutOfTurn(1, Op::Tie(first))
+        error_after(|schedules| schedules[1].swap(1, 2)),
+        ScheduleError::OutOfOrder(1, Op::Tie(first))
     );
 }
 
@@ -120,9 +126,9 @@ fn blocks(parameter_mb: &[u64], num_shards: u32) -> Model {
     }
 }
 
-fn setting(model: &Model, size: u32, room_mb: u64, link_mb_per_s: f64) -> Setting {
-    let room = MemoryLimit {
-        host_bytes: room_mb * MB,
+fn setting(model: &Model, size: u32, memory_mb: u64, link_mb_per_s: f64) -> Setting {
+    let limit = MemoryLimit {
+        host_bytes: memory_mb * MB,
         device_bytes: None,
     };
     Setting {
@@ -130,11 +136,11 @@ fn setting(model: &Model, size: u32, room_mb: u64, link_mb_per_s: f64) -> Settin
             latency_s: 1e-4,
             bytes_per_s: link_mb_per_s * 1e6,
         },
-        ..Setting::uniform(size, room, model.num_shards, Redundancy::Shadow).unwrap()
+        ..Setting::uniform(size, limit, model.num_shards, Redundancy::Shadow).unwrap()
     }
 }
 
-fn chosen(model: &Model, setting: &Setting, partition: Partition) -> String {
+fn describe_choice(model: &Model, setting: &Setting, partition: Partition) -> String {
     let arrangement = choose(model, &Timings::by_size(model), setting, partition)
         .best
         .arrangement;
@@ -148,7 +154,13 @@ fn chosen(model: &Model, setting: &Setting, partition: Partition) -> String {
 #[test]
 fn bandwidth_and_memory_determine_the_arrangement() {
     let model = blocks(&[100; 24], 16);
-    let auto = |room_mb, link| chosen(&model, &setting(&model, 4, room_mb, link), Partition::Auto);
+    let auto = |memory_mb, link| {
+        describe_choice(
+            &model,
+            &setting(&model, 4, memory_mb, link),
+            Partition::Auto,
+        )
+    };
     assert_eq!(
         auto(64_000, 50_000.0),
         "1 stage: 0..24x0..4 0..24x4..8 0..24x8..12 0..24x12..16"
@@ -165,38 +177,39 @@ fn bandwidth_and_memory_determine_the_arrangement() {
 
 #[test]
 fn slow_or_low_memory_rank_gets_fewer_sections() {
-    let (model, two) = (blocks(&[100; 24], 16), Partition::Stages(Some(2)));
+    let (model, two_stages) = (blocks(&[100; 24], 16), Partition::Stages(Some(2)));
     let mut slow = setting(&model, 2, 64_000, 1000.0);
-    let mut small = slow.clone();
+    let mut low_memory = slow.clone();
     (slow.ranks[0].shards, slow.ranks[1].shards) = (Run::new(0, 4), Run::new(4, 16));
     assert_eq!(
-        chosen(&model, &slow, two),
+        describe_choice(&model, &slow, two_stages),
         "2 stages: 0..6x0..16 6..24x0..16"
     );
-    small.ranks[1].room.device_bytes = Some(1_000 * MB);
+    low_memory.ranks[1].room.device_bytes = Some(1_000 * MB);
     assert_eq!(
-        chosen(&model, &small, two),
+        describe_choice(&model, &low_memory, two_stages),
         "2 stages: 0..20x0..16 20..24x0..16"
     );
 }
 
 #[test]
 fn leftover_ranks_deepen_a_pipeline() {
-    let (model, two) = (blocks(&[100; 6], 10), Partition::Stages(Some(2)));
-    let of = |size| chosen(&model, &setting(&model, size, 64_000, 1000.0), two);
-    assert_eq!(of(1), "1 stage: 0..6x0..10");
-    assert!(of(3).starts_with("3 stages"), "{}", of(3));
+    let (model, two_stages) = (blocks(&[100; 6], 10), Partition::Stages(Some(2)));
+    let layout_for =
+        |size| describe_choice(&model, &setting(&model, size, 64_000, 1000.0), two_stages);
+    assert_eq!(layout_for(1), "1 stage: 0..6x0..10");
+    assert!(layout_for(3).starts_with("3 stages"), "{}", layout_for(3));
     assert!(
-        of(5).starts_with("2 pipelines of 2 or 3 stages"),
+        layout_for(5).starts_with("2 pipelines of 2 or 3 stages"),
         "{}",
-        of(5)
+        layout_for(5)
     );
 }
 
 #[test]
 fn out_of_memory_message_suggests_what_would_fit() {
     let model = blocks(&[100; 24], 16);
-    let message = |room_mb, partition| {
+    let message = |memory_mb, partition| {
         let workers = WorkersSpec {
             min: 1,
             max: 4,
@@ -205,7 +218,7 @@ fn out_of_memory_message_suggests_what_would_fit() {
             partition,
             device: DeviceSpec::Cpu,
         };
-        shortage(&model, &setting(&model, 4, room_mb, 1000.0), &workers).unwrap_or_default()
+        shortage(&model, &setting(&model, 4, memory_mb, 1000.0), &workers).unwrap_or_default()
     };
     assert_eq!(message(7_000, Partition::Auto), "");
     expect!["the model does not fit on 4 ranks: with 1 stage it needs 14.33 GB of the 7.00 GB available to rank 0; it would fit on 16 ranks with this much memory each (workers.min = 16)"].assert_eq(&message(7_000, Partition::Stages(Some(1))));
@@ -225,10 +238,10 @@ proptest! {
         let costs: Vec<_> = costs.into_iter().map(cost).collect();
         let (depth, shards) = (costs.len(), Run::new(0, num_shards));
         let link = Link { latency_s: 1.0, bytes_per_s: 1.0 };
-        let verdict = judge(&orders(depth, shards, lead, is_tied), &costs, shards, is_tied, link)?;
-        for (stage, open) in verdict.most_open.into_iter().enumerate() {
-            let like = if stage + 1 == depth { 0 } else { stage };
-            prop_assert!(open <= order::num_ahead(like, depth, lead) as usize + 1);
+        let result = simulate(&schedules(depth, shards, lead, is_tied), &costs, shards, is_tied, link)?;
+        for (stage, in_flight) in result.max_in_flight.into_iter().enumerate() {
+            let bounding_stage = if stage + 1 == depth { 0 } else { stage };
+            prop_assert!(in_flight <= order::num_ahead(bounding_stage, depth, lead) as usize + 1);
         }
     }
 
@@ -237,21 +250,21 @@ proptest! {
         sections in prop::collection::vec(0u64..200, 1..12),
         size in 1u32..10,
         more_shards in 0u32..10,
-        room_mb in 0u64..9_000,
+        memory_mb in 0u64..9_000,
         stages in prop::option::of(1u32..12),
     ) {
         let model = blocks(&sections, size + more_shards);
         let partition = stages.map_or(Partition::Auto, |stages| Partition::Stages(Some(stages)));
-        let setting = setting(&model, size, room_mb, 100.0);
+        let setting = setting(&model, size, memory_mb, 100.0);
         let choice = choose(&model, &Timings::by_size(&model), &setting, partition);
         prop_assert!(choice.reason(&setting).contains(" per step"));
         for candidate in choice.others.iter().chain([&choice.best]) {
             prop_assert!(choice.best.fits() || !candidate.fits());
             let arrangement = &candidate.arrangement;
-            let runs: Vec<Run> = arrangement.pipelines.iter().map(|ranks| arrangement.field(ranks[0]).shards).collect();
-            prop_assert!(tree::is_division(model.num_shards, &runs));
+            let ranges: Vec<Run> = arrangement.pipelines.iter().map(|ranks| arrangement.field(ranks[0]).shards).collect();
+            prop_assert!(tree::is_division(model.num_shards, &ranges));
             prop_assert_eq!(arrangement.pipelines.concat().len(), size as usize);
-            for (ranks, shards) in arrangement.pipelines.iter().zip(runs) {
+            for (ranks, shards) in arrangement.pipelines.iter().zip(ranges) {
                 let fields = || ranks.iter().map(|rank| arrangement.field(*rank));
                 prop_assert!(fields().all(|field| field.shards == shards && !field.sections.is_empty()));
                 prop_assert!(fields().flat_map(|field| field.sections.clone()).eq(0..sections.len()));

@@ -1,10 +1,12 @@
-//! Estimates the step time of an arrangement from measured compute times and the link's latency and
-//! bandwidth.
+//! Estimates the step time of an arrangement (assignment of work to ranks) from measured compute
+//! times and the link's latency and bandwidth.
 
 use std::ops::Range;
 
 use super::memory::{num_sums, parameters};
-use super::{Arrangement, Model, Setting, StageCost, Timings, Verdict, Way, judge, order};
+use super::{
+    Arrangement, Model, Setting, SimulationResult, StageCost, Timings, Way, order, simulate,
+};
 use crate::ids::RankId;
 use crate::segments::{Holders, NUM_SEGMENTS};
 
@@ -15,30 +17,30 @@ pub(super) fn step_s(
     setting: &Setting,
     arrangement: &Arrangement,
 ) -> f64 {
-    let step = Step {
+    let estimator = StepEstimator {
         model,
         timings,
         setting,
         arrangement,
         speeds: setting.speeds(),
     };
-    let working = match arrangement.way {
-        Way::Borrowed => step.borrowed_s(),
-        Way::Resident { lead } => step.pipelines_s(lead) + step.exchanges_s(),
+    let compute_s = match arrangement.way {
+        Way::Borrowed => estimator.per_section_s(),
+        Way::Resident { lead } => estimator.pipelines_s(lead) + estimator.exchanges_s(),
     };
     // Each rank copies the gradient sums of its segments into place, scans them, and then updates.
-    let updating = setting.ranks.iter().map(|rank| {
+    let update_times = setting.ranks.iter().map(|rank| {
         let share = f64::from(rank.num_kept) / f64::from(NUM_SEGMENTS);
         (timings.update_s + 3.0 * timings.copy_s) * share * rank.crowd
     });
-    working + setting.link.latency_s + longest(updating)
+    compute_s + setting.link.latency_s + longest(update_times)
 }
 
 fn longest(times: impl Iterator<Item = f64>) -> f64 {
     times.fold(0.0, f64::max)
 }
 
-struct Step<'a> {
+struct StepEstimator<'a> {
     model: &'a Model,
     timings: &'a Timings,
     setting: &'a Setting,
@@ -58,7 +60,7 @@ impl Traffic {
     }
 }
 
-impl Step<'_> {
+impl StepEstimator<'_> {
     fn ranks(&self) -> impl Iterator<Item = RankId> {
         (0u32..).map(RankId).take(self.speeds.len())
     }
@@ -80,46 +82,48 @@ impl Step<'_> {
     /// that it holds.
     fn holders(&self, sections: &Range<usize>) -> Vec<(Holders, f64)> {
         let offset = |section| parameters(self.model, &(0..section)) as f64;
-        let tied = self.model.tied_bytes_of(sections) as f64;
-        let places = [[offset(sections.start), offset(sections.end)], [0.0, tied]];
+        let tied = self.model.extra_tied_bytes(sections) as f64;
+        let byte_ranges = [[offset(sections.start), offset(sections.end)], [0.0, tied]];
         let len = self.model.parameter_bytes() as f64 / f64::from(NUM_SEGMENTS);
-        let all = (0u32..)
+        let bytes_by_holder = (0u32..)
             .zip(&self.setting.holders)
             .map(|(segment, holders)| {
                 let start = f64::from(segment) * len;
-                let inside =
-                    places.map(|[from, to]| (to.min(start + len) - from.max(start)).max(0.0));
-                (*holders, inside.iter().sum())
+                let overlaps =
+                    byte_ranges.map(|[from, to]| (to.min(start + len) - from.max(start)).max(0.0));
+                (*holders, overlaps.iter().sum())
             });
-        all.filter(|(_, bytes)| *bytes > 0.0).collect()
+        bytes_by_holder.filter(|(_, bytes)| *bytes > 0.0).collect()
     }
 
     fn pipelines_s(&self, lead: u32) -> f64 {
         let pipelines = || self.arrangement.pipelines.iter();
-        let verdicts: Vec<Verdict> = pipelines().map(|ranks| self.play(ranks, lead)).collect();
-        let time_s = longest(verdicts.iter().map(|verdict| verdict.time_s));
+        let results: Vec<SimulationResult> = pipelines()
+            .map(|ranks| self.simulate_pipeline(ranks, lead))
+            .collect();
+        let time_s = longest(results.iter().map(|result| result.time_s));
         // Ranks that share CPU cores compute more slowly, but an idle rank yields its share to the
         // others.
         let ranks = pipelines()
             .flatten()
-            .zip(verdicts.iter().flat_map(|verdict| &verdict.busy_s));
-        let crowded = ranks.map(|(rank, busy_s)| {
+            .zip(results.iter().flat_map(|result| &result.busy_s));
+        let slowed_times = ranks.map(|(rank, busy_s)| {
             busy_s * self.crowd(*rank) + (time_s - busy_s) / self.crowd(*rank)
         });
-        time_s.max(crowded.sum::<f64>() / self.speeds.len() as f64)
+        time_s.max(slowed_times.sum::<f64>() / self.speeds.len() as f64)
     }
 
-    fn play(&self, ranks: &[RankId], lead: u32) -> Verdict {
+    fn simulate_pipeline(&self, ranks: &[RankId], lead: u32) -> SimulationResult {
         let (shards, is_tied) = (
             self.arrangement.field(ranks[0]).shards,
             self.model.tied_bytes > 0,
         );
-        let orders: Vec<_> = (0..ranks.len())
+        let schedules: Vec<_> = (0..ranks.len())
             .map(|stage| order(stage, ranks.len(), shards, lead, is_tied))
             .collect();
         let costs = ranks.iter().map(|rank| {
             let sections = &self.arrangement.field(*rank).sections;
-            let times = self.timings.of_stage(sections);
+            let times = self.timings.stage_times(sections);
             let [forward_s, backward_s] = times.map(|time| time / self.speeds[rank.0 as usize]);
             StageCost {
                 forward_s,
@@ -128,7 +132,7 @@ impl Step<'_> {
             }
         });
         let costs: Vec<_> = costs.collect();
-        judge(&orders, &costs, shards, is_tied, self.setting.link)
+        simulate(&schedules, &costs, shards, is_tied, self.setting.link)
             .expect("invariant: generated schedules are valid")
     }
 
@@ -140,10 +144,10 @@ impl Step<'_> {
         let mut copying_s = 0.0_f64;
         for rank in self.ranks() {
             let field = self.arrangement.field(rank);
-            let [_, num_left] = num_sums(self.model, field.shards);
+            let [_, num_final] = num_sums(self.model, field.shards);
             for (holders, bytes) in self.holders(&field.sections) {
                 fetched.add(holders.source_for(rank), rank, bytes);
-                sums.add(rank, holders.owner, bytes * num_left as f64);
+                sums.add(rank, holders.owner, bytes * num_final as f64);
                 if let Some(shadow) = holders
                     .shadow
                     .filter(|shadow| *shadow != rank || num_pipelines > 1.0)
@@ -157,12 +161,12 @@ impl Step<'_> {
         }
         let sending_s: f64 = [fetched, sums, totals]
             .iter()
-            .map(|one| self.sending_s(one))
+            .map(|traffic| self.sending_s(traffic))
             .sum();
         copying_s + sending_s + self.setting.link.latency_s
     }
 
-    fn borrowed_s(&self) -> f64 {
+    fn per_section_s(&self) -> f64 {
         let (link, size) = (self.setting.link, self.speeds.len() as f64);
         let times = self.timings.sections.iter();
         let shard_s: f64 = times.map(|time| time.forward_s + time.backward_s).sum();
@@ -170,9 +174,8 @@ impl Step<'_> {
         let computing = self.ranks().map(|rank| {
             // Each gradient is flattened, the parameters are copied twice, and all sums are
             // scanned.
-            let of_shards = f64::from(shards(rank).num_shards()) * (shard_s + self.timings.copy_s);
-            (of_shards / self.speeds[rank.0 as usize] + 5.0 * self.timings.copy_s)
-                * self.crowd(rank)
+            let shards_s = f64::from(shards(rank).num_shards()) * (shard_s + self.timings.copy_s);
+            (shards_s / self.speeds[rank.0 as usize] + 5.0 * self.timings.copy_s) * self.crowd(rank)
         });
         let fetching = (0..self.model.sections.len()).map(|section| {
             let mut fetched = self.no_traffic();
@@ -187,7 +190,7 @@ impl Step<'_> {
                 self.ranks()
                     .map(|rank| num_sums(self.model, shards(rank))[1] as f64),
             );
-        let summed = num_vectors * self.model.parameter_bytes() as f64 * (size - 1.0) / size;
-        longest(computing) + fetching.sum::<f64>() + summed / link.bytes_per_s
+        let reduced_bytes = num_vectors * self.model.parameter_bytes() as f64 * (size - 1.0) / size;
+        longest(computing) + fetching.sum::<f64>() + reduced_bytes / link.bytes_per_s
     }
 }

@@ -1,5 +1,5 @@
 //! Tracks the free devices of the connected workers, and chooses between CPUs and GPUs for a job.
-//! `place` and `standby` pick the individual devices.
+//! `placement` and `standby` pick the individual devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,8 +28,8 @@ impl Devices {
         for (worker, incarnation) in &observed.connected {
             let node = state.nodes.get(worker);
             let node = node.filter(|node| node.incarnation == *incarnation);
-            let is_left_out = state.draining.contains(worker) || observed.leaving.contains(worker);
-            let Some(node) = node.filter(|_| !is_left_out) else {
+            let is_excluded = state.draining.contains(worker) || observed.leaving.contains(worker);
+            let Some(node) = node.filter(|_| !is_excluded) else {
                 continue;
             };
             let busy = busy_slots.get(worker).copied().unwrap_or_default();
@@ -45,7 +45,7 @@ impl Devices {
     }
 
     /// Returns whether any free device matches `spec`.
-    pub(super) fn serve(&self, spec: DeviceSpec) -> bool {
+    pub(super) fn can_serve(&self, spec: DeviceSpec) -> bool {
         let slots = || self.slots.values().any(|slots| *slots > 0);
         let gpus = || self.gpus.values().any(|gpus| !gpus.is_empty());
         match spec {
@@ -99,7 +99,7 @@ impl Devices {
 
     /// Removes a worker's devices of this kind that are in the matching pools. Returns whether
     /// there were any.
-    pub(super) fn withhold(
+    pub(super) fn reserve(
         &mut self,
         worker: &WorkerName,
         node: &Node,
@@ -109,14 +109,14 @@ impl Devices {
         let mut had_any = false;
         if kind == Kind::Slots {
             let slots = self.slots.get_mut(worker);
-            let slots = slots.filter(|_| is_match(Pool::of(node, &node.class)));
+            let slots = slots.filter(|_| is_match(Pool::new(node, &node.class)));
             if let Some(slots) = slots {
                 had_any = *slots > 0;
                 *slots = (*slots).min(0);
             }
         } else if let Some(gpus) = self.gpus.get_mut(worker) {
-            for gpu in node.gpus.iter().filter(|gpu| kind.takes_gpu(gpu.index)) {
-                if is_match(Pool::of(node, &gpu.class)) {
+            for gpu in node.gpus.iter().filter(|gpu| kind.allows_gpu(gpu.index)) {
+                if is_match(Pool::new(node, &gpu.class)) {
                     had_any |= gpus.remove(&gpu.index);
                 }
             }
@@ -157,7 +157,7 @@ pub(super) struct Pool<'a> {
 }
 
 impl<'a> Pool<'a> {
-    pub(super) fn of(node: &Node, class: &'a NumericsClass) -> Self {
+    pub(super) fn new(node: &Node, class: &'a NumericsClass) -> Self {
         let is_local = is_local(node);
         Self { class, is_local }
     }
@@ -189,7 +189,7 @@ impl Kind {
     }
 
     /// Returns whether a world of this kind may use the GPU with this index.
-    pub(super) fn takes_gpu(self, index: u32) -> bool {
+    pub(super) fn allows_gpu(self, index: u32) -> bool {
         match self {
             Kind::Slots => false,
             Kind::Gpus(only) => only.is_none_or(|only| only == index),
@@ -199,7 +199,7 @@ impl Kind {
 
 /// Chooses the kind of device for a job's next world. For `device = "auto"`, also returns the
 /// reason.
-pub(super) fn kind(
+pub(super) fn choose_kind(
     state: &ClusterState,
     observed: &Observed,
     job: &Job,
@@ -224,22 +224,24 @@ pub(super) fn kind(
     let mut slots: BTreeMap<&NumericsClass, u32> = BTreeMap::new();
     let mut gpus: BTreeMap<&NumericsClass, u32> = BTreeMap::new();
     for (worker, node) in &state.nodes {
-        let is_left_out = state.draining.contains(worker) || job.distrusted.contains_key(worker);
-        if is_left_out || !is_present(worker, node) {
+        let is_excluded = state.draining.contains(worker) || job.distrusted.contains_key(worker);
+        if is_excluded || !is_present(worker, node) {
             continue;
         }
-        let known = slots.entry(&node.class).or_default();
-        *known = known.saturating_add(node.num_devices);
+        let count = slots.entry(&node.class).or_default();
+        *count = count.saturating_add(node.num_devices);
         for gpu in &node.gpus {
             *gpus.entry(&gpu.class).or_default() += 1;
         }
     }
-    let most = |counts: &BTreeMap<&NumericsClass, u32>| counts.values().copied().max().unwrap_or(0);
+    let largest_class =
+        |counts: &BTreeMap<&NumericsClass, u32>| counts.values().copied().max().unwrap_or(0);
     let min = job.spec.workers.min;
     // Staying in the class of its checkpoint gives a job the same results as an uninterrupted run.
-    let stays = last_class.is_some_and(|class| class.gpu.is_empty() && most(&slots) >= min);
-    let num_gpus = most(&gpus);
-    if num_gpus >= min && !stays {
+    let stays_on_cpus =
+        last_class.is_some_and(|class| class.gpu.is_empty() && largest_class(&slots) >= min);
+    let num_gpus = largest_class(&gpus);
+    if num_gpus >= min && !stays_on_cpus {
         return (
             Kind::Gpus(None),
             Some(format!(
@@ -247,22 +249,22 @@ pub(super) fn kind(
             )),
         );
     }
-    let why = if stays {
+    let reason = if stays_on_cpus {
         "using CPUs to match the checkpoint".to_owned()
     } else {
-        let of = if min == 1 { "GPU" } else { "GPUs" };
+        let noun = if min == 1 { "GPU" } else { "GPUs" };
         format!(
-            "using CPUs (the job needs {min} {of} of the same class, and the cluster has \
+            "using CPUs (the job needs {min} {noun} of the same class, and the cluster has \
              {num_gpus})"
         )
     };
-    (Kind::Slots, Some(why))
+    (Kind::Slots, Some(reason))
 }
 
 /// Returns whether any worker has registered a GPU that a world of this kind may use. Always true
 /// for CPU slots.
 pub(super) fn has_any(state: &ClusterState, kind: Kind) -> bool {
     let gpus = state.nodes.values().flat_map(|node| &node.gpus);
-    let mut gpus = gpus.filter(|gpu| kind.takes_gpu(gpu.index));
+    let mut gpus = gpus.filter(|gpu| kind.allows_gpu(gpu.index));
     kind == Kind::Slots || gpus.next().is_some()
 }

@@ -1,5 +1,5 @@
-//! Plans how a world finishes the step that the previous world started: which shards each rank
-//! contributes, and which state it receives first. `next_world` chooses the ranks.
+//! Plans how a world (set of ranks) finishes the step that the previous world started: which shards
+//! each rank contributes, and which state it receives first. `next_world` chooses the ranks.
 
 use super::observed_world::Closed;
 use crate::ids::{RankId, Step};
@@ -12,26 +12,26 @@ const MAX_SOURCES: usize = 4;
 
 /// Plans the step for a world of `survivors` followed by `num_joining` ranks without a state.
 /// Existing contributions are reused, and the missing shards are spread evenly.
-pub(super) fn finish(
+pub(super) fn plan_finish(
     survivors: &[&Closed],
     num_joining: usize,
     step: Step,
     spec: &JobSpec,
 ) -> Finish {
     let num_shards = spec.num_shards;
-    let is_shared = spec.workers.redundancy.is_shared();
+    let is_sharded = spec.workers.redundancy.is_shared();
     let size = survivors.len() + num_joining;
-    let mut parts = held(survivors, step, num_shards);
+    let mut parts = reuse_computed(survivors, step, num_shards);
     parts.resize(size, Part::default());
-    compute_missing(&mut parts, num_shards);
+    assign_missing(&mut parts, num_shards);
     // With a sharded optimizer state, a source sends little more than its step, so one source
     // suffices.
-    let max_sources = if is_shared { 1 } else { MAX_SOURCES };
-    bring_to(&mut parts, survivors, step, max_sources);
+    let max_sources = if is_sharded { 1 } else { MAX_SOURCES };
+    plan_catch_up(&mut parts, survivors, step, max_sources);
     let is_evaluated = |closed: &&Closed| closed.step == Some(step) && closed.evaluated;
     Finish {
         evaluated: num_joining == 0 && survivors.iter().all(is_evaluated),
-        gather: is_shared
+        gather: is_sharded
             && (parts.iter().any(|part| part.heal.is_some())
                 || survivors.iter().any(|closed| !closed.is_whole)),
         moves: Vec::new(),
@@ -41,34 +41,36 @@ pub(super) fn finish(
 
 /// Returns the optimizer state segments that each survivor has at `step`. A rank that lags by one
 /// step counts if another rank can send it the reduced gradient to catch up.
-pub(super) fn kept<'a>(survivors: &[&'a Closed], step: Step) -> Vec<&'a [Run]> {
-    let has_vector = |closed: &&Closed| closed.step == Some(step) && closed.has_reduced;
-    let is_sent = survivors.iter().any(has_vector);
-    let kept = |closed: &&'a Closed| {
-        let lag = closed.step.and_then(|at| step.0.checked_sub(at.0));
+pub(super) fn usable_segments<'a>(survivors: &[&'a Closed], step: Step) -> Vec<&'a [Run]> {
+    let has_reduced = |closed: &&Closed| closed.step == Some(step) && closed.has_reduced;
+    let can_catch_up = survivors.iter().any(has_reduced);
+    let segments = |closed: &&'a Closed| {
+        let lag = closed
+            .step
+            .and_then(|rank_step| step.0.checked_sub(rank_step.0));
         match lag {
             Some(0) => closed.kept.as_slice(),
-            Some(1) if is_sent => closed.kept.as_slice(),
+            Some(1) if can_catch_up => closed.kept.as_slice(),
             _ => &[],
         }
     };
-    survivors.iter().map(kept).collect()
+    survivors.iter().map(segments).collect()
 }
 
 /// Assigns each shard of `step` that survivors have already computed to the lowest rank that has
 /// it.
-fn held(survivors: &[&Closed], step: Step, num_shards: u32) -> Vec<Part> {
-    let mut taken: Vec<Run> = Vec::new();
+fn reuse_computed(survivors: &[&Closed], step: Step, num_shards: u32) -> Vec<Part> {
+    let mut assigned: Vec<Run> = Vec::new();
     let parts = survivors.iter().map(|closed| {
-        let shards = tree::difference(&holdings(closed, step, num_shards), &taken);
-        taken.extend(&shards);
+        let shards = tree::difference(&computed_shards(closed, step, num_shards), &assigned);
+        assigned.extend(&shards);
         Part { shards, heal: None }
     });
     parts.collect()
 }
 
 /// Returns the shards of `step` that a rank has computed, ignoring shard numbers out of range.
-pub(super) fn holdings(closed: &Closed, step: Step, num_shards: u32) -> Vec<Run> {
+pub(super) fn computed_shards(closed: &Closed, step: Step, num_shards: u32) -> Vec<Run> {
     if closed.step == Some(step) {
         tree::intersection(&closed.shards, &[Run::new(0, num_shards)])
     } else {
@@ -77,23 +79,28 @@ pub(super) fn holdings(closed: &Closed, step: Step, num_shards: u32) -> Vec<Run>
 }
 
 /// Distributes the shards that no rank has computed over all ranks.
-fn compute_missing(parts: &mut [Part], num_shards: u32) {
-    let taken: Vec<Run> = parts.iter().flat_map(|part| part.shards.clone()).collect();
-    let missing: Vec<u32> = tree::difference(&[Run::new(0, num_shards)], &taken)
+fn assign_missing(parts: &mut [Part], num_shards: u32) {
+    let assigned: Vec<Run> = parts.iter().flat_map(|part| part.shards.clone()).collect();
+    let missing: Vec<u32> = tree::difference(&[Run::new(0, num_shards)], &assigned)
         .into_iter()
         .flat_map(Run::shards)
         .collect();
-    let (base, longer) = (missing.len() / parts.len(), missing.len() % parts.len());
-    let count = |part: &Part| part.shards.iter().map(|run| run.num_shards()).sum::<u32>();
-    // Ranks with the fewest shards come first, so they get the longer runs.
+    let (base, num_longer) = (missing.len() / parts.len(), missing.len() % parts.len());
+    let count = |part: &Part| {
+        part.shards
+            .iter()
+            .map(|range| range.num_shards())
+            .sum::<u32>()
+    };
+    // Ranks with the fewest shards come first, so they get the longer ranges.
     let mut order: Vec<usize> = (0..parts.len()).collect();
     order.sort_by_key(|rank| (count(&parts[*rank]), *rank));
     let mut rest = missing.as_slice();
-    for (place, rank) in order.into_iter().enumerate() {
-        let (mine, others) = rest.split_at(base + usize::from(place < longer));
+    for (position, rank) in order.into_iter().enumerate() {
+        let (share, others) = rest.split_at(base + usize::from(position < num_longer));
         rest = others;
         let shards = &mut parts[rank].shards;
-        shards.extend(mine.iter().map(|shard| Run::new(*shard, shard + 1)));
+        shards.extend(share.iter().map(|shard| Run::new(*shard, shard + 1)));
         *shards = tree::union(shards);
     }
 }
@@ -101,7 +108,7 @@ fn compute_missing(parts: &mut [Part], num_shards: u32) {
 /// Assigns a catch-up transfer to each rank that has not reached `step`. A rank that lags by one
 /// step gets the previous step's reduced gradient, if another rank still has it. Any other rank
 /// gets the entire state.
-fn bring_to(parts: &mut [Part], survivors: &[&Closed], step: Step, max_sources: usize) {
+fn plan_catch_up(parts: &mut [Part], survivors: &[&Closed], step: Step, max_sources: usize) {
     let at_step = || {
         let ranks = (0u32..).map(RankId).zip(survivors);
         ranks.filter(|(_, closed)| closed.step == Some(step))
@@ -111,10 +118,10 @@ fn bring_to(parts: &mut [Part], survivors: &[&Closed], step: Step, max_sources: 
     let reduced: Vec<RankId> = reduced.map(|(rank, _)| rank).collect();
     // Receivers are spread over the senders round-robin.
     let mut next_reduced = reduced.iter().cycle();
-    let mut num_asking = 0;
+    let mut num_receivers = 0;
     for (rank, part) in parts.iter_mut().enumerate() {
-        let at = survivors.get(rank).and_then(|closed| closed.step);
-        let lag = at.and_then(|at| step.0.checked_sub(at.0));
+        let rank_step = survivors.get(rank).and_then(|closed| closed.step);
+        let lag = rank_step.and_then(|rank_step| step.0.checked_sub(rank_step.0));
         let from = if lag == Some(1) {
             next_reduced.next()
         } else {
@@ -124,8 +131,8 @@ fn bring_to(parts: &mut [Part], survivors: &[&Closed], step: Step, max_sources: 
             (Some(0), _) => None,
             (_, Some(from)) => Some(Heal::Reduced { from: *from }),
             (_, None) => {
-                let first = num_asking * max_sources % states.len().max(1);
-                num_asking += 1;
+                let first = num_receivers * max_sources % states.len().max(1);
+                num_receivers += 1;
                 let from = states.iter().cycle().skip(first);
                 let from = from.take(states.len().min(max_sources));
                 Some(Heal::State {

@@ -1,9 +1,9 @@
-//! Plans the world that recovers a closed one: chooses its ranks, or explains why it must wait.
-//! `finish` plans the first step of those ranks.
+//! Plans the world (set of ranks) that recovers a closed one: chooses its ranks, or explains why it
+//! must wait. `finish` plans the first step of those ranks.
 
 use std::collections::BTreeSet;
 
-use super::finish::{finish, holdings, kept};
+use super::finish::{computed_shards, plan_finish, usable_segments};
 use super::observed_world::Closed;
 use super::rank_status::{RankStatus, RunningJob};
 use super::segments::{self, RankSegments};
@@ -47,9 +47,9 @@ struct Members<'a> {
     /// The ranks that continue. Those without a state come last.
     survivors: Vec<Survivor<'a>>,
     /// The standbys that join the world.
-    entering: Vec<ProcessId>,
+    joining: Vec<ProcessId>,
     /// The survivors that are excluded because some other ranks cannot reach them.
-    cut: Vec<Survivor<'a>>,
+    disconnected: Vec<Survivor<'a>>,
     /// The survivors that stay for only one more world, to hand over state that no other rank has.
     leaving: Vec<RankId>,
 }
@@ -74,7 +74,7 @@ impl<'a> NextWorld<'a> {
         let running = self.running;
         let num_without_progress = self.num_without_progress();
         let restarts = running.job.spec.restarts;
-        if restarts.is_some_and(|most| num_without_progress > most) {
+        if restarts.is_some_and(|max| num_without_progress > max) {
             return self.fail(num_without_progress);
         }
         if restarts.is_none()
@@ -87,25 +87,32 @@ impl<'a> NextWorld<'a> {
             Err(wait) => return self.wait(wait),
         };
         let num_shards = running.job.spec.num_shards;
-        let held = self.survivors.iter();
-        let held = held.flat_map(|one| holdings(one.closed, self.step, num_shards));
-        let held: Vec<Run> = held.collect();
-        let poison = poison::next(running, self.closed_world, &self.statuses, self.step, &held);
-        if let Some(outcome) = poison::end(
+        let computed = self.survivors.iter();
+        let computed =
+            computed.flat_map(|survivor| computed_shards(survivor.closed, self.step, num_shards));
+        let computed: Vec<Run> = computed.collect();
+        let poison = poison::next(
+            running,
+            self.closed_world,
+            &self.statuses,
+            self.step,
+            &computed,
+        );
+        if let Some(outcome) = poison::failure_outcome(
             running.job,
             running.observed_world,
             poison.as_ref(),
             &self.reason,
         ) {
-            return Verdict::Heal(Command::Finish {
+            return Verdict::Recover(Command::Finish {
                 job: running.name.clone(),
                 generation: running.job.generation,
                 outcome,
             });
         }
-        Verdict::Heal(Command::StartWorld {
+        Verdict::Recover(Command::StartWorld {
             job: running.name.clone(),
-            world: self.world(&members.survivors, &members.entering, &members.leaving),
+            world: self.world(&members.survivors, &members.joining, &members.leaving),
             reason: self.describe(&members),
             predecessor_progressed: self.progressed() || self.is_planned(),
             poison,
@@ -119,14 +126,14 @@ impl<'a> NextWorld<'a> {
             members
                 .survivors
                 .iter()
-                .map(|one| &one.placement.seat.worker)
+                .map(|survivor| &survivor.placement.seat.worker)
         };
         let workers = ranks.iter().map(|rank| &rank.seat.worker);
         let (draining, drained) = workers
             .filter(|worker| running.must_leave(worker))
             .partition(|worker| staying().any(|other| other == *worker));
-        let cut = members.cut.iter();
-        let joined = members.entering.iter();
+        let disconnected = members.disconnected.iter();
+        let joined = members.joining.iter();
         // Ranks also pause if they run out of memory, and only their report explains that.
         let is_healthy =
             self.survivors.len() == ranks.len() && ranks.len() >= running.fewest_ranks();
@@ -135,8 +142,8 @@ impl<'a> NextWorld<'a> {
             is_planned: self.is_planned() && is_healthy,
             drained,
             draining,
-            cut: cut
-                .map(|one| (one.rank, &one.placement.seat.worker))
+            disconnected: disconnected
+                .map(|survivor| (survivor.rank, &survivor.placement.seat.worker))
                 .collect(),
             joined: joined
                 .map(|process| &running.job.standbys[process].worker)
@@ -150,7 +157,7 @@ impl<'a> NextWorld<'a> {
     fn fail(&self, num_worlds: u32) -> Verdict {
         let reason = last_failure(&self.reason, num_worlds);
         let program_failure = self.running.program_failure();
-        Verdict::Heal(Command::Finish {
+        Verdict::Recover(Command::Finish {
             job: self.running.name.clone(),
             generation: self.running.job.generation,
             outcome: self.running.job.failed(reason, program_failure),
@@ -160,26 +167,26 @@ impl<'a> NextWorld<'a> {
     fn world(
         &self,
         survivors: &[Survivor<'_>],
-        entering: &[ProcessId],
+        joining: &[ProcessId],
         leaving: &[RankId],
     ) -> World {
         let job = self.running.job;
-        let staying = survivors.iter().map(|one| one.placement);
+        let staying = survivors.iter().map(|survivor| survivor.placement);
         let staying = staying.map(|placement| (placement.process, &placement.seat));
-        let joining = entering.iter();
-        let joining = joining.map(|process| (*process, &job.standbys[process]));
-        let seats: Vec<(ProcessId, &Seat)> = staying.chain(joining).collect();
+        let standbys = joining.iter();
+        let standbys = standbys.map(|process| (*process, &job.standbys[process]));
+        let seats: Vec<(ProcessId, &Seat)> = staying.chain(standbys).collect();
         let processes = seats.iter().map(|(process, _)| *process);
         let speeds = balance::speeds(self.running, processes);
-        let runs = balance::divide(job.spec.num_shards, &speeds);
-        let ranks = seats.into_iter().zip(runs);
+        let ranges = balance::assign(job.spec.num_shards, &speeds);
+        let ranks = seats.into_iter().zip(ranges);
         let ranks = ranks.map(|((process, seat), shards)| Placement {
             process,
             seat: seat.clone(),
             shards,
         });
-        let closed: Vec<&Closed> = survivors.iter().map(|one| one.closed).collect();
-        let mut finish = finish(&closed, entering.len(), self.step, &job.spec);
+        let closed: Vec<&Closed> = survivors.iter().map(|survivor| survivor.closed).collect();
+        let mut finish = plan_finish(&closed, joining.len(), self.step, &job.spec);
         // A world below the memory minimum exists only to stop the job. Its ranks need their memory
         // for the checkpoint, not for replicas.
         let redundancy = match finish.parts.len() < self.running.fewest_ranks() {
@@ -188,17 +195,19 @@ impl<'a> NextWorld<'a> {
         };
         let mut holders = Vec::new();
         if redundancy.is_shared() {
-            let has = kept(&closed, self.step).into_iter().zip(survivors);
-            let mut by_rank: Vec<RankSegments> = has
-                .map(|(has, one)| RankSegments {
-                    has: has.to_vec(),
-                    leaves: leaving.contains(&one.rank),
+            let by_survivor = usable_segments(&closed, self.step)
+                .into_iter()
+                .zip(survivors);
+            let mut by_rank: Vec<RankSegments> = by_survivor
+                .map(|(segments_held, survivor)| RankSegments {
+                    held: segments_held.to_vec(),
+                    leaves: leaving.contains(&survivor.rank),
                 })
                 .collect();
             by_rank.resize(finish.parts.len(), RankSegments::default());
-            let division = segments::divide(redundancy, job.spec.workers.partition, &by_rank);
-            holders = division.holders;
-            finish.moves = division.moves;
+            let assignment = segments::assign(redundancy, job.spec.workers.partition, &by_rank);
+            holders = assignment.holders;
+            finish.moves = assignment.moves;
         }
         World {
             history: self.closed_world.history,
@@ -214,77 +223,88 @@ impl<'a> NextWorld<'a> {
     fn choose_members(&self, num_without_progress: u32) -> Result<Members<'a>, String> {
         let (min, max) = self.bounds();
         let mut survivors = self.survivors.clone();
-        let mut entering = self.entering(min);
-        let cut = if num_without_progress > 0 {
-            self.cut_bad_links(&mut survivors, min.saturating_sub(entering.len()))
+        let mut joining = self.choose_joining(min);
+        let disconnected = if num_without_progress > 0 {
+            self.remove_disconnected(&mut survivors, min.saturating_sub(joining.len()))
         } else {
             Vec::new()
         };
-        let max = max.max(self.remove_draining(&mut survivors, min.saturating_sub(entering.len())));
+        let max = max.max(self.remove_draining(&mut survivors, min.saturating_sub(joining.len())));
         // Ranks at the step are the last to be dropped. The remaining ranks keep their order,
         // because the lowest one has records that the coordinator has not acknowledged yet.
-        let leaves = |one: &Survivor<'_>| self.running.must_leave(&one.placement.seat.worker);
-        survivors.sort_by_key(|one| (!self.is_at_step(one), leaves(one)));
+        let must_leave =
+            |survivor: &Survivor<'_>| self.running.must_leave(&survivor.placement.seat.worker);
+        survivors.sort_by_key(|survivor| (!self.is_at_step(survivor), must_leave(survivor)));
         survivors.truncate(max);
-        let leaving = self.hand_over(&mut survivors, entering.len());
-        survivors.sort_by_key(|one| (one.closed.step.is_none(), one.rank));
+        let leaving = self.hand_over(&mut survivors, joining.len());
+        survivors.sort_by_key(|survivor| (survivor.closed.step.is_none(), survivor.rank));
         let num_shards = self.running.job.spec.num_shards as usize;
-        let room = (max + leaving.len()).min(num_shards);
-        entering.truncate(room.saturating_sub(survivors.len()));
-        let size = survivors.len() + entering.len();
+        let capacity = (max + leaving.len()).min(num_shards);
+        joining.truncate(capacity.saturating_sub(survivors.len()));
+        let size = survivors.len() + joining.len();
         if size < min {
-            let why = match size < self.running.fewest_ranks() {
+            let message = match size < self.running.fewest_ranks() {
                 true => "; the model does not fit in memory on fewer ranks",
                 false => "",
             };
             return Err(format!(
                 "{}; waiting for workers: {size} of {min} required ranks are available and \
-                 keep their state{why}",
+                 keep their state{message}",
                 self.reason
             ));
         }
         Ok(Members {
             survivors,
-            entering,
-            cut,
+            joining,
+            disconnected,
             leaving,
         })
     }
 
     /// Keeps, for one more world, the survivors that have the only copy of an optimizer state
     /// segment. Returns all ranks that stay only to hand over segments.
-    fn hand_over(&self, chosen: &mut Vec<Survivor<'a>>, num_entering: usize) -> Vec<RankId> {
+    fn hand_over(&self, selected: &mut Vec<Survivor<'a>>, num_joining: usize) -> Vec<RankId> {
         if !self.running.job.spec.workers.redundancy.is_shared() {
             return Vec::new();
         }
-        let leaves = |one: &Survivor<'_>| self.running.must_leave(&one.placement.seat.worker);
-        let stays = |one: &Survivor<'_>| !leaves(one) && self.is_at_step(one);
+        let must_leave =
+            |survivor: &Survivor<'_>| self.running.must_leave(&survivor.placement.seat.worker);
+        let stays = |survivor: &Survivor<'_>| !must_leave(survivor) && self.is_at_step(survivor);
         let mut leaving: Vec<RankId> = Vec::new();
-        let num_keeping = chosen.iter().filter(|one| !leaves(one)).count() + num_entering;
-        if chosen.iter().any(stays) && num_keeping >= self.running.fewest_ranks() {
-            leaving.extend(chosen.iter().filter(|one| leaves(one)).map(|one| one.rank));
+        let num_staying = selected
+            .iter()
+            .filter(|survivor| !must_leave(survivor))
+            .count()
+            + num_joining;
+        if selected.iter().any(stays) && num_staying >= self.running.fewest_ranks() {
+            leaving.extend(
+                selected
+                    .iter()
+                    .filter(|survivor| must_leave(survivor))
+                    .map(|survivor| survivor.rank),
+            );
         }
         let num_lost = |ranks: &[Survivor<'_>]| {
-            let closed: Vec<&Closed> = ranks.iter().map(|one| one.closed).collect();
-            segments::lost(kept(&closed, self.step).into_iter()).len()
+            let closed: Vec<&Closed> = ranks.iter().map(|survivor| survivor.closed).collect();
+            segments::missing_segments(usable_segments(&closed, self.step).into_iter()).len()
         };
-        let mut lost = num_lost(chosen);
+        let mut lost = num_lost(selected);
         let others = self.survivors.iter();
         let mut others: Vec<Survivor<'a>> = others
-            .filter(|one| chosen.iter().all(|other| other.rank != one.rank))
+            .filter(|survivor| selected.iter().all(|other| other.rank != survivor.rank))
             .copied()
             .collect();
         // Ranks at the step come first, because they may have the reduced gradient that others need
         // to catch up.
-        others.sort_by_key(|one| (!self.is_at_step(one), one.rank));
-        for one in others {
-            chosen.push(one);
-            let left = num_lost(chosen);
-            if left < lost || (lost > 0 && self.is_at_step(&one)) {
-                lost = left;
-                leaving.push(one.rank);
+        others.sort_by_key(|survivor| (!self.is_at_step(survivor), survivor.rank));
+        for survivor in others {
+            selected.push(survivor);
+            let still_lost = num_lost(selected);
+            if still_lost < lost || (lost > 0 && self.is_at_step(&survivor)) {
+                lost = still_lost;
+                leaving.push(survivor.rank);
             } else {
-                chosen.pop();
+                selected.pop();
             }
         }
         leaving
@@ -295,25 +315,27 @@ impl<'a> NextWorld<'a> {
     /// if the world would otherwise be too small, or if a rank failed and the state is small.
     /// Without the latter rule, a world would keep shrinking when ranks fail faster than standbys
     /// catch up.
-    fn entering(&self, min: usize) -> Vec<ProcessId> {
+    fn choose_joining(&self, min: usize) -> Vec<ProcessId> {
         if !matches!(self.running.job.phase, Phase::Running) {
             return Vec::new();
         }
         let staying = self.survivors.iter();
-        let staying = staying.filter(|one| !self.running.must_leave(&one.placement.seat.worker));
-        let staying: BTreeSet<ProcessId> = staying.map(|one| one.placement.process).collect();
-        let mut entering = self.running.entering(&staying);
+        let staying =
+            staying.filter(|survivor| !self.running.must_leave(&survivor.placement.seat.worker));
+        let staying: BTreeSet<ProcessId> =
+            staying.map(|survivor| survivor.placement.process).collect();
+        let mut joining = self.running.joinable_standbys(&staying);
         if self.has_lost_a_rank() && self.has_small_state() {
             let mut others = self.running.not_following();
-            others.retain(|process| !entering.contains(process));
-            entering.extend(others);
+            others.retain(|process| !joining.contains(process));
+            joining.extend(others);
         }
         // Standbys that cannot reach all other ranks are the last resort.
-        let num_missing = min.saturating_sub(staying.len() + entering.len());
-        let mut others = self.running.prepared();
-        others.retain(|process| !entering.contains(process));
-        entering.extend(others.into_iter().take(num_missing));
-        entering
+        let num_missing = min.saturating_sub(staying.len() + joining.len());
+        let mut others = self.running.ready_standbys();
+        others.retain(|process| !joining.contains(process));
+        joining.extend(others.into_iter().take(num_missing));
+        joining
     }
 
     /// Returns whether the world closed because it lost a rank, and not for a planned change.
@@ -332,21 +354,22 @@ impl<'a> NextWorld<'a> {
     /// others stay. Returns the number of ranks that the next world must allow, regardless of its
     /// maximum.
     fn remove_draining(&self, survivors: &mut Vec<Survivor<'a>>, min: usize) -> usize {
-        let stays = |one: &Survivor<'_>| !self.running.must_leave(&one.placement.seat.worker);
-        if survivors.iter().filter(|one| stays(one)).count() < min {
+        let stays =
+            |survivor: &Survivor<'_>| !self.running.must_leave(&survivor.placement.seat.worker);
+        if survivors.iter().filter(|survivor| stays(survivor)).count() < min {
             return 0;
         }
         if survivors
             .iter()
-            .any(|one| stays(one) && self.is_at_step(one))
+            .any(|survivor| stays(survivor) && self.is_at_step(survivor))
         {
             survivors.retain(stays);
             return 0;
         }
         // Every rank at the step must leave. One stays for another world to hand over its state.
-        let last = survivors.iter().find(|one| self.is_at_step(one));
-        let last = last.map(|one| one.rank);
-        survivors.retain(|one| stays(one) || Some(one.rank) == last);
+        let last = survivors.iter().find(|survivor| self.is_at_step(survivor));
+        let last = last.map(|survivor| survivor.rank);
+        survivors.retain(|survivor| stays(survivor) || Some(survivor.rank) == last);
         2.min(self.running.job.spec.num_shards as usize)
     }
 
@@ -357,8 +380,8 @@ impl<'a> NextWorld<'a> {
             // The user may raise `workers.min` above the size of a running world. That does not
             // stop the job.
             Phase::Running => {
-                let asked = (job.spec.workers.min as usize).min(self.closed_world.ranks.len());
-                asked.max(self.running.fewest_ranks())
+                let requested = (job.spec.workers.min as usize).min(self.closed_world.ranks.len());
+                requested.max(self.running.fewest_ranks())
             }
             _ => 1,
         };
@@ -367,48 +390,63 @@ impl<'a> NextWorld<'a> {
 
     /// Removes the survivors with the most broken links, until the rest are fully connected or only
     /// `min` remain. Returns the removed survivors.
-    fn cut_bad_links(&self, survivors: &mut Vec<Survivor<'a>>, min: usize) -> Vec<Survivor<'a>> {
-        let mut cut = Vec::new();
+    fn remove_disconnected(
+        &self,
+        survivors: &mut Vec<Survivor<'a>>,
+        min: usize,
+    ) -> Vec<Survivor<'a>> {
+        let mut disconnected = Vec::new();
         while survivors.len() > min
             && let Some(worst) = self.worst_connected(survivors)
         {
-            cut.push(survivors.remove(worst));
+            disconnected.push(survivors.remove(worst));
         }
-        cut
+        disconnected
     }
 
     /// Returns the index of the survivor with the most broken links. Never picks the only survivor
     /// at the step.
     fn worst_connected(&self, survivors: &[Survivor<'_>]) -> Option<usize> {
-        let misses =
-            |one: &Survivor<'_>, other: &Survivor<'_>| one.closed.lost.contains(&other.rank);
-        let num_bad = |one: &Survivor<'_>| {
-            let others = survivors.iter().filter(|other| other.rank != one.rank);
-            let bad = others.filter(|other| misses(one, other) || misses(other, one));
-            bad.count()
+        let cannot_reach = |survivor: &Survivor<'_>, other: &Survivor<'_>| {
+            survivor.closed.lost.contains(&other.rank)
         };
-        let num_at_step = survivors.iter().filter(|one| self.is_at_step(one)).count();
-        let is_spared = |one: &Survivor<'_>| num_at_step == 1 && self.is_at_step(one);
+        let num_broken_links = |survivor: &Survivor<'_>| {
+            let others = survivors.iter().filter(|other| other.rank != survivor.rank);
+            let broken = others
+                .filter(|other| cannot_reach(survivor, other) || cannot_reach(other, survivor));
+            broken.count()
+        };
+        let num_at_step = survivors
+            .iter()
+            .filter(|survivor| self.is_at_step(survivor))
+            .count();
+        let is_protected = |survivor: &Survivor<'_>| num_at_step == 1 && self.is_at_step(survivor);
         let candidates = survivors.iter().enumerate();
-        let candidates = candidates.filter(|(_, one)| num_bad(one) > 0 && !is_spared(one));
-        let worst =
-            candidates.max_by_key(|(_, one)| (num_bad(one), one.closed.step.is_none(), one.rank));
+        let candidates = candidates
+            .filter(|(_, survivor)| num_broken_links(survivor) > 0 && !is_protected(survivor));
+        let worst = candidates.max_by_key(|(_, survivor)| {
+            (
+                num_broken_links(survivor),
+                survivor.closed.step.is_none(),
+                survivor.rank,
+            )
+        });
         worst.map(|(index, _)| index)
     }
 
-    fn is_at_step(&self, one: &Survivor<'_>) -> bool {
-        one.closed.step == Some(self.step)
+    fn is_at_step(&self, survivor: &Survivor<'_>) -> bool {
+        survivor.closed.step == Some(self.step)
     }
 
     fn progressed(&self) -> bool {
         self.running
             .observed_world
-            .is_some_and(|seen| seen.progressed)
+            .is_some_and(|observations| observations.progressed)
             || self.step > self.closed_world.first_step
     }
 
     fn is_planned(&self) -> bool {
-        self.survivors.iter().all(|one| one.closed.paused)
+        self.survivors.iter().all(|survivor| survivor.closed.paused)
     }
 
     /// Returns the number of consecutive worlds, including this one, that ended without a step and
@@ -437,7 +475,7 @@ impl<'a> NextWorld<'a> {
         }
         let since = running
             .observed_world
-            .and_then(|seen| seen.closing_since_ms);
+            .and_then(|observations| observations.closing_since_ms);
         let waited_ms = running
             .now_ms
             .saturating_sub(since.unwrap_or(running.now_ms));
@@ -450,25 +488,28 @@ impl<'a> NextWorld<'a> {
         })
     }
 
-    fn wait(&self, why: String) -> Verdict {
+    fn wait(&self, message: String) -> Verdict {
         // A connected worker can kill the process of an unresponsive rank, which frees its device.
         let ranks = self.closed_world.ranks.iter().zip(&self.statuses);
-        let stuck = ranks.filter(|(placement, status)| {
-            matches!(status, RankStatus::Missed(_)) && self.running.is_worker_connected(placement)
+        let unresponsive = ranks.filter(|(placement, status)| {
+            matches!(status, RankStatus::Unreachable(_))
+                && self.running.is_worker_connected(placement)
         });
         Verdict::Wait {
             closing: closing(&self.statuses, self.reason.clone()),
-            why,
-            stuck: stuck.map(|(placement, _)| placement.process).collect(),
+            message,
+            stuck: unresponsive
+                .map(|(placement, _)| placement.process)
+                .collect(),
         }
     }
 }
 
 /// Returns the reason why a program failed permanently: the failure of its last world, with the
 /// number of consecutive attempts.
-pub(super) fn last_failure(why: &str, num_worlds: u32) -> String {
+pub(super) fn last_failure(message: &str, num_worlds: u32) -> String {
     match num_worlds {
-        1 => why.to_owned(),
-        num => format!("{why} (after {num} attempts)"),
+        1 => message.to_owned(),
+        num => format!("{message} (after {num} attempts)"),
     }
 }

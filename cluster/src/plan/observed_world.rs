@@ -1,9 +1,10 @@
-//! The leader's observations of one world and its standbys. They are not replicated, so a new
-//! leader rebuilds them. This file only records them; other modules decide how to act.
+//! The leader's observations of one world (set of ranks) and its standbys (processes waiting to
+//! join). They are not replicated, so a new leader rebuilds them. This file only records them;
+//! other modules decide how to act.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::pace::Speed;
+use super::straggler::Speed;
 use super::timeouts::Timeouts;
 use crate::ids::{Generation, Incarnation, ProcessId, RankId, Step, WorkerName};
 use crate::state::{Heal, Placement, ProgramFailure, Seat, World};
@@ -121,7 +122,7 @@ const MAX_DOUBLINGS: u32 = 6;
 impl Failures {
     /// Returns whether it is too early for another attempt on the worker. The first retry is
     /// immediate, and each later one waits twice as long as the previous one.
-    pub(super) fn backs_off(&self, timeouts: Timeouts, now_ms: u64) -> bool {
+    pub(super) fn is_backing_off(&self, timeouts: Timeouts, now_ms: u64) -> bool {
         let Some(doublings) = self.times.checked_sub(2) else {
             return false;
         };
@@ -140,10 +141,10 @@ impl ObservedWorld {
     }
 
     /// Records that a standby has exited. A duplicate report counts only once.
-    pub fn standby_gone(&mut self, process: ProcessId, seat: &Seat, how: String, now_ms: u64) {
-        let last = self.standbys.insert(process, Standby::Gone(how));
+    pub fn standby_gone(&mut self, process: ProcessId, seat: &Seat, cause: String, now_ms: u64) {
+        let last = self.standbys.insert(process, Standby::Gone(cause));
         if !matches!(last, Some(Standby::Gone(_))) {
-            self.fail(process, seat, now_ms);
+            self.record_failure(process, seat, now_ms);
         }
     }
 
@@ -161,25 +162,34 @@ impl ObservedWorld {
         // A world of new processes terminates all standbys.
         if new.finish.is_some() {
             next.fewest_ranks = self.fewest_ranks;
-            let waiting = self.standbys.iter().filter(|(one, _)| !new.has(**one));
-            next.standbys = waiting.map(|(one, seen)| (*one, seen.clone())).collect();
+            let waiting = self
+                .standbys
+                .iter()
+                .filter(|(process, _)| !new.has(**process));
+            next.standbys = waiting
+                .map(|(process, standby)| (*process, standby.clone()))
+                .collect();
         }
-        let paces = self.speed.paces.iter().filter(|(one, _)| new.has(**one));
-        next.speed.paces = paces.map(|(one, pace)| (*one, *pace)).collect();
+        let paces = self
+            .speed
+            .paces
+            .iter()
+            .filter(|(process, _)| new.has(**process));
+        next.speed.paces = paces.map(|(process, pace)| (*process, *pace)).collect();
         next.speed.step_us = self.speed.step_us;
         let Some(old) = old else { return next };
-        next.gone = self.gone_in(old, new);
+        next.gone = self.exits_in(old, new);
         if self.progressed || new.first_step > old.first_step {
             next.failures.retain(|worker, failures| {
-                let is_proof = |rank: &Placement| rank.process > failures.process;
+                let is_newer = |rank: &Placement| rank.process > failures.process;
                 let mut ranks = old.ranks.iter().filter(|rank| rank.seat.worker == *worker);
-                !ranks.any(is_proof)
+                !ranks.any(is_newer)
             });
         } else {
             next.failures = self.failures_after(old, now_ms);
             let newcomers = old.newcomers().filter(|rank| !new.has(rank.process));
             for rank in newcomers {
-                next.fail(rank.process, &rank.seat, now_ms);
+                next.record_failure(rank.process, &rank.seat, now_ms);
             }
         }
         next
@@ -198,12 +208,12 @@ impl ObservedWorld {
             ..ObservedWorld::default()
         };
         if world.finish.is_none() && !self.progressed {
-            let ended = self
+            let exited = self
                 .gone
                 .keys()
                 .filter_map(|rank| world.ranks.get(rank.0 as usize));
-            for rank in ended {
-                after.fail(rank.process, &rank.seat, now_ms);
+            for rank in exited {
+                after.record_failure(rank.process, &rank.seat, now_ms);
             }
         }
         after.failures
@@ -211,34 +221,34 @@ impl ObservedWorld {
 
     /// Returns the ranks of `new` that exited while it was being planned, because those exits are
     /// not reported again.
-    fn gone_in(&self, old: &World, new: &World) -> BTreeMap<RankId, String> {
-        let ranks = self.gone.iter().filter_map(|(rank, how)| {
+    fn exits_in(&self, old: &World, new: &World) -> BTreeMap<RankId, String> {
+        let ranks = self.gone.iter().filter_map(|(rank, cause)| {
             let placement = old.ranks.get(rank.0 as usize)?;
-            Some((placement.process, how))
+            Some((placement.process, cause))
         });
         let standbys = self
             .standbys
             .iter()
-            .filter_map(|(process, seen)| match seen {
-                Standby::Gone(how) => Some((*process, how)),
+            .filter_map(|(process, standby)| match standby {
+                Standby::Gone(cause) => Some((*process, cause)),
                 Standby::Ready | Standby::Follows { .. } => None,
             });
         let gone: BTreeMap<ProcessId, &String> = ranks.chain(standbys).collect();
         let ranks = (0u32..).map(RankId).zip(&new.ranks);
-        let ended = ranks.filter_map(|(rank, placement)| {
-            let how = gone.get(&placement.process)?;
-            Some((rank, (*how).clone()))
+        let exited = ranks.filter_map(|(rank, placement)| {
+            let cause = gone.get(&placement.process)?;
+            Some((rank, (*cause).clone()))
         });
-        ended.collect()
+        exited.collect()
     }
 
-    fn fail(&mut self, process: ProcessId, seat: &Seat, now_ms: u64) {
-        let known = self.failures.get(&seat.worker);
-        let known = known.filter(|known| known.incarnation == seat.incarnation);
+    fn record_failure(&mut self, process: ProcessId, seat: &Seat, now_ms: u64) {
+        let previous = self.failures.get(&seat.worker);
+        let previous = previous.filter(|previous| previous.incarnation == seat.incarnation);
         let failures = Failures {
             incarnation: seat.incarnation,
-            process: known.map_or(process, |known| known.process.max(process)),
-            times: known.map_or(1, |known| known.times.saturating_add(1)),
+            process: previous.map_or(process, |previous| previous.process.max(process)),
+            times: previous.map_or(1, |previous| previous.times.saturating_add(1)),
             last_ms: now_ms,
         };
         self.failures.insert(seat.worker.clone(), failures);
@@ -263,8 +273,8 @@ mod tests {
 
     fn world(generation: u64, processes: &[u64]) -> World {
         let size = u32::try_from(processes.len()).unwrap();
-        let runs = crate::tree::runs(8, size).unwrap();
-        let ranks = processes.iter().zip(runs);
+        let ranges = crate::tree::runs(8, size).unwrap();
+        let ranks = processes.iter().zip(ranges);
         let ranks = ranks.map(|(process, shards)| placement(ProcessId(*process), "a", shards));
         World {
             history: History(1),
@@ -286,15 +296,15 @@ mod tests {
         let mut observed_world = ObservedWorld::default();
         // Process 1 caused the new world. Process 3 and the joining process 4 exit after the
         // decision.
-        for (rank, how) in [(0, "signal 9"), (2, "signal 11")] {
-            observed_world.gone.insert(RankId(rank), how.to_owned());
+        for (rank, cause) in [(0, "signal 9"), (2, "signal 11")] {
+            observed_world.gone.insert(RankId(rank), cause.to_owned());
         }
         let gone = Standby::Gone("exit code 1".to_owned());
         observed_world.standbys.insert(ProcessId(4), gone);
         observed_world.standbys.insert(ProcessId(5), Standby::Ready);
         let next = observed_world.follow(Some(&world(1, &[1, 2, 3])), &world(2, &[2, 3, 4, 5]), 0);
         let expected = [(1, "signal 11"), (2, "exit code 1")];
-        let expected = expected.map(|(rank, how)| (RankId(rank), how.to_owned()));
+        let expected = expected.map(|(rank, cause)| (RankId(rank), cause.to_owned()));
         assert_eq!(next.gone, BTreeMap::from(expected));
     }
 }

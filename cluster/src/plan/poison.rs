@@ -12,7 +12,7 @@ use crate::tree::{self, Run};
 /// of the same step.
 pub const MAX_POISONED_WORLDS: u32 = 5;
 
-/// Returns the suspected shards after `world` has lost ranks at `step`, if any. `held` are the
+/// Returns the suspected shards after `world` has lost ranks at `step`, if any. `computed` are the
 /// shards of that step that survivors computed without crashing. Falling back to an earlier step
 /// does not clear a shard, because the steps before it are merely repeated.
 pub(super) fn next(
@@ -20,34 +20,38 @@ pub(super) fn next(
     world: &World,
     statuses: &[RankStatus<'_>],
     step: Step,
-    held: &[Run],
+    computed: &[Run],
 ) -> Option<Poison> {
     let job = running.job;
     if job.spec.restarts.is_some() {
         // These ranks restart a program from the beginning and do not compute individual shards.
         return None;
     }
-    let mut known = job.poison.clone().filter(|known| known.step >= step);
-    if let Some(known) = known.as_mut().filter(|known| known.step == step) {
-        known.shards = tree::difference(&known.shards, held);
+    let mut previous = job.poison.clone().filter(|previous| previous.step >= step);
+    if let Some(previous) = previous.as_mut().filter(|previous| previous.step == step) {
+        previous.shards = tree::difference(&previous.shards, computed);
     }
-    let known = known.filter(|known| !known.shards.is_empty());
-    let arranged = running.observed_world.map_or(&[][..], |seen| &seen.shards);
-    let shards = tree::difference(&suspects(world, arranged, statuses, step), held);
+    let previous = previous.filter(|previous| !previous.shards.is_empty());
+    let field_shards = running
+        .observed_world
+        .map_or(&[][..], |observations| &observations.shards);
+    let shards = tree::difference(&suspects(world, field_shards, statuses, step), computed);
     if shards.is_empty() {
-        return known;
+        return previous;
     }
-    let (before, num_before) = known
-        .filter(|known| known.step == step)
-        .map_or((Vec::new(), 0), |known| (known.shards, known.num_worlds));
+    let (previous_shards, num_previous) = previous
+        .filter(|previous| previous.step == step)
+        .map_or((Vec::new(), 0), |previous| {
+            (previous.shards, previous.num_worlds)
+        });
     // Ranks that fail for unrelated reasons usually have different shards.
-    let common = tree::intersection(&before, &shards);
-    let is_again = !common.is_empty();
+    let common = tree::intersection(&previous_shards, &shards);
+    let is_repeat = !common.is_empty();
     Some(Poison {
         step,
-        shards: if is_again { common } else { shards },
-        num_worlds: if is_again {
-            num_before.saturating_add(1)
+        shards: if is_repeat { common } else { shards },
+        num_worlds: if is_repeat {
+            num_previous.saturating_add(1)
         } else {
             1
         },
@@ -56,20 +60,20 @@ pub(super) fn next(
 
 /// Returns the outcome of a job that keeps losing ranks on the same shard of the same step. The
 /// reason includes the shard's samples, if known, and the last output of a failed rank.
-pub(super) fn end(
+pub(super) fn failure_outcome(
     job: &Job,
     observed_world: Option<&ObservedWorld>,
     poison: Option<&Poison>,
     reason: &str,
 ) -> Option<Outcome> {
     let poison = poison.filter(|poison| poison.num_worlds >= MAX_POISONED_WORLDS)?;
-    let name = |run: &Run| match run.num_shards() {
-        1 => run.start.to_string(),
-        _ => run.to_string(),
+    let name = |range: &Run| match range.num_shards() {
+        1 => range.start.to_string(),
+        _ => range.to_string(),
     };
     let shards: Vec<String> = poison.shards.iter().map(name).collect();
-    let samples = observed_world.map(|seen| samples(seen, poison));
-    let tail = observed_world.map(|seen| log_tail(&seen.log_tail));
+    let samples = observed_world.map(|observations| samples(observations, poison));
+    let tail = observed_world.map(|observations| log_tail(&observations.log_tail));
     let reason = format!(
         "{} consecutive attempts lost a rank that was assigned shard {} of step {}{}; last \
          failure: {reason}{}",
@@ -79,7 +83,10 @@ pub(super) fn end(
         samples.unwrap_or_default(),
         tail.unwrap_or_default(),
     );
-    Some(job.failed(reason, observed_world.and_then(|seen| seen.program_failure)))
+    Some(job.failed(
+        reason,
+        observed_world.and_then(|observations| observations.program_failure),
+    ))
 }
 
 /// Lists the first samples of the suspected shards, in parentheses; empty if they are unknown.
@@ -88,8 +95,8 @@ fn samples(observed_world: &ObservedWorld, poison: &Poison) -> String {
     let suspect = suspect.filter(|suspect| suspect.step == poison.step);
     let rows = suspect.into_iter().flat_map(|suspect| &suspect.rows);
     let is_suspected = |shard: u32| {
-        let mut runs = poison.shards.iter();
-        runs.any(|run| run.start <= shard && shard < run.end)
+        let mut ranges = poison.shards.iter();
+        ranges.any(|range| range.start <= shard && shard < range.end)
     };
     let rows = rows.filter(|(shard, rows)| is_suspected(**shard) && !rows.is_empty());
     let parts = rows.map(|(shard, rows)| {
@@ -104,10 +111,10 @@ fn samples(observed_world: &ObservedWorld, poison: &Poison) -> String {
 }
 
 /// Formats the last output lines of a process as a trailing clause; empty if it printed nothing.
-fn log_tail(printed: &str) -> String {
+fn log_tail(output: &str) -> String {
     const MAX_LINES: usize = 5;
     const MAX_CHARS: usize = 200;
-    let lines = printed
+    let lines = output
         .lines()
         .map(str::trim)
         .filter(|line| !line.is_empty());
@@ -121,18 +128,24 @@ fn log_tail(printed: &str) -> String {
 }
 
 /// Returns the shards of `step` that were assigned to the lost ranks.
-fn suspects(world: &World, arranged: &[Run], statuses: &[RankStatus<'_>], step: Step) -> Vec<Run> {
+fn suspects(
+    world: &World,
+    field_shards: &[Run],
+    statuses: &[RankStatus<'_>],
+    step: Step,
+) -> Vec<Run> {
     let finish = world
         .finish
         .as_ref()
         .filter(|_| world.first_step == step)
         .map(|finish| &finish.parts);
-    let is_lost =
-        |status: &RankStatus<'_>| matches!(status, RankStatus::Gone(_) | RankStatus::Missed(_));
+    let is_lost = |status: &RankStatus<'_>| {
+        matches!(status, RankStatus::Gone(_) | RankStatus::Unreachable(_))
+    };
     let ranks = world.ranks.iter().zip(statuses).enumerate();
     let lost = ranks.filter(|(_, (_, status))| is_lost(status));
     let shards = lost.flat_map(|(rank, (placement, _))| {
-        if let Some(shards) = arranged.get(rank) {
+        if let Some(shards) = field_shards.get(rank) {
             return vec![*shards];
         }
         let part = finish.and_then(|parts| parts.get(rank));

@@ -1,5 +1,6 @@
-//! Failure detection: the status of each rank of a running world, as far as the leader knows. An
-//! observed exit proves a failure, but silence does not. `heal` decides how to act on the statuses.
+//! Failure detection: the status of each rank of a running world (set of ranks), as far as the
+//! leader knows. An observed exit proves a failure, but silence does not. `recovery` decides how to
+//! act on the statuses.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +31,7 @@ pub(super) enum RankStatus<'a> {
     Silent,
     /// The rank is unreachable. The others need not wait if they have the state without it, but it
     /// may still return with its state.
-    Missed(String),
+    Unreachable(String),
     /// The rank has failed or was abandoned.
     Gone(String),
 }
@@ -50,7 +51,9 @@ impl<'a> RunningJob<'a> {
 
     /// Returns the minimum number of ranks on which the model fits in memory, or 0 if unknown.
     pub(super) fn fewest_ranks(&self) -> usize {
-        let fewest = self.observed_world.map_or(0, |seen| seen.fewest_ranks);
+        let fewest = self
+            .observed_world
+            .map_or(0, |observations| observations.fewest_ranks);
         fewest.min(self.job.spec.num_shards) as usize
     }
 
@@ -70,7 +73,7 @@ impl<'a> RunningJob<'a> {
         let is_abandoned = self.job.abandoned == Some(world.generation);
         ranks
             .map(|(rank, placement)| match self.status(rank, placement) {
-                RankStatus::Silent | RankStatus::Missed(_) if is_abandoned => {
+                RankStatus::Silent | RankStatus::Unreachable(_) if is_abandoned => {
                     RankStatus::Gone("abandoned by an operator".to_owned())
                 }
                 status => status,
@@ -80,14 +83,15 @@ impl<'a> RunningJob<'a> {
 
     fn status(&self, rank: RankId, placement: &Placement) -> RankStatus<'a> {
         let (worker, observed_world) = (&placement.seat.worker, self.observed_world);
-        if let Some(how) = observed_world.and_then(|seen| seen.gone.get(&rank)) {
-            return RankStatus::Gone(how.clone());
+        if let Some(cause) = observed_world.and_then(|observations| observations.gone.get(&rank)) {
+            return RankStatus::Gone(cause.clone());
         }
-        if let Some(why) = self.job.distrusted.get(worker) {
-            return RankStatus::Gone(format!("its worker is excluded because {why}"));
+        if let Some(reason) = self.job.distrusted.get(worker) {
+            return RankStatus::Gone(format!("its worker is excluded because {reason}"));
         }
-        let anyone_closed = observed_world.is_some_and(|seen| !seen.closed.is_empty());
-        let closed = observed_world.and_then(|seen| seen.closed.get(&rank));
+        let any_rank_closed =
+            observed_world.is_some_and(|observations| !observations.closed.is_empty());
+        let closed = observed_world.and_then(|observations| observations.closed.get(&rank));
         match (self.presence(&placement.seat), closed) {
             (Presence::Restarted, _) => RankStatus::Gone("its worker restarted".to_owned()),
             (Presence::SilentForMs(ms), _) if ms > self.timeouts.fallback_after_ms => {
@@ -96,20 +100,23 @@ impl<'a> RunningJob<'a> {
             // Once others have closed the world, this rank cannot complete a step in it, and is
             // fenced off if it returns.
             (Presence::SilentForMs(ms), _)
-                if anyone_closed && self.counted_ms(rank, ms) > self.timeouts.detect_ms =>
+                if any_rank_closed
+                    && self.effective_silence_ms(rank, ms) > self.timeouts.detect_ms =>
             {
-                RankStatus::Missed("no heartbeat from its worker".to_owned())
+                RankStatus::Unreachable("no heartbeat from its worker".to_owned())
             }
             (_, Some(closed)) => RankStatus::Closed(closed),
             (Presence::SilentForMs(_), None) => RankStatus::Silent,
-            (Presence::Connected, None) => self.unanswered(placement.process, anyone_closed),
+            (Presence::Connected, None) => {
+                self.status_without_report(placement.process, any_rank_closed)
+            }
         }
     }
 
     /// Returns how much of a silence of `ms` counts against a rank in a world that others have
     /// closed. All of it counts if one of them also lost the rank. Otherwise only the time since
     /// the close counts: the rank worked until then, and its silent worker may reconnect shortly.
-    fn counted_ms(&self, rank: RankId, ms: u64) -> u64 {
+    fn effective_silence_ms(&self, rank: RankId, ms: u64) -> u64 {
         let Some(observed_world) = self.observed_world else {
             return ms;
         };
@@ -123,17 +130,19 @@ impl<'a> RunningJob<'a> {
 
     /// Returns the status of a rank that has not reported its state although its worker is
     /// connected.
-    fn unanswered(&self, process: ProcessId, anyone_closed: bool) -> RankStatus<'a> {
-        let since = self.observed_world.and_then(|seen| seen.closing_since_ms);
+    fn status_without_report(&self, process: ProcessId, any_rank_closed: bool) -> RankStatus<'a> {
+        let since = self
+            .observed_world
+            .and_then(|observations| observations.closing_since_ms);
         let waited_ms = since.map_or(0, |since| self.now_ms.saturating_sub(since));
         let pace = self
             .observed_world
-            .and_then(|seen| seen.speed.paces.get(&process));
+            .and_then(|observations| observations.speed.paces.get(&process));
         let pace = pace.copied().unwrap_or_default();
         if waited_ms > self.timeouts.fallback_after_ms {
             RankStatus::Gone(format!("no response for {} s", waited_ms / 1000))
-        } else if anyone_closed && waited_ms > self.timeouts.answer_ms(pace.updating_us) {
-            RankStatus::Missed("it is not responding".to_owned())
+        } else if any_rank_closed && waited_ms > self.timeouts.answer_ms(pace.updating_us) {
+            RankStatus::Unreachable("it is not responding".to_owned())
         } else {
             RankStatus::Alive
         }
@@ -157,7 +166,7 @@ impl<'a> RunningJob<'a> {
     }
 
     /// Returns the reason why a process is unavailable, if its worker has restarted or is silent.
-    pub(super) fn why_unavailable(&self, seat: &Seat) -> Option<String> {
+    pub(super) fn unavailable_reason(&self, seat: &Seat) -> Option<String> {
         let worker = &seat.worker;
         match self.presence(seat) {
             Presence::Restarted => Some(format!("{worker} restarted")),
@@ -169,50 +178,50 @@ impl<'a> RunningJob<'a> {
     }
 
     /// Returns whether a rank's process is known to have exited, so that its device is free.
-    pub(super) fn has_ended(&self, rank: RankId, placement: &Placement) -> bool {
-        let is_gone = |seen: &ObservedWorld| seen.gone.contains_key(&rank);
+    pub(super) fn has_exited(&self, rank: RankId, placement: &Placement) -> bool {
+        let is_gone = |observations: &ObservedWorld| observations.gone.contains_key(&rank);
         self.observed_world.is_some_and(is_gone)
             || matches!(self.presence(&placement.seat), Presence::Restarted)
     }
 
     /// Returns the standbys that are initialized, oldest first.
-    pub(super) fn prepared(&self) -> Vec<ProcessId> {
-        let waiting = self.waiting();
-        waiting.map(|(process, _)| process).collect()
+    pub(super) fn ready_standbys(&self) -> Vec<ProcessId> {
+        let standbys = self.usable_standbys();
+        standbys.map(|(process, _)| process).collect()
     }
 
     /// Returns the initialized standbys that do not follow the job's steps yet, so their
     /// connectivity is unknown.
     pub(super) fn not_following(&self) -> Vec<ProcessId> {
-        let waiting = self.waiting();
-        let ready = waiting.filter(|(_, standby)| **standby == Standby::Ready);
+        let standbys = self.usable_standbys();
+        let ready = standbys.filter(|(_, standby)| **standby == Standby::Ready);
         ready.map(|(process, _)| process).collect()
     }
 
     /// Returns the standbys that can join the `staying` ranks without delay, oldest first. They
     /// follow the job's steps, and can reach those ranks and each other.
-    pub(super) fn entering(&self, staying: &BTreeSet<ProcessId>) -> Vec<ProcessId> {
+    pub(super) fn joinable_standbys(&self, staying: &BTreeSet<ProcessId>) -> Vec<ProcessId> {
         if !self.job.spec.standbys_follow() {
-            return self.prepared();
+            return self.ready_standbys();
         }
-        let mut entering: Vec<(ProcessId, &BTreeSet<ProcessId>)> = Vec::new();
-        for (process, standby) in self.waiting() {
+        let mut joining: Vec<(ProcessId, &BTreeSet<ProcessId>)> = Vec::new();
+        for (process, standby) in self.usable_standbys() {
             let Standby::Follows { reached } = standby else {
                 continue;
             };
             // For each pair of standbys, only one connects to the other.
-            let reaches = |(other, theirs): &(ProcessId, &BTreeSet<ProcessId>)| {
-                reached.contains(other) || theirs.contains(&process)
+            let reaches = |(other, other_reached): &(ProcessId, &BTreeSet<ProcessId>)| {
+                reached.contains(other) || other_reached.contains(&process)
             };
-            if staying.is_subset(reached) && entering.iter().all(reaches) {
-                entering.push((process, reached));
+            if staying.is_subset(reached) && joining.iter().all(reaches) {
+                joining.push((process, reached));
             }
         }
-        entering.into_iter().map(|(process, _)| process).collect()
+        joining.into_iter().map(|(process, _)| process).collect()
     }
 
     /// Iterates over the usable standbys with their progress, oldest first.
-    fn waiting(&self) -> impl Iterator<Item = (ProcessId, &'a Standby)> {
+    fn usable_standbys(&self) -> impl Iterator<Item = (ProcessId, &'a Standby)> {
         let usable = self.job.standbys.iter().filter(|(_, seat)| {
             let is_connected = matches!(self.presence(seat), Presence::Connected);
             is_connected && !self.must_leave(&seat.worker)

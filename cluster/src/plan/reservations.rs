@@ -1,5 +1,6 @@
 //! First-come, first-served reservations. Free devices are reserved for jobs that are waiting for
-//! more, so that later, smaller jobs cannot starve them. `place` picks the devices that a job gets.
+//! more, so that later, smaller jobs cannot starve them. `placement` picks the devices that a job
+//! gets.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -31,7 +32,7 @@ pub(super) struct Reservations<'a> {
     /// The jobs that have reservations, in submission order.
     waiting: Vec<(Kind, &'a JobName)>,
     /// The cached capacities for jobs that exclude no workers.
-    counted: Vec<(Kind, Capacity<'a>)>,
+    capacity_cache: Vec<(Kind, Capacity<'a>)>,
 }
 
 /// The queue position of a job that finds too few devices, used to explain the wait.
@@ -57,7 +58,7 @@ impl<'a> Reservations<'a> {
             free: Devices::free(state, observed),
             unreserved: None,
             waiting: Vec::new(),
-            counted: Vec::new(),
+            capacity_cache: Vec::new(),
         }
     }
 
@@ -95,7 +96,7 @@ impl<'a> Reservations<'a> {
         let nodes = self.state.nodes.iter();
         let mut reserves_any = false;
         for (worker, node) in nodes.filter(|(worker, _)| !job.distrusted.contains_key(*worker)) {
-            reserves_any |= unreserved.withhold(worker, node, kind, fits);
+            reserves_any |= unreserved.reserve(worker, node, kind, fits);
         }
         self.unreserved = Some(unreserved);
         if reserves_any && self.first_waiting(kind).is_none() {
@@ -105,14 +106,17 @@ impl<'a> Reservations<'a> {
 
     /// Returns the first job that has reserved devices of this kind.
     fn first_waiting(&self, kind: Kind) -> Option<&'a JobName> {
-        let is_alike = |other: Kind| (other == Kind::Slots) == (kind == Kind::Slots);
-        let mut waiting = self.waiting.iter().filter(|(other, _)| is_alike(*other));
+        let is_same_kind = |other: Kind| (other == Kind::Slots) == (kind == Kind::Slots);
+        let mut waiting = self
+            .waiting
+            .iter()
+            .filter(|(other, _)| is_same_kind(*other));
         waiting.next().map(|(_, name)| *name)
     }
 
     /// Allocates the devices of a queued job's new world.
     pub(super) fn start_world(&mut self, command: &Command) {
-        for rank in ranks_of(command) {
+        for rank in placements_in(command) {
             self.free.take(&rank.seat);
             if let Some(unreserved) = &mut self.unreserved {
                 unreserved.take(&rank.seat);
@@ -120,14 +124,14 @@ impl<'a> Reservations<'a> {
         }
     }
 
-    /// Allocates the devices of a world that replaces a lost one. `left` are the devices that
+    /// Allocates the devices of a world that replaces a lost one. `remaining` are the devices that
     /// remain free.
-    pub(super) fn replace_world(&mut self, command: &Command, left: Devices) {
-        self.free = left;
+    pub(super) fn replace_world(&mut self, command: &Command, remaining: Devices) {
+        self.free = remaining;
         // Devices that the job released stay out of `unreserved`, so that later jobs cannot jump
         // the queue.
         if let Some(unreserved) = &mut self.unreserved {
-            for rank in ranks_of(command) {
+            for rank in placements_in(command) {
                 unreserved.take(&rank.seat);
             }
         }
@@ -137,13 +141,13 @@ impl<'a> Reservations<'a> {
     /// free devices, and any other job from the unreserved ones.
     pub(super) fn choose_standby(
         &mut self,
-        is_short: impl FnOnce() -> bool,
+        is_short_of_ranks: impl FnOnce() -> bool,
         choose: impl FnOnce(&mut Devices) -> Option<Command>,
     ) -> Option<Command> {
         let Some(unreserved) = &mut self.unreserved else {
             return choose(&mut self.free);
         };
-        let (from, other) = if is_short() {
+        let (from, other) = if is_short_of_ranks() {
             (&mut self.free, unreserved)
         } else {
             (unreserved, &mut self.free)
@@ -156,31 +160,34 @@ impl<'a> Reservations<'a> {
     }
 
     fn capacity(&mut self, job: &Job, kind: Kind) -> Capacity<'a> {
-        let is_usual = job.distrusted.is_empty();
-        let known = self.counted.iter().find(|(known, _)| *known == kind);
-        if let Some((_, known)) = known.filter(|_| is_usual) {
-            return Rc::clone(known);
+        let is_cacheable = job.distrusted.is_empty();
+        let cached = self
+            .capacity_cache
+            .iter()
+            .find(|(cached, _)| *cached == kind);
+        if let Some((_, cached)) = cached.filter(|_| is_cacheable) {
+            return Rc::clone(cached);
         }
         let mut counts: BTreeMap<Pool<'a>, u32> = BTreeMap::new();
         let state = self.state;
         for (worker, node) in &state.nodes {
-            let is_left_out = state.draining.contains(worker)
+            let is_excluded = state.draining.contains(worker)
                 || self.observed.leaving.contains(worker)
                 || job.distrusted.contains_key(worker);
-            if is_left_out || !self.is_expected(worker, node) {
+            if is_excluded || !self.is_expected(worker, node) {
                 continue;
             }
             if kind == Kind::Slots {
-                let count = counts.entry(Pool::of(node, &node.class)).or_default();
+                let count = counts.entry(Pool::new(node, &node.class)).or_default();
                 *count = count.saturating_add(node.num_devices);
             }
-            for gpu in node.gpus.iter().filter(|gpu| kind.takes_gpu(gpu.index)) {
-                *counts.entry(Pool::of(node, &gpu.class)).or_default() += 1;
+            for gpu in node.gpus.iter().filter(|gpu| kind.allows_gpu(gpu.index)) {
+                *counts.entry(Pool::new(node, &gpu.class)).or_default() += 1;
             }
         }
         let counts = Rc::new(counts);
-        if is_usual {
-            self.counted.push((kind, Rc::clone(&counts)));
+        if is_cacheable {
+            self.capacity_cache.push((kind, Rc::clone(&counts)));
         }
         counts
     }
@@ -198,7 +205,7 @@ impl<'a> Reservations<'a> {
     }
 }
 
-fn ranks_of(command: &Command) -> &[Placement] {
+fn placements_in(command: &Command) -> &[Placement] {
     match command {
         Command::StartWorld { world, .. } => &world.ranks,
         _ => &[],

@@ -1,7 +1,7 @@
-//! Assigns the segments of a sharded optimizer state to the ranks of a world. The goals, in order,
-//! are the requested number of copies, few transfers and an even load. Copies are concentrated on
-//! few pairs of ranks (Cidon et al., Copysets, USENIX ATC 2013), so that two simultaneous failures
-//! rarely hit both holders of a segment.
+//! Assigns the segments (fixed slices) of a sharded optimizer state to the ranks of a world. The
+//! goals, in order, are the requested number of copies, few transfers and an even load. Copies are
+//! concentrated on few pairs of ranks (Cidon et al., Copysets, USENIX ATC 2013), so that two
+//! simultaneous failures rarely hit both holders of a segment.
 
 use std::collections::BTreeSet;
 
@@ -14,14 +14,14 @@ use crate::tree::Run;
 #[derive(Clone, Debug, Default)]
 pub(super) struct RankSegments {
     /// The segments that the rank has, up to date with the world's first step.
-    pub(super) has: Vec<Run>,
+    pub(super) held: Vec<Run>,
     /// Whether the rank only hands over its segments and then leaves.
     pub(super) leaves: bool,
 }
 
 /// The holders of all segments, and the transfers needed to reach that assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Division {
+pub(super) struct SegmentAssignment {
     pub(super) holders: Vec<Holders>,
     pub(super) moves: Vec<Move>,
 }
@@ -32,47 +32,47 @@ pub(crate) fn initial(redundancy: Redundancy, partition: Partition, size: usize)
     if !redundancy.is_shared() {
         return Vec::new();
     }
-    let everything = RankSegments {
-        has: vec![Run::new(0, NUM_SEGMENTS)],
+    let all_segments = RankSegments {
+        held: vec![Run::new(0, NUM_SEGMENTS)],
         leaves: false,
     };
-    let mut holders = divide(redundancy, partition, &vec![everything; size]).holders;
+    let mut holders = assign(redundancy, partition, &vec![all_segments; size]).holders;
     if partition.is_partitioned() {
         // Adjacent segments hold the parameters of adjacent sections, and so tend to belong to one
         // stage.
-        holders.sort_by_key(|one| (one.owner, one.shadow));
+        holders.sort_by_key(|holders| (holders.owner, holders.shadow));
     }
     holders
 }
 
 /// Returns the segments that none of these ranks has.
-pub(super) fn lost<'a>(kept: impl Iterator<Item = &'a [Run]>) -> Vec<u32> {
-    let kept: BTreeSet<u32> = kept.flatten().copied().flat_map(Run::shards).collect();
+pub(super) fn missing_segments<'a>(assigned: impl Iterator<Item = &'a [Run]>) -> Vec<u32> {
+    let assigned: BTreeSet<u32> = assigned.flatten().copied().flat_map(Run::shards).collect();
     (0..NUM_SEGMENTS)
-        .filter(|segment| !kept.contains(segment))
+        .filter(|segment| !assigned.contains(segment))
         .collect()
 }
 
 /// Assigns the segments to the ranks of a world. Every segment must exist on some rank.
-pub(super) fn divide(
+pub(super) fn assign(
     redundancy: Redundancy,
     partition: Partition,
     by_rank: &[RankSegments],
-) -> Division {
+) -> SegmentAssignment {
     let staying = by_rank.iter().filter(|rank| !rank.leaves).count();
     let num_copies = num_copies(redundancy, staying);
-    let mut builder = DivisionBuilder {
+    let mut builder = AssignmentBuilder {
         by_rank,
-        kept: Vec::new(),
+        assigned: Vec::new(),
         loads: vec![0; by_rank.len()],
     };
     for segment in 0..NUM_SEGMENTS {
-        builder.keep(segment, num_copies);
+        builder.assign_existing(segment, num_copies);
     }
     for segment in 0..NUM_SEGMENTS {
-        builder.copy(segment, num_copies);
+        builder.replicate(segment, num_copies);
     }
-    while builder.level(partition) {}
+    while builder.rebalance_once(partition) {}
     builder.build()
 }
 
@@ -84,19 +84,20 @@ fn num_copies(redundancy: Redundancy, size: usize) -> usize {
 }
 
 /// An assignment under construction.
-struct DivisionBuilder<'a> {
+struct AssignmentBuilder<'a> {
     by_rank: &'a [RankSegments],
     /// The ranks assigned to each segment.
-    kept: Vec<Vec<usize>>,
+    assigned: Vec<Vec<usize>>,
     /// The number of segments assigned to each rank.
     loads: Vec<usize>,
 }
 
-impl DivisionBuilder<'_> {
+impl AssignmentBuilder<'_> {
     fn has(&self, rank: usize, segment: u32) -> bool {
-        let runs = self.by_rank[rank].has.iter();
-        runs.into_iter()
-            .any(|run| run.start <= segment && segment < run.end)
+        let ranges = self.by_rank[rank].held.iter();
+        ranges
+            .into_iter()
+            .any(|range| range.start <= segment && segment < range.end)
     }
 
     /// Returns the ranks that stay, least loaded first.
@@ -108,20 +109,20 @@ impl DivisionBuilder<'_> {
     }
 
     /// Assigns a segment to ranks that already have it, up to the number of copies.
-    fn keep(&mut self, segment: u32, num_copies: usize) {
+    fn assign_existing(&mut self, segment: u32, num_copies: usize) {
         let mut ranks = self.staying();
         ranks.retain(|rank| self.has(*rank, segment));
         ranks.truncate(num_copies);
         for rank in &ranks {
             self.loads[*rank] += 1;
         }
-        self.kept.push(ranks);
+        self.assigned.push(ranks);
     }
 
     /// Assigns an under-replicated segment to additional ranks.
-    fn copy(&mut self, segment: u32, num_copies: usize) {
+    fn replicate(&mut self, segment: u32, num_copies: usize) {
         let staying = self.staying();
-        let Some(ranks) = self.kept.get_mut(segment as usize) else {
+        let Some(ranks) = self.assigned.get_mut(segment as usize) else {
             return;
         };
         let others = staying.into_iter().filter(|rank| !ranks.contains(rank));
@@ -134,9 +135,9 @@ impl DivisionBuilder<'_> {
 
     /// Moves one segment from the most loaded rank to the least loaded one, if the difference
     /// justifies a transfer. Returns whether a segment moved.
-    fn level(&mut self, partition: Partition) -> bool {
+    fn rebalance_once(&mut self, partition: Partition) -> bool {
         let staying = self.staying();
-        let (Some(least), Some(most)) = (staying.first(), staying.last()) else {
+        let (Some(lightest), Some(heaviest)) = (staying.first(), staying.last()) else {
             return false;
         };
         let average = self.loads.iter().sum::<usize>() / staying.len();
@@ -146,27 +147,29 @@ impl DivisionBuilder<'_> {
         } else {
             average / 2
         };
-        if self.loads[*most] <= self.loads[*least] + 1 + slack {
+        if self.loads[*heaviest] <= self.loads[*lightest] + 1 + slack {
             return false;
         }
-        let movable = |ranks: &Vec<usize>| ranks.contains(most) && !ranks.contains(least);
-        let Some(segment) = self.kept.iter().position(movable) else {
+        let movable = |ranks: &Vec<usize>| ranks.contains(heaviest) && !ranks.contains(lightest);
+        let Some(segment) = self.assigned.iter().position(movable) else {
             return false;
         };
-        let place = self.kept[segment].iter_mut().find(|rank| *rank == most);
-        if let Some(place) = place {
-            *place = *least;
+        let holder = self.assigned[segment]
+            .iter_mut()
+            .find(|rank| *rank == heaviest);
+        if let Some(holder) = holder {
+            *holder = *lightest;
         }
-        self.loads[*most] -= 1;
-        self.loads[*least] += 1;
+        self.loads[*heaviest] -= 1;
+        self.loads[*lightest] += 1;
         true
     }
 
-    fn build(self) -> Division {
+    fn build(self) -> SegmentAssignment {
         let rank = |index: usize| RankId(u32::try_from(index).unwrap_or(u32::MAX));
         let mut owned = vec![0; self.by_rank.len()];
         let (mut holders, mut moves) = (Vec::new(), Vec::new());
-        for (segment, ranks) in (0..NUM_SEGMENTS).zip(&self.kept) {
+        for (segment, ranks) in (0..NUM_SEGMENTS).zip(&self.assigned) {
             let mut ranks = ranks.clone();
             ranks.sort_by_key(|rank| (owned[*rank], *rank));
             let Some(owner) = ranks.first().copied() else {
@@ -177,8 +180,8 @@ impl DivisionBuilder<'_> {
                 owner: rank(owner),
                 shadow: ranks.get(1).copied().map(rank),
             });
-            let has = (0..self.by_rank.len()).filter(|rank| self.has(*rank, segment));
-            let Some(sender) = has.min_by_key(|rank| (!ranks.contains(rank), *rank)) else {
+            let held = (0..self.by_rank.len()).filter(|rank| self.has(*rank, segment));
+            let Some(sender) = held.min_by_key(|rank| (!ranks.contains(rank), *rank)) else {
                 continue;
             };
             let receiving = ranks.iter().filter(|rank| !self.has(**rank, segment));
@@ -188,7 +191,7 @@ impl DivisionBuilder<'_> {
                 to: rank(*to),
             }));
         }
-        Division { holders, moves }
+        SegmentAssignment { holders, moves }
     }
 }
 
@@ -197,9 +200,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn rank_with(has: &[Run], leaves: bool) -> RankSegments {
+    fn rank_with(held: &[Run], leaves: bool) -> RankSegments {
         RankSegments {
-            has: has.to_vec(),
+            held: held.to_vec(),
             leaves,
         }
     }
@@ -219,13 +222,13 @@ mod tests {
     }
 
     #[test]
-    fn partitioned_model_starts_in_contiguous_runs_and_stays_balanced() {
+    fn partitioned_model_starts_in_contiguous_ranges_and_stays_balanced() {
         let holders = initial(Redundancy::Shadow, Partition::Auto, 4);
-        assert!(holders.is_sorted_by_key(|one| one.owner));
-        let left = &ranks_with(&holders, 4)[..3];
-        let holders = divide(Redundancy::Shadow, Partition::Auto, left).holders;
+        assert!(holders.is_sorted_by_key(|holders| holders.owner));
+        let survivors = &ranks_with(&holders, 4)[..3];
+        let holders = assign(Redundancy::Shadow, Partition::Auto, survivors).holders;
         for rank in (0..3).map(RankId) {
-            let load = holders.iter().filter(|one| one.has(rank)).count();
+            let load = holders.iter().filter(|holders| holders.has(rank)).count();
             assert!((21..=22).contains(&load), "{load}");
         }
     }
@@ -235,8 +238,8 @@ mod tests {
         for redundancy in [Redundancy::Shadow, Redundancy::None] {
             for size in 1..9 {
                 let holders = initial(redundancy, Partition::Whole, size);
-                let division = divide(redundancy, Partition::Whole, &ranks_with(&holders, size));
-                assert_eq!(division.moves, [], "{redundancy:?} over {size}");
+                let assignment = assign(redundancy, Partition::Whole, &ranks_with(&holders, size));
+                assert_eq!(assignment.moves, [], "{redundancy:?} over {size}");
             }
         }
         assert_eq!(initial(Redundancy::Full, Partition::Whole, 4), []);
@@ -247,19 +250,24 @@ mod tests {
         let holders = initial(Redundancy::Shadow, Partition::Whole, 4);
         let lost = holders.iter().filter(|holders| holders.has(RankId(1)));
         let num_lost = lost.count();
-        let mut left = ranks_with(&holders, 4);
-        left.remove(1);
+        let mut survivors = ranks_with(&holders, 4);
+        survivors.remove(1);
         assert_eq!(
-            divide(Redundancy::Shadow, Partition::Whole, &left)
+            assign(Redundancy::Shadow, Partition::Whole, &survivors)
                 .moves
                 .len(),
             num_lost
         );
         // A joining rank takes over the failed rank's segments, and nothing else moves.
-        left.push(RankSegments::default());
-        let division = divide(Redundancy::Shadow, Partition::Whole, &left);
-        assert_eq!(division.moves.len(), num_lost);
-        assert!(division.moves.iter().all(|one| one.to == RankId(3)));
+        survivors.push(RankSegments::default());
+        let assignment = assign(Redundancy::Shadow, Partition::Whole, &survivors);
+        assert_eq!(assignment.moves.len(), num_lost);
+        assert!(
+            assignment
+                .moves
+                .iter()
+                .all(|transfer| transfer.to == RankId(3))
+        );
     }
 
     #[test]
@@ -267,10 +275,20 @@ mod tests {
         for redundancy in [Redundancy::Shadow, Redundancy::None] {
             let mut ranks = ranks_with(&initial(redundancy, Partition::Whole, 3), 3);
             ranks[2].leaves = true;
-            let division = divide(redundancy, Partition::Whole, &ranks);
-            assert!(division.holders.iter().all(|one| !one.has(RankId(2))));
-            let is_sent = |segment: u32| division.moves.iter().any(|one| one.segment == segment);
-            let lost = lost(ranks[..2].iter().map(|rank| rank.has.as_slice()));
+            let assignment = assign(redundancy, Partition::Whole, &ranks);
+            assert!(
+                assignment
+                    .holders
+                    .iter()
+                    .all(|holders| !holders.has(RankId(2)))
+            );
+            let is_sent = |segment: u32| {
+                assignment
+                    .moves
+                    .iter()
+                    .any(|transfer| transfer.segment == segment)
+            };
+            let lost = missing_segments(ranks[..2].iter().map(|rank| rank.held.as_slice()));
             assert!(lost.into_iter().all(is_sent));
         }
     }
@@ -285,38 +303,38 @@ mod tests {
             let mut ranks: Vec<RankSegments> = sets
                 .iter()
                 .map(|(bits, leaves)| {
-                    let runs = (0..NUM_SEGMENTS).filter(|segment| bits >> segment & 1 == 1);
-                    let runs = runs.map(|segment| Run::new(segment, segment + 1));
-                    rank_with(&runs.collect::<Vec<_>>(), *leaves)
+                    let ranges = (0..NUM_SEGMENTS).filter(|segment| bits >> segment & 1 == 1);
+                    let ranges = ranges.map(|segment| Run::new(segment, segment + 1));
+                    rank_with(&ranges.collect::<Vec<_>>(), *leaves)
                 })
                 .collect();
             // At least one rank stays, and every segment exists on some rank.
             ranks[0].leaves = false;
-            for segment in lost(ranks.iter().map(|rank| rank.has.as_slice())) {
-                ranks[0].has.push(Run::new(segment, segment + 1));
+            for segment in missing_segments(ranks.iter().map(|rank| rank.held.as_slice())) {
+                ranks[0].held.push(Run::new(segment, segment + 1));
             }
-            let division = divide(redundancy, Partition::Whole, &ranks);
+            let assignment = assign(redundancy, Partition::Whole, &ranks);
             let staying: Vec<usize> = (0..ranks.len()).filter(|rank| !ranks[*rank].leaves).collect();
-            prop_assert_eq!(division.holders.len(), NUM_SEGMENTS as usize);
+            prop_assert_eq!(assignment.holders.len(), NUM_SEGMENTS as usize);
             let has = |rank: RankId, segment: u32| {
-                let mut runs = ranks[rank.0 as usize].has.iter();
-                runs.any(|run| run.start <= segment && segment < run.end)
+                let mut ranges = ranks[rank.0 as usize].held.iter();
+                ranges.any(|range| range.start <= segment && segment < range.end)
             };
             let mut loads = vec![0; ranks.len()];
-            for (segment, holders) in (0..NUM_SEGMENTS).zip(&division.holders) {
+            for (segment, holders) in (0..NUM_SEGMENTS).zip(&assignment.holders) {
                 prop_assert_eq!(holders.shadow.is_some(), is_shadow && staying.len() > 1);
                 prop_assert_ne!(holders.shadow, Some(holders.owner));
                 for rank in std::iter::once(holders.owner).chain(holders.shadow) {
                     prop_assert!(!ranks[rank.0 as usize].leaves);
                     loads[rank.0 as usize] += 1;
-                    let gets = |one: &&Move| one.segment == segment && one.to == rank;
-                    let num_moves = division.moves.iter().filter(gets).count();
+                    let is_transfer = |transfer: &&Move| transfer.segment == segment && transfer.to == rank;
+                    let num_moves = assignment.moves.iter().filter(is_transfer).count();
                     prop_assert_eq!(num_moves, usize::from(!has(rank, segment)));
                 }
             }
-            for one in &division.moves {
-                prop_assert!(has(one.from, one.segment) && !has(one.to, one.segment));
-                prop_assert!(division.holders[one.segment as usize].has(one.to));
+            for transfer in &assignment.moves {
+                prop_assert!(has(transfer.from, transfer.segment) && !has(transfer.to, transfer.segment));
+                prop_assert!(assignment.holders[transfer.segment as usize].has(transfer.to));
             }
             let loads: Vec<i32> = staying.iter().map(|rank| loads[*rank]).collect();
             let spread = loads.iter().max().unwrap() - loads.iter().min().unwrap();

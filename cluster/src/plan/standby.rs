@@ -1,11 +1,12 @@
 //! Starts and stops the standbys of a running job: processes that will join its next world, and hot
-//! spares. `heal` and `next_world` decide when they join.
+//! spares. A seat is a worker and one of its devices. `recovery` and `next_world` decide when they
+//! join.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::devices::{Devices, Kind, is_local};
-use super::distrust;
+use super::exclusion;
 use super::observed_world::{ObservedWorld, Standby};
 use super::rank_status::{RankStatus, RunningJob};
 use crate::command::Command;
@@ -26,14 +27,14 @@ struct SeatScore<'a> {
 pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Command> {
     let job = running.job;
     let world = job.world.as_ref()?;
-    let end = |process: ProcessId, reason: String| Command::EndStandby {
+    let end_standby = |process: ProcessId, reason: String| Command::EndStandby {
         job: running.name.clone(),
         process,
         reason,
     };
     for (process, seat) in &job.standbys {
-        if let Some(reason) = why_unusable(running, *process, seat) {
-            return Some(end(*process, reason));
+        if let Some(reason) = unusable_reason(running, *process, seat) {
+            return Some(end_standby(*process, reason));
         }
     }
     if !matches!(job.phase, Phase::Running) {
@@ -48,14 +49,18 @@ pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Comma
             return None;
         }
         // Prefer to keep the standbys that can join immediately, and then the oldest.
-        let entering = running.entering(&world.ranks.iter().map(|rank| rank.process).collect());
-        let prepared = running.prepared();
-        let all = job.standbys.keys().copied();
-        let last = all.max_by_key(|process| {
-            let is_fit = entering.contains(process);
-            (!is_fit, !prepared.contains(process), *process)
+        let joining =
+            running.joinable_standbys(&world.ranks.iter().map(|rank| rank.process).collect());
+        let ready_standbys = running.ready_standbys();
+        let processes = job.standbys.keys().copied();
+        let last = processes.max_by_key(|process| {
+            let can_join = joining.contains(process);
+            (!can_join, !ready_standbys.contains(process), *process)
         })?;
-        return Some(end(last, "the job needs fewer processes".to_owned()));
+        return Some(end_standby(
+            last,
+            "the job needs fewer processes".to_owned(),
+        ));
     }
     if job.standbys.len() == wanted {
         return None;
@@ -76,43 +81,43 @@ pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Comma
 }
 
 /// Returns the reason why a standby can never join a world, if any.
-fn why_unusable(running: &RunningJob<'_>, process: ProcessId, seat: &Seat) -> Option<String> {
+fn unusable_reason(running: &RunningJob<'_>, process: ProcessId, seat: &Seat) -> Option<String> {
     let standby = running
         .observed_world
-        .and_then(|seen| seen.standbys.get(&process));
-    if let Some(Standby::Gone(how)) = standby {
-        return Some(how.clone());
+        .and_then(|observations| observations.standbys.get(&process));
+    if let Some(Standby::Gone(cause)) = standby {
+        return Some(cause.clone());
     }
     let drained = || {
         let worker = &seat.worker;
         let drained = || format!("{worker} is being drained");
-        let why = distrust::left_out(running.job, worker);
+        let exclusion = exclusion::exclusion_reason(running.job, worker);
         running
             .must_leave(worker)
-            .then(|| why.unwrap_or_else(drained))
+            .then(|| exclusion.unwrap_or_else(drained))
     };
-    running.why_unavailable(seat).or_else(drained)
+    running.unavailable_reason(seat).or_else(drained)
 }
 
 /// Returns whether a job has fewer ranks than it needs to continue.
-pub(super) fn is_short(running: &RunningJob<'_>) -> bool {
+pub(super) fn is_short_of_ranks(running: &RunningJob<'_>) -> bool {
     let world = running.job.world.as_ref();
     world.is_some_and(|world| num_staying(running, world) < running.bounds().0)
 }
 
 /// Returns the number of standbys wanted in addition to the ranks that stay.
 fn num_wanted(running: &RunningJob<'_>, world: &World) -> usize {
-    let most = running.bounds().1 + running.job.spec.workers.spares as usize;
-    most.saturating_sub(num_staying(running, world))
+    let max = running.bounds().1 + running.job.spec.workers.spares as usize;
+    max.saturating_sub(num_staying(running, world))
 }
 
 fn num_staying(running: &RunningJob<'_>, world: &World) -> usize {
     let statuses = running.statuses(world);
     let ranks = world.ranks.iter().zip(statuses);
     let staying = ranks.filter(|(placement, status)| {
-        let is_lost = matches!(status, RankStatus::Missed(_) | RankStatus::Gone(_));
-        let away = running.why_unavailable(&placement.seat);
-        !is_lost && away.is_none() && !running.must_leave(&placement.seat.worker)
+        let is_lost = matches!(status, RankStatus::Unreachable(_) | RankStatus::Gone(_));
+        let unavailable = running.unavailable_reason(&placement.seat);
+        !is_lost && unavailable.is_none() && !running.must_leave(&placement.seat.worker)
     });
     staying.count()
 }
@@ -132,22 +137,23 @@ fn best_seat(
             DeviceSpec::Cpu | DeviceSpec::Auto => None,
         }),
     };
-    let freed = FreedDevices::of(running, world);
+    let freed = FreedDevices::new(running, world);
     let nodes = &running.state.nodes;
     let is_world_local = is_local(nodes.get(&world.ranks.first()?.seat.worker)?);
     let scores = free.workers().filter_map(|worker| {
         let node = nodes.get(worker);
         let node = node.filter(|node| is_local(node) == is_world_local)?;
-        let (num_free, device) = freed.with_free(free, worker, node, class, kind)?;
+        let (num_free, device) = freed.available_on(free, worker, node, class, kind)?;
         let failures = running
             .observed_world
-            .and_then(|seen| seen.failures.get(worker))
+            .and_then(|observations| observations.failures.get(worker))
             .filter(|failures| failures.incarnation == node.incarnation);
         let (timeouts, now_ms) = (running.timeouts, running.now_ms);
-        let backs_off = failures.is_some_and(|one| one.backs_off(timeouts, now_ms));
-        let is_unable = |seen: &ObservedWorld| seen.unable.contains_key(&node.host);
+        let is_backing_off =
+            failures.is_some_and(|failures| failures.is_backing_off(timeouts, now_ms));
+        let is_unable = |observations: &ObservedWorld| observations.unable.contains_key(&node.host);
         let is_unable = running.observed_world.is_some_and(is_unable);
-        let is_usable = !backs_off && !is_unable && !running.must_leave(worker);
+        let is_usable = !is_backing_off && !is_unable && !running.must_leave(worker);
         let score = SeatScore {
             num_failures: Reverse(failures.map_or(0, |failures| failures.times)),
             num_free,
@@ -155,7 +161,7 @@ fn best_seat(
         };
         is_usable.then_some((score, device))
     });
-    let best = scores.max_by(|(one, _), (other, _)| one.cmp(other));
+    let best = scores.max_by(|(failures, _), (other, _)| failures.cmp(other));
     best.map(|(best, device)| (best.worker.0.clone(), device))
 }
 
@@ -168,12 +174,12 @@ struct FreedDevices<'a> {
 }
 
 impl<'a> FreedDevices<'a> {
-    fn of(running: &RunningJob<'a>, world: &'a World) -> Self {
+    fn new(running: &RunningJob<'a>, world: &'a World) -> Self {
         let ranks = (0u32..).map(RankId).zip(&world.ranks);
-        let ended = ranks.filter(|(rank, placement)| running.has_ended(*rank, placement));
+        let exited = ranks.filter(|(rank, placement)| running.has_exited(*rank, placement));
         let mut num_slots = BTreeMap::new();
         let mut gpus = BTreeSet::new();
-        for (_, placement) in ended {
+        for (_, placement) in exited {
             let seat = &placement.seat;
             match seat.device {
                 Device::Cpu => *num_slots.entry(&seat.worker).or_default() += 1,
@@ -192,7 +198,7 @@ impl<'a> FreedDevices<'a> {
 
     /// Returns the number of free or freed devices of a class and kind on a worker, and the first
     /// of them.
-    fn with_free(
+    fn available_on(
         &self,
         free: &Devices,
         worker: &WorkerName,
@@ -201,8 +207,8 @@ impl<'a> FreedDevices<'a> {
         kind: Kind,
     ) -> Option<(i64, Device)> {
         if kind == Kind::Slots {
-            let ended = self.num_slots.get(worker).copied().unwrap_or_default();
-            let num_free = free.slots(worker) + ended;
+            let exited = self.num_slots.get(worker).copied().unwrap_or_default();
+            let num_free = free.slots(worker) + exited;
             return (num_free > 0 && node.class == *class).then_some((num_free, Device::Cpu));
         }
         let mut gpus: BTreeSet<u32> = BTreeSet::new();
@@ -212,13 +218,13 @@ impl<'a> FreedDevices<'a> {
                 .into_iter()
                 .flatten(),
         );
-        let of_class = node.gpus.iter().filter(|gpu| gpu.class == *class);
+        let same_class = node.gpus.iter().filter(|gpu| gpu.class == *class);
         gpus.extend(
-            of_class
+            same_class
                 .map(|gpu| gpu.index)
                 .filter(|index| self.gpus.contains(&(worker, *index))),
         );
-        gpus.retain(|index| kind.takes_gpu(*index));
+        gpus.retain(|index| kind.allows_gpu(*index));
         let first = *gpus.first()?;
         let num_free = i64::try_from(gpus.len()).unwrap_or(i64::MAX);
         Some((num_free, Device::Cuda(first)))

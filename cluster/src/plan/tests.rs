@@ -14,7 +14,7 @@ macro_rules! scenarios {
         fn $name() {
             let text = include_str!(concat!("../../testdata/plan/", stringify!($name), ".txt"));
             expect_file![concat!("../../testdata/plan/", stringify!($name), ".txt")]
-                .assert_eq(&scenario::play(text));
+                .assert_eq(&scenario::run_scenario(text));
         }
     )*};
 }

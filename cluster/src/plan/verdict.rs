@@ -16,12 +16,12 @@ pub(super) enum Verdict {
     /// The world is closed, and too few ranks have its state to form the next one.
     Wait {
         closing: Closing,
-        why: String,
+        message: String,
         /// The processes of unresponsive ranks whose workers are connected and can kill them.
         stuck: BTreeSet<ProcessId>,
     },
     /// A command that starts a world at the current step, or that ends the job.
-    Heal(Command),
+    Recover(Command),
     /// No rank can continue. Contains the reason and the shards suspected of crashing ranks.
     FallBack(String, Option<Poison>),
 }
@@ -56,7 +56,7 @@ pub(super) fn closing(statuses: &[RankStatus<'_>], reason: String) -> Closing {
     let is_orderly = |status: &RankStatus<'_>| match status {
         RankStatus::Closed(closed) => closed.paused,
         RankStatus::Alive | RankStatus::Silent => true,
-        RankStatus::Gone(_) | RankStatus::Missed(_) => false,
+        RankStatus::Gone(_) | RankStatus::Unreachable(_) => false,
     };
     if statuses.iter().all(is_orderly) {
         Closing::AfterStep(reason)

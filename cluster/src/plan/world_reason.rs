@@ -1,5 +1,5 @@
-//! Composes the reason for a world that continues from a closed one. Users see it as an event, so
-//! it states each fact once and names the step once.
+//! Composes the reason for a world (set of ranks) that continues from a closed one. Users see it as
+//! an event, so it states each fact once and names the step once.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,7 +18,7 @@ pub(super) struct WorldReason<'a> {
     /// The draining workers that still have a rank.
     pub(super) draining: Vec<&'a WorkerName>,
     /// The ranks that are excluded because of broken links.
-    pub(super) cut: Vec<(RankId, &'a WorkerName)>,
+    pub(super) disconnected: Vec<(RankId, &'a WorkerName)>,
     /// The worker of each rank that joins.
     pub(super) joined: Vec<&'a WorkerName>,
     /// The step at which the ranks resume; `None` if they restart a program from its beginning.
@@ -50,7 +50,7 @@ impl fmt::Display for WorldReason<'_> {
         if let Some(explanation) = self.explanation() {
             write!(f, "{explanation}; ")?;
         }
-        for (rank, worker) in &self.cut {
+        for (rank, worker) in &self.disconnected {
             write!(
                 f,
                 "removed rank {rank} on {worker}, which some ranks cannot reach; "
@@ -101,7 +101,7 @@ mod tests {
                 is_planned,
                 drained: drained.to_vec(),
                 draining: Vec::new(),
-                cut: Vec::new(),
+                disconnected: Vec::new(),
                 joined: joined.to_vec(),
                 step: Some(Step(116)),
             };

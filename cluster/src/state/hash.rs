@@ -2,9 +2,9 @@
 
 /// Hashes a sequence of fields. Strings are length-prefixed, so field boundaries are unambiguous.
 #[derive(Default)]
-pub(super) struct Fields(blake3::Hasher);
+pub(super) struct FieldHasher(blake3::Hasher);
 
-impl Fields {
+impl FieldHasher {
     pub(super) fn numbers(&mut self, numbers: &[u64]) {
         for number in numbers {
             self.0.update(&number.to_le_bytes());

@@ -1,6 +1,7 @@
-//! The ledger of a job: a hash chain with one entry for every world that the job has had.
+//! The ledger of a job: a hash chain with one entry for every world (set of ranks) that the job has
+//! had.
 
-use super::hash::Fields;
+use super::hash::FieldHasher;
 use super::world::Placement;
 use crate::device::{Device, NumericsClass};
 use crate::ids::{Generation, History, Step};
@@ -30,9 +31,9 @@ impl LedgerEntry {
     /// Returns BLAKE3, in hex, over this entry and the previous entry's hash. The result identifies
     /// the ledger up to this entry.
     #[must_use]
-    pub fn chained_hash(&self, before: &str) -> String {
-        let mut hasher = Fields::default();
-        hasher.text(before);
+    pub fn chained_hash(&self, previous_hash: &str) -> String {
+        let mut hasher = FieldHasher::default();
+        hasher.text(previous_hash);
         let numbers = [
             self.history.0,
             self.generation.0,
@@ -42,11 +43,11 @@ impl LedgerEntry {
         ];
         hasher.numbers(&numbers);
         for rank in &self.ranks {
-            let run = rank.shards;
+            let range = rank.shards;
             let seat = &rank.seat;
             hasher.text(seat.worker.as_str());
             let (process, incarnation) = (rank.process.0, seat.incarnation.0);
-            hasher.numbers(&[process, incarnation, run.start.into(), run.end.into()]);
+            hasher.numbers(&[process, incarnation, range.start.into(), range.end.into()]);
             // CPU devices are not hashed, so that ledgers that predate GPU support keep their
             // hashes.
             if let Device::Cuda(_) = seat.device {

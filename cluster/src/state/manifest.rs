@@ -1,7 +1,7 @@
 //! Checkpoint manifests: lists of files with their hashes. The file contents are opaque to this
 //! crate.
 
-use super::hash::Fields;
+use super::hash::FieldHasher;
 use crate::ids::{Generation, History, Step};
 use crate::job::Table;
 
@@ -32,7 +32,7 @@ impl Manifest {
     /// Returns BLAKE3 over the manifest, in hex, which identifies the checkpoint and its contents.
     #[must_use]
     pub fn hash(&self) -> String {
-        let mut hasher = Fields::default();
+        let mut hasher = FieldHasher::default();
         // The 0 is an unused part number, kept so that existing hashes stay valid.
         hasher.numbers(&[self.history.0, self.step.0, 0, self.files.len() as u64]);
         for file in &self.files {

@@ -47,8 +47,8 @@ impl ProgramFailure {
 
 impl From<StopWhy> for OutcomeKind {
     /// Returns the outcome of a job that was stopped for this reason.
-    fn from(why: StopWhy) -> Self {
-        match why {
+    fn from(reason: StopWhy) -> Self {
+        match reason {
             StopWhy::Interrupted => OutcomeKind::Interrupted,
             StopWhy::Cancelled => OutcomeKind::Cancelled,
         }

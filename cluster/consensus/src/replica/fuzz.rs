@@ -10,15 +10,15 @@ use super::tests::{
 use crate::{Change, Input, Output, Recovered, ReplicaId, change};
 
 /// Draws a term or index, usually close to the replica's own values.
-fn number(draw: &mut impl FnMut(u64) -> u64) -> u64 {
-    match draw(12) {
-        0 => u64::MAX - draw(2),
-        1 => u64::MAX / 4 + 1 - draw(3),
-        _ => draw(6),
+fn random_term_or_index(random: &mut impl FnMut(u64) -> u64) -> u64 {
+    match random(12) {
+        0 => u64::MAX - random(2),
+        1 => u64::MAX / 4 + 1 - random(3),
+        _ => random(6),
     }
 }
 
-fn random_message(draw: &mut impl FnMut(u64) -> u64) -> Message {
+fn random_message(random: &mut impl FnMut(u64) -> u64) -> Message {
     let kinds = [
         MessageType::MsgAppend,
         MessageType::MsgAppend,
@@ -37,30 +37,38 @@ fn random_message(draw: &mut impl FnMut(u64) -> u64) -> Message {
         MessageType::MsgReadIndex,
         MessageType::MsgTransferLeader,
     ];
-    let mut message = message(kinds[draw(16) as usize], number(draw));
-    message.log_term = number(draw);
-    message.index = number(draw);
-    message.commit = if draw(3) == 0 { number(draw) } else { 0 };
-    message.commit_term = number(draw);
-    message.reject = draw(2) == 0;
-    message.reject_hint = number(draw);
-    message.request_snapshot = if draw(20) == 0 { number(draw) } else { 0 };
-    let first = if draw(10) == 0 {
-        number(draw)
+    let mut message = message(kinds[random(16) as usize], random_term_or_index(random));
+    message.log_term = random_term_or_index(random);
+    message.index = random_term_or_index(random);
+    message.commit = if random(3) == 0 {
+        random_term_or_index(random)
+    } else {
+        0
+    };
+    message.commit_term = random_term_or_index(random);
+    message.reject = random(2) == 0;
+    message.reject_hint = random_term_or_index(random);
+    message.request_snapshot = if random(20) == 0 {
+        random_term_or_index(random)
+    } else {
+        0
+    };
+    let first = if random(10) == 0 {
+        random_term_or_index(random)
     } else {
         message.index
     };
     let mut term = message.log_term.max(1);
-    for offset in 1..=draw(4) {
-        term = term.wrapping_add(u64::from(draw(4) == 0));
-        let kind = match draw(20) {
+    for offset in 1..=random(4) {
+        term = term.wrapping_add(u64::from(random(4) == 0));
+        let kind = match random(20) {
             0 => EntryType::EntryConfChangeV2,
             1..4 => EntryType::EntryConfChange,
             _ => EntryType::EntryNormal,
         };
         let data = match kind {
-            EntryType::EntryConfChange if draw(8) > 0 => random_change(draw),
-            _ => vec![7u8; draw(3) as usize],
+            EntryType::EntryConfChange if random(8) > 0 => random_change(random),
+            _ => vec![7u8; random(3) as usize],
         };
         message.entries.push(eraftpb::Entry {
             entry_type: kind,
@@ -70,28 +78,32 @@ fn random_message(draw: &mut impl FnMut(u64) -> u64) -> Message {
             ..Default::default()
         });
     }
-    if (message.msg_type == MessageType::MsgSnapshot) == (draw(20) > 0) {
-        let (index, term) = (number(draw), number(draw));
-        let mut ids = |most| (0..draw(most)).map(|_| draw(5)).collect::<Vec<u64>>();
+    if (message.msg_type == MessageType::MsgSnapshot) == (random(20) > 0) {
+        let (index, term) = (random_term_or_index(random), random_term_or_index(random));
+        let mut ids = |max_len| {
+            (0..random(max_len))
+                .map(|_| random(5))
+                .collect::<Vec<u64>>()
+        };
         let conf_state = eraftpb::ConfState::from((ids(4), ids(2)));
         let metadata = message.mut_snapshot().mut_metadata();
         (metadata.index, metadata.term) = (index, term);
         metadata.set_conf_state(conf_state);
     }
-    if draw(10) == 0 {
-        let context = match draw(3) {
+    if random(10) == 0 {
+        let context = match random(3) {
             0 => raft::CAMPAIGN_TRANSFER.to_vec(),
-            1 => draw(4).to_le_bytes().to_vec(),
-            _ => vec![1; draw(10) as usize],
+            1 => random(4).to_le_bytes().to_vec(),
+            _ => vec![1; random(10) as usize],
         };
         message.context = context.into();
     }
     message
 }
 
-fn random_change(draw: &mut impl FnMut(u64) -> u64) -> Vec<u8> {
-    let id = ReplicaId(draw(5));
-    let change = match draw(3) {
+fn random_change(random: &mut impl FnMut(u64) -> u64) -> Vec<u8> {
+    let id = ReplicaId(random(5));
+    let change = match random(3) {
         0 => Change::AddLearner(id),
         1 => Change::Promote(id),
         _ => Change::Remove(id),
@@ -102,13 +114,13 @@ fn random_change(draw: &mut impl FnMut(u64) -> u64) -> Vec<u8> {
 #[test]
 fn arbitrary_messages_never_cause_a_panic() {
     let mut state = 11;
-    let mut draw = |bound: u64| {
+    let mut random = |bound: u64| {
         state = mix(state);
         state % bound
     };
     let (mut num_broken, mut num_leading, mut num_refused) = (0, 0, 0);
     for _ in 0..20_000 {
-        let mut replica = match draw(3) {
+        let mut replica = match random(3) {
             0 => leader_with_a_proposal(),
             1 => {
                 start(
@@ -125,42 +137,42 @@ fn arbitrary_messages_never_cause_a_panic() {
         };
         let mut batch = 0;
         for _ in 0..60 {
-            let input = match draw(10) {
-                0 => match draw(6) {
+            let input = match random(10) {
+                0 => match random(6) {
                     0 => Input::Read { request: 1 },
                     1 => Input::Transfer { to: PEER },
                     2 => Input::Unreachable { peer: PEER },
                     3 => Input::SnapshotSent {
                         to: PEER,
-                        delivered: draw(2) == 0,
+                        delivered: random(2) == 0,
                     },
                     4 => Input::Change {
                         request: 1,
-                        change: Change::Remove(ReplicaId(draw(4))),
+                        change: Change::Remove(ReplicaId(random(4))),
                         data: vec![7],
                     },
                     _ => Input::Tick,
                 },
-                1 if draw(6) == 0 => Input::Snapshotted {
+                1 if random(6) == 0 => Input::Snapshotted {
                     mark: replica.mark().clone(),
-                    num_kept: draw(3),
+                    num_kept: random(3),
                 },
                 1 => Input::Persisted { batch },
                 2 => Input::Propose {
                     request: 1,
-                    data: vec![1; draw(3) as usize],
+                    data: vec![1; random(3) as usize],
                 },
                 3 => Input::Message {
                     from: PEER,
-                    bytes: (0..draw(40)).map(|_| draw(256) as u8).collect(),
+                    bytes: (0..random(40)).map(|_| random(256) as u8).collect(),
                 },
                 4 => {
-                    let mut bytes = random_message(&mut draw).write_to_bytes().unwrap();
-                    let at = draw(bytes.len() as u64) as usize;
-                    bytes[at] ^= 1 << draw(8);
+                    let mut bytes = random_message(&mut random).write_to_bytes().unwrap();
+                    let index = random(bytes.len() as u64) as usize;
+                    bytes[index] ^= 1 << random(8);
                     Input::Message { from: PEER, bytes }
                 }
-                _ => from_peer(&random_message(&mut draw)),
+                _ => from_peer(&random_message(&mut random)),
             };
             let outputs = handle(&mut replica, input);
             for output in &outputs {

@@ -17,25 +17,30 @@ impl Replica {
         outputs: &mut Vec<Output>,
     ) {
         let lagging = self.lagging_learners();
-        let (membership, me) = (&self.applied.membership, self.options.id);
-        let refusal = self.not_leading();
-        let refusal =
-            refusal.or_else(|| change::rejection_reason(change, membership, me, &lagging));
+        let (membership, local_id) = (&self.applied.membership, self.options.id);
+        let rejection = self.not_leader_reason();
+        let rejection =
+            rejection.or_else(|| change::rejection_reason(change, membership, local_id, &lagging));
         let pending = || {
             let raft = &self.node.raft;
             let is_pending = raft.has_pending_conf() || !raft.apply_to_current_term();
             is_pending
                 .then(|| "another membership change is in progress; try again later".to_owned())
         };
-        let refusal = refusal.or_else(pending).or_else(|| {
+        let rejection = rejection.or_else(pending).or_else(|| {
             let message = change::to_raft(change, data);
-            let proposed = self.node.propose_conf_change(Vec::new(), message);
-            proposed.is_err().then(|| self.drop_reason().to_owned())
+            let result = self.node.propose_conf_change(Vec::new(), message);
+            result.is_err().then(|| self.drop_reason().to_owned())
         });
-        self.proposed(request, refusal, outputs);
+        self.record_proposal(request, rejection, outputs);
     }
 
-    pub(super) fn snapshotted(&mut self, mark: Mark, num_kept: u64, outputs: &mut Vec<Output>) {
+    pub(super) fn on_snapshot_taken(
+        &mut self,
+        mark: Mark,
+        num_kept: u64,
+        outputs: &mut Vec<Output>,
+    ) {
         if mark.index > self.applied.index {
             self.num_refused += 1;
             return;
@@ -46,7 +51,7 @@ impl Replica {
     }
 
     /// Applies a committed membership change.
-    pub(super) fn changed(
+    pub(super) fn apply_change(
         &mut self,
         index: u64,
         term: u64,
@@ -62,9 +67,11 @@ impl Replica {
         };
         // The result depends only on earlier changes, so it is the same on every replica. A change
         // that has become invalid, such as removing the last voter, has no effect.
-        let applied = self.node.apply_conf_change(&message);
-        let applied = applied.ok().and_then(|state| log::membership_of(&state));
-        if let Some(membership) = applied {
+        let new_membership = self.node.apply_conf_change(&message);
+        let new_membership = new_membership
+            .ok()
+            .and_then(|state| log::membership_from_raft(&state));
+        if let Some(membership) = new_membership {
             self.applied.membership = membership;
         }
         let raft = &mut self.node.raft;
@@ -85,12 +92,12 @@ impl Replica {
     }
 
     /// Returns the mark of a received snapshot, or `None` if `snapshot` is empty.
-    pub(super) fn restored(&self, snapshot: &eraftpb::Snapshot) -> Option<Mark> {
+    pub(super) fn snapshot_mark(&self, snapshot: &eraftpb::Snapshot) -> Option<Mark> {
         let metadata = snapshot.get_metadata();
         (metadata.index > 0).then(|| Mark {
             index: metadata.index,
             term: metadata.term,
-            membership: log::membership_of(metadata.get_conf_state()).unwrap_or_default(),
+            membership: log::membership_from_raft(metadata.get_conf_state()).unwrap_or_default(),
         })
     }
 

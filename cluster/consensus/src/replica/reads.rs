@@ -38,7 +38,7 @@ impl PendingReads {
 
 impl Replica {
     pub(super) fn read(&mut self, request: u64, outputs: &mut Vec<Output>) {
-        if let Some(reason) = self.not_leading() {
+        if let Some(reason) = self.not_leader_reason() {
             outputs.push(Output::Dropped { request, reason });
             return;
         }
@@ -55,11 +55,11 @@ impl Replica {
 
     /// Completes the reads whose entries have been applied. Drops all reads if this replica has
     /// lost leadership.
-    pub(super) fn settle_reads(&mut self, outputs: &mut Vec<Output>) {
+    pub(super) fn complete_reads(&mut self, outputs: &mut Vec<Output>) {
         if self.reads.is_empty() {
             return;
         }
-        if self.not_leading().is_some() || self.reads.term != self.node.raft.term {
+        if self.not_leader_reason().is_some() || self.reads.term != self.node.raft.term {
             let unconfirmed = std::mem::take(&mut self.reads.unconfirmed).into_values();
             let confirmed = std::mem::take(&mut self.reads.confirmed).into_iter();
             outputs.extend(

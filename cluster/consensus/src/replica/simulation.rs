@@ -23,7 +23,7 @@ const NUM_REPLICAS: u64 = 6;
 
 struct Simulation {
     seed: u64,
-    draws: u64,
+    num_random_values: u64,
     now: u64,
     machines: BTreeMap<ReplicaId, Machine>,
     /// In-flight packets with their sender and receiver, keyed by arrival time and a tie breaker.
@@ -31,7 +31,7 @@ struct Simulation {
     has_faults: bool,
     /// Whether replicas join and leave the group.
     changes: bool,
-    joined: u64,
+    num_joined: u64,
     leader_of_term: BTreeMap<u64, ReplicaId>,
     /// The longest sequence of entries that any replica has applied.
     reference_log: Vec<Applied>,
@@ -58,7 +58,7 @@ struct Counts {
     transfers: u64,
 }
 
-fn data_of(request: u64) -> Vec<u8> {
+fn payload_for(request: u64) -> Vec<u8> {
     request.to_le_bytes().to_vec()
 }
 
@@ -66,13 +66,13 @@ impl Simulation {
     fn new(seed: u64) -> Self {
         let mut simulation = Self {
             seed,
-            draws: 0,
+            num_random_values: 0,
             now: 0,
             machines: BTreeMap::new(),
             network: BTreeMap::new(),
             has_faults: true,
             changes: seed.is_multiple_of(2),
-            joined: NUM_INITIAL_VOTERS,
+            num_joined: NUM_INITIAL_VOTERS,
             leader_of_term: BTreeMap::new(),
             reference_log: Vec::new(),
             num_proposed: 0,
@@ -101,13 +101,13 @@ impl Simulation {
     }
 
     /// Returns a pseudorandom number below `bound`.
-    fn draw(&mut self, bound: u64) -> u64 {
-        self.draws += 1;
-        mix(mix(self.seed) ^ self.draws) % bound
+    fn random(&mut self, bound: u64) -> u64 {
+        self.num_random_values += 1;
+        mix(mix(self.seed) ^ self.num_random_values) % bound
     }
 
-    fn fault(&mut self, one_in: u64) -> bool {
-        self.has_faults && self.draw(one_in) == 0
+    fn inject_fault(&mut self, one_in: u64) -> bool {
+        self.has_faults && self.random(one_in) == 0
     }
 
     fn start(&mut self, id: ReplicaId) {
@@ -183,17 +183,17 @@ impl Simulation {
                 } => {
                     assert_eq!(data, b"data", "seed {}", self.seed);
                     let description = format!("{change:?} {membership:?}").into_bytes();
-                    self.applied(id, (index, term, description), None, false);
+                    self.record_applied(id, (index, term, description), None, false);
                 }
                 Output::Readable { request } => {
                     self.counts.reads += 1;
                     let Some(min_index) = self.reads.remove(&request) else {
                         continue;
                     };
-                    let seen = self.machines[&id].replica.as_ref().unwrap().mark().index;
+                    let read_index = self.machines[&id].replica.as_ref().unwrap().mark().index;
                     assert!(
-                        seen >= min_index,
-                        "seed {}: {id:?} served a read at index {seen}, but index {min_index} \
+                        read_index >= min_index,
+                        "seed {}: {id:?} served a read at index {read_index}, but index {min_index} \
                          was already acknowledged",
                         self.seed
                     );
@@ -203,10 +203,10 @@ impl Simulation {
                     term,
                     data,
                     request,
-                } => self.applied(id, (index, term, data), request, true),
+                } => self.record_applied(id, (index, term, data), request, true),
                 Output::Dropped { request, .. } => {
                     if self.reads.remove(&request).is_none() {
-                        self.dropped.insert(data_of(request));
+                        self.dropped.insert(payload_for(request));
                     }
                 }
                 Output::Leader { .. } => {}
@@ -215,9 +215,9 @@ impl Simulation {
         }
         let raft = &self.machines[&id].replica.as_ref().unwrap().node.raft;
         if raft.state == StateRole::Leader {
-            let first = *self.leader_of_term.entry(raft.term).or_insert(id);
+            let first_leader = *self.leader_of_term.entry(raft.term).or_insert(id);
             assert_eq!(
-                first, id,
+                first_leader, id,
                 "seed {}: two leaders in term {}",
                 self.seed, raft.term
             );
@@ -225,10 +225,13 @@ impl Simulation {
     }
 
     fn send(&mut self, from: ReplicaId, to: ReplicaId, packet: &Packet) {
-        for _ in 0..if self.fault(20) { 2 } else { 1 } {
-            if !self.fault(10) {
-                let longest = if self.fault(15) { 60 } else { 4 };
-                let arrival = (self.now + 1 + self.draw(longest), self.draws);
+        for _ in 0..if self.inject_fault(20) { 2 } else { 1 } {
+            if !self.inject_fault(10) {
+                let max_delay = if self.inject_fault(15) { 60 } else { 4 };
+                let arrival = (
+                    self.now + 1 + self.random(max_delay),
+                    self.num_random_values,
+                );
                 self.network.insert(arrival, (from, to, packet.clone()));
             } else if let Packet::Snapshot { .. } = packet {
                 let failed = Input::SnapshotSent {
@@ -259,25 +262,31 @@ impl Simulation {
         }
     }
 
-    fn applied(&mut self, id: ReplicaId, applied: Applied, request: Option<u64>, is_data: bool) {
+    fn record_applied(
+        &mut self,
+        id: ReplicaId,
+        applied: Applied,
+        request: Option<u64>,
+        is_data: bool,
+    ) {
         let seed = self.seed;
         let machine = self.machines.get_mut(&id).unwrap();
         assert!(
             !is_data || machine.has_on_disk(&applied),
             "seed {seed}: {id:?} applied an entry that is not durable"
         );
-        let at = machine.applied.len();
+        let position = machine.applied.len();
         machine.applied.push(applied.clone());
-        match self.reference_log.get(at) {
-            Some(before) => assert_eq!(
-                before, &applied,
+        match self.reference_log.get(position) {
+            Some(expected) => assert_eq!(
+                expected, &applied,
                 "seed {seed}: {id:?} applied a different sequence"
             ),
             None => self.reference_log.push(applied.clone()),
         }
         if let Some(request) = request {
             assert_eq!(
-                data_of(request),
+                payload_for(request),
                 applied.2,
                 "seed {seed}: the request id belongs to a different proposal"
             );
@@ -293,16 +302,16 @@ impl Simulation {
             id,
             Input::Propose {
                 request,
-                data: data_of(request),
+                data: payload_for(request),
             },
         );
     }
 
     fn crash(&mut self, id: ReplicaId) {
         self.counts.crashes += 1;
-        let most = self.machines[&id].unsynced.len() as u64 + 1;
+        let num_outcomes = self.machines[&id].unsynced.len() as u64 + 1;
         // Any prefix of the unsynced batches may have reached the disk before the power failure.
-        let num_written = self.draw(most) as usize;
+        let num_written = self.random(num_outcomes) as usize;
         let machine = self.machines.get_mut(&id).unwrap();
         machine.sync(num_written);
         machine.unsynced.clear();
@@ -321,26 +330,26 @@ impl Simulation {
         }
         for id in self.ids() {
             if self.machines[&id].replica.is_none() {
-                if !self.has_faults || self.draw(20) == 0 {
+                if !self.has_faults || self.random(20) == 0 {
                     self.start(id);
                 }
                 continue;
             }
-            if self.draw(3) == 0 {
+            if self.random(3) == 0 {
                 self.handle(id, Input::Tick);
             }
-            if self.draw(4) == 0 {
+            if self.random(4) == 0 {
                 self.propose(id);
             }
-            if self.draw(10) == 0 {
+            if self.random(10) == 0 {
                 self.read(id);
             }
-            if self.draw(60) == 0 {
+            if self.random(60) == 0 {
                 self.snapshot(id);
             }
             let num_waiting = self.machines[&id].unsynced.len();
-            if num_waiting > 0 && self.draw(3) == 0 {
-                let num_batches = 1 + self.draw(num_waiting as u64) as usize;
+            if num_waiting > 0 && self.random(3) == 0 {
+                let num_batches = 1 + self.random(num_waiting as u64) as usize;
                 let last = self.machines.get_mut(&id).unwrap().sync(num_batches);
                 self.handle(
                     id,
@@ -349,18 +358,18 @@ impl Simulation {
                     },
                 );
             }
-            if self.fault(150) {
+            if self.inject_fault(150) {
                 self.crash(id);
             }
         }
-        if self.changes && self.fault(20) {
+        if self.changes && self.inject_fault(20) {
             self.change();
         }
-        if self.fault(100)
+        if self.inject_fault(100)
             && let Some(leader) = self.leader()
         {
             self.counts.transfers += 1;
-            let to = ReplicaId(1 + self.draw(NUM_REPLICAS));
+            let to = ReplicaId(1 + self.random(NUM_REPLICAS));
             self.handle(leader, Input::Transfer { to });
         }
     }
@@ -395,7 +404,7 @@ fn run(mut simulation: Simulation) -> Simulation {
         .leader()
         .unwrap_or_else(|| panic!("seed {seed}: no leader without faults"));
     simulation.propose(leader);
-    let last = data_of(simulation.num_proposed);
+    let last = payload_for(simulation.num_proposed);
     simulation.reads.clear();
     simulation.read(leader);
     for _ in 0..200 {

@@ -24,19 +24,21 @@ pub(super) fn check_options(options: &Options) -> Result<(), Error> {
 
 pub(super) fn check_recovered(recovered: &Recovered) -> Result<(), Error> {
     let HardState {
-        term: seen, commit, ..
+        term: hard_state_term,
+        commit,
+        ..
     } = recovered.hard_state;
-    if seen > check::MAX_NUMBER {
+    if hard_state_term > check::MAX_NUMBER {
         return Err(Error::TooLarge {
-            what: "term",
-            value: seen,
+            name: "term",
+            value: hard_state_term,
         });
     }
     let start = &recovered.start;
     check_start(start, recovered)?;
     let first = recovered.entries.first().map(|entry| entry.index);
     let first = first.map_or(start.index + 1, |first| first.clamp(1, start.index + 1));
-    let mut before = 1;
+    let mut previous_term = 1;
     for (expected, entry) in (first..).zip(&recovered.entries) {
         let Entry {
             index, term, kind, ..
@@ -48,28 +50,28 @@ pub(super) fn check_recovered(recovered: &Recovered) -> Result<(), Error> {
             });
         }
         // The snapshot determines the term at its last index.
-        let least = if index <= start.index { 1 } else { start.term };
-        let is_other = index == start.index && term != start.term;
-        if term < before.max(least) || is_other {
+        let min_term = if index <= start.index { 1 } else { start.term };
+        let conflicts_with_snapshot = index == start.index && term != start.term;
+        if term < previous_term.max(min_term) || conflicts_with_snapshot {
             return Err(Error::TermDecreases {
                 index,
                 term,
-                before: before.max(start.term),
+                previous_term: previous_term.max(start.term),
             });
         }
         if kind == EntryKind::Config && change::decode(&entry.data).is_none() {
             return Err(Error::Membership { index });
         }
-        before = term;
+        previous_term = term;
     }
     let last = recovered.entries.last();
     let (last_index, last_term) =
         last.map_or((start.index, start.term), |last| (last.index, last.term));
     let last = last_index.max(start.index);
-    if last_term.max(start.term) > seen {
-        return Err(Error::TermUnseen {
+    if last_term.max(start.term) > hard_state_term {
+        return Err(Error::TermAheadOfHardState {
             last: last_term.max(start.term),
-            seen,
+            hard_state_term,
         });
     }
     if commit > last {
@@ -84,16 +86,16 @@ fn check_start(start: &Mark, recovered: &Recovered) -> Result<(), Error> {
         term,
         membership,
     } = start;
-    let mut both = membership.voters.intersection(&membership.learners);
-    if let Some(id) = both.next() {
+    let mut overlap = membership.voters.intersection(&membership.learners);
+    if let Some(id) = overlap.next() {
         return Err(Error::VoterAndLearner(*id));
     }
     if membership.has(ReplicaId(0)) {
         return Err(Error::ZeroId);
     }
-    for (what, value) in [("snapshot index", *index), ("snapshot term", *term)] {
+    for (name, value) in [("snapshot index", *index), ("snapshot term", *term)] {
         if value > check::MAX_NUMBER {
-            return Err(Error::TooLarge { what, value });
+            return Err(Error::TooLarge { name, value });
         }
     }
     let has_log = *index > 0 || !recovered.entries.is_empty();

@@ -82,8 +82,11 @@ impl Replica {
             StateRole::Follower if membership.learners.contains(&self.options.id) => Role::Learner,
             StateRole::Follower => Role::Follower,
         };
-        let leads = raft.state == StateRole::Leader;
-        let others = raft.prs().iter().filter(|(id, _)| leads && **id != raft.id);
+        let is_leader = raft.state == StateRole::Leader;
+        let others = raft
+            .prs()
+            .iter()
+            .filter(|(id, _)| is_leader && **id != raft.id);
         let mut peers: Vec<Peer> = others
             .map(|(id, progress)| Peer {
                 id: ReplicaId(*id),
@@ -114,7 +117,7 @@ impl Replica {
         let learners = self.applied.membership.learners.iter();
         let lagging = learners.filter(|id| {
             let progress = raft.prs().get(id.0);
-            progress.is_none_or(|one| one.matched < committed || !one.recent_active)
+            progress.is_none_or(|progress| progress.matched < committed || !progress.recent_active)
         });
         lagging.copied().collect()
     }

@@ -1,5 +1,5 @@
-//! Unit tests that drive a single replica one input at a time. See `refusals` for rejected input,
-//! `simulation` for whole groups and `fuzz` for random messages.
+//! Unit tests that drive a single replica one input at a time. See `rejection_tests` for rejected
+//! input, `simulation` for whole groups and `fuzz` for random messages.
 
 use protobuf::Message as _;
 use raft::eraftpb::{self, Message, MessageType};
@@ -64,7 +64,7 @@ pub(super) fn propose(replica: &mut Replica, request: u64, data: &[u8]) -> Vec<O
     )
 }
 
-pub(super) fn batch_of(outputs: &[Output]) -> u64 {
+pub(super) fn last_batch(outputs: &[Output]) -> u64 {
     let batch = |output: &Output| {
         if let Output::Persist { batch, .. } = output {
             Some(*batch)
@@ -111,7 +111,7 @@ pub(super) fn append(data: &[&[u8]], commit: u64) -> Message {
     }
 }
 
-fn applied(index: u64, term: u64, data: &[u8], request: Option<u64>) -> Output {
+fn apply_output(index: u64, term: u64, data: &[u8], request: Option<u64>) -> Output {
     Output::Apply {
         index,
         term,
@@ -169,7 +169,7 @@ fn nothing_is_applied_before_it_is_durable() {
         vote: 1,
         commit: 1,
     });
-    let batch = batch_of(&first);
+    let batch = last_batch(&first);
     assert_eq!(
         first,
         [Output::Persist {
@@ -184,12 +184,15 @@ fn nothing_is_applied_before_it_is_durable() {
     let outputs = handle(
         &mut replica,
         Input::Persisted {
-            batch: batch_of(&second),
+            batch: last_batch(&second),
         },
     );
     assert_eq!(
         outputs,
-        [applied(2, 1, b"a", Some(70)), applied(3, 1, b"b", Some(71))]
+        [
+            apply_output(2, 1, b"a", Some(70)),
+            apply_output(3, 1, b"b", Some(71))
+        ]
     );
 }
 
@@ -206,7 +209,7 @@ fn queued_proposals_share_one_batch() {
     assert_eq!(outputs, [dropped(72, empty)]);
     outputs.clear();
     replica.flush(&mut outputs);
-    let batch = batch_of(&outputs);
+    let batch = last_batch(&outputs);
     let [Output::Persist { entries, .. }] = &outputs[..] else {
         panic!("{outputs:?}");
     };
@@ -217,7 +220,7 @@ fn queued_proposals_share_one_batch() {
     replica.handle(Input::Persisted { batch }, &mut outputs);
     let is_next = |output: &Output| matches!(output, Output::Persist { entries, .. } if entries[..] == [entry(4, 1, b"c")]);
     assert!(outputs.iter().any(is_next), "{outputs:?}");
-    assert!(outputs.contains(&applied(3, 1, b"b", Some(71))));
+    assert!(outputs.contains(&apply_output(3, 1, b"b", Some(71))));
     // A proposal this large is flushed immediately.
     outputs.clear();
     replica.propose(74, vec![7; 1 << 20], &mut outputs);
@@ -228,23 +231,23 @@ fn queued_proposals_share_one_batch() {
 fn restart_replays_the_whole_log_before_leading() {
     let log = vec![entry(1, 1, b""), entry(2, 1, b"a"), entry(3, 2, b"b")];
     let (mut replica, outputs) = start(1, recovered(2, 2, log));
-    assert!(outputs.contains(&applied(2, 1, b"a", None)));
+    assert!(outputs.contains(&apply_output(2, 1, b"a", None)));
     assert!(
-        !outputs.contains(&applied(3, 2, b"b", None)),
+        !outputs.contains(&apply_output(3, 2, b"b", None)),
         "entry 3 was not known to be committed"
     );
     let outputs = handle(
         &mut replica,
         Input::Persisted {
-            batch: batch_of(&outputs),
+            batch: last_batch(&outputs),
         },
     );
-    let leads = Output::Leader {
+    let leader_output = Output::Leader {
         term: 3,
         leader: Some(ME),
         is_me: true,
     };
-    assert_eq!(outputs, [applied(3, 2, b"b", None), leads]);
+    assert_eq!(outputs, [apply_output(3, 2, b"b", None), leader_output]);
 }
 
 #[test]
@@ -259,19 +262,19 @@ fn follower_acknowledges_entries_only_once_they_are_durable() {
     let outputs = handle(
         &mut replica,
         Input::Persisted {
-            batch: batch_of(&outputs),
+            batch: last_batch(&outputs),
         },
     );
     let [Output::Send { to, bytes }, apply] = outputs.as_slice() else {
         panic!("{outputs:?}")
     };
-    let mut answer = Message::default();
-    answer.merge_from_bytes(bytes).unwrap();
+    let mut response = Message::default();
+    response.merge_from_bytes(bytes).unwrap();
     assert_eq!(
-        (*to, answer.msg_type, answer.index),
+        (*to, response.msg_type, response.index),
         (PEER, MessageType::MsgAppendResponse, 1)
     );
-    assert_eq!(*apply, applied(1, 1, b"a", None));
+    assert_eq!(*apply, apply_output(1, 1, b"a", None));
 }
 
 #[test]
@@ -287,7 +290,7 @@ fn vote_is_sent_only_once_it_is_durable() {
         commit: 0,
     });
     assert!(outputs.contains(&Output::Persist {
-        batch: batch_of(&outputs),
+        batch: last_batch(&outputs),
         entries: vec![],
         hard_state: vote,
         restore: None,
@@ -300,7 +303,7 @@ fn vote_is_sent_only_once_it_is_durable() {
     let outputs = handle(
         &mut replica,
         Input::Persisted {
-            batch: batch_of(&outputs),
+            batch: last_batch(&outputs),
         },
     );
     assert!(matches!(
@@ -351,7 +354,7 @@ pub(super) fn leader_with_a_proposal() -> Replica {
     handle(
         &mut replica,
         Input::Persisted {
-            batch: batch_of(&outputs),
+            batch: last_batch(&outputs),
         },
     );
     let outputs = handle(
@@ -370,7 +373,7 @@ pub(super) fn leader_with_a_proposal() -> Replica {
     handle(
         &mut replica,
         Input::Persisted {
-            batch: batch_of(&outputs),
+            batch: last_batch(&outputs),
         },
     );
     replica
@@ -379,10 +382,10 @@ pub(super) fn leader_with_a_proposal() -> Replica {
 #[test]
 fn overwritten_proposal_is_dropped_once_its_replacement_commits() {
     let mut replica = leader_with_a_proposal();
-    let mut other = append(&[b"", b"b"], 1);
-    other.term = 2;
-    other.entries[1].term = 2;
-    let outputs = handle(&mut replica, from_peer(&other));
+    let mut overwrite = append(&[b"", b"b"], 1);
+    overwrite.term = 2;
+    overwrite.entries[1].term = 2;
+    let outputs = handle(&mut replica, from_peer(&overwrite));
     // The proposal is overwritten locally, but another replica could still hold it and become
     // leader.
     assert!(
@@ -394,7 +397,7 @@ fn overwritten_proposal_is_dropped_once_its_replacement_commits() {
     handle(
         &mut replica,
         Input::Persisted {
-            batch: batch_of(&outputs),
+            batch: last_batch(&outputs),
         },
     );
     let committed = Message {
@@ -406,31 +409,31 @@ fn overwritten_proposal_is_dropped_once_its_replacement_commits() {
         matches!(outputs[0], Output::Dropped { request: 8, .. }),
         "{outputs:?}"
     );
-    assert_eq!(outputs[1], applied(2, 2, b"b", None));
+    assert_eq!(outputs[1], apply_output(2, 2, b"b", None));
 }
 
 #[test]
 fn election_timeouts_differ_by_seed_replica_and_term() {
-    let all: Vec<usize> = (0..200)
+    let timeouts: Vec<usize> = (0..200)
         .map(|term| election_timeout(&options(), term))
         .collect();
-    assert!(all.iter().all(|ticks| (10..20).contains(ticks)));
-    assert!((10..20).all(|ticks| all.contains(&ticks)));
-    let of = |options: &Options| {
+    assert!(timeouts.iter().all(|ticks| (10..20).contains(ticks)));
+    assert!((10..20).all(|ticks| timeouts.contains(&ticks)));
+    let timeouts_for = |options: &Options| {
         (0..20)
             .map(|term| election_timeout(options, term))
             .collect::<Vec<_>>()
     };
     assert_ne!(
-        of(&options()),
-        of(&Options {
+        timeouts_for(&options()),
+        timeouts_for(&Options {
             id: PEER,
             ..options()
         })
     );
     assert_ne!(
-        of(&options()),
-        of(&Options {
+        timeouts_for(&options()),
+        timeouts_for(&Options {
             seed: 6,
             ..options()
         })

@@ -14,31 +14,34 @@ struct Action {
     fresh: bool,
     seed: u8,
     /// Offsets from the valid values. Usually 0, so that the command is accepted.
-    off: [u64; 3],
+    offsets: [u64; 3],
     stamp_ms: u64,
     request: Option<u8>,
 }
 
 fn actions() -> impl Strategy<Value = Vec<Action>> {
-    let off = || prop_oneof![6 => Just(0u64), 1 => Just(u64::MAX), 1 => 1u64..3, 1 => any::<u64>()];
+    let offsets =
+        || prop_oneof![6 => Just(0u64), 1 => Just(u64::MAX), 1 => 1u64..3, 1 => any::<u64>()];
     let action = (
         0u8..20,
         any::<bool>(),
         prop::bool::weighted(0.2),
         0u8..5,
-        [off(), off(), off()],
+        [offsets(), offsets(), offsets()],
         any::<u64>(),
         prop::option::weighted(0.3, 0u8..8),
     );
-    let action = action.prop_map(|(kind, job, fresh, seed, off, stamp_ms, request)| Action {
-        kind,
-        job,
-        fresh,
-        seed,
-        off,
-        stamp_ms,
-        request,
-    });
+    let action = action.prop_map(
+        |(kind, job, fresh, seed, offsets, stamp_ms, request)| Action {
+            kind,
+            job,
+            fresh,
+            seed,
+            offsets,
+            stamp_ms,
+            request,
+        },
+    );
     prop::collection::vec(action, 0..60)
 }
 
@@ -49,17 +52,25 @@ impl Action {
 
     fn command(&self, state: &ClusterState) -> Command {
         let name = self.job();
-        let known = state.jobs.get(&name).map(AsRef::as_ref);
-        let [off0, off1, off2] = self.off;
-        let generation = known.map_or(0, |job| job.generation.0).wrapping_add(off0);
-        let history = History(known.map_or(1, |job| job.history.0).wrapping_add(off1));
-        let committed = known.map_or(0, |job| job.committed_step().0);
+        let job_state = state.jobs.get(&name).map(AsRef::as_ref);
+        let [generation_offset, history_offset, step_offset] = self.offsets;
+        let generation = job_state
+            .map_or(0, |job| job.generation.0)
+            .wrapping_add(generation_offset);
+        let history = History(
+            job_state
+                .map_or(1, |job| job.history.0)
+                .wrapping_add(history_offset),
+        );
+        let committed = job_state.map_or(0, |job| job.committed_step().0);
         match self.kind {
             0 | 1 => {
-                let set = format!("train.seed={}", self.seed / 4);
+                let overrides = format!("train.seed={}", self.seed / 4);
                 let is_fresh = self.fresh;
-                let mut submit = submit_with(name.as_str(), &[&set], |one| one.fresh = is_fresh);
-                if off2 == u64::MAX
+                let mut submit = submit_with(name.as_str(), &[&overrides], |submission| {
+                    submission.fresh = is_fresh;
+                });
+                if step_offset == u64::MAX
                     && let Command::Submit { spec, .. } = &mut submit
                 {
                     *spec = None;
@@ -76,10 +87,10 @@ impl Action {
             },
             3 => Command::RegisterWorker {
                 worker: worker("w1"),
-                node: node(off0, u32::MAX, "b1"),
+                node: node(generation_offset, u32::MAX, "b1"),
             },
             4..=6 => Command::StartWorld {
-                world: world(known, off0, off1, off2),
+                world: world(job_state, generation_offset, history_offset, step_offset),
                 job: name,
                 reason: String::new(),
                 predecessor_progressed: self.fresh,
@@ -91,36 +102,36 @@ impl Action {
                     Generation(generation),
                     committed
                         .wrapping_add(u64::from(self.seed))
-                        .wrapping_add(off2),
+                        .wrapping_add(step_offset),
                 ),
                 job: name,
             },
             10 => Command::RejectManifest {
                 job: name,
                 history,
-                step: Step(committed.wrapping_add(off2)),
+                step: Step(committed.wrapping_add(step_offset)),
                 reason: String::new(),
             },
             11..=13 => {
-                let processes: Vec<u64> = known.map_or(Vec::new(), |known| {
-                    let ranks = known.world.iter().flat_map(|world| &world.ranks);
+                let processes: Vec<u64> = job_state.map_or(Vec::new(), |job_state| {
+                    let ranks = job_state.world.iter().flat_map(|world| &world.ranks);
                     let ranks = ranks.map(|rank| rank.process.0);
-                    let all = ranks.chain(known.standbys.keys().map(|process| process.0));
-                    all.skip(usize::from(self.seed / 3)).collect()
+                    let processes = ranks.chain(job_state.standbys.keys().map(|process| process.0));
+                    processes.skip(usize::from(self.seed / 3)).collect()
                 });
-                let mut world = world(known, off0, off1, off2);
-                if let Some(known) = known {
-                    world = healing(known, &processes);
-                    world.generation.0 = world.generation.0.wrapping_add(off0);
-                    world.history.0 = world.history.0.wrapping_add(off1);
+                let mut world = world(job_state, generation_offset, history_offset, step_offset);
+                if let Some(job_state) = job_state {
+                    world = recovery_world(job_state, &processes);
+                    world.generation.0 = world.generation.0.wrapping_add(generation_offset);
+                    world.history.0 = world.history.0.wrapping_add(history_offset);
                 }
                 start_world(name.as_str(), world, self.fresh)
             }
             14 => Command::StartStandby {
                 process: ProcessId(
-                    known
-                        .map_or(1, |known| known.newest_process.next().0)
-                        .wrapping_add(off0),
+                    job_state
+                        .map_or(1, |job_state| job_state.newest_process.next().0)
+                        .wrapping_add(generation_offset),
                 ),
                 seat: seat("w1"),
                 job: name,
@@ -169,13 +180,13 @@ impl Action {
 }
 
 /// Returns each job's counters that must never decrease.
-fn numbers(state: &ClusterState) -> BTreeMap<JobName, (History, Generation, u64, usize)> {
-    let numbers = |job: &Job| {
+fn counters(state: &ClusterState) -> BTreeMap<JobName, (History, Generation, u64, usize)> {
+    let counters = |job: &Job| {
         let (submissions, worlds) = (job.num_submissions, job.ledger.len());
         (job.history, job.generation, submissions, worlds)
     };
     let jobs = state.jobs.iter();
-    jobs.map(|(name, job)| (name.clone(), numbers(job)))
+    jobs.map(|(name, job)| (name.clone(), counters(job)))
         .collect()
 }
 
@@ -195,7 +206,7 @@ proptest! {
             if answer.is_err() {
                 prop_assert_eq!(format!("{:?}", state.jobs), format!("{:?}", before.jobs));
             }
-            let (old, new) = (numbers(&before), numbers(&state));
+            let (old, new) = (counters(&before), counters(&state));
             for (name, old) in old {
                 let new = new[&name];
                 prop_assert!(new.0 >= old.0 && new.1 >= old.1 && new.2 >= old.2 && new.3 >= old.3);
@@ -211,22 +222,22 @@ proptest! {
     #[test]
     fn a_generation_and_a_history_have_at_most_one_world(actions in actions()) {
         let mut state = ClusterState::default();
-        let mut num_healed: BTreeMap<JobName, usize> = BTreeMap::new();
+        let mut num_recoveries: BTreeMap<JobName, usize> = BTreeMap::new();
         for action in actions {
             let stamped = action.stamped(&state);
             let name = action.job();
             let num_worlds =
                 |state: &ClusterState| state.jobs.get(&name).map(|job| job.ledger.len());
             let before = num_worlds(&state);
-            let heals = matches!(
+            let is_recovery = matches!(
                 &stamped.command,
                 Command::StartWorld { world, .. } if world.finish.is_some()
             );
             let _ = state.apply(stamped);
             // A retry gets the original answer but starts nothing, so count ledger entries instead
             // of answers.
-            if heals && num_worlds(&state) != before {
-                *num_healed.entry(name).or_default() += 1;
+            if is_recovery && num_worlds(&state) != before {
+                *num_recoveries.entry(name).or_default() += 1;
             }
         }
         for (name, job) in &state.jobs {
@@ -235,28 +246,28 @@ proptest! {
             prop_assert_eq!(generations, expected);
             // Each world has its own history, unless it recovers the previous world.
             let histories: BTreeSet<History> = job.ledger.iter().map(|entry| entry.history).collect();
-            let num_healed = num_healed.get(name).copied().unwrap_or_default();
-            prop_assert_eq!(histories.len() + num_healed, job.ledger.len());
-            let runs = matches!(job.phase, Phase::Running | Phase::Stopping(_));
-            prop_assert_eq!(job.has_world(), runs);
+            let num_recoveries = num_recoveries.get(name).copied().unwrap_or_default();
+            prop_assert_eq!(histories.len() + num_recoveries, job.ledger.len());
+            let is_running = matches!(job.phase, Phase::Running | Phase::Stopping(_));
+            prop_assert_eq!(job.has_world(), is_running);
             if let Some(world) = &job.world {
                 prop_assert_eq!((world.generation, world.history), (job.generation, job.history));
                 prop_assert!(world.ranks.iter().all(|rank| !job.standbys.contains_key(&rank.process)));
                 prop_assert!(world.ranks.iter().all(|rank| rank.process <= job.newest_process));
             }
-            let manifests: Vec<_> = job.manifests.iter().map(|known| known.step).collect();
+            let manifests: Vec<_> = job.manifests.iter().map(|job_state| job_state.step).collect();
             prop_assert!(manifests.is_sorted() && manifests.len() <= 2);
         }
     }
 
     #[test]
     fn the_same_commands_give_the_same_state_and_answers(actions in actions()) {
-        let (mut one, mut other) = (ClusterState::default(), ClusterState::default());
+        let (mut first, mut second) = (ClusterState::default(), ClusterState::default());
         for action in actions {
-            let stamped = action.stamped(&one);
-            prop_assert_eq!(one.apply(stamped.clone()), other.apply(stamped));
+            let stamped = action.stamped(&first);
+            prop_assert_eq!(first.apply(stamped.clone()), second.apply(stamped));
         }
-        prop_assert_eq!(format!("{one:?}"), format!("{other:?}"));
+        prop_assert_eq!(format!("{first:?}"), format!("{second:?}"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! An override of one key, usually from the command line. [`super::reading`] merges overrides into
+//! An override of one key, usually from the command line. [`super::reader`] merges overrides into
 //! the file's values.
 
-use crate::job::error::{Error, plain, quoted};
+use crate::job::error::{Error, escaped, quoted};
 
 /// One `--set section.key=value` argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,8 +55,8 @@ impl Override {
     }
 
     /// Returns the location to show in error messages.
-    pub(super) fn place(&self) -> String {
-        format!("{} {}", self.origin, plain(&self.path))
+    pub(super) fn location(&self) -> String {
+        format!("{} {}", self.origin, escaped(&self.path))
     }
 }
 

@@ -3,14 +3,14 @@
 //! work, and every waiting job has a reason. [`super::ranks`] generates the ranks' reports.
 
 mod devices;
-mod entering;
 mod finish;
+mod joining;
 
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::ranks::{Ranks, kept_by};
+use super::ranks::{Ranks, segments_assigned_to};
 use crate::command::{Command, Stamped};
 use crate::ids::{Incarnation, JobName, RankId, WorkerName};
 use crate::plan::{Closed, Closing, Observed, ObservedWorld, Pace, Standby, Timeouts, plan};
@@ -43,25 +43,27 @@ impl Cluster {
         self.state.apply(stamped).is_ok()
     }
 
-    fn on_event(&mut self, (kind, which, random): Event) {
-        let (name, machine) = (job(&format!("j{which}")), worker(&format!("w{which}")));
+    fn on_event(&mut self, (kind, index, random): Event) {
+        let (name, worker_name) = (job(&format!("j{index}")), worker(&format!("w{index}")));
         match kind {
-            0..=3 => self.worker_registers(machine, random),
+            0..=3 => self.register_worker(worker_name, random),
             4 => {
-                if self.observed.connected.remove(&machine).is_some() {
-                    self.observed.silent_since_ms.insert(machine, self.now_ms);
+                if self.observed.connected.remove(&worker_name).is_some() {
+                    self.observed
+                        .silent_since_ms
+                        .insert(worker_name, self.now_ms);
                 }
             }
             5 => {
-                if self.observed.silent_since_ms.remove(&machine).is_some() {
-                    let current = self.state.nodes[&machine].incarnation;
-                    self.observed.connected.insert(machine, current);
+                if self.observed.silent_since_ms.remove(&worker_name).is_some() {
+                    let current = self.state.nodes[&worker_name].incarnation;
+                    self.observed.connected.insert(worker_name, current);
                 }
             }
             6 => {
                 let drains = random.is_multiple_of(2);
                 self.apply(Command::Drain {
-                    worker: machine,
+                    worker: worker_name,
                     drains,
                 });
             }
@@ -71,8 +73,8 @@ impl Cluster {
         }
     }
 
-    fn worker_registers(&mut self, machine: WorkerName, random: u32) {
-        let last = self.state.nodes.get(&machine);
+    fn register_worker(&mut self, worker_name: WorkerName, random: u32) {
+        let last = self.state.nodes.get(&worker_name);
         let incarnation = last.map_or(1, |node| node.incarnation.0 + 1);
         let devices = if random.is_multiple_of(17) {
             u32::MAX
@@ -83,32 +85,32 @@ impl Cluster {
         let mut node = node(incarnation, devices, build);
         let model = ["a", "b"][random as usize / 20 % 2];
         node.gpus = gpus(random / 4 % 5, model, build);
-        self.observed.silent_since_ms.remove(&machine);
+        self.observed.silent_since_ms.remove(&worker_name);
         let current = Incarnation(incarnation);
-        self.observed.connected.insert(machine.clone(), current);
+        self.observed.connected.insert(worker_name.clone(), current);
         self.apply(Command::RegisterWorker {
-            worker: machine,
+            worker: worker_name,
             node,
         });
     }
 
     fn job_event(&mut self, name: JobName, kind: u8, random: u32) {
         if let 9..=12 = kind {
-            let (min, more, spares) = (1 + random % 3, random / 3 % 4, random / 12 % 3);
+            let (min, extra_ranks, spares) = (1 + random % 3, random / 3 % 4, random / 12 % 3);
             let redundancy = ["full", "shadow", "none"][random as usize / 36 % 3];
             let device = ["cpu", "cuda", "auto", "cuda:1"][random as usize / 108 % 4];
-            let set = [
+            let overrides = [
                 format!("workers.min={min}"),
-                format!("workers.max={}", min + more),
+                format!("workers.max={}", min + extra_ranks),
                 format!("workers.spares={spares}"),
                 format!("workers.redundancy={redundancy:?}"),
                 format!("workers.device={device:?}"),
             ];
-            let set: Vec<&str> = set.iter().map(String::as_str).collect();
-            self.apply(submit(name.as_str(), &set));
+            let overrides: Vec<&str> = overrides.iter().map(String::as_str).collect();
+            self.apply(submit(name.as_str(), &overrides));
             return;
         }
-        let Some(known) = self.state.jobs.get(&name).cloned() else {
+        let Some(job_state) = self.state.jobs.get(&name).cloned() else {
             return;
         };
         match kind {
@@ -120,19 +122,22 @@ impl Cluster {
                 self.apply(Command::Scale { job: name, max });
             }
             14 => {
-                let why = StopWhy::Cancelled;
-                self.apply(Command::Stop { job: name, why });
+                let reason = StopWhy::Cancelled;
+                self.apply(Command::Stop {
+                    job: name,
+                    why: reason,
+                });
             }
             15 => {
-                let step = known.committed_step().0 + 1;
-                let manifest = manifest(known.history, known.generation, step);
+                let step = job_state.committed_step().0 + 1;
+                let manifest = manifest(job_state.history, job_state.generation, step);
                 self.apply(Command::CommitManifest {
                     job: name,
                     manifest,
                 });
             }
             16 => {
-                if let Some(last) = known.latest_manifest() {
+                if let Some(last) = job_state.latest_manifest() {
                     let (history, step) = (last.history, last.step);
                     let reason = "damaged".to_owned();
                     self.apply(Command::RejectManifest {
@@ -144,7 +149,7 @@ impl Cluster {
                 }
             }
             17 => {
-                let (generation, step) = (known.generation, known.committed_step().0);
+                let (generation, step) = (job_state.generation, job_state.committed_step().0);
                 let outcome = outcome(OutcomeKind::Completed, step);
                 self.apply(Command::Finish {
                     job: name,
@@ -152,36 +157,38 @@ impl Cluster {
                     outcome,
                 });
             }
-            18..=20 => self.standby_event(&name, &known, kind == 18, random),
-            _ => self.world_event(&name, &known, kind, random),
+            18..=20 => self.standby_event(&name, &job_state, kind == 18, random),
+            _ => self.world_event(&name, &job_state, kind, random),
         }
     }
 
-    fn standby_event(&mut self, name: &JobName, known: &Job, fails: bool, random: u32) {
-        let count = known.standbys.len().max(1);
-        let Some((process, seat)) = known.standbys.iter().nth(random as usize % count) else {
+    fn standby_event(&mut self, name: &JobName, job_state: &Job, fails: bool, random: u32) {
+        let count = job_state.standbys.len().max(1);
+        let Some((process, seat)) = job_state.standbys.iter().nth(random as usize % count) else {
             return;
         };
-        let seen = self.observed.worlds.entry(name.clone()).or_default();
+        let observations = self.observed.worlds.entry(name.clone()).or_default();
         if fails {
-            let how = "signal 9".to_owned();
-            seen.standby_gone(*process, seat, how, self.now_ms);
+            let cause = "signal 9".to_owned();
+            observations.standby_gone(*process, seat, cause, self.now_ms);
         } else {
-            let is_gone = matches!(seen.standbys.get(process), Some(Standby::Gone(_)));
+            let is_gone = matches!(observations.standbys.get(process), Some(Standby::Gone(_)));
             if !is_gone {
-                let standby = entering::drawn(random, known);
-                seen.standbys.insert(*process, standby);
+                let standby = joining::random_standby(random, job_state);
+                observations.standbys.insert(*process, standby);
             }
         }
     }
 
-    fn world_event(&mut self, name: &JobName, known: &Job, kind: u8, random: u32) {
-        let (Some(world), Some(seen)) = (&known.world, self.observed.worlds.get_mut(name)) else {
+    fn world_event(&mut self, name: &JobName, job_state: &Job, kind: u8, random: u32) {
+        let (Some(world), Some(observations)) =
+            (&job_state.world, self.observed.worlds.get_mut(name))
+        else {
             return;
         };
         let rank = RankId(random % u32::try_from(world.ranks.len()).unwrap());
         match kind {
-            21 => drop(seen.gone.insert(rank, "signal 9".to_owned())),
+            21 => drop(observations.gone.insert(rank, "signal 9".to_owned())),
             26 if random.is_multiple_of(2) => {
                 let processes = world.ranks.iter().map(|rank| rank.process);
                 let us = (0u32..).map(|rank| 100 + (random >> rank) % 400);
@@ -189,21 +196,37 @@ impl Cluster {
                     computing_us,
                     ..Pace::default()
                 };
-                seen.speed.paces.extend(processes.zip(us.map(pace)));
-                seen.speed.num_steps += random % 64;
+                observations.speed.paces.extend(processes.zip(us.map(pace)));
+                observations.speed.num_steps += random % 64;
             }
-            22 => seen.broken = random.is_multiple_of(4).then(|| "it is broken".to_owned()),
+            22 => observations.broken = random.is_multiple_of(4).then(|| "it is broken".to_owned()),
             23..=25 => {
-                let is_closed = !seen.closed.is_empty() || !seen.gone.is_empty();
-                if !is_closed && self.ranks.run(name, known, random) {
-                    seen.progressed = true;
+                let is_closed = !observations.closed.is_empty() || !observations.gone.is_empty();
+                if !is_closed && self.ranks.run(name, job_state, random) {
+                    observations.progressed = true;
                 }
             }
-            26 => self.ranks.compute(name, known, rank, random),
-            27 | 28 => report(seen, &self.ranks, self.now_ms, name, known, rank, random),
+            26 => self.ranks.compute(name, job_state, rank, random),
+            27 | 28 => report(
+                observations,
+                &self.ranks,
+                self.now_ms,
+                name,
+                job_state,
+                rank,
+                random,
+            ),
             _ => {
                 for rank in (0u32..).map(RankId).take(world.ranks.len()) {
-                    report(seen, &self.ranks, self.now_ms, name, known, rank, random);
+                    report(
+                        observations,
+                        &self.ranks,
+                        self.now_ms,
+                        name,
+                        job_state,
+                        rank,
+                        random,
+                    );
                 }
             }
         }
@@ -211,7 +234,7 @@ impl Cluster {
 
     /// Applies decisions until none are left. Devices that one job releases may serve another job
     /// in the next round.
-    fn settle(&mut self) -> Result<(), TestCaseError> {
+    fn run_to_quiescence(&mut self) -> Result<(), TestCaseError> {
         const MAX_ROUNDS: usize = 64;
         for _ in 0..MAX_ROUNDS {
             if self.decide()? == 0 {
@@ -225,64 +248,66 @@ impl Cluster {
     /// Checks and applies the leader's decisions, and returns their number.
     fn decide(&mut self) -> Result<usize, TestCaseError> {
         let timeouts = Timeouts::default();
-        let decided = plan(&self.state, &self.observed, timeouts, self.now_ms);
-        let num_decisions = decided.commands.len();
-        for command in &decided.commands {
+        let decisions = plan(&self.state, &self.observed, timeouts, self.now_ms);
+        let num_decisions = decisions.commands.len();
+        for command in &decisions.commands {
             self.check(command)?;
-            self.note(command);
+            self.record_decision(command);
             prop_assert!(self.apply(command.clone()), "refused: {command:?}");
             self.check_devices(command)?;
         }
-        for (name, known) in &self.state.jobs {
-            if known.phase == Phase::Queued {
+        for (name, job_state) in &self.state.jobs {
+            if job_state.phase == Phase::Queued {
                 prop_assert!(
-                    decided.waits.contains_key(name),
+                    decisions.waits.contains_key(name),
                     "{name} waits without a reason"
                 );
             }
         }
-        for (name, closing) in &decided.closing {
-            if let (Closing::AfterStep(why), None) = (closing, decided.waits.get(name)) {
-                self.check_purpose(name, why)?;
+        for (name, closing) in &decisions.closing {
+            if let (Closing::AfterStep(reason), None) = (closing, decisions.waits.get(name)) {
+                self.check_close_has_effect(name, reason)?;
             }
         }
         for name in self.state.jobs.keys() {
-            let seen = self.observed.worlds.entry(name.clone()).or_default();
-            decided.record_in(seen, name, self.now_ms);
+            let observations = self.observed.worlds.entry(name.clone()).or_default();
+            decisions.record_in(observations, name, self.now_ms);
         }
         Ok(num_decisions)
     }
 
     fn check(&self, command: &Command) -> Result<(), TestCaseError> {
         if let Command::StartStandby { job, seat, .. } = command {
-            let known = &self.state.jobs[job];
-            prop_assert!(!known.distrusted.contains_key(&seat.worker));
-            self.check_seat(known, seat)?;
+            let job_state = &self.state.jobs[job];
+            prop_assert!(!job_state.distrusted.contains_key(&seat.worker));
+            self.check_seat(job_state, seat)?;
         }
         let Command::StartWorld { job, world, .. } = command else {
             return Ok(());
         };
-        let known = &self.state.jobs[job];
-        self.check_world(known, world)?;
-        self.check_kind(known, world)?;
+        let job_state = &self.state.jobs[job];
+        self.check_world(job_state, world)?;
+        self.check_kind(job_state, world)?;
         match &world.finish {
-            None => self.check_new(world),
-            Some(finish) => self.check_healed(known, &self.observed.worlds[job], world, finish),
+            None => self.check_new_world(world),
+            Some(finish) => {
+                self.check_recovery(job_state, &self.observed.worlds[job], world, finish)
+            }
         }
     }
 
     /// Updates the leader's observations and the rank model after a decision.
-    fn note(&mut self, command: &Command) {
+    fn record_decision(&mut self, command: &Command) {
         match command {
             Command::StartWorld { job, world, .. } => {
-                let known = &self.state.jobs[job];
-                let seen = self.observed.worlds.entry(job.clone()).or_default();
-                *seen = seen.follow(known.world.as_ref(), world, self.now_ms);
-                self.ranks.enter(job, world);
+                let job_state = &self.state.jobs[job];
+                let observations = self.observed.worlds.entry(job.clone()).or_default();
+                *observations = observations.follow(job_state.world.as_ref(), world, self.now_ms);
+                self.ranks.start_world(job, world);
             }
             Command::EndStandby { job, process, .. } => {
-                let seen = self.observed.worlds.entry(job.clone()).or_default();
-                seen.standbys.remove(process);
+                let observations = self.observed.worlds.entry(job.clone()).or_default();
+                observations.standbys.remove(process);
             }
             _ => {}
         }
@@ -290,26 +315,29 @@ impl Cluster {
 
     /// Checks that a deliberately closed world is followed by one with different ranks or shards.
     /// Otherwise it would be closed for the same reason after every step.
-    fn check_purpose(&self, name: &JobName, why: &str) -> Result<(), TestCaseError> {
-        let known = &self.state.jobs[name];
-        let world = known.world.as_ref().expect("a job that closes has a world");
+    fn check_close_has_effect(&self, name: &JobName, reason: &str) -> Result<(), TestCaseError> {
+        let job_state = &self.state.jobs[name];
+        let world = job_state
+            .world
+            .as_ref()
+            .expect("a job that closes has a world");
         let mut observed = self.observed.clone();
-        let seen = observed
+        let observations = observed
             .worlds
             .get_mut(name)
             .expect("the world is observed");
         for rank in (0u32..).map(RankId).take(world.ranks.len()) {
             let closed = Closed {
-                why: why.to_owned(),
+                why: reason.to_owned(),
                 paused: true,
                 step: Some(world.first_step.next()),
-                kept: kept_by(world, rank),
+                kept: segments_assigned_to(world, rank),
                 ..Closed::default()
             };
-            seen.closed.insert(rank, closed);
+            observations.closed.insert(rank, closed);
         }
-        let decided = plan(&self.state, &observed, Timeouts::default(), self.now_ms);
-        let next = decided.commands.iter().find_map(|command| match command {
+        let decisions = plan(&self.state, &observed, Timeouts::default(), self.now_ms);
+        let next = decisions.commands.iter().find_map(|command| match command {
             Command::StartWorld { job, world, .. } if job == name => Some(world),
             _ => None,
         });
@@ -317,21 +345,21 @@ impl Cluster {
             let ranks = world.ranks.iter();
             ranks.map(|rank| (rank.process, rank.shards)).collect()
         };
-        let is_other =
+        let differs =
             |next: &World| members(next) != members(world) || next.segments != world.segments;
         prop_assert!(
-            next.is_some_and(is_other),
-            "{name} was closed without effect: {why}"
+            next.is_some_and(differs),
+            "{name} was closed without effect: {reason}"
         );
         Ok(())
     }
 
-    fn check_world(&self, known: &Job, world: &World) -> Result<(), TestCaseError> {
-        let workers = known.spec.workers;
-        let min = match known.phase {
+    fn check_world(&self, job_state: &Job, world: &World) -> Result<(), TestCaseError> {
+        let workers = job_state.spec.workers;
+        let min = match job_state.phase {
             Phase::Stopping(_) => 1,
             _ => {
-                let last = known.world.as_ref().filter(|_| world.finish.is_some());
+                let last = job_state.world.as_ref().filter(|_| world.finish.is_some());
                 let last = last.map_or(usize::MAX, |last| last.ranks.len());
                 last.min(workers.min as usize)
             }
@@ -354,15 +382,15 @@ impl Cluster {
         for rank in &world.ranks {
             prop_assert_eq!(rank.shards.start, next);
             prop_assert!(rank.shards.num_shards() > 0);
-            prop_assert!(!known.distrusted.contains_key(&rank.seat.worker));
+            prop_assert!(!job_state.distrusted.contains_key(&rank.seat.worker));
             next = rank.shards.end;
         }
-        prop_assert_eq!(next, known.spec.num_shards);
-        prop_assert_eq!(world.generation, known.generation.next());
+        prop_assert_eq!(next, job_state.spec.num_shards);
+        prop_assert_eq!(world.generation, job_state.generation.next());
         Ok(())
     }
 
-    fn check_new(&self, world: &World) -> Result<(), TestCaseError> {
+    fn check_new_world(&self, world: &World) -> Result<(), TestCaseError> {
         for rank in &world.ranks {
             let Seat {
                 worker,
@@ -379,20 +407,20 @@ impl Cluster {
         Ok(())
     }
 
-    fn check_healed(
+    fn check_recovery(
         &self,
-        known: &Job,
-        seen: &ObservedWorld,
+        job_state: &Job,
+        observations: &ObservedWorld,
         world: &World,
         finish: &Finish,
     ) -> Result<(), TestCaseError> {
-        prop_assert_eq!(world.history, known.history);
+        prop_assert_eq!(world.history, job_state.history);
         let mut reports = Vec::new();
         for rank in &world.ranks {
-            let report = report_of(known, seen, rank.process);
+            let report = find_report(job_state, observations, rank.process);
             if report.is_none() {
                 let draining = &self.state.draining;
-                entering::check(draining, known, seen, world, rank)?;
+                joining::check(draining, job_state, observations, world, rank)?;
                 let current = self.observed.connected.get(&rank.seat.worker);
                 prop_assert_eq!(current, Some(&rank.seat.incarnation));
             }
@@ -405,18 +433,18 @@ impl Cluster {
 
 /// Reports that a rank closed its world, unless it has already closed or exited.
 fn report(
-    seen: &mut ObservedWorld,
+    observations: &mut ObservedWorld,
     ranks: &Ranks,
     now_ms: u64,
     name: &JobName,
-    known: &Job,
+    job_state: &Job,
     rank: RankId,
     random: u32,
 ) {
-    if seen.gone.contains_key(&rank) || seen.closed.contains_key(&rank) {
+    if observations.gone.contains_key(&rank) || observations.closed.contains_key(&rank) {
         return;
     }
-    let mut closed = ranks.closed(name, known, rank);
+    let mut closed = ranks.close_report(name, job_state, rank);
     closed.paused = random.is_multiple_of(3);
     if random.is_multiple_of(5) {
         closed.lost = vec![RankId(random / 5 % 7)];
@@ -424,20 +452,20 @@ fn report(
     if random.is_multiple_of(7) {
         closed.suspects = vec![RankId(random / 7 % 5)];
     }
-    seen.closed.insert(rank, closed);
-    seen.closing_since_ms.get_or_insert(now_ms);
+    observations.closed.insert(rank, closed);
+    observations.closing_since_ms.get_or_insert(now_ms);
 }
 
 /// Returns the report of a process as a rank of the job's world, or `None` if it has since exited.
-fn report_of<'a>(
-    known: &Job,
-    seen: &'a ObservedWorld,
+fn find_report<'a>(
+    job_state: &Job,
+    observations: &'a ObservedWorld,
     process: crate::ids::ProcessId,
 ) -> Option<&'a Closed> {
-    let mut ranks = (0u32..).map(RankId).zip(&known.world.as_ref()?.ranks);
+    let mut ranks = (0u32..).map(RankId).zip(&job_state.world.as_ref()?.ranks);
     let (rank, _) = ranks.find(|(_, placement)| placement.process == process)?;
-    let report = seen.closed.get(&rank);
-    report.filter(|_| !seen.gone.contains_key(&rank))
+    let report = observations.closed.get(&rank);
+    report.filter(|_| !observations.gone.contains_key(&rank))
 }
 
 fn events(max: usize) -> impl Strategy<Value = Vec<Event>> {
@@ -452,25 +480,25 @@ proptest! {
         let mut cluster = Cluster::default();
         for event in events {
             cluster.on_event(event);
-            cluster.settle()?;
+            cluster.run_to_quiescence()?;
         }
     }
 
     /// Checks the same properties with one job on one or two workers, so that recoveries are
     /// frequent.
     #[test]
-    fn repeated_recovery_loses_no_work(events in events(120), is_shared in any::<bool>(), on_gpus in any::<bool>()) {
+    fn repeated_recovery_loses_no_work(events in events(120), is_sharded in any::<bool>(), on_gpus in any::<bool>()) {
         let mut cluster = Cluster::default();
-        cluster.worker_registers(worker("w0"), 11);
-        cluster.worker_registers(worker("w1"), 19);
-        let redundancy = if is_shared { "workers.redundancy='shadow'" } else { "workers.redundancy='full'" };
+        cluster.register_worker(worker("w0"), 11);
+        cluster.register_worker(worker("w1"), 19);
+        let redundancy = if is_sharded { "workers.redundancy='shadow'" } else { "workers.redundancy='full'" };
         let device = if on_gpus { "workers.device='cuda'" } else { "workers.device='cpu'" };
-        let set = ["workers.min=1", "workers.max=5", "workers.spares=1", redundancy, device];
-        cluster.apply(submit("j0", &set));
-        for (kind, which, random) in events {
+        let overrides = ["workers.min=1", "workers.max=5", "workers.spares=1", redundancy, device];
+        cluster.apply(submit("j0", &overrides));
+        for (kind, index, random) in events {
             let kind = if kind < 18 && !random.is_multiple_of(8) { 18 + kind % 15 } else { kind };
-            cluster.on_event((kind, which % 2 * u8::from(kind < 9), random));
-            cluster.settle()?;
+            cluster.on_event((kind, index % 2 * u8::from(kind < 9), random));
+            cluster.run_to_quiescence()?;
         }
     }
 }

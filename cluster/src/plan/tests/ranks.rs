@@ -22,7 +22,7 @@ struct ProcessState {
     has_reduced: bool,
     evaluated: bool,
     /// The process's segments of a sharded optimizer state.
-    kept: Vec<Run>,
+    segments: Vec<Run>,
     /// Whether the process is missing some parameters of its step.
     is_partial: bool,
 }
@@ -30,22 +30,22 @@ struct ProcessState {
 impl Ranks {
     /// Starts a world. Continuing processes keep their state, and receive any missing parts when
     /// the world runs.
-    pub(super) fn enter(&mut self, name: &JobName, world: &World) {
+    pub(super) fn start_world(&mut self, name: &JobName, world: &World) {
         let old = self.jobs.entry(name.clone()).or_default();
         let state = |rank: RankId, process| {
-            let assigned = kept_by(world, rank);
+            let assigned = segments_assigned_to(world, rank);
             let Some(finish) = &world.finish else {
                 return ProcessState {
                     step: Some(world.first_step),
-                    kept: assigned,
+                    segments: assigned,
                     ..ProcessState::default()
                 };
             };
             let mut state: ProcessState = old.get(&process).cloned().unwrap_or_default();
-            let sent = finish.moves.iter().filter(|one| one.from == rank);
-            let sent = sent.map(|one| Run::new(one.segment, one.segment + 1));
-            let stays = tree::union(&assigned.into_iter().chain(sent).collect::<Vec<_>>());
-            state.kept = tree::intersection(&state.kept, &stays);
+            let sent = finish.moves.iter().filter(|transfer| transfer.from == rank);
+            let sent = sent.map(|transfer| Run::new(transfer.segment, transfer.segment + 1));
+            let retained = tree::union(&assigned.into_iter().chain(sent).collect::<Vec<_>>());
+            state.segments = tree::intersection(&state.segments, &retained);
             state
         };
         let ranks = (0u32..).map(RankId).zip(&world.ranks);
@@ -65,15 +65,15 @@ impl Ranks {
         };
         let newest = processes.values().filter_map(|state| state.step).max();
         let newest = newest.max(Some(world.first_step));
-        let late = processes.values_mut().find(|state| state.step < newest);
-        let is_shared = !world.segments.is_empty();
-        if let Some(late) = late {
-            let lags_by_one = late.step.map(Step::next) == newest;
-            *late = ProcessState {
+        let lagging = processes.values_mut().find(|state| state.step < newest);
+        let is_sharded = !world.segments.is_empty();
+        if let Some(lagging) = lagging {
+            let lags_by_one = lagging.step.map(Step::next) == newest;
+            *lagging = ProcessState {
                 step: newest,
-                is_partial: is_shared,
-                kept: if lags_by_one {
-                    std::mem::take(&mut late.kept)
+                is_partial: is_sharded,
+                segments: if lags_by_one {
+                    std::mem::take(&mut lagging.segments)
                 } else {
                     Vec::new()
                 },
@@ -82,12 +82,13 @@ impl Ranks {
             return false;
         }
         let moves = world.finish.iter().flat_map(|finish| &finish.moves);
-        for one in moves {
-            let process = world.ranks[one.to.0 as usize].process;
-            let receiving = processes.entry(process).or_default();
-            let segment = Run::new(one.segment, one.segment + 1);
-            if tree::intersection(&receiving.kept, &[segment]).is_empty() {
-                receiving.kept = tree::union(&[receiving.kept.clone(), vec![segment]].concat());
+        for transfer in moves {
+            let process = world.ranks[transfer.to.0 as usize].process;
+            let receiver = processes.entry(process).or_default();
+            let segment = Run::new(transfer.segment, transfer.segment + 1);
+            if tree::intersection(&receiver.segments, &[segment]).is_empty() {
+                receiver.segments =
+                    tree::union(&[receiver.segments.clone(), vec![segment]].concat());
                 return false;
             }
         }
@@ -97,7 +98,7 @@ impl Ranks {
             return false;
         }
         for (rank, placement) in world.ranks.iter().enumerate() {
-            let shards = assigned(world, rank, newest);
+            let shards = assigned_shards(world, rank, newest);
             let state = processes.entry(placement.process).or_default();
             if random.is_multiple_of(3) || random >> rank & 4 == 4 {
                 *state = ProcessState {
@@ -105,8 +106,8 @@ impl Ranks {
                     shards: Vec::new(),
                     has_reduced: true,
                     evaluated: random.is_multiple_of(2),
-                    kept: std::mem::take(&mut state.kept),
-                    is_partial: is_shared,
+                    segments: std::mem::take(&mut state.segments),
+                    is_partial: is_sharded,
                 };
             } else {
                 // The rank has sent all its contributions and waits for the sum.
@@ -128,15 +129,15 @@ impl Ranks {
             return;
         };
         if state.step.is_some_and(|step| step >= world.first_step) && !state.is_partial {
-            let drawn = (0..8).filter(|shard| random >> shard & 1 == 1);
-            let drawn: Vec<Run> = drawn.map(|shard| Run::new(shard, shard + 1)).collect();
-            let computed = tree::intersection(&assigned(world, index, state.step), &drawn);
+            let sampled = (0..8).filter(|shard| random >> shard & 1 == 1);
+            let sampled: Vec<Run> = sampled.map(|shard| Run::new(shard, shard + 1)).collect();
+            let computed = tree::intersection(&assigned_shards(world, index, state.step), &sampled);
             state.shards = tree::union(&[state.shards.clone(), computed].concat());
         }
     }
 
     /// Returns the report of a rank that closes its world.
-    pub(super) fn closed(&self, name: &JobName, job: &Job, rank: RankId) -> Closed {
+    pub(super) fn close_report(&self, name: &JobName, job: &Job, rank: RankId) -> Closed {
         let world = job.world.as_ref().expect("the job has a world");
         let process = world.ranks[rank.0 as usize].process;
         let state = self.jobs[name][&process].clone();
@@ -149,24 +150,24 @@ impl Ranks {
             shards: state.shards,
             has_reduced: state.has_reduced,
             evaluated: state.evaluated,
-            kept: state.kept,
+            kept: state.segments,
             is_whole: !state.is_partial,
         }
     }
 }
 
 /// Returns the optimizer state segments that a world assigns to a rank.
-pub(super) fn kept_by(world: &World, rank: RankId) -> Vec<Run> {
+pub(super) fn segments_assigned_to(world: &World, rank: RankId) -> Vec<Run> {
     let segments = (0u32..).zip(&world.segments);
-    let kept = segments.filter(|(_, holders)| holders.has(rank));
-    let kept: Vec<Run> = kept
+    let segments = segments.filter(|(_, holders)| holders.has(rank));
+    let segments: Vec<Run> = segments
         .map(|(segment, _)| Run::new(segment, segment + 1))
         .collect();
-    tree::union(&kept)
+    tree::union(&segments)
 }
 
 /// Returns the shards that a rank must contribute to a step.
-fn assigned(world: &World, rank: usize, step: Option<Step>) -> Vec<Run> {
+fn assigned_shards(world: &World, rank: usize, step: Option<Step>) -> Vec<Run> {
     match &world.finish {
         Some(finish) if step == Some(world.first_step) => finish.parts[rank].shards.clone(),
         _ => vec![world.ranks[rank].shards],

@@ -55,11 +55,11 @@ use crate::plan::{Closing, Observed, ObservedWorld, Pace, Plan, Standby, Timeout
 use crate::state::{ClusterState, OutcomeKind, Phase, StopWhy, World};
 use crate::testing::{gpus, job, manifest, node, outcome, submit_with, worker};
 use line::Line;
-use text::{describe, on_gpu, suspicion};
+use text::{describe, format_gpu, format_poison};
 
 /// Runs a scenario, and returns the same text with the actual results of each block.
-pub(super) fn play(text: &str) -> String {
-    let mut scene = Scene::default();
+pub(super) fn run_scenario(text: &str) -> String {
+    let mut scenario = Scenario::default();
     let mut out = String::new();
     for block in text.split("\n\n") {
         let (events, _) = block.split_once("\n----").unwrap_or((block, ""));
@@ -71,9 +71,9 @@ pub(super) fn play(text: &str) -> String {
         if !lines.is_empty() {
             out += "----\n";
             for line in lines {
-                scene.on_event(line, &mut out);
+                scenario.on_event(line, &mut out);
             }
-            scene.decide(&mut out);
+            scenario.decide(&mut out);
         }
         out += "\n";
     }
@@ -82,13 +82,13 @@ pub(super) fn play(text: &str) -> String {
 }
 
 #[derive(Default)]
-struct Scene {
+struct Scenario {
     state: ClusterState,
     observed: Observed,
     now_ms: u64,
 }
 
-impl Scene {
+impl Scenario {
     fn on_event(&mut self, text: &str, out: &mut String) {
         let (verb, rest) = text.split_once(' ').unwrap_or((text, ""));
         let line = Line {
@@ -132,16 +132,19 @@ impl Scene {
             }
             "back" => self.connect(name, self.state.nodes[&worker(name)].incarnation),
             "late" => self.restart_timeouts(),
-            "leader" => self.begin_to_lead(),
+            "leader" => self.switch_leader(),
             "submit" => {
-                let set: Vec<&str> = line
+                let overrides: Vec<&str> = line
                     .words
                     .iter()
                     .filter(|word| word.contains('='))
                     .copied()
                     .collect();
                 let is_fresh = line.has("fresh");
-                self.command(submit_with(name, &set, |one| one.fresh = is_fresh), out);
+                self.command(
+                    submit_with(name, &overrides, |submission| submission.fresh = is_fresh),
+                    out,
+                );
             }
             "stop" => self.command(
                 Command::Stop {
@@ -152,61 +155,60 @@ impl Scene {
             ),
             "gone" => {
                 let rank = line.rank();
-                self.seen(name)
-                    .gone
-                    .insert(rank, line.outcome_at_checkpoint());
+                self.observed_world(name).gone.insert(rank, line.reason());
             }
             "closed" => {
-                let seen = self.seen(name);
-                seen.closed.insert(line.rank(), line.closed());
-                seen.closing_since_ms.get_or_insert(now_ms);
+                let observations = self.observed_world(name);
+                observations.closed.insert(line.rank(), line.closed());
+                observations.closing_since_ms.get_or_insert(now_ms);
             }
             "ready" => {
-                let standbys = &mut self.seen(name).standbys;
+                let standbys = &mut self.observed_world(name).standbys;
                 standbys.insert(line.process(), Standby::Ready);
             }
             "follows" => {
                 let reached = match line.find("reaches") {
                     Some(list) => list
                         .split(',')
-                        .map(|one| ProcessId(one.parse().unwrap()))
+                        .map(|id| ProcessId(id.parse().unwrap()))
                         .collect(),
                     None => (1..=self.state.jobs[&job(name)].newest_process.0)
                         .map(ProcessId)
                         .collect(),
                 };
-                let standbys = &mut self.seen(name).standbys;
+                let standbys = &mut self.observed_world(name).standbys;
                 standbys.insert(line.process(), Standby::Follows { reached });
             }
             "standby-gone" => {
                 let process = line.process();
                 let seat = self.state.jobs[&job(name)].standbys[&process].clone();
-                let how = line.words[2..].join(" ");
-                self.seen(name).standby_gone(process, &seat, how, now_ms);
+                let cause = line.words[2..].join(" ");
+                self.observed_world(name)
+                    .standby_gone(process, &seat, cause, now_ms);
             }
             "unable" => {
                 let host = self.state.nodes[&worker(line.words[1])].host.clone();
-                let why = line.words[2..].join(" ");
-                self.seen(name).unable.insert(host, why);
+                let reason = line.words[2..].join(" ");
+                self.observed_world(name).unable.insert(host, reason);
             }
-            "broken" => self.seen(name).broken = Some(line.outcome_at_checkpoint()),
+            "broken" => self.observed_world(name).broken = Some(line.reason()),
             "failed" => self.fail(name, &line, out),
             "progress" => {
-                let seen = self.seen(name);
-                seen.progressed = true;
-                seen.applied = line.number("step").map(Step).or(seen.applied);
+                let observations = self.observed_world(name);
+                observations.progressed = true;
+                observations.applied = line.number("step").map(Step).or(observations.applied);
             }
             "samples" => {
                 let rows = line.find("rows").unwrap().split(',');
                 let rows = rows.map(|row| row.parse().unwrap()).collect();
-                let shard = line.need("shard").try_into().unwrap();
-                let suspect = self.seen(name).suspect.get_or_insert_default();
-                suspect.step = Step(line.need("step"));
+                let shard = line.required_number("shard").try_into().unwrap();
+                let suspect = self.observed_world(name).suspect.get_or_insert_default();
+                suspect.step = Step(line.required_number("step"));
                 suspect.rows.insert(shard, rows);
             }
             "printed" => {
                 let line = line.words[1..].join(" ");
-                self.seen(name).log_tail += &(line + "\n");
+                self.observed_world(name).log_tail += &(line + "\n");
             }
             "abandon" => self.command(Command::AbandonState { job: job(name) }, out),
             "pace" => self.pace(name, &line),
@@ -220,17 +222,17 @@ impl Scene {
             "scale" => self.command(
                 Command::Scale {
                     job: job(name),
-                    max: line.need("max").try_into().unwrap(),
+                    max: line.required_number("max").try_into().unwrap(),
                 },
                 out,
             ),
             "commit" => {
-                let known = &self.state.jobs[&job(name)];
-                let history = line.number("history").map_or(known.history, History);
+                let job_state = &self.state.jobs[&job(name)];
+                let history = line.number("history").map_or(job_state.history, History);
                 let generation = line
                     .number("generation")
-                    .map_or(known.generation, Generation);
-                let manifest = manifest(history, generation, line.need("step"));
+                    .map_or(job_state.generation, Generation);
+                let manifest = manifest(history, generation, line.required_number("step"));
                 self.command(
                     Command::CommitManifest {
                         job: job(name),
@@ -240,14 +242,14 @@ impl Scene {
                 );
             }
             "damaged" => {
-                let step = Step(line.need("step"));
-                let known = self.state.jobs[&job(name)]
+                let step = Step(line.required_number("step"));
+                let job_state = self.state.jobs[&job(name)]
                     .manifests
                     .iter()
-                    .find(|known| known.step == step);
+                    .find(|job_state| job_state.step == step);
                 let history = line
                     .number("history")
-                    .map_or(known.unwrap().history, History);
+                    .map_or(job_state.unwrap().history, History);
                 let reason = "a file's hash is wrong".to_owned();
                 self.command(
                     Command::RejectManifest {
@@ -261,7 +263,7 @@ impl Scene {
             }
             "end" => {
                 let generation = self.state.jobs[&job(name)].generation;
-                let outcome = outcome(OutcomeKind::Completed, line.need("step"));
+                let outcome = outcome(OutcomeKind::Completed, line.required_number("step"));
                 self.command(
                     Command::Finish {
                         job: job(name),
@@ -290,25 +292,25 @@ impl Scene {
             .for_each(|since| *since = now_ms);
         let worlds = self.observed.worlds.values_mut();
         worlds
-            .filter_map(|seen| seen.closing_since_ms.as_mut())
+            .filter_map(|observations| observations.closing_since_ms.as_mut())
             .for_each(|since| *since = now_ms);
     }
 
     /// Switches to a new leader, which knows the worlds from the log but has no observations of
     /// them.
-    fn begin_to_lead(&mut self) {
+    fn switch_leader(&mut self) {
         let worlds = self.state.jobs.iter().filter(|(_, job)| job.has_world());
         let worlds = worlds.map(|(name, job)| {
-            let seen = ObservedWorld {
+            let observations = ObservedWorld {
                 generation: job.generation,
                 ..ObservedWorld::default()
             };
-            (name.clone(), seen)
+            (name.clone(), observations)
         });
         let workers = self.state.nodes.keys();
         self.observed = Observed {
             connected: BTreeMap::new(),
-            silent_since_ms: workers.map(|one| (one.clone(), self.now_ms)).collect(),
+            silent_since_ms: workers.map(|name| (name.clone(), self.now_ms)).collect(),
             leaving: self.observed.leaving.clone(),
             worlds: worlds.collect(),
         };
@@ -316,24 +318,24 @@ impl Scene {
 
     /// Fails a job with the message of one of its ranks, as the coordinator does.
     fn fail(&mut self, name: &str, line: &Line<'_>, out: &mut String) {
-        let known = &self.state.jobs[&job(name)];
-        let reason = format!("rank {}: {}", line.rank(), line.outcome_at_checkpoint());
+        let job_state = &self.state.jobs[&job(name)];
+        let reason = format!("rank {}: {}", line.rank(), line.reason());
         let end = Command::Finish {
             job: job(name),
-            generation: known.generation,
-            outcome: known.outcome_at_checkpoint(OutcomeKind::Failed, reason),
+            generation: job_state.generation,
+            outcome: job_state.outcome_at_checkpoint(OutcomeKind::Failed, reason),
         };
-        self.carry_out(end, out);
+        self.execute(end, out);
     }
 
-    fn seen(&mut self, name: &str) -> &mut ObservedWorld {
+    fn observed_world(&mut self, name: &str) -> &mut ObservedWorld {
         self.observed.worlds.get_mut(&job(name)).unwrap()
     }
 
     fn pace(&mut self, name: &str, line: &Line<'_>) {
         let world = self.state.jobs[&job(name)].world.clone().unwrap();
-        let speed = &mut self.seen(name).speed;
-        let numbers = |key| line.find(key).into_iter().flat_map(|all| all.split(','));
+        let speed = &mut self.observed_world(name).speed;
+        let numbers = |key| line.find(key).into_iter().flat_map(|list| list.split(','));
         let updates = numbers("updates").chain(std::iter::repeat("0"));
         let us = numbers("us").zip(updates).map(|(us, update)| Pace {
             computing_us: us.parse().unwrap(),
@@ -396,45 +398,48 @@ impl Scene {
         const MAX_ROUNDS: usize = 32;
         for _ in 0..MAX_ROUNDS {
             let now_ms = self.now_ms;
-            let decided = plan(&self.state, &self.observed, Timeouts::default(), now_ms);
-            if decided.commands.is_empty() {
-                self.outcome_at_checkpoint(&decided, out);
+            let decisions = plan(&self.state, &self.observed, Timeouts::default(), now_ms);
+            if decisions.commands.is_empty() {
+                self.print_waits(&decisions, out);
                 self.assert_phases();
                 return;
             }
-            for command in decided.commands {
-                self.carry_out(command, out);
+            for command in decisions.commands {
+                self.execute(command, out);
             }
         }
         panic!("the planner does not converge");
     }
 
     /// Prints the closing worlds and the waiting jobs, once the leader has nothing left to propose.
-    fn outcome_at_checkpoint(&mut self, decided: &Plan, out: &mut String) {
-        for (name, closing) in &decided.closing {
-            let (how, why) = match closing {
-                Closing::Now(why) => ("now", why),
-                Closing::AfterStep(why) => ("after the step", why),
+    fn print_waits(&mut self, decisions: &Plan, out: &mut String) {
+        for (name, closing) in &decisions.closing {
+            let (timing, reason) = match closing {
+                Closing::Now(reason) => ("now", reason),
+                Closing::AfterStep(reason) => ("after the step", reason),
             };
             // The reason for waiting already starts with the reason for closing.
-            let why = decided.waits.get(name).map_or(why, |wait| &wait.why);
-            writeln!(out, "{name} closes {how}    ({why})").unwrap();
+            let reason = decisions.waits.get(name).map_or(reason, |wait| &wait.why);
+            writeln!(out, "{name} closes {timing}    ({reason})").unwrap();
         }
-        for (name, stuck) in &decided.stuck {
-            let stuck: Vec<String> = stuck.iter().map(|one| format!("p{}", one.0)).collect();
+        for (name, stuck) in &decisions.stuck {
+            let stuck: Vec<String> = stuck
+                .iter()
+                .map(|process| format!("p{}", process.0))
+                .collect();
             writeln!(out, "{name} kills {}", stuck.join(", ")).unwrap();
         }
-        let waits = decided.waits.iter();
-        for (name, wait) in waits.filter(|(name, _)| !decided.closing.contains_key(name)) {
+        let waits = decisions.waits.iter();
+        for (name, wait) in waits.filter(|(name, _)| !decisions.closing.contains_key(name)) {
             writeln!(out, "{name} {wait}").unwrap();
         }
         for name in self.state.jobs.keys() {
-            let seen = self.observed.worlds.entry(name.clone()).or_default();
-            decided.record_in(seen, name, self.now_ms);
+            let observations = self.observed.worlds.entry(name.clone()).or_default();
+            decisions.record_in(observations, name, self.now_ms);
         }
     }
 
-    fn carry_out(&mut self, command: Command, out: &mut String) {
+    fn execute(&mut self, command: Command, out: &mut String) {
         match &command {
             Command::StartWorld {
                 job,
@@ -444,25 +449,25 @@ impl Scene {
                 ..
             } => {
                 let world_text = describe(world);
-                let poison = poison.as_ref().map(suspicion).unwrap_or_default();
+                let poison = poison.as_ref().map(format_poison).unwrap_or_default();
                 writeln!(out, "{job} {world_text}    ({reason}){poison}").unwrap();
                 self.follow(job, world);
             }
             Command::StartStandby { job, process, seat } => {
-                let on = on_gpu(seat.device);
-                writeln!(out, "{job} starts {process} on {}{on}", seat.worker).unwrap();
+                let gpu_suffix = format_gpu(seat.device);
+                writeln!(out, "{job} starts {process} on {}{gpu_suffix}", seat.worker).unwrap();
             }
             Command::EndStandby {
                 job,
                 process,
                 reason,
             } => {
-                self.seen(job.as_str()).standbys.remove(process);
+                self.observed_world(job.as_str()).standbys.remove(process);
                 writeln!(out, "{job} ends {process}    ({reason})").unwrap();
             }
             Command::Finish { job, outcome, .. } => {
-                let (kind, step, why) = (outcome.kind.as_str(), outcome.step, &outcome.reason);
-                writeln!(out, "{job} ends {kind} at step {step}    ({why})").unwrap();
+                let (kind, step, reason) = (outcome.kind.as_str(), outcome.step, &outcome.reason);
+                writeln!(out, "{job} ends {kind} at step {step}    ({reason})").unwrap();
             }
             Command::Distrust {
                 job,
@@ -478,16 +483,16 @@ impl Scene {
 
     fn follow(&mut self, name: &JobName, world: &World) {
         let old = self.state.jobs[name].world.as_ref();
-        let seen = self.observed.worlds.entry(name.clone()).or_default();
-        *seen = seen.follow(old, world, self.now_ms);
+        let observations = self.observed.worlds.entry(name.clone()).or_default();
+        *observations = observations.follow(old, world, self.now_ms);
     }
 
     fn assert_phases(&self) {
-        for (name, known) in &self.state.jobs {
-            let runs = matches!(known.phase, Phase::Running | Phase::Stopping(_));
+        for (name, job_state) in &self.state.jobs {
+            let is_running = matches!(job_state.phase, Phase::Running | Phase::Stopping(_));
             assert_eq!(
-                runs,
-                known.has_world(),
+                is_running,
+                job_state.has_world(),
                 "{name} has a world exactly while it runs"
             );
         }

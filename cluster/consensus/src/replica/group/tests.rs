@@ -1,7 +1,7 @@
 //! Unit tests for membership changes, snapshots and reads.
 
 use super::super::tests::{
-    ME, PEER, batch_of, entry, from_peer, handle, leader_with_a_proposal, message, options,
+    ME, PEER, entry, from_peer, handle, last_batch, leader_with_a_proposal, message, options,
     propose, recovered, start,
 };
 use super::*;
@@ -12,7 +12,7 @@ use raft::eraftpb::{Message, MessageType};
 /// Returns the leader of a single-voter group.
 fn single_voter_leader() -> Replica {
     let (mut replica, outputs) = start(1, Recovered::default());
-    let batch = batch_of(&outputs);
+    let batch = last_batch(&outputs);
     handle(&mut replica, Input::Persisted { batch });
     replica
 }
@@ -26,7 +26,7 @@ fn change(replica: &mut Replica, change: Change) -> Vec<Output> {
     let outputs = handle(replica, input);
     match outputs
         .iter()
-        .find(|one| matches!(one, Output::Persist { .. }))
+        .find(|output| matches!(output, Output::Persist { .. }))
     {
         Some(Output::Persist { batch, .. }) => {
             let batch = *batch;
@@ -59,7 +59,7 @@ fn learner_can_be_promoted_once_it_has_caught_up() {
     };
     assert!(outputs.contains(&changed), "{outputs:?}");
     assert_eq!(replica.mark().membership, membership);
-    for (made, expected) in [
+    for (invalid_change, expected) in [
         (Change::AddLearner(PEER), "is already a member of the group"),
         (Change::AddLearner(ReplicaId(0)), "id 0 is reserved"),
         (
@@ -74,25 +74,28 @@ fn learner_can_be_promoted_once_it_has_caught_up() {
         ),
         (Change::Promote(PEER), "has not caught up"),
     ] {
-        let outputs = change(&mut replica, made);
-        assert!(reason(&outputs).contains(expected), "{made:?}: {outputs:?}");
+        let outputs = change(&mut replica, invalid_change);
+        assert!(
+            reason(&outputs).contains(expected),
+            "{invalid_change:?}: {outputs:?}"
+        );
     }
-    let answer = Message {
+    let response = Message {
         index: 2,
         ..message(MessageType::MsgAppendResponse, 1)
     };
-    handle(&mut replica, from_peer(&answer));
+    handle(&mut replica, from_peer(&response));
     change(&mut replica, Change::Promote(PEER));
     assert_eq!(replica.mark().membership, Membership::of([ME, PEER]));
     assert_eq!(replica.status().peers.len(), 1);
     // With two voters, nothing commits without the peer.
     let outputs = propose(&mut replica, 9, b"a");
-    let batch = batch_of(&outputs);
+    let batch = last_batch(&outputs);
     let outputs = handle(&mut replica, Input::Persisted { batch });
     assert!(
         !outputs
             .iter()
-            .any(|one| matches!(one, Output::Apply { .. }))
+            .any(|output| matches!(output, Output::Apply { .. }))
     );
 }
 
@@ -105,9 +108,9 @@ fn applying_a_membership_change_persists_the_commit_index() {
         data: b"address".to_vec(),
     };
     let outputs = handle(&mut replica, add);
-    let batch = batch_of(&outputs);
+    let batch = last_batch(&outputs);
     let outputs = handle(&mut replica, Input::Persisted { batch });
-    let commit = outputs.iter().find_map(|one| match one {
+    let commit = outputs.iter().find_map(|output| match output {
         Output::Persist { hard_state, .. } => hard_state.map(|hard_state| hard_state.commit),
         _ => None,
     });
@@ -132,14 +135,14 @@ fn leader_read_waits_for_a_quorum() {
     assert_eq!(outputs, [Output::Readable { request: 3 }]);
 
     let mut leader = leader_with_a_proposal();
-    let acknowledged = Message {
+    let ack = Message {
         index: 2,
         ..message(MessageType::MsgAppendResponse, 1)
     };
-    handle(&mut leader, from_peer(&acknowledged));
-    let asked = handle(&mut leader, Input::Read { request: 4 });
-    let sent = |outputs: &[Output]| {
-        let mut sent = outputs.iter().filter_map(|one| match one {
+    handle(&mut leader, from_peer(&ack));
+    let read_outputs = handle(&mut leader, Input::Read { request: 4 });
+    let first_message = |outputs: &[Output]| {
+        let mut messages = outputs.iter().filter_map(|output| match output {
             Output::Send { to: PEER, bytes } => {
                 let mut message = Message::default();
                 protobuf::Message::merge_from_bytes(&mut message, bytes).unwrap();
@@ -147,15 +150,15 @@ fn leader_read_waits_for_a_quorum() {
             }
             _ => None,
         });
-        sent.next().unwrap()
+        messages.next().unwrap()
     };
-    assert!(!asked.contains(&Output::Readable { request: 4 }));
-    let heartbeat = sent(&asked);
-    let answer = Message {
+    assert!(!read_outputs.contains(&Output::Readable { request: 4 }));
+    let heartbeat = first_message(&read_outputs);
+    let response = Message {
         context: heartbeat.context,
         ..message(MessageType::MsgHeartbeatResponse, 1)
     };
-    let outputs = handle(&mut leader, from_peer(&answer));
+    let outputs = handle(&mut leader, from_peer(&response));
     assert!(
         outputs.contains(&Output::Readable { request: 4 }),
         "{outputs:?}"
@@ -167,8 +170,8 @@ fn leader_read_waits_for_a_quorum() {
         &mut leader,
         from_peer(&message(MessageType::MsgHeartbeat, 2)),
     );
-    let gone = |one: &Output| matches!(one, Output::Dropped { request: 6, .. });
-    assert!(outputs.iter().any(gone), "{outputs:?}");
+    let is_dropped = |output: &Output| matches!(output, Output::Dropped { request: 6, .. });
+    assert!(outputs.iter().any(is_dropped), "{outputs:?}");
     let outputs = handle(&mut leader, Input::Read { request: 7 });
     assert!(matches!(outputs[..], [Output::Dropped { request: 7, .. }]));
 }
@@ -178,28 +181,28 @@ fn log_is_compacted_after_a_snapshot_and_restarts_from_it() {
     let mut replica = single_voter_leader();
     for request in 0..10 {
         let outputs = propose(&mut replica, request, b"a");
-        let batch = batch_of(&outputs);
+        let batch = last_batch(&outputs);
         handle(&mut replica, Input::Persisted { batch });
     }
     let mark = replica.mark().clone();
     assert_eq!((mark.index, mark.term), (11, 1));
-    let early = Mark {
+    let future_mark = Mark {
         index: 99,
         ..mark.clone()
     };
-    let beyond = Input::Snapshotted {
-        mark: early,
+    let invalid_input = Input::Snapshotted {
+        mark: future_mark,
         num_kept: 0,
     };
-    assert_eq!(handle(&mut replica, beyond), []);
+    assert_eq!(handle(&mut replica, invalid_input), []);
     assert_eq!(replica.num_refused(), 1);
     let num_kept = 4;
-    let taken = Input::Snapshotted {
+    let snapshot_input = Input::Snapshotted {
         mark: mark.clone(),
         num_kept,
     };
     assert_eq!(
-        handle(&mut replica, taken),
+        handle(&mut replica, snapshot_input),
         [Output::Discard { through: 7 }]
     );
     let status = replica.status();
@@ -214,7 +217,7 @@ fn log_is_compacted_after_a_snapshot_and_restarts_from_it() {
     };
     let mut outputs = Vec::new();
     Replica::new(options(), recovered, &mut outputs).unwrap();
-    let applied = outputs.iter().filter_map(|one| match one {
+    let applied = outputs.iter().filter_map(|output| match output {
         Output::Apply { index, .. } => Some(*index),
         _ => None,
     });
@@ -238,7 +241,7 @@ fn joining_replica_restores_a_snapshot_first() {
         term: 2,
         membership,
     };
-    let persist = outputs.iter().find_map(|one| match one {
+    let persist = outputs.iter().find_map(|output| match output {
         Output::Persist { batch, restore, .. } => Some((*batch, restore.clone())),
         _ => None,
     });
@@ -252,7 +255,7 @@ fn joining_replica_restores_a_snapshot_first() {
     assert!(
         outputs
             .iter()
-            .any(|one| matches!(one, Output::Send { to: PEER, .. }))
+            .any(|output| matches!(output, Output::Send { to: PEER, .. }))
     );
     assert_eq!(replica.mark(), &mark);
     assert_eq!(replica.status().role, Role::Learner);
@@ -261,7 +264,7 @@ fn joining_replica_restores_a_snapshot_first() {
         assert!(
             !handle(&mut replica, Input::Tick)
                 .iter()
-                .any(|one| matches!(one, Output::Send { .. }))
+                .any(|output| matches!(output, Output::Send { .. }))
         );
     }
 }

@@ -1,12 +1,12 @@
 //! Simulated operations other than proposals: snapshots, membership changes and reads.
 
-use super::{NUM_REPLICAS, Simulation, data_of};
+use super::{NUM_REPLICAS, Simulation, payload_for};
 use crate::{Change, Input, Membership, ReplicaId};
 
 impl Simulation {
     /// Takes a snapshot of the entries that a machine has applied.
     pub(super) fn snapshot(&mut self, id: ReplicaId) {
-        let num_kept = self.draw(8);
+        let num_kept = self.random(8);
         let machine = self.machines.get_mut(&id).unwrap();
         let mark = machine.replica.as_ref().unwrap().mark().clone();
         // A received snapshot that is still being restored takes priority.
@@ -25,15 +25,15 @@ impl Simulation {
         let Some(leader) = self.leader() else { return };
         let membership = self.membership_at(leader);
         let learner = membership.learners.first().copied();
-        let change = match (self.draw(4), learner) {
-            (0, None) if self.joined < NUM_REPLICAS => {
-                self.joined += 1;
-                Change::AddLearner(ReplicaId(self.joined))
+        let change = match (self.random(4), learner) {
+            (0, None) if self.num_joined < NUM_REPLICAS => {
+                self.num_joined += 1;
+                Change::AddLearner(ReplicaId(self.num_joined))
             }
             (1 | 2, Some(learner)) => Change::Promote(learner),
             (3, _) if membership.voters.len() > 3 => {
-                let at = self.draw(membership.voters.len() as u64) as usize;
-                Change::Remove(*membership.voters.iter().nth(at).unwrap())
+                let position = self.random(membership.voters.len() as u64) as usize;
+                Change::Remove(*membership.voters.iter().nth(position).unwrap())
             }
             _ => return,
         };
@@ -50,9 +50,9 @@ impl Simulation {
             },
         );
         if let Change::AddLearner(_) = change
-            && self.dropped.contains(&data_of(request))
+            && self.dropped.contains(&payload_for(request))
         {
-            self.joined -= 1;
+            self.num_joined -= 1;
         }
     }
 

@@ -20,28 +20,28 @@ fn many_seeds() {
 #[test]
 fn group_stays_consistent_under_network_and_disk_faults() {
     let (mut num_terms, mut num_acknowledged) = (0, 0);
-    let mut all = Counts::default();
+    let mut totals = Counts::default();
     for seed in 0..100 {
         let simulation = run(Simulation::new(seed));
         num_terms += simulation.leader_of_term.len();
         num_acknowledged += simulation.acknowledged.len();
         let counts = &simulation.counts;
-        all.crashes += counts.crashes;
-        all.reads += counts.reads;
-        all.snapshots_sent += counts.snapshots_sent;
-        all.restores += counts.restores;
-        all.changes += counts.changes;
-        all.transfers += counts.transfers;
+        totals.crashes += counts.crashes;
+        totals.reads += counts.reads;
+        totals.snapshots_sent += counts.snapshots_sent;
+        totals.restores += counts.restores;
+        totals.changes += counts.changes;
+        totals.transfers += counts.transfers;
     }
     // Check that faults occurred and the group made progress. Otherwise the invariants would hold
     // trivially.
-    println!("{num_terms} terms, {num_acknowledged} acknowledged, {all:?}");
+    println!("{num_terms} terms, {num_acknowledged} acknowledged, {totals:?}");
     assert!(num_terms > 300, "{num_terms} terms");
     assert!(num_acknowledged > 10_000, "{num_acknowledged} acknowledged");
-    assert!(all.crashes > 1000 && all.reads > 1000, "{all:?}");
+    assert!(totals.crashes > 1000 && totals.reads > 1000, "{totals:?}");
     assert!(
-        all.restores > 100 && all.changes > 100 && all.transfers > 100,
-        "{all:?}"
+        totals.restores > 100 && totals.changes > 100 && totals.transfers > 100,
+        "{totals:?}"
     );
 }
 

@@ -23,13 +23,13 @@ impl Cluster {
         }
         for (worker, node) in &self.state.nodes {
             let jobs = self.state.jobs.iter();
-            let alive = jobs.flat_map(|(name, job)| {
-                let seen = self.observed.worlds.get(name);
-                alive(job, seen, worker, node.incarnation)
+            let devices = jobs.flat_map(|(name, job)| {
+                let observations = self.observed.worlds.get(name);
+                live_devices(job, observations, worker, node.incarnation)
             });
             let mut num_slots = 0;
             let mut gpus = BTreeSet::new();
-            for device in alive {
+            for device in devices {
                 match device {
                     Device::Cpu => num_slots += 1,
                     Device::Cuda(index) => {
@@ -49,7 +49,7 @@ impl Cluster {
 
     /// Checks that a world never mixes device kinds, and that a world of new processes has the
     /// requested kind.
-    pub(super) fn check_kind(&self, known: &Job, world: &World) -> Result<(), TestCaseError> {
+    pub(super) fn check_kind(&self, job_state: &Job, world: &World) -> Result<(), TestCaseError> {
         let is_gpu = |device: Device| device.cuda().is_some();
         let first = world.ranks[0].seat.device;
         for rank in &world.ranks {
@@ -58,7 +58,7 @@ impl Cluster {
             if world.finish.is_some() {
                 continue;
             }
-            let fits = match known.spec.workers.device {
+            let fits = match job_state.spec.workers.device {
                 DeviceSpec::Cpu => device == Device::Cpu,
                 DeviceSpec::Cuda(None) => is_gpu(device),
                 DeviceSpec::Cuda(Some(index)) => device == Device::Cuda(index),
@@ -70,28 +70,35 @@ impl Cluster {
     }
 
     /// Checks that a standby is in the same numerics class as the job's ranks.
-    pub(super) fn check_seat(&self, known: &Job, seat: &Seat) -> Result<(), TestCaseError> {
+    pub(super) fn check_seat(&self, job_state: &Job, seat: &Seat) -> Result<(), TestCaseError> {
         let node = &self.state.nodes[&seat.worker];
-        let class = known.ledger.last().and_then(|entry| entry.class.as_ref());
+        let class = job_state
+            .ledger
+            .last()
+            .and_then(|entry| entry.class.as_ref());
         prop_assert_eq!(node.class_on(seat.device), class);
         Ok(())
     }
 }
 
 /// Returns the devices that a job's live processes occupy on one incarnation of a worker.
-fn alive(
+fn live_devices(
     job: &Job,
-    seen: Option<&ObservedWorld>,
+    observations: Option<&ObservedWorld>,
     worker: &WorkerName,
     current: Incarnation,
 ) -> Vec<Device> {
-    let seen = seen.filter(|seen| seen.generation == job.generation);
-    let is_gone = |rank| seen.is_some_and(|seen| seen.gone.contains_key(&RankId(rank)));
+    let observations =
+        observations.filter(|observations| observations.generation == job.generation);
+    let is_gone = |rank| {
+        observations.is_some_and(|observations| observations.gone.contains_key(&RankId(rank)))
+    };
     let ranks = (0u32..).zip(job.world.iter().flat_map(|world| &world.ranks));
     let ranks = ranks.filter(|(rank, _)| !is_gone(*rank));
     let ranks = ranks.map(|(_, rank)| &rank.seat);
-    let all = ranks.chain(job.standbys.values());
-    all.filter(|seat| (&seat.worker, seat.incarnation) == (worker, current))
+    let seats = ranks.chain(job.standbys.values());
+    seats
+        .filter(|seat| (&seat.worker, seat.incarnation) == (worker, current))
         .map(|seat| seat.device)
         .collect()
 }

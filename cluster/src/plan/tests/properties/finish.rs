@@ -22,38 +22,38 @@ pub(super) fn check_finish(
     } = finish;
     prop_assert_eq!(parts.len(), reports.len());
     prop_assert!(reports[0].step.is_some(), "rank 0 has no state");
-    let is_present = |closed: &Closed| closed.step == Some(step);
+    let is_at_step = |closed: &Closed| closed.step == Some(step);
     let newest = reports.iter().filter_map(|report| report.step).max();
     prop_assert_eq!(newest, Some(step));
     prop_assert!(!evaluated || reports.iter().all(|report| report.evaluated));
 
-    let mut brought: Vec<u32> = Vec::new();
+    let mut contributed: Vec<u32> = Vec::new();
     for part in parts {
-        brought.extend(part.shards.iter().flat_map(|run| run.shards()));
+        contributed.extend(part.shards.iter().flat_map(|range| range.shards()));
     }
-    brought.sort_unstable();
-    prop_assert_eq!(brought, (0..8).collect::<Vec<u32>>());
+    contributed.sort_unstable();
+    prop_assert_eq!(contributed, (0..8).collect::<Vec<u32>>());
 
     let mut earlier: Vec<Run> = Vec::new();
     for (report, Part { shards, heal }) in reports.iter().zip(parts) {
-        if is_present(report) {
-            let own = tree::difference(&report.shards, &earlier);
-            prop_assert_eq!(tree::intersection(&own, shards), own);
+        if is_at_step(report) {
+            let reusable = tree::difference(&report.shards, &earlier);
+            prop_assert_eq!(tree::intersection(&reusable, shards), reusable);
             earlier.extend(&report.shards);
         }
-        prop_assert_eq!(heal.is_none(), is_present(report));
+        prop_assert_eq!(heal.is_none(), is_at_step(report));
         match heal {
             None => {}
             Some(Heal::Reduced { from }) => {
                 let source = &reports[from.0 as usize];
-                prop_assert!(is_present(source) && source.has_reduced);
+                prop_assert!(is_at_step(source) && source.has_reduced);
                 prop_assert_eq!(report.step.map(Step::next), Some(step));
             }
             Some(Heal::State { from }) => {
                 prop_assert!(!from.is_empty());
                 prop_assert!(
                     from.iter()
-                        .all(|from| is_present(&reports[from.0 as usize]))
+                        .all(|from| is_at_step(&reports[from.0 as usize]))
                 );
                 let sources: BTreeSet<_> = from.iter().collect();
                 prop_assert_eq!(sources.len(), from.len());
@@ -71,24 +71,24 @@ pub(super) fn check_segments(
 ) -> Result<(), TestCaseError> {
     let has = |rank: RankId, segment: u32| {
         let rank = rank.0 as usize;
-        let kept = reports[rank].kept.iter();
-        let is_moved_on = !matches!(finish.parts[rank].heal, Some(Heal::State { .. }));
-        is_moved_on
-            && kept
+        let held = reports[rank].kept.iter();
+        let retains_segments = !matches!(finish.parts[rank].heal, Some(Heal::State { .. }));
+        retains_segments
+            && held
                 .into_iter()
-                .any(|run| run.start <= segment && segment < run.end)
+                .any(|range| range.start <= segment && segment < range.end)
     };
     for (segment, holders) in (0u32..).zip(&world.segments) {
         for rank in std::iter::once(holders.owner).chain(holders.shadow) {
-            let gets = |one: &&Move| one.segment == segment && one.to == rank;
-            let num_moves = finish.moves.iter().filter(gets).count();
+            let is_transfer = |transfer: &&Move| transfer.segment == segment && transfer.to == rank;
+            let num_moves = finish.moves.iter().filter(is_transfer).count();
             prop_assert_eq!(num_moves, usize::from(!has(rank, segment)));
         }
     }
-    for one in &finish.moves {
+    for transfer in &finish.moves {
         prop_assert!(
-            has(one.from, one.segment),
-            "{one:?} sends a segment that the sender does not have"
+            has(transfer.from, transfer.segment),
+            "{transfer:?} sends a segment that the sender does not have"
         );
     }
     let is_whole = |(report, part): (&Closed, &Part)| part.heal.is_none() && report.is_whole;

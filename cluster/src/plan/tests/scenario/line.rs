@@ -28,13 +28,13 @@ impl<'a> Line<'a> {
         )
     }
 
-    pub(super) fn need(&self, key: &str) -> u64 {
+    pub(super) fn required_number(&self, key: &str) -> u64 {
         self.number(key)
             .unwrap_or_else(|| panic!("{:?}: {key}= is missing", self.text))
     }
 
     pub(super) fn rank(&self) -> RankId {
-        RankId(self.need("rank").try_into().unwrap())
+        RankId(self.required_number("rank").try_into().unwrap())
     }
 
     pub(super) fn has(&self, flag: &str) -> bool {
@@ -50,16 +50,16 @@ impl<'a> Line<'a> {
     pub(super) fn closed(&self) -> Closed {
         const FLAGS: [&str; 4] = ["reduced", "evaluated", "paused", "partial"];
         let numbers = |key| self.find(key).into_iter().flat_map(|list| list.split(','));
-        let runs = |key| {
-            let runs = numbers(key).map(|run| {
-                let (start, end) = run.split_once("..").unwrap();
-                // Bypass the check in `Run::new`, because a rank may report an invalid run.
+        let ranges = |key| {
+            let ranges = numbers(key).map(|range| {
+                let (start, end) = range.split_once("..").unwrap();
+                // Bypass the check in `Run::new`, because a rank may report an invalid range.
                 Run {
                     start: start.parse().unwrap(),
                     end: end.parse().unwrap(),
                 }
             });
-            runs.collect()
+            ranges.collect()
         };
         let plain = self.words[1..].iter();
         let plain = plain.filter(|word| !word.contains('=') && !FLAGS.contains(word));
@@ -72,17 +72,17 @@ impl<'a> Line<'a> {
             suspects: numbers("suspects")
                 .map(|rank| RankId(rank.parse().unwrap()))
                 .collect(),
-            step: (self.find("step") != Some("none")).then(|| Step(self.need("step"))),
-            shards: runs("has"),
+            step: (self.find("step") != Some("none")).then(|| Step(self.required_number("step"))),
+            shards: ranges("has"),
             has_reduced: self.has("reduced"),
             evaluated: self.has("evaluated"),
-            kept: runs("keeps"),
+            kept: ranges("keeps"),
             is_whole: !self.has("partial"),
         }
     }
 
     /// Returns the plain words after the job's name.
-    pub(super) fn outcome_at_checkpoint(&self) -> String {
+    pub(super) fn reason(&self) -> String {
         let plain = self.words[1..].iter().filter(|word| !word.contains('='));
         plain.copied().collect::<Vec<_>>().join(" ")
     }

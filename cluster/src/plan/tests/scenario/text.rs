@@ -20,12 +20,15 @@ pub(super) fn describe(world: &World) -> String {
     let mut parts = parts.map(part);
     let ranks = ranks.iter().map(|rank| {
         let part = parts.next().unwrap_or_default();
-        let on = on_gpu(rank.seat.device);
-        format!("  {}{on} {}{part}", rank.seat.worker, rank.shards)
+        let gpu_suffix = format_gpu(rank.seat.device);
+        format!("  {}{gpu_suffix} {}{part}", rank.seat.worker, rank.shards)
     });
-    let kept = match segments.as_slice() {
+    let holders = match segments.as_slice() {
         [] => String::new(),
-        segments => format!("  {}", kept(ranks.len(), segments, finish.as_ref())),
+        segments => format!(
+            "  {}",
+            format_segments(ranks.len(), segments, finish.as_ref())
+        ),
     };
     let verb = match finish {
         None => "from",
@@ -37,22 +40,26 @@ pub(super) fn describe(world: &World) -> String {
         }) => "resumes, evaluated, at",
     };
     let ranks = ranks.collect::<String>();
-    format!("{generation} {history} {verb} {first_step}:{ranks}{kept}")
+    format!("{generation} {history} {verb} {first_step}:{ranks}{holders}")
 }
 
 /// Formats the number of segments that each rank holds as owner and as shadow, and the transfers.
-fn kept(size: usize, segments: &[Holders], finish: Option<&Finish>) -> String {
+fn format_segments(size: usize, segments: &[Holders], finish: Option<&Finish>) -> String {
     let count = |rank: usize| {
-        let is_owner = |one: &&Holders| one.owner.0 as usize == rank;
-        let is_shadow = |one: &&Holders| one.shadow.is_some_and(|one| one.0 as usize == rank);
+        let is_owner = |holders: &&Holders| holders.owner.0 as usize == rank;
+        let is_shadow = |holders: &&Holders| {
+            holders
+                .shadow
+                .is_some_and(|shadow| shadow.0 as usize == rank)
+        };
         let num_shadows = segments.iter().filter(is_shadow).count();
         format!("{}+{num_shadows}", segments.iter().filter(is_owner).count())
     };
     let counts: Vec<String> = (0..size).map(count).collect();
     let mut text = format!("keep {}", counts.join(","));
     let mut pairs: BTreeMap<(RankId, RankId), u32> = BTreeMap::new();
-    for one in finish.iter().flat_map(|finish| &finish.moves) {
-        *pairs.entry((one.from, one.to)).or_default() += 1;
+    for transfer in finish.iter().flat_map(|finish| &finish.moves) {
+        *pairs.entry((transfer.from, transfer.to)).or_default() += 1;
     }
     for ((from, to), number) in pairs {
         text += &format!(", {number} from {from} to {to}");
@@ -64,7 +71,7 @@ fn kept(size: usize, segments: &[Holders], finish: Option<&Finish>) -> String {
 }
 
 /// Formats the GPU of a process; empty for a CPU slot.
-pub(super) fn on_gpu(device: Device) -> String {
+pub(super) fn format_gpu(device: Device) -> String {
     match device {
         Device::Cpu => String::new(),
         gpu => format!("/{gpu}"),
@@ -72,20 +79,20 @@ pub(super) fn on_gpu(device: Device) -> String {
 }
 
 fn part(part: &Part) -> String {
-    let brings = match part.shards.as_slice() {
+    let contribution = match part.shards.as_slice() {
         [] => " contributes nothing".to_owned(),
         shards => format!(" contributes {}", list(shards)),
     };
-    let takes = match &part.heal {
+    let transfer = match &part.heal {
         None => String::new(),
         Some(Heal::Reduced { from }) => format!(" gets the reduced gradient from {from}"),
         Some(Heal::State { from }) => format!(" gets the state from {}", list(from)),
     };
-    brings + &takes
+    contribution + &transfer
 }
 
 /// Formats the suspected shards, once they have broken at least two worlds.
-pub(super) fn suspicion(poison: &Poison) -> String {
+pub(super) fn format_poison(poison: &Poison) -> String {
     let Poison {
         step,
         shards,

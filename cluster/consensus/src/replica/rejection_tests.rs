@@ -12,7 +12,7 @@ use crate::{Entry, EntryKind, Error, Input, Mark, Membership, Output, Recovered,
 
 #[test]
 fn corrupt_recovered_state_is_rejected() {
-    let refuse = |mut recovered: Recovered| {
+    let startup_error = |mut recovered: Recovered| {
         recovered.start.membership = Membership::of([ME]);
         Replica::new(options(), recovered, &mut Vec::new()).unwrap_err()
     };
@@ -21,37 +21,40 @@ fn corrupt_recovered_state_is_rejected() {
         ..entry(1, 1, b"")
     };
     assert_eq!(
-        refuse(recovered(1, 0, vec![entry(2, 1, b"")])),
+        startup_error(recovered(1, 0, vec![entry(2, 1, b"")])),
         Error::Gap {
             expected: 1,
             found: 2
         }
     );
     assert_eq!(
-        refuse(recovered(2, 0, vec![entry(1, 2, b""), entry(2, 1, b"")])),
+        startup_error(recovered(2, 0, vec![entry(1, 2, b""), entry(2, 1, b"")])),
         Error::TermDecreases {
             index: 2,
             term: 1,
-            before: 2
+            previous_term: 2
         }
     );
     assert_eq!(
-        refuse(recovered(1, 0, vec![entry(1, 2, b"")])),
-        Error::TermUnseen { last: 2, seen: 1 }
+        startup_error(recovered(1, 0, vec![entry(1, 2, b"")])),
+        Error::TermAheadOfHardState {
+            last: 2,
+            hard_state_term: 1
+        }
     );
     assert_eq!(
-        refuse(recovered(1, 2, vec![entry(1, 1, b"")])),
+        startup_error(recovered(1, 2, vec![entry(1, 1, b"")])),
         Error::LostTail { commit: 2, last: 1 }
     );
     assert_eq!(
-        refuse(recovered(u64::MAX, 0, vec![])),
+        startup_error(recovered(u64::MAX, 0, vec![])),
         Error::TooLarge {
-            what: "term",
+            name: "term",
             value: u64::MAX
         }
     );
     assert_eq!(
-        refuse(recovered(1, 0, vec![config])),
+        startup_error(recovered(1, 0, vec![config])),
         Error::Membership { index: 1 }
     );
     let snapshot = |index, term, entries| Recovered {
@@ -64,40 +67,40 @@ fn corrupt_recovered_state_is_rejected() {
     };
     // The log must start directly after the snapshot, or overlap it with a matching term.
     assert_eq!(
-        refuse(snapshot(5, 2, vec![entry(7, 2, b"")])),
+        startup_error(snapshot(5, 2, vec![entry(7, 2, b"")])),
         Error::Gap {
             expected: 6,
             found: 7
         }
     );
     assert_eq!(
-        refuse(snapshot(5, 2, vec![entry(4, 1, b""), entry(5, 1, b"")])),
+        startup_error(snapshot(5, 2, vec![entry(4, 1, b""), entry(5, 1, b"")])),
         Error::TermDecreases {
             index: 5,
             term: 1,
-            before: 2
+            previous_term: 2
         }
     );
-    let other_log = recovered(1, 0, vec![entry(1, 1, b"")]);
-    let no_genesis = Replica::new(options(), other_log, &mut Vec::new()).unwrap_err();
-    assert_eq!(no_genesis, Error::NoGenesis);
-    let mut both = Recovered::genesis([ME]);
-    both.start.membership.learners.insert(ME);
-    let twice = Replica::new(options(), both, &mut Vec::new()).unwrap_err();
-    assert_eq!(twice, Error::VoterAndLearner(ME));
+    let orphan_log = recovered(1, 0, vec![entry(1, 1, b"")]);
+    let error = Replica::new(options(), orphan_log, &mut Vec::new()).unwrap_err();
+    assert_eq!(error, Error::NoGenesis);
+    let mut overlapping = Recovered::genesis([ME]);
+    overlapping.start.membership.learners.insert(ME);
+    let error = Replica::new(options(), overlapping, &mut Vec::new()).unwrap_err();
+    assert_eq!(error, Error::VoterAndLearner(ME));
 }
 
 #[test]
 fn inconsistent_options_are_rejected() {
-    let refuse =
+    let startup_error =
         |options| Replica::new(options, Recovered::default(), &mut Vec::new()).unwrap_err();
     let zero_id = Options {
         id: ReplicaId(0),
         ..options()
     };
-    assert_eq!(refuse(zero_id), Error::ZeroId);
+    assert_eq!(startup_error(zero_id), Error::ZeroId);
     assert_eq!(
-        refuse(Options {
+        startup_error(Options {
             heartbeat_ticks: 10,
             ..options()
         }),
@@ -112,11 +115,11 @@ fn inconsistent_options_are_rejected() {
 fn commit_index_past_the_log_stops_the_replica() {
     let mut follower = start(3, Recovered::default()).0;
     handle(&mut follower, from_peer(&append(&[b"a"], 1)));
-    let beyond = Message {
+    let out_of_range = Message {
         commit: 9,
         ..message(MessageType::MsgHeartbeat, 1)
     };
-    let outputs = handle(&mut follower, from_peer(&beyond));
+    let outputs = handle(&mut follower, from_peer(&out_of_range));
     let [Output::Broken { reason }] = outputs.as_slice() else {
         panic!("{outputs:?}")
     };
@@ -129,12 +132,12 @@ fn commit_index_past_the_log_stops_the_replica() {
     assert!(!follower.is_leader());
 
     let mut leader = leader_with_a_proposal();
-    let beyond = Message {
+    let out_of_range = Message {
         commit: 9,
         ..message(MessageType::MsgHeartbeatResponse, 1)
     };
     assert!(matches!(
-        handle(&mut leader, from_peer(&beyond)).as_slice(),
+        handle(&mut leader, from_peer(&out_of_range)).as_slice(),
         [Output::Broken { .. }]
     ));
 }
@@ -143,9 +146,9 @@ fn commit_index_past_the_log_stops_the_replica() {
 fn leader_missing_a_committed_entry_stops_the_replica() {
     let log = vec![entry(1, 1, b"a"), entry(2, 1, b"b")];
     let mut replica = start(3, recovered(1, 2, log)).0;
-    let mut other = append(&[b"c"], 0);
-    (other.term, other.entries[0].term) = (2, 2);
-    let outputs = handle(&mut replica, from_peer(&other));
+    let mut conflicting = append(&[b"c"], 0);
+    (conflicting.term, conflicting.entries[0].term) = (2, 2);
+    let outputs = handle(&mut replica, from_peer(&conflicting));
     assert!(
         matches!(outputs.as_slice(), [Output::Broken { .. }]),
         "{outputs:?}"
@@ -155,9 +158,9 @@ fn leader_missing_a_committed_entry_stops_the_replica() {
 #[test]
 fn invalid_input_is_counted_and_ignored() {
     let mut replica = start(3, Recovered::default()).0;
-    let good = append(&[b"a"], 0);
-    let bytes = good.write_to_bytes().unwrap();
-    let mut bad = vec![
+    let valid = append(&[b"a"], 0);
+    let bytes = valid.write_to_bytes().unwrap();
+    let mut invalid_inputs = vec![
         Input::Message {
             from: PEER,
             bytes: b"no message".to_vec(),
@@ -188,17 +191,17 @@ fn invalid_input_is_counted_and_ignored() {
         |message| message.entries[0].term = 5,
         |message| message.msg_type = MessageType::MsgTimeoutNow,
     ];
-    bad.extend(mutations.iter().map(|mutate| {
-        let mut message = good.clone();
+    invalid_inputs.extend(mutations.iter().map(|mutate| {
+        let mut message = valid.clone();
         mutate(&mut message);
         from_peer(&message)
     }));
-    for (count, input) in (1..).zip(bad) {
+    for (count, input) in (1..).zip(invalid_inputs) {
         assert_eq!(handle(&mut replica, input.clone()), [], "{input:?}");
         assert_eq!(replica.num_refused(), count, "{input:?}");
     }
     assert!(
-        !handle(&mut replica, from_peer(&good)).is_empty(),
+        !handle(&mut replica, from_peer(&valid)).is_empty(),
         "the replica still accepts valid messages"
     );
 }
@@ -207,21 +210,21 @@ fn invalid_input_is_counted_and_ignored() {
 fn acknowledgement_of_unsent_entries_is_ignored() {
     let mut leader = leader_with_a_proposal();
     for (index, reject_hint) in [(3, 0), (2, 3)] {
-        let answer = message(MessageType::MsgAppendResponse, 1);
-        let beyond = Message {
+        let response = message(MessageType::MsgAppendResponse, 1);
+        let out_of_range = Message {
             index,
             reject_hint,
             reject: reject_hint > 0,
-            ..answer
+            ..response
         };
-        assert_eq!(handle(&mut leader, from_peer(&beyond)), []);
+        assert_eq!(handle(&mut leader, from_peer(&out_of_range)), []);
     }
     assert_eq!(leader.num_refused(), 2);
-    let answer = Message {
+    let response = Message {
         index: 2,
         ..message(MessageType::MsgAppendResponse, 1)
     };
-    let outputs = handle(&mut leader, from_peer(&answer));
+    let outputs = handle(&mut leader, from_peer(&response));
     let proposal = Output::Apply {
         index: 2,
         term: 1,

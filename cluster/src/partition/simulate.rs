@@ -21,13 +21,13 @@ pub struct StageCost {
 
 /// The result of simulating a valid schedule.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Verdict {
+pub struct SimulationResult {
     /// The time at which all stages have finished.
     pub time_s: f64,
     /// The compute time of each stage.
     pub busy_s: Vec<f64>,
     /// The maximum number of shards in flight at each stage.
-    pub most_open: Vec<usize>,
+    pub max_in_flight: Vec<usize>,
 }
 
 /// A defect in a schedule.
@@ -38,10 +38,10 @@ pub enum ScheduleError {
     Incomplete(usize),
     /// A stage would use data that it does not have, or the message for another shard.
     #[error("stage {0} reaches {1:?} out of order")]
-    OutOfTurn(usize, Op),
+    OutOfOrder(usize, Op),
     /// Stages wait for each other.
     #[error("stage {0} deadlocks at {1:?}")]
-    Stuck(usize, Op),
+    Deadlock(usize, Op),
 }
 
 /// The messages from one stage to another, each with the operation that sent it and its arrival
@@ -57,8 +57,8 @@ struct Progress {
     num_done: usize,
     now_s: f64,
     busy_s: f64,
-    open: BTreeSet<ShardId>,
-    most_open: usize,
+    in_flight: BTreeSet<ShardId>,
+    max_in_flight: usize,
 }
 
 struct Simulation<'a> {
@@ -73,45 +73,45 @@ struct Simulation<'a> {
 ///
 /// # Errors
 /// Returns the first defect found.
-pub fn judge(
-    orders: &[Vec<Op>],
+pub fn simulate(
+    schedules: &[Vec<Op>],
     costs: &[StageCost],
     shards: Run,
     is_tied: bool,
     link: Link,
-) -> Result<Verdict, ScheduleError> {
-    let mut play = Simulation {
+) -> Result<SimulationResult, ScheduleError> {
+    let mut simulation = Simulation {
         costs,
         link,
-        is_tied: is_tied && orders.len() > 1,
-        stages: vec![Progress::default(); orders.len()],
+        is_tied: is_tied && schedules.len() > 1,
+        stages: vec![Progress::default(); schedules.len()],
         channels: BTreeMap::new(),
     };
-    for (stage, order) in orders.iter().enumerate() {
-        play.check_is_complete(stage, order, shards)?;
+    for (stage, schedule) in schedules.iter().enumerate() {
+        simulation.check_is_complete(stage, schedule, shards)?;
     }
     loop {
-        let (mut has_moved, mut waiting) = (false, None);
-        for (stage, order) in orders.iter().enumerate() {
-            while let Some(&op) = order.get(play.stages[stage].num_done) {
-                if !play.advance(stage, op)? {
-                    waiting.get_or_insert(ScheduleError::Stuck(stage, op));
+        let (mut progressed, mut blocked) = (false, None);
+        for (stage, schedule) in schedules.iter().enumerate() {
+            while let Some(&op) = schedule.get(simulation.stages[stage].num_done) {
+                if !simulation.advance(stage, op)? {
+                    blocked.get_or_insert(ScheduleError::Deadlock(stage, op));
                     break;
                 }
-                has_moved = true;
+                progressed = true;
             }
         }
-        match waiting {
+        match blocked {
             None => break,
-            Some(stuck) if !has_moved => return Err(stuck),
+            Some(deadlock) if !progressed => return Err(deadlock),
             Some(_) => {}
         }
     }
-    let stages = || play.stages.iter();
-    Ok(Verdict {
+    let stages = || simulation.stages.iter();
+    Ok(SimulationResult {
         time_s: stages().map(|stage| stage.now_s).fold(0.0, f64::max),
         busy_s: stages().map(|stage| stage.busy_s).collect(),
-        most_open: stages().map(|stage| stage.most_open).collect(),
+        max_in_flight: stages().map(|stage| stage.max_in_flight).collect(),
     })
 }
 
@@ -119,16 +119,19 @@ impl Simulation<'_> {
     fn check_is_complete(
         &self,
         stage: usize,
-        order: &[Op],
+        schedule: &[Op],
         shards: Run,
     ) -> Result<(), ScheduleError> {
         let is_last = stage + 1 == self.stages.len();
-        let all = || shards.shards().map(ShardId);
-        let forward = all().map(Op::Forward).filter(|_| !is_last);
-        let ties = all().map(Op::Tie).filter(|_| is_last && self.is_tied);
-        let mut found = order.to_vec();
-        found.sort_unstable();
-        let is_complete = forward.chain(all().map(Op::Backward)).chain(ties).eq(found);
+        let shard_ids = || shards.shards().map(ShardId);
+        let forward = shard_ids().map(Op::Forward).filter(|_| !is_last);
+        let ties = shard_ids().map(Op::Tie).filter(|_| is_last && self.is_tied);
+        let mut ops = schedule.to_vec();
+        ops.sort_unstable();
+        let is_complete = forward
+            .chain(shard_ids().map(Op::Backward))
+            .chain(ties)
+            .eq(ops);
         is_complete
             .then_some(())
             .ok_or(ScheduleError::Incomplete(stage))
@@ -136,16 +139,16 @@ impl Simulation<'_> {
 
     /// Runs one operation on a stage. Returns `false` if the operation must wait for a message.
     fn advance(&mut self, stage: usize, op: Op) -> Result<bool, ScheduleError> {
-        let (last, before) = (self.stages.len() - 1, stage.checked_sub(1));
-        let awaited = match op {
+        let (last, previous) = (self.stages.len() - 1, stage.checked_sub(1));
+        let dependency = match op {
             Op::Backward(_) if stage < last => Some((stage + 1, op)),
             Op::Forward(shard) | Op::Backward(shard) => {
-                before.map(|from| (from, Op::Forward(shard)))
+                previous.map(|from| (from, Op::Forward(shard)))
             }
             Op::Tie(shard) => Some((0, Op::Backward(shard))),
         };
-        let own = &mut self.stages[stage];
-        if let Some((from, expected)) = awaited {
+        let progress = &mut self.stages[stage];
+        if let Some((from, expected)) = dependency {
             match self
                 .channels
                 .entry([from, stage])
@@ -155,34 +158,36 @@ impl Simulation<'_> {
             {
                 None => return Ok(false),
                 Some((sent_by, _)) if sent_by != expected => {
-                    return Err(ScheduleError::OutOfTurn(stage, op));
+                    return Err(ScheduleError::OutOfOrder(stage, op));
                 }
-                Some((_, at_s)) => own.now_s = own.now_s.max(at_s),
+                Some((_, arrival_s)) => progress.now_s = progress.now_s.max(arrival_s),
             }
         }
-        let is_in_turn = match op {
-            Op::Forward(shard) => own.open.insert(shard),
-            Op::Backward(shard) if stage == last => !self.is_tied || own.open.insert(shard),
-            Op::Backward(shard) | Op::Tie(shard) => own.open.remove(&shard),
+        let is_in_order = match op {
+            Op::Forward(shard) => progress.in_flight.insert(shard),
+            Op::Backward(shard) if stage == last => {
+                !self.is_tied || progress.in_flight.insert(shard)
+            }
+            Op::Backward(shard) | Op::Tie(shard) => progress.in_flight.remove(&shard),
         };
-        if !is_in_turn {
-            return Err(ScheduleError::OutOfTurn(stage, op));
+        if !is_in_order {
+            return Err(ScheduleError::OutOfOrder(stage, op));
         }
         let cost = self.costs[stage];
         let (time_s, to) = match op {
             Op::Forward(_) => (cost.forward_s, Some(stage + 1)),
-            Op::Backward(_) => (cost.backward_s, before.or(self.is_tied.then_some(last))),
+            Op::Backward(_) => (cost.backward_s, previous.or(self.is_tied.then_some(last))),
             Op::Tie(_) => (0.0, None),
         };
-        own.num_done += 1;
-        own.now_s += time_s;
-        own.busy_s += time_s;
-        own.most_open = own.most_open.max(own.open.len());
+        progress.num_done += 1;
+        progress.now_s += time_s;
+        progress.busy_s += time_s;
+        progress.max_in_flight = progress.max_in_flight.max(progress.in_flight.len());
         if let Some(to) = to {
             // The gradient rows of a tied embedding table are about the size of the activations.
             let sending_s = self.costs[stage.max(to)].input_bytes as f64 / self.link.bytes_per_s;
             let channel = self.channels.entry([stage, to]).or_default();
-            channel.free_at_s = channel.free_at_s.max(own.now_s) + sending_s;
+            channel.free_at_s = channel.free_at_s.max(progress.now_s) + sending_s;
             channel
                 .messages
                 .push_back((op, channel.free_at_s + self.link.latency_s));

@@ -41,7 +41,7 @@ impl Replica {
     pub fn flush(&mut self, outputs: &mut Vec<Output>) {
         if !self.is_broken && !self.queued.requests.is_empty() {
             self.send_proposals(outputs);
-            self.settle(outputs);
+            self.drain_ready(outputs);
         }
     }
 
@@ -65,11 +65,11 @@ impl Replica {
         } = std::mem::take(&mut self.queued);
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.options.id.0;
-        let refusal = self.not_leading().or_else(|| {
-            let dropped = self.node.raft.step(message).is_err();
-            dropped.then(|| self.drop_reason().to_owned())
+        let rejection = self.not_leader_reason().or_else(|| {
+            let is_dropped = self.node.raft.step(message).is_err();
+            is_dropped.then(|| self.drop_reason().to_owned())
         });
-        match refusal {
+        match rejection {
             Some(reason) => {
                 outputs.extend(requests.into_iter().map(|request| Output::Dropped {
                     request,
@@ -78,11 +78,11 @@ impl Replica {
             }
             None => {
                 let raft = &self.node.raft;
-                let first = raft.raft_log.last_index() + 1 - requests.len() as u64;
+                let first_index = raft.raft_log.last_index() + 1 - requests.len() as u64;
                 let term = raft.term;
-                let written = (first..).zip(requests);
+                let indexed_requests = (first_index..).zip(requests);
                 self.proposals
-                    .extend(written.map(|(index, request)| (index, (term, request))));
+                    .extend(indexed_requests.map(|(index, request)| (index, (term, request))));
             }
         }
     }

@@ -5,7 +5,10 @@
 /// A word is close if it differs only in case, is a prefix (`eps`), is a substring or superstring
 /// (`batch_size` for `global_batch_size`), matches the initials (`lr`), or has a
 /// Damerau-Levenshtein similarity of at least 60%.
-pub(super) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub(super) fn closest_match<'a>(
+    word: &str,
+    candidates: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
     // A long word matches nothing, and comparing it would take quadratic time.
     if word.len() > 60 {
         return None;
@@ -13,7 +16,7 @@ pub(super) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) 
     let word = word.to_lowercase().replace('-', "_");
     let mut best = None;
     let mut best_score = 0.6;
-    for candidate in known {
+    for candidate in candidates {
         let score = similarity(&word, candidate);
         if score > best_score || (best.is_none() && score >= best_score) {
             (best, best_score) = (Some(candidate), score);
@@ -25,14 +28,14 @@ pub(super) fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) 
 /// Returns a score from 0 (nothing in common) to 1 (equal).
 fn similarity(word: &str, candidate: &str) -> f64 {
     let distance = strsim::normalized_damerau_levenshtein(word, candidate);
-    let is_part = |part: &str, whole: &str| part.len() >= 3 && whole.contains(part);
+    let is_substring = |part: &str, text: &str| part.len() >= 3 && text.contains(part);
     let initials: String = candidate
         .split('_')
         .filter_map(|s| s.chars().next())
         .collect();
     if word.len() >= 3 && candidate.starts_with(word) {
         distance.max(0.9)
-    } else if is_part(word, candidate) || is_part(candidate, word) {
+    } else if is_substring(word, candidate) || is_substring(candidate, word) {
         // Among candidates that share the substring, prefer the one with the fewest extra
         // characters.
         distance.max(0.6 + 0.3 * distance)
@@ -49,7 +52,7 @@ mod tests {
 
     #[test]
     fn typos_substrings_and_initials_match_but_unrelated_words_do_not() {
-        let known = [
+        let candidates = [
             "epochs",
             "epsilon",
             "global_batch_size",
@@ -57,7 +60,7 @@ mod tests {
             "seed",
             "steps",
         ];
-        for (word, meant) in [
+        for (word, expected) in [
             ("sed", Some("seed")),
             ("Seed", Some("seed")),
             ("num_epochs", Some("epochs")),
@@ -69,8 +72,8 @@ mod tests {
             ("", None),
             ("ä", None),
         ] {
-            assert_eq!(nearest(word, known), meant, "{word:?}");
+            assert_eq!(closest_match(word, candidates), expected, "{word:?}");
         }
-        assert_eq!(nearest(&"seed".repeat(100), known), None);
+        assert_eq!(closest_match(&"seed".repeat(100), candidates), None);
     }
 }

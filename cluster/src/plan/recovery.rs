@@ -1,11 +1,12 @@
-//! Decides whether a running world continues, closes, is recovered by a new world (`Heal`), or
-//! falls back to the last checkpoint. `next_world` chooses the ranks of the new world.
+//! Decides whether a running world (set of ranks) continues, closes, is recovered by a new world
+//! (`Recover`), or falls back to the last checkpoint. `next_world` chooses the ranks of the new
+//! world.
 //!
 //! ```text
 //!          a rank failed or closed the world, or the set of ranks must change
 //! Healthy ---------------------------------------------------------------------> Close
 //!            every rank has failed, is unreachable, or has reported its state
-//! Close -----------------------------------------------------------------------> Heal
+//! Close -----------------------------------------------------------------------> Recover
 //!                            no surviving rank has a state, and all others have failed
 //!                                  ------------------------------------------> FallBack
 //! ```
@@ -23,29 +24,38 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
     let Some(world) = &running.job.world else {
         return Verdict::Healthy;
     };
-    if let Some(reason) = running.observed_world.and_then(|seen| seen.broken.as_ref()) {
+    if let Some(reason) = running
+        .observed_world
+        .and_then(|observations| observations.broken.as_ref())
+    {
         return Verdict::FallBack(reason.clone(), running.job.poison.clone());
     }
     let statuses = running.statuses(world);
-    let Some(reason) = why_broken(world, &statuses, running.program_failure()) else {
-        return match why_reconfigured(running, world, &statuses) {
+    let Some(reason) = failure_reason(world, &statuses, running.program_failure()) else {
+        return match reconfiguration_reason(running, world, &statuses) {
             Some(reason) => Verdict::Close(Closing::AfterStep(reason), None),
             None => Verdict::Healthy,
         };
     };
-    let close = |why: String| Verdict::Close(closing(&statuses, reason.clone()), Some(why));
-    let owes = |status: &RankStatus<'_>| matches!(status, RankStatus::Alive | RankStatus::Silent);
-    if let Some(rank) = statuses.iter().position(owes) {
+    let close =
+        |wait_reason: String| Verdict::Close(closing(&statuses, reason.clone()), Some(wait_reason));
+    let owes_report =
+        |status: &RankStatus<'_>| matches!(status, RankStatus::Alive | RankStatus::Silent);
+    if let Some(rank) = statuses.iter().position(owes_report) {
         let worker = &world.ranks[rank].seat.worker;
-        let what = format!("{reason}; waiting for rank {rank} on {worker} to report its state");
-        return close(what);
+        let message = format!("{reason}; waiting for rank {rank} on {worker} to report its state");
+        return close(message);
     }
     let survivors = survivors(world, &statuses);
-    let Some(step) = survivors.iter().filter_map(|one| one.closed.step).max() else {
+    let Some(step) = survivors
+        .iter()
+        .filter_map(|survivor| survivor.closed.step)
+        .max()
+    else {
         // Silence does not prove a failure: an unreachable rank may return with the only copy of
         // the state.
-        let is_missed = |status: &RankStatus<'_>| matches!(status, RankStatus::Missed(_));
-        if let Some(rank) = statuses.iter().position(is_missed) {
+        let is_unreachable = |status: &RankStatus<'_>| matches!(status, RankStatus::Unreachable(_));
+        if let Some(rank) = statuses.iter().position(is_unreachable) {
             let worker = &world.ranks[rank].seat.worker;
             return close(format!(
                 "{reason}; waiting for rank {rank} on {worker} because no reachable rank \
@@ -64,8 +74,8 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
         return Verdict::FallBack(reason, poison);
     };
     if let Some(segment) = lost_segment(running, &survivors, step) {
-        let is_missed = |status: &RankStatus<'_>| matches!(status, RankStatus::Missed(_));
-        if let Some(rank) = statuses.iter().position(is_missed) {
+        let is_unreachable = |status: &RankStatus<'_>| matches!(status, RankStatus::Unreachable(_));
+        if let Some(rank) = statuses.iter().position(is_unreachable) {
             let worker = &world.ranks[rank].seat.worker;
             return close(format!(
                 "{reason}; waiting for rank {rank} on {worker} because no reachable rank \
@@ -92,14 +102,16 @@ fn lost_segment(running: &RunningJob<'_>, survivors: &[Survivor<'_>], step: Step
     if !running.job.spec.workers.redundancy.is_shared() {
         return None;
     }
-    let closed: Vec<_> = survivors.iter().map(|one| one.closed).collect();
-    let kept = finish::kept(&closed, step);
-    segments::lost(kept.into_iter()).first().copied()
+    let closed: Vec<_> = survivors.iter().map(|survivor| survivor.closed).collect();
+    let held = finish::usable_segments(&closed, step);
+    segments::missing_segments(held.into_iter())
+        .first()
+        .copied()
 }
 
 /// Returns the reason why a world cannot continue, if any. A lost rank is a better explanation than
 /// the reports of the ranks that noticed the loss.
-fn why_broken(
+fn failure_reason(
     world: &World,
     statuses: &[RankStatus<'_>],
     failure: Option<ProgramFailure>,
@@ -107,12 +119,14 @@ fn why_broken(
     let ranks = || statuses.iter().enumerate();
     let name = |rank: usize| format!("rank {rank} on {}", world.ranks[rank].seat.worker);
     let gone = ranks().find_map(|(rank, status)| match status {
-        RankStatus::Gone(how) => Some(format!("{} failed ({how})", name(rank))),
+        RankStatus::Gone(cause) => Some(format!("{} failed ({cause})", name(rank))),
         _ => None,
     });
     let missed = || {
         ranks().find_map(|(rank, status)| match status {
-            RankStatus::Missed(how) => Some(format!("lost contact with {} ({how})", name(rank))),
+            RankStatus::Unreachable(cause) => {
+                Some(format!("lost contact with {} ({cause})", name(rank)))
+            }
             _ => None,
         })
     };
@@ -135,7 +149,7 @@ fn why_broken(
 
 /// Returns the reason why a healthy world should be replaced by one with different ranks or shards,
 /// if any.
-fn why_reconfigured(
+fn reconfiguration_reason(
     running: &RunningJob<'_>,
     world: &World,
     statuses: &[RankStatus<'_>],
@@ -151,7 +165,7 @@ fn why_reconfigured(
         .ranks
         .iter()
         .partition(|rank| running.must_leave(&rank.seat.worker));
-    let ready = running.entering(&staying.iter().map(|rank| rank.process).collect());
+    let ready = running.joinable_standbys(&staying.iter().map(|rank| rank.process).collect());
     // With a single shard, a world cannot contain both the leaving rank and its replacement.
     let can_hand_over = !staying.is_empty() || running.job.spec.num_shards > 1;
     if let Some(first) = leaving.first()
@@ -164,12 +178,12 @@ fn why_reconfigured(
         let ranks = counted(max as u64, "rank");
         return Some(format!("scaling down to {ranks}"));
     }
-    if let Some(entering) = ready.first().filter(|_| size < max) {
-        let worker = &running.job.standbys[entering].worker;
+    if let Some(joining) = ready.first().filter(|_| size < max) {
+        let worker = &running.job.standbys[joining].worker;
         return Some(format!("{worker} is ready to join"));
     }
-    let uneven = balance::uneven(running).filter(|uneven| uneven.is_persistent);
-    uneven.map(|uneven| uneven.reason)
+    let imbalance = balance::find_imbalance(running).filter(|imbalance| imbalance.is_persistent);
+    imbalance.map(|imbalance| imbalance.reason)
 }
 
 /// Returns the step at which a world's ranks failed, for use when none is left to report it.

@@ -89,34 +89,34 @@ pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Slow> {
         (
             Activity::Computing,
             num_shards.div_ceil(size),
-            Numbers::of(&paces, |pace| pace.computing_us),
+            Measurements::new(&paces, |pace| pace.computing_us),
         ),
         (
             Activity::Reducing,
             1,
-            Numbers::of(&paces, |pace| pace.reducing_us),
+            Measurements::new(&paces, |pace| pace.reducing_us),
         ),
         (
             Activity::Updating,
             1,
-            Numbers::of(&paces, |pace| pace.updating_us),
+            Measurements::new(&paces, |pace| pace.updating_us),
         ),
     ];
     let step_us = u64::from(speed.step_us);
     let slowest = |rank: usize| {
-        let costs = activities.iter().filter_map(|(activity, times, all)| {
-            let (own, others) = (all.by_rank[rank], all.median_of_others(rank)?);
+        let costs = activities.iter().filter_map(|(activity, count, values)| {
+            let (value, others) = (values.by_rank[rank], values.median_of_others(rank)?);
             // A waiting time of zero is plausible, but a compute time of zero means that it was not
             // measured.
             if others == 0 && *activity != Activity::Reducing {
                 return None;
             }
-            let cost = own.saturating_sub(others) * times;
+            let cost = value.saturating_sub(others) * count;
             let is_slow =
-                own * 100 >= others * SLOW_PERCENT && cost * 100 >= step_us * MIN_SHARE_PERCENT;
+                value * 100 >= others * SLOW_PERCENT && cost * 100 >= step_us * MIN_SHARE_PERCENT;
             // A ratio to a near-zero time would be meaningless.
             let others = others.max(step_us / 100).max(1);
-            let percent = u32::try_from(own * 100 / others).unwrap_or(u32::MAX);
+            let percent = u32::try_from(value * 100 / others).unwrap_or(u32::MAX);
             let activity = *activity;
             (is_slow && cost > 0).then_some((cost, Slow { activity, percent }))
         });
@@ -129,14 +129,14 @@ pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Slow> {
 }
 
 /// One measurement per rank.
-struct Numbers {
+struct Measurements {
     by_rank: Vec<u64>,
     sorted: Vec<u64>,
 }
 
-impl Numbers {
-    fn of(paces: &[Pace], number: fn(&Pace) -> u32) -> Self {
-        let by_rank: Vec<u64> = paces.iter().map(|pace| u64::from(number(pace))).collect();
+impl Measurements {
+    fn new(paces: &[Pace], measure: fn(&Pace) -> u32) -> Self {
+        let by_rank: Vec<u64> = paces.iter().map(|pace| u64::from(measure(pace))).collect();
         let mut sorted = by_rank.clone();
         sorted.sort_unstable();
         Self { by_rank, sorted }
@@ -145,10 +145,10 @@ impl Numbers {
     /// Returns the lower median of all ranks except `rank`, or `None` if there are no others.
     fn median_of_others(&self, rank: usize) -> Option<u64> {
         let middle = self.sorted.len().checked_sub(2)? / 2;
-        let own = self.by_rank[rank];
-        let at = self.sorted.partition_point(|number| *number < own);
-        let after_own = usize::from(middle >= at);
-        self.sorted.get(middle + after_own).copied()
+        let value = self.by_rank[rank];
+        let position = self.sorted.partition_point(|measure| *measure < value);
+        let skip = usize::from(middle >= position);
+        self.sorted.get(middle + skip).copied()
     }
 }
 
@@ -160,11 +160,11 @@ mod tests {
 
     /// Returns a world with 10 ms steps whose ranks have these timings (computing, reducing,
     /// updating).
-    fn seen(paces: &[(u32, u32, u32)], num_steps: u32) -> (World, Speed) {
+    fn measured_world(paces: &[(u32, u32, u32)], num_steps: u32) -> (World, Speed) {
         let size = u32::try_from(paces.len()).unwrap();
-        let runs = crate::tree::runs(8, size).unwrap();
+        let ranges = crate::tree::runs(8, size).unwrap();
         let processes = (1..).map(ProcessId);
-        let ranks = processes.clone().zip(runs);
+        let ranks = processes.clone().zip(ranges);
         let ranks = ranks.map(|(process, shards)| placement(process, "w", shards));
         let world = World {
             history: History(1),
@@ -188,8 +188,8 @@ mod tests {
         (world, speed)
     }
 
-    fn named(paces: &[(u32, u32, u32)], num_steps: u32) -> Vec<(u32, &'static str, u32)> {
-        let (world, speed) = seen(paces, num_steps);
+    fn stragglers(paces: &[(u32, u32, u32)], num_steps: u32) -> Vec<(u32, &'static str, u32)> {
+        let (world, speed) = measured_world(paces, num_steps);
         let slow = slow(&world, &speed).into_iter();
         slow.map(|(rank, slow)| (rank.0, slow.activity.as_str(), slow.percent))
             .collect()
@@ -199,40 +199,43 @@ mod tests {
     fn straggler_is_reported_with_its_slowest_activity() {
         let fast = (1_000, 100, 500);
         assert_eq!(
-            named(&[fast, (2_000, 100, 500), fast], 16),
+            stragglers(&[fast, (2_000, 100, 500), fast], 16),
             [(1, "computing", 200)]
         );
         assert_eq!(
-            named(&[fast, fast, (1_100, 3_000, 500)], 16),
+            stragglers(&[fast, fast, (1_100, 3_000, 500)], 16),
             [(2, "reducing", 3_000)]
         );
         assert_eq!(
-            named(&[(1_000, 100, 2_000), fast, fast], 16),
+            stragglers(&[(1_000, 100, 2_000), fast, fast], 16),
             [(0, "updating", 400)]
         );
         // Computing costs the most: 1.5 ms extra for each of 3 shards, versus 1 ms extra for the
         // update.
-        let both = (2_500, 100, 1_500);
-        assert_eq!(named(&[fast, both, fast], 16), [(1, "computing", 250)]);
+        let slow_in_both = (2_500, 100, 1_500);
+        assert_eq!(
+            stragglers(&[fast, slow_in_both, fast], 16),
+            [(1, "computing", 250)]
+        );
     }
 
     #[test]
     fn no_straggler_is_reported_without_enough_evidence() {
         let (fast, slow) = ((1_000, 100, 500), (3_000, 100, 500));
-        assert_eq!(named(&[fast, slow, fast], 15), [], "too few steps");
-        assert_eq!(named(&[slow], 16), [], "no other rank to compare with");
+        assert_eq!(stragglers(&[fast, slow, fast], 15), [], "too few steps");
+        assert_eq!(stragglers(&[slow], 16), [], "no other rank to compare with");
         assert_eq!(
-            named(&[fast, (1_490, 100, 500)], 16),
+            stragglers(&[fast, (1_490, 100, 500)], 16),
             [],
             "within the noise"
         );
         assert_eq!(
-            named(&[fast, (1_000, 100, 1_400)], 16),
+            stragglers(&[fast, (1_000, 100, 1_400)], 16),
             [],
             "a small part of the step"
         );
         assert_eq!(
-            named(&[(0, 100, 500), (3_000, 100, 500)], 16),
+            stragglers(&[(0, 100, 500), (3_000, 100, 500)], 16),
             [],
             "the other rank has no measurement"
         );
@@ -241,24 +244,27 @@ mod tests {
     #[test]
     fn slowdown_relative_to_a_near_zero_time_is_bounded() {
         let (idle, busy) = ((1_000, 0, 500), (1_000, 9_000, 500));
-        assert_eq!(named(&[idle, busy, idle], 16), [(1, "reducing", 9_000)]);
+        assert_eq!(
+            stragglers(&[idle, busy, idle], 16),
+            [(1, "reducing", 9_000)]
+        );
     }
 
     #[test]
     fn median_of_others_matches_the_median_without_that_rank() {
-        let all = [5, 1, 4, 4, 9, 0, 4, 7];
-        let paces = all.map(|computing_us| Pace {
+        let values = [5, 1, 4, 4, 9, 0, 4, 7];
+        let paces = values.map(|computing_us| Pace {
             computing_us,
             ..Pace::default()
         });
-        for size in 2..=all.len() {
-            let numbers = Numbers::of(&paces[..size], |pace| pace.computing_us);
+        for size in 2..=values.len() {
+            let measurements = Measurements::new(&paces[..size], |pace| pace.computing_us);
             for rank in 0..size {
-                let mut others = all[..size].to_vec();
+                let mut others = values[..size].to_vec();
                 others.remove(rank);
                 others.sort_unstable();
                 let expected = u64::from(others[(others.len() - 1) / 2]);
-                assert_eq!(numbers.median_of_others(rank), Some(expected));
+                assert_eq!(measurements.median_of_others(rank), Some(expected));
             }
         }
     }

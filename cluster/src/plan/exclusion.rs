@@ -12,17 +12,17 @@ use crate::state::{Job, Placement, World};
 pub(super) fn next(running: &RunningJob<'_>) -> Option<Command> {
     let world = running.job.world.as_ref()?;
     let closed = running.observed_world?.closed.values();
-    let (placement, why) = closed
+    let (placement, reason) = closed
         .flat_map(|closed| closed.suspects.iter().map(move |rank| (rank, &closed.why)))
-        .filter_map(|(rank, why)| Some((world.ranks.get(rank.0 as usize)?, why)))
+        .filter_map(|(rank, reason)| Some((world.ranks.get(rank.0 as usize)?, reason)))
         .find(|(placement, _)| !running.job.distrusted.contains_key(&placement.seat.worker))?;
-    Some(distrust(running.name, world, placement, why))
+    Some(exclude_command(running.name, world, placement, reason))
 }
 
 /// Excludes the entire worker, because only an operator can determine whether its other devices are
 /// healthy. The reason names the faulty GPU.
-fn distrust(job: &JobName, world: &World, placement: &Placement, why: &str) -> Command {
-    let on = match placement.seat.device {
+fn exclude_command(job: &JobName, world: &World, placement: &Placement, reason: &str) -> Command {
+    let gpu_suffix = match placement.seat.device {
         Device::Cpu => String::new(),
         gpu => format!(" (on {gpu})"),
     };
@@ -30,12 +30,12 @@ fn distrust(job: &JobName, world: &World, placement: &Placement, why: &str) -> C
         job: job.clone(),
         generation: world.generation,
         worker: placement.seat.worker.clone(),
-        reason: format!("{why}{on}"),
+        reason: format!("{reason}{gpu_suffix}"),
     }
 }
 
 /// Returns the reason why the job excludes this worker, if it does.
-pub(super) fn left_out(job: &Job, worker: &WorkerName) -> Option<String> {
-    let why = job.distrusted.get(worker)?;
-    Some(format!("{worker} is excluded because {why}"))
+pub(super) fn exclusion_reason(job: &Job, worker: &WorkerName) -> Option<String> {
+    let reason = job.distrusted.get(worker)?;
+    Some(format!("{worker} is excluded because {reason}"))
 }

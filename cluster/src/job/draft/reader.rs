@@ -5,14 +5,14 @@ use std::ops::Range;
 
 use toml_edit::{Item, TableLike};
 
-use super::{JobDraft, Override, Value, Written};
-use crate::job::error::{Error, plain, quoted};
+use super::{JobDraft, LocatedValue, Override, Value};
+use crate::job::closest_match::closest_match;
+use crate::job::error::{Error, escaped, quoted};
 use crate::job::key::{Key, Kind};
-use crate::job::nearest::nearest;
 use crate::job::schema::{Schema, Section};
 
 /// A draft under construction.
-pub(super) struct Reading<'a> {
+pub(super) struct DraftReader<'a> {
     pub(super) schema: &'a Schema,
     pub(super) text: &'a str,
     pub(super) draft: &'a mut JobDraft,
@@ -20,7 +20,7 @@ pub(super) struct Reading<'a> {
 }
 
 /// Returns `file:line` for a span of `text`.
-pub(super) fn place_in(file_name: &str, text: &str, span: Option<Range<usize>>) -> String {
+pub(super) fn format_location(file_name: &str, text: &str, span: Option<Range<usize>>) -> String {
     let Some(span) = span else {
         return file_name.to_owned();
     };
@@ -34,13 +34,13 @@ pub(super) fn place_in(file_name: &str, text: &str, span: Option<Range<usize>>) 
     format!("{file_name}:{line}")
 }
 
-impl Reading<'_> {
-    fn place(&self, span: Option<Range<usize>>) -> String {
-        place_in(&self.draft.file_name, self.text, span)
+impl DraftReader<'_> {
+    fn location(&self, span: Option<Range<usize>>) -> String {
+        format_location(&self.draft.file_name, self.text, span)
     }
 
     /// Reads the sections and keys of the file.
-    pub(super) fn document(&mut self, root: &dyn TableLike) {
+    pub(super) fn read_document(&mut self, root: &dyn TableLike) {
         for (name, item) in root.iter() {
             if self.error.is_full() {
                 return;
@@ -49,17 +49,17 @@ impl Reading<'_> {
                 .key(name)
                 .and_then(toml_edit::Key::span)
                 .or_else(|| item.span());
-            let place = self.place(span);
+            let location = self.location(span);
             // A quoted key may contain a dot, but is not a path.
             if !name.contains('.') && self.schema.has(name) {
-                self.value(name, item, place);
+                self.value(name, item, location);
             } else if let Some(section) = self.schema.section(name)
                 && !name.is_empty()
             {
                 match item.as_table_like() {
-                    Some(table) => self.section(section, table, place),
-                    None => self.error.refuse(
-                        &place,
+                    Some(table) => self.section(section, table, location),
+                    None => self.error.push(
+                        &location,
                         format!(
                             "{name} is {}; expected a section: [{name}] followed by its keys",
                             describe(item)
@@ -67,15 +67,15 @@ impl Reading<'_> {
                     ),
                 }
             } else if item.is_table_like() || item.is_array_of_tables() {
-                self.error.refuse(&place, self.unknown_section(name));
+                self.error.push(&location, self.unknown_section(name));
             } else {
-                self.error.refuse(&place, self.unknown_key("", name));
+                self.error.push(&location, self.unknown_key("", name));
             }
         }
     }
 
-    fn section(&mut self, section: &Section, table: &dyn TableLike, place: String) {
-        self.draft.sections.insert(section.name, place);
+    fn section(&mut self, section: &Section, table: &dyn TableLike, location: String) {
+        self.draft.sections.insert(section.name, location);
         for (name, item) in table.iter() {
             if self.error.is_full() {
                 return;
@@ -84,113 +84,115 @@ impl Reading<'_> {
                 .key(name)
                 .and_then(toml_edit::Key::span)
                 .or_else(|| item.span());
-            let place = self.place(span);
+            let location = self.location(span);
             if section.all_keys().any(|key| key.name == name) {
-                self.value(&section.path(name), item, place);
+                self.value(&section.path(name), item, location);
             } else {
                 self.error
-                    .refuse(&place, self.unknown_key(section.name, name));
+                    .push(&location, self.unknown_key(section.name, name));
             }
         }
     }
 
     /// Stores a value if one of the keys at `path` accepts its type, and records an error
     /// otherwise.
-    fn value(&mut self, path: &str, item: &Item, place: String) {
+    fn value(&mut self, path: &str, item: &Item, location: String) {
         let keys = self.schema.find(path);
         match keys.iter().find_map(|key| read(key.kind, item)) {
             Some(value) => {
-                let written = Written { value, place };
-                self.draft.values.insert(path.to_owned(), written);
+                let located = LocatedValue { value, location };
+                self.draft.values.insert(path.to_owned(), located);
             }
-            None => self.error.refuse(&place, wrong_type(path, &keys, item)),
+            None => self.error.push(&location, wrong_type(path, &keys, item)),
         }
     }
 
     /// Applies overrides, which replace the values from the file.
-    pub(super) fn overrides(&mut self, overrides: &[Override]) {
-        let stops = ["train.epochs", "train.steps"];
+    pub(super) fn apply_overrides(&mut self, overrides: &[Override]) {
+        let stop_keys = ["train.epochs", "train.steps"];
         if overrides
             .iter()
-            .any(|one| stops.contains(&one.path.as_str()))
+            .any(|setting| stop_keys.contains(&setting.path.as_str()))
         {
-            for stop in stops {
-                self.draft.values.remove(stop);
+            for key in stop_keys {
+                self.draft.values.remove(key);
             }
         }
-        for one in overrides {
-            let place = one.place();
-            let (section, name) = one.path.split_once('.').unwrap_or(("", &one.path));
-            let keys = self.schema.find(&one.path);
+        for setting in overrides {
+            let location = setting.location();
+            let (section, name) = setting.path.split_once('.').unwrap_or(("", &setting.path));
+            let keys = self.schema.find(&setting.path);
             if !keys.is_empty() {
-                let bare = || Item::Value(toml_edit::Value::from(one.text.as_str()));
+                let as_string = || Item::Value(toml_edit::Value::from(setting.text.as_str()));
                 let is_text = keys.iter().all(|key| key.kind.is_text());
-                let item = match one.text.parse::<toml_edit::Value>() {
+                let item = match setting.text.parse::<toml_edit::Value>() {
                     // `--set name=7` means the string "7", even though TOML would parse an integer.
                     Ok(value) if !is_text || value.is_str() => Item::Value(value),
-                    _ => bare(),
+                    _ => as_string(),
                 };
-                self.value(&one.path, &item, place);
-            } else if let Some(section) = self.schema.section(&one.path) {
+                self.value(&setting.path, &item, location);
+            } else if let Some(section) = self.schema.section(&setting.path) {
                 let example = section.names().first().map(|name| section.path(name));
                 let (path, example) = (section.name, example.unwrap_or_default());
-                self.error.refuse(
-                    &place,
+                self.error.push(
+                    &location,
                     format!("{path} is a section; set one of its keys, e.g. --set {example}=..."),
                 );
             } else if self.schema.section(section).is_some() {
-                self.error.refuse(&place, self.unknown_key(section, name));
+                self.error.push(&location, self.unknown_key(section, name));
             } else {
-                self.error.refuse(&place, self.unknown_section(section));
+                self.error.push(&location, self.unknown_section(section));
             }
         }
     }
 
     fn unknown_key(&self, section: &str, name: &str) -> String {
         let is_top = section.is_empty();
-        let at = if is_top {
+        let context = if is_top {
             "at the top level".to_owned()
         } else {
             format!("in [{section}]")
         };
-        let unknown = format!("unknown key {} {at}", quoted(name));
-        let known = self.schema.section(section).map(Section::names);
-        let known = known.unwrap_or_default();
-        if let Some(near) = nearest(name, known.iter().copied()) {
-            return format!("{unknown}; did you mean {near:?}?");
+        let unknown = format!("unknown key {} {context}", quoted(name));
+        let names = self.schema.section(section).map(Section::names);
+        let names = names.unwrap_or_default();
+        if let Some(suggestion) = closest_match(name, names.iter().copied()) {
+            return format!("{unknown}; did you mean {suggestion:?}?");
         }
         let sections = self.schema.sections.iter();
-        let all: Vec<_> = sections
+        let all_keys: Vec<_> = sections
             .flat_map(|section| section.names().into_iter().map(|name| (name, section.name)))
             .collect();
-        if let Some(near) = nearest(name, all.iter().map(|(name, _)| *name)) {
-            let homes = all.iter().filter(|(name, _)| *name == near);
-            let homes: Vec<_> = homes.map(|(_, section)| format!("[{section}]")).collect();
-            let homes = homes.join(" or ");
-            return format!("{unknown}; did you mean {near:?} in {homes}?");
+        if let Some(suggestion) = closest_match(name, all_keys.iter().map(|(name, _)| *name)) {
+            let sections = all_keys.iter().filter(|(name, _)| *name == suggestion);
+            let sections: Vec<_> = sections
+                .map(|(_, section)| format!("[{section}]"))
+                .collect();
+            let sections = sections.join(" or ");
+            return format!("{unknown}; did you mean {suggestion:?} in {sections}?");
         }
-        let known = known.join(", ");
+        let names = names.join(", ");
         if is_top {
             let sections = self.schema.section_names().join(", ");
-            format!("{unknown}; expected {known} or a section: {sections}")
+            format!("{unknown}; expected {names} or a section: {sections}")
         } else {
-            format!("{unknown}; expected one of {known}")
+            format!("{unknown}; expected one of {names}")
         }
     }
 
     fn unknown_section(&self, name: &str) -> String {
-        let unknown = format!("unknown section [{}]", plain(name));
-        let known = self.schema.section_names();
-        match nearest(name, known.iter().copied()) {
-            Some(near) => format!("{unknown}; did you mean [{near}]?"),
-            None => format!("{unknown}; expected one of {}", known.join(", ")),
+        let unknown = format!("unknown section [{}]", escaped(name));
+        let names = self.schema.section_names();
+        match closest_match(name, names.iter().copied()) {
+            Some(suggestion) => format!("{unknown}; did you mean [{suggestion}]?"),
+            None => format!("{unknown}; expected one of {}", names.join(", ")),
         }
     }
 }
 
 /// Converts `item` to a value of `kind`. Returns `None` if the types do not match.
 fn read(kind: Kind, item: &Item) -> Option<Value> {
-    let whole = || item.as_integer().map(Value::Whole);
+    let integer = || item.as_integer().map(Value::Whole);
     // An integer is accepted as a number and converted to the nearest f64.
     let number = || {
         let number = item.as_float();
@@ -199,7 +201,7 @@ fn read(kind: Kind, item: &Item) -> Option<Value> {
     };
     let text = || item.as_str().map(|text| Value::Text(text.to_owned()));
     match kind {
-        Kind::Whole { .. } => whole(),
+        Kind::Whole { .. } => integer(),
         Kind::Number { .. } => number(),
         Kind::Text | Kind::Path | Kind::Choice { .. } | Kind::Device => text(),
         Kind::Wholes { .. } => {
@@ -207,14 +209,14 @@ fn read(kind: Kind, item: &Item) -> Option<Value> {
             values.collect::<Option<Vec<i64>>>().map(Value::Wholes)
         }
         Kind::Flag => item.as_bool().map(Value::Flag),
-        Kind::Texts => texts(item).map(Value::Texts),
-        Kind::TextOrNumber => text().or_else(whole).or_else(number),
+        Kind::Texts => read_strings(item).map(Value::Texts),
+        Kind::TextOrNumber => text().or_else(integer).or_else(number),
     }
 }
 
 /// Reads a list of strings: an array, whose integers are converted to strings, or one
 /// comma-separated string as typed on a command line.
-fn texts(item: &Item) -> Option<Vec<String>> {
+fn read_strings(item: &Item) -> Option<Vec<String>> {
     if let Some(text) = item.as_str() {
         // Strip brackets only as a pair, because a name such as "height [m]" may end with one.
         let inner = text.strip_prefix('[');
@@ -257,8 +259,8 @@ fn describe(item: &Item) -> String {
         Item::Value(toml_edit::Value::Datetime(_)) => "a date".to_owned(),
         Item::Value(toml_edit::Value::Array(array)) => {
             // Show the first entry of the wrong type, because that makes the array invalid.
-            let wrong = array.iter().find(|entry| !entry.is_integer());
-            match wrong {
+            let invalid_entry = array.iter().find(|entry| !entry.is_integer());
+            match invalid_entry {
                 Some(entry) => format!("an array with {}", describe(&Item::Value(entry.clone()))),
                 None => "an array".to_owned(),
             }

@@ -22,7 +22,7 @@ pub(super) struct WorldRequest<'a> {
     pub(super) name: &'a JobName,
     pub(super) job: &'a Job,
     /// The reason why the job needs a new world.
-    pub(super) why: String,
+    pub(super) reason: String,
     /// The time since which the job has had enough workers while waiting for more.
     pub(super) since: Option<u64>,
     /// The observations of the job's last world.
@@ -32,7 +32,7 @@ pub(super) struct WorldRequest<'a> {
     /// The kind of device to run on.
     pub(super) kind: Kind,
     /// The reason for that kind, if the job left the choice to the planner.
-    pub(super) chosen: Option<String>,
+    pub(super) kind_reason: Option<String>,
     /// The job's position in the queue.
     pub(super) position: QueuePosition<'a>,
 }
@@ -71,14 +71,15 @@ struct Candidate<'a> {
 
 impl Candidate<'_> {
     /// Removes the workers that are in backoff, provided that at least `min` devices remain.
-    fn exclude_backing_off(&mut self, min: u32, backs_off: impl Fn(&WorkerName) -> bool) {
+    fn exclude_backing_off(&mut self, min: u32, is_backing_off: impl Fn(&WorkerName) -> bool) {
         let workers = self.workers.iter();
-        let num_out = workers.filter(|worker| backs_off(worker.name));
-        let num_out = num_out.fold(0u32, |sum, worker| sum.saturating_add(worker.num_devices()));
-        if self.num_devices.saturating_sub(num_out) >= min {
-            self.workers.retain(|worker| !backs_off(worker.name));
-            self.num_devices -= num_out;
-            self.num_backing_off = num_out;
+        let num_excluded = workers.filter(|worker| is_backing_off(worker.name));
+        let num_excluded =
+            num_excluded.fold(0u32, |sum, worker| sum.saturating_add(worker.num_devices()));
+        if self.num_devices.saturating_sub(num_excluded) >= min {
+            self.workers.retain(|worker| !is_backing_off(worker.name));
+            self.num_devices -= num_excluded;
+            self.num_backing_off = num_excluded;
         }
     }
 }
@@ -93,35 +94,38 @@ struct CandidateScore<'a> {
     class: Reverse<&'a NumericsClass>,
 }
 
-/// Explains why a job waits when no suitable device is available. `chosen` is the reason for the
-/// device kind, if the planner chose it. `is_reserved` means that some devices are free but reserved
-/// for an earlier job.
-pub(super) fn nothing_is_free(
+/// Explains why a job waits when no suitable device is available. `kind_reason` is the reason for
+/// the device kind, if the planner chose it. `is_reserved` means that some devices are free but
+/// reserved for an earlier job.
+pub(super) fn no_free_devices(
     state: &ClusterState,
     job: &Job,
     kind: Kind,
-    chosen: Option<&str>,
+    kind_reason: Option<&str>,
     position: QueuePosition<'_>,
     is_reserved: bool,
 ) -> Wait {
-    let none = if devices::has_any(state, kind) {
+    let gpu_hint = if devices::has_any(state, kind) {
         String::new()
     } else {
         "; no worker has such a GPU".to_owned()
     };
-    let more = none + &clause(chosen) + &distrusted(job);
-    let why = match position.reserved_for {
-        Some(first) if is_reserved && position.capacity >= job.spec.workers.min => {
-            format!("waiting for job {first}, which was submitted earlier{more}")
+    let details = gpu_hint + &clause(kind_reason) + &excluded_workers(job);
+    let explanation = match position.reserved_for {
+        Some(earlier_job) if is_reserved && position.capacity >= job.spec.workers.min => {
+            format!("waiting for job {earlier_job}, which was submitted earlier{details}")
         }
-        _ => too_few(job, kind, 0, position) + &more,
+        _ => shortage_message(job, kind, 0, position) + &details,
     };
     let gathers = false;
-    Wait { gathers, why }
+    Wait {
+        gathers,
+        why: explanation,
+    }
 }
 
 /// Returns the message that too few devices are free, or that the cluster has too few in total.
-fn too_few(job: &Job, kind: Kind, num_free: u32, position: QueuePosition<'_>) -> String {
+fn shortage_message(job: &Job, kind: Kind, num_free: u32, position: QueuePosition<'_>) -> String {
     let (min, noun) = (job.spec.workers.min, kind.noun());
     match position.capacity {
         capacity if (1..min).contains(&capacity) => {
@@ -132,13 +136,15 @@ fn too_few(job: &Job, kind: Kind, num_free: u32, position: QueuePosition<'_>) ->
 }
 
 /// Formats an optional remark as a trailing clause; empty for `None`.
-fn clause(more: Option<&str>) -> String {
-    more.map(|more| format!("; {more}")).unwrap_or_default()
+fn clause(remark: Option<&str>) -> String {
+    remark
+        .map(|remark| format!("; {remark}"))
+        .unwrap_or_default()
 }
 
 /// Returns the command that starts a world on devices taken from `free`, or the reason why the job
 /// must wait.
-pub(super) fn place(
+pub(super) fn place_world(
     free: &mut Devices,
     state: &ClusterState,
     request: WorldRequest<'_>,
@@ -147,106 +153,120 @@ pub(super) fn place(
     let WorldRequest {
         name,
         job,
-        why,
+        mut reason,
         since,
         observed_world,
         poison,
         kind,
-        chosen,
+        kind_reason,
         position,
     } = request;
     let (min, max) = (job.spec.workers.min, job.spec.workers.max);
     let last_class = class_of_checkpoint(job);
-    let known = match (observed_world, &job.world) {
+    let failure_counts = match (observed_world, &job.world) {
         (Some(observed_world), Some(world)) => observed_world.failures_after(world, now_ms),
         _ => BTreeMap::new(),
     };
     let failures = |worker: &WorkerName| {
-        let failures = known.get(worker);
-        failures.filter(|one| one.incarnation == state.nodes[worker].incarnation)
+        let failures = failure_counts.get(worker);
+        failures.filter(|failures| failures.incarnation == state.nodes[worker].incarnation)
     };
     let is_unable = |worker: &WorkerName| {
-        observed_world.is_some_and(|seen| seen.unable.contains_key(&state.nodes[worker].host))
+        observed_world
+            .is_some_and(|observations| observations.unable.contains_key(&state.nodes[worker].host))
     };
-    let mut all = candidates(state, free, job, kind);
-    for candidate in &mut all {
-        let times = |worker| failures(worker).map_or(0, |failures| failures.times);
+    let mut pools = candidates(state, free, job, kind);
+    for candidate in &mut pools {
+        let num_failures = |worker| failures(worker).map_or(0, |failures| failures.times);
         candidate
             .workers
-            .sort_by_key(|worker| (is_unable(worker.name), times(worker.name)));
+            .sort_by_key(|worker| (is_unable(worker.name), num_failures(worker.name)));
         candidate.exclude_backing_off(min, |worker| {
             let failures = failures(worker);
-            is_unable(worker) || failures.is_some_and(|one| one.backs_off(timeouts, now_ms))
+            is_unable(worker)
+                || failures.is_some_and(|failures| failures.is_backing_off(timeouts, now_ms))
         });
     }
-    let best = all.iter().max_by_key(|candidate| CandidateScore {
+    let best = pools.iter().max_by_key(|candidate| CandidateScore {
         keeps_class: candidate.num_devices >= min && Some(candidate.class) == last_class,
         num_ranks: candidate.num_devices.min(max),
         class: Reverse(candidate.class),
     });
     let Some(best) = best else {
-        let chosen = chosen.as_deref();
-        return Err(nothing_is_free(state, job, kind, chosen, position, false));
+        let kind_reason = kind_reason.as_deref();
+        return Err(no_free_devices(
+            state,
+            job,
+            kind,
+            kind_reason,
+            position,
+            false,
+        ));
     };
-    let found = best.num_devices;
-    if found < min {
-        let others = clause(chosen.as_deref()) + &unused_workers(&all, best) + &distrusted(job);
+    let num_free = best.num_devices;
+    if num_free < min {
+        let others =
+            clause(kind_reason.as_deref()) + &unused_workers(&pools, best) + &excluded_workers(job);
         // A job that already has a world may use all free devices, even reserved ones.
-        let first = position.reserved_for.filter(|_| !job.has_world());
-        let kept = first.map(|first| {
+        let earlier_job = position.reserved_for.filter(|_| !job.has_world());
+        let reservation_note = earlier_job.map(|earlier_job| {
             format!(
-                "; the other free devices are reserved for job {first}, which was submitted earlier"
+                "; the other free devices are reserved for job {earlier_job}, which was submitted earlier"
             )
         });
-        let why = too_few(job, kind, found, position) + &others + &kept.unwrap_or_default();
+        let explanation = shortage_message(job, kind, num_free, position)
+            + &others
+            + &reservation_note.unwrap_or_default();
         return Err(Wait {
             gathers: false,
-            why,
+            why: explanation,
         });
     }
     let fewest = observed_world
         .filter(|_| job.has_world())
-        .map_or(0, |seen| seen.fewest_ranks.min(max));
-    if found < fewest {
-        let why = format!(
-            "waiting for {}: {found} free, but the model needs {fewest} to fit in memory",
+        .map_or(0, |observations| observations.fewest_ranks.min(max));
+    if num_free < fewest {
+        let explanation = format!(
+            "waiting for {}: {num_free} free, but the model needs {fewest} to fit in memory",
             kind.noun()
         );
         return Err(Wait {
             gathers: false,
-            why,
+            why: explanation,
         });
     }
-    let wants_more = found + best.num_backing_off < max;
+    let wants_more = num_free + best.num_backing_off < max;
     if wants_more && now_ms.saturating_sub(since.unwrap_or(now_ms)) < timeouts.gather_ms {
-        let others = unused_workers(&all, best);
+        let others = unused_workers(&pools, best);
         let noun = kind.noun();
-        let why =
-            format!("waiting briefly for more {noun}: {found} of up to {max} available{others}");
-        return Err(Wait { gathers: true, why });
+        let explanation =
+            format!("waiting briefly for more {noun}: {num_free} of up to {max} available{others}");
+        return Err(Wait {
+            gathers: true,
+            why: explanation,
+        });
     }
 
     let is_fallback = job.has_world();
-    let mut reason = why;
     if is_fallback {
         reason += &format!("; falling back to step {}", job.committed_step());
     }
-    reason += &clause(chosen.as_deref());
+    reason += &clause(kind_reason.as_deref());
     if let Some(difference) = last_class.and_then(|last| last.difference(best.class)) {
         reason += &format!(
             "; results may not be bitwise identical because the new ranks have {difference}"
         );
     }
-    if found < max {
-        reason += &unused_workers(&all, best);
+    if num_free < max {
+        reason += &unused_workers(&pools, best);
     }
 
-    let runs = tree::runs(job.spec.num_shards, found.min(max))
+    let ranges = tree::runs(job.spec.num_shards, num_free.min(max))
         .expect("workers.max is checked to be at most num_shards, and min to be at least 1");
-    let places = best.workers.iter();
-    let places = places.flat_map(|worker| worker.devices().map(|device| (worker.name, device)));
-    let ranks: Vec<Placement> = places
-        .zip(runs)
+    let devices = best.workers.iter();
+    let devices = devices.flat_map(|worker| worker.devices().map(|device| (worker.name, device)));
+    let ranks: Vec<Placement> = devices
+        .zip(ranges)
         .zip(job.newest_process.0 + 1..)
         .map(|(((worker, device), shards), process)| Placement {
             process: ProcessId(process),
@@ -280,7 +300,7 @@ pub(super) fn place(
             finish: None,
         },
         reason,
-        predecessor_progressed: observed_world.is_some_and(|seen| seen.progressed),
+        predecessor_progressed: observed_world.is_some_and(|observations| observations.progressed),
         poison,
     })
 }
@@ -312,13 +332,16 @@ fn candidates<'a>(
             continue;
         }
         let mut add = |class, slots, gpus| {
-            let one = FreeWorker {
+            let free_worker = FreeWorker {
                 name: worker,
                 slots,
                 gpus,
             };
-            if one.num_devices() > 0 {
-                by_pool.entry(Pool::of(node, class)).or_default().push(one);
+            if free_worker.num_devices() > 0 {
+                by_pool
+                    .entry(Pool::new(node, class))
+                    .or_default()
+                    .push(free_worker);
             }
         };
         if kind == Kind::Slots {
@@ -327,7 +350,7 @@ fn candidates<'a>(
             continue;
         }
         for (class, mut gpus) in free.gpus_by_class(worker, node) {
-            gpus.retain(|index| kind.takes_gpu(*index));
+            gpus.retain(|index| kind.allows_gpu(*index));
             add(class, 0, gpus);
         }
     }
@@ -344,7 +367,7 @@ fn candidates<'a>(
 }
 
 /// Lists the workers that the job has excluded, as a trailing clause; empty if there are none.
-fn distrusted(job: &Job) -> String {
+fn excluded_workers(job: &Job) -> String {
     if job.distrusted.is_empty() {
         return String::new();
     }
@@ -354,19 +377,21 @@ fn distrusted(job: &Job) -> String {
 
 /// Lists the workers that are unused only because of their class or address, as a trailing clause;
 /// empty if there are none.
-fn unused_workers(all: &[Candidate<'_>], best: &Candidate<'_>) -> String {
-    let named = |candidate: &Candidate<'_>, why: &str| {
+fn unused_workers(pools: &[Candidate<'_>], best: &Candidate<'_>) -> String {
+    let describe = |candidate: &Candidate<'_>, explanation: &str| {
         let workers = candidate.workers.iter();
-        let named = workers.map(|worker| format!("{} ({why})", worker.name));
-        named.collect::<Vec<_>>()
+        let names = workers.map(|worker| format!("{} ({explanation})", worker.name));
+        names.collect::<Vec<_>>()
     };
-    let of_other_classes = all.iter().filter_map(|candidate| {
+    let other_classes = pools.iter().filter_map(|candidate| {
         let difference = best.class.difference(candidate.class)?;
-        Some(named(candidate, difference))
+        Some(describe(candidate, difference))
     });
-    let elsewhere = all.iter().filter(|one| one.is_local != best.is_local);
-    let elsewhere = elsewhere.map(|candidate| {
-        named(
+    let unreachable = pools
+        .iter()
+        .filter(|candidate| candidate.is_local != best.is_local);
+    let unreachable = unreachable.map(|candidate| {
+        describe(
             candidate,
             match candidate.is_local {
                 true => "reachable only from its own machine; set its address with --host",
@@ -374,26 +399,26 @@ fn unused_workers(all: &[Candidate<'_>], best: &Candidate<'_>) -> String {
             },
         )
     });
-    few(
+    summarize_workers(
         "because a job runs in a single numerics class",
-        of_other_classes.flatten(),
-    ) + &few(
+        other_classes.flatten(),
+    ) + &summarize_workers(
         "because ranks must be able to reach each other",
-        elsewhere.flatten(),
+        unreachable.flatten(),
     )
 }
 
 /// Lists the first few workers and counts the rest, as a trailing clause.
-fn few(why: &str, named: impl Iterator<Item = String>) -> String {
+fn summarize_workers(explanation: &str, names: impl Iterator<Item = String>) -> String {
     const MAX_NAMED: usize = 3;
-    let all: Vec<String> = named.collect();
-    if all.is_empty() {
+    let names: Vec<String> = names.collect();
+    if names.is_empty() {
         return String::new();
     }
-    let named = all[..all.len().min(MAX_NAMED)].join(", ");
-    let more = match all.len().saturating_sub(MAX_NAMED) {
+    let listed = names[..names.len().min(MAX_NAMED)].join(", ");
+    let overflow = match names.len().saturating_sub(MAX_NAMED) {
         0 => String::new(),
-        more => format!(" and {more} more"),
+        overflow => format!(" and {overflow} more"),
     };
-    format!("; not using {named}{more} {why}")
+    format!("; not using {listed}{overflow} {explanation}")
 }

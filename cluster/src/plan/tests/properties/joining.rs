@@ -1,0 +1,61 @@
+//! Checks which standbys (waiting processes) join a recovering world, and generates their progress.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+
+use crate::ids::{ProcessId, WorkerName};
+use crate::plan::{ObservedWorld, Standby};
+use crate::state::{Job, Placement, World};
+
+/// Generates a standby's progress from a random number.
+pub(super) fn random_standby(random: u32, job_state: &Job) -> Standby {
+    if random.is_multiple_of(5) {
+        return Standby::Ready;
+    }
+    let processes = (1..=job_state.newest_process.0).map(ProcessId);
+    let reached = processes.filter(|other| random >> (other.0 % 16) & 0x300 != 0);
+    Standby::Follows {
+        reached: reached.collect(),
+    }
+}
+
+/// Checks that `rank` may join `world`: either it follows the job's steps and reaches all other
+/// ranks, or the world would be too small without it.
+pub(super) fn check(
+    draining: &BTreeSet<WorkerName>,
+    job_state: &Job,
+    observations: &ObservedWorld,
+    world: &World,
+    rank: &Placement,
+) -> Result<(), TestCaseError> {
+    let standby = observations.standbys.get(&rank.process);
+    let is_waiting = matches!(standby, Some(Standby::Ready | Standby::Follows { .. }));
+    prop_assert!(is_waiting, "{standby:?}");
+    if !job_state.spec.standbys_follow() {
+        return Ok(());
+    }
+    let reaches = |placement: &Placement, other: &Placement| {
+        let standby = observations.standbys.get(&placement.process);
+        matches!(standby, Some(Standby::Follows { reached }) if reached.contains(&other.process))
+    };
+    let drains = |placement: &&Placement| {
+        let worker = &placement.seat.worker;
+        draining.contains(worker) || job_state.distrusted.contains_key(worker)
+    };
+    let mut staying = world.ranks.iter().filter(|placement| !drains(placement));
+    // After a rank failure, standbys with unknown connectivity may join too.
+    let mut old = job_state.world.iter().flat_map(|old| &old.ranks);
+    let has_failed = old.any(|placement| !world.has(placement.process));
+    let is_unproven = |placement: &Placement| {
+        has_failed && observations.standbys.get(&placement.process) == Some(&Standby::Ready)
+    };
+    let follows = staying.clone().all(|other| {
+        let reach = || reaches(rank, other) || reaches(other, rank);
+        other == rank || is_unproven(rank) || is_unproven(other) || reach()
+    });
+    // A standby that would delay the other ranks joins only if they are too few.
+    let is_needed = staying.by_ref().count() <= job_state.spec.workers.min as usize;
+    prop_assert!(follows || is_needed);
+    Ok(())
+}
