@@ -9,12 +9,14 @@ use muster_coordinator_core::Reply;
 use super::cluster::Sim;
 use super::faults::Profile;
 use super::job;
-use super::model::{CHECKPOINT_EVERY, CHECKPOINT_KEEP, NUM_SHARDS, PATIENCE, TOTAL_STEPS};
-use super::net::{MS, Node, SECOND, Timer, seat_host};
-use super::worker::name;
+use super::model::{
+    CHECKPOINT_INTERVAL, NUM_RETAINED_CHECKPOINTS, NUM_SHARDS, PATIENCE, TOTAL_STEPS,
+};
+use super::net::{MS, Node, SECOND, Timer, slot_host};
+use super::worker::worker_name;
 
-/// The host number of the clients, used to cut their network links.
-pub(super) const CLIENTS: u32 = 2_000;
+/// The host number of the clients, used to partition them from coordinators.
+pub(super) const CLIENT_HOST: u32 = 2_000;
 
 pub(super) fn job_name() -> JobName {
     JobName::new("sim").expect("the job name is valid")
@@ -47,8 +49,8 @@ fn submission(profile: &Profile) -> Command {
         partition = "{partition}"
         {stages}
         [checkpoint]
-        every_steps = {CHECKPOINT_EVERY}
-        keep = {CHECKPOINT_KEEP}
+        every_steps = {CHECKPOINT_INTERVAL}
+        keep = {NUM_RETAINED_CHECKPOINTS}
         "#
     );
     Command::submit(job::submission(&text))
@@ -58,18 +60,18 @@ fn submission(profile: &Profile) -> Command {
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     command: Command,
-    /// The seat (address slot) of the coordinator to try next.
-    seat: u32,
-    num_answers: u32,
+    /// The slot (machine number) of the coordinator to try next.
+    slot: u32,
+    num_replies: u32,
 }
 
 impl Sim {
-    fn request(&mut self, command: Command) {
+    fn enqueue_request(&mut self, command: Command) {
         // A new request cancels the retries of an older one that it supersedes.
         self.requests
             .retain(|_, older| match (&older.command, &command) {
-                (Command::Drain { worker: one, .. }, Command::Drain { worker: other, .. }) => {
-                    one != other
+                (Command::Drain { worker: old, .. }, Command::Drain { worker: new, .. }) => {
+                    old != new
                 }
                 (Command::Scale { .. }, Command::Scale { .. }) => false,
                 _ => true,
@@ -78,64 +80,64 @@ impl Sim {
         self.env.log(format_args!(
             "-- request {}: {}",
             self.num_requests,
-            brief(&command)
+            summarize(&command)
         ));
         let pending = PendingRequest {
             command,
-            seat: 1,
-            num_answers: 0,
+            slot: 1,
+            num_replies: 0,
         };
         self.requests.insert(self.num_requests, pending);
-        let timer = Timer::Ask(self.num_requests);
+        let timer = Timer::SendRequest(self.num_requests);
         self.env
             .net
-            .timer_between(Node::Outside, (MS, 10 * MS), timer);
+            .set_random_timer(Node::Simulator, (MS, 10 * MS), timer);
     }
 
     /// Sends a request to the next coordinator. Retries reuse the request number.
-    pub(super) fn ask(&mut self, number: u64) {
-        let seats = self.control.seats();
+    pub(super) fn send_request(&mut self, number: u64) {
+        let slots = self.control.slots();
         let Some(pending) = self.requests.get_mut(&number) else {
             return;
         };
-        let (command, seat) = (pending.command.clone(), pending.seat);
-        let at = seats.iter().position(|one| *one == seat);
-        let next = seats.iter().cycle().nth(at.unwrap_or_default() + 1);
-        pending.seat = next.copied().unwrap_or(seat);
+        let (command, slot) = (pending.command.clone(), pending.slot);
+        let index = slots.iter().position(|other| *other == slot);
+        let next = slots.iter().cycle().nth(index.unwrap_or_default() + 1);
+        pending.slot = next.copied().unwrap_or(slot);
         self.env
             .net
-            .timer(Node::Outside, SECOND, Timer::Ask(number));
-        let is_cut = self.env.net.is_cut([CLIENTS, seat_host(seat)]);
-        let node = self.env.at(seat).filter(|_| !is_cut);
+            .set_timer(Node::Simulator, SECOND, Timer::SendRequest(number));
+        let is_partitioned = self.env.net.is_partitioned([CLIENT_HOST, slot_host(slot)]);
+        let node = self.env.coordinator_at(slot).filter(|_| !is_partitioned);
         if let Some(node @ Node::Coordinator { id, .. }) = node
             && !self.env.net.is_paused(node)
-            && let Some(host) = self.control.host_mut(id)
+            && let Some(process) = self.control.process_mut(id)
         {
-            host.ask(number, command, &mut self.env);
+            process.handle_request(number, command, &mut self.env);
             self.observe(id);
         }
     }
 
-    pub(super) fn answered(&mut self, number: u64, reply: Reply) {
+    pub(super) fn on_reply(&mut self, number: u64, reply: Reply) {
         let answer = match reply {
             Reply::Applied { answer, .. } => answer,
             Reply::NotLeading(leader) => {
-                let seat = leader.and_then(|leader| self.control.seat_of(leader.0));
-                if let Some((pending, seat)) = self.requests.get_mut(&number).zip(seat) {
-                    pending.seat = seat;
+                let slot = leader.and_then(|leader| self.control.slot_of(leader.0));
+                if let Some((pending, slot)) = self.requests.get_mut(&number).zip(slot) {
+                    pending.slot = slot;
                 }
                 return;
             }
             Reply::Changed(_) | Reply::Refused(_) | Reply::Unavailable(_) => return,
         };
-        self.env.oracle.replicas.answered(number, &answer);
+        self.env.oracle.replicas.check_reply(number, &answer);
         let Some(pending) = self.requests.get_mut(&number) else {
             return;
         };
-        pending.num_answers += 1;
+        pending.num_replies += 1;
         // Drop some replies so that the client has to retry.
-        let is_lost = self.control.is_group() && self.control.rng.chance(10);
-        if is_lost && pending.num_answers < 3 {
+        let is_lost = self.control.is_replicated() && self.control.rng.chance(10);
+        if is_lost && pending.num_replies < 3 {
             return;
         }
         let Some(PendingRequest { command, .. }) = self.requests.remove(&number) else {
@@ -157,28 +159,28 @@ impl Sim {
 
     pub(super) fn submit(&mut self) {
         self.is_submitting = true;
-        self.request(submission(&self.profile));
+        self.enqueue_request(submission(&self.profile));
     }
 
     pub(super) fn scale(&mut self, max: u32) {
         let job = job_name();
-        self.request(Command::Scale { job, max });
+        self.enqueue_request(Command::Scale { job, max });
     }
 
     pub(super) fn drain(&mut self, host: u32, drains: bool) {
-        let worker = WorkerName::new(&name(host)).expect("the worker name is valid");
-        self.request(Command::Drain { worker, drains });
+        let worker = WorkerName::new(&worker_name(host)).expect("the worker name is valid");
+        self.enqueue_request(Command::Drain { worker, drains });
     }
 
     pub(super) fn stop(&mut self) {
-        self.request(Command::Stop {
+        self.enqueue_request(Command::Stop {
             job: job_name(),
             why: StopWhy::Interrupted,
         });
     }
 }
 
-fn brief(command: &Command) -> String {
+fn summarize(command: &Command) -> String {
     match command {
         Command::Submit { .. } => "submit".to_owned(),
         command => format!("{command:?}"),

@@ -12,10 +12,10 @@ use muster_cluster::state::{Job, OutcomeKind, Phase, World};
 
 use super::clients::{PendingRequest, job_name};
 use super::control::ControlPlane;
-use super::env::{Env, PlantedBug, Point};
-use super::faults::{Armed, Profile};
+use super::env::{Env, Failpoint, PlantedBug};
+use super::faults::{PendingFault, Profile};
 use super::files::Files;
-use super::net::{Event, Later, MS, Message, Net, Node, SECOND, Time, Timer};
+use super::net::{Event, FollowUp, MS, Message, Net, Node, SECOND, Time, Timer};
 use super::oracle::{Counts, Oracle};
 use super::rank::Rank;
 use super::rng::Rng;
@@ -39,21 +39,21 @@ pub(super) struct Sim {
     pub(super) control: ControlPlane,
     pub(super) workers: BTreeMap<u32, Worker>,
     /// For each host, the number of times its worker was started and its device count.
-    lives: BTreeMap<u32, (u64, u32)>,
+    host_records: BTreeMap<u32, (u64, u32)>,
     pub(super) ranks: BTreeMap<u32, Rank>,
     /// Processes whose machine crashed. Connections to them hang instead of being refused.
-    pub(super) vanished: BTreeSet<Node>,
+    pub(super) crashed: BTreeSet<Node>,
     pub(super) requests: BTreeMap<u64, PendingRequest>,
     pub(super) num_requests: u64,
-    pub(super) armed: Vec<Armed>,
+    pub(super) pending_faults: Vec<PendingFault>,
     pub(super) faults_stopped_at: Option<Time>,
     pub(super) completed_at: Option<Time>,
     /// The index of the last log entry after which the state was checked.
-    observed: u64,
+    last_observed_index: u64,
     /// For each coordinator, the log index up to which its state was compared with the others'.
-    checked: BTreeMap<u64, u64>,
+    checked_indexes: BTreeMap<u64, u64>,
     pub(super) is_submitting: bool,
-    committed: Option<u64>,
+    checkpoint_step: Option<u64>,
 }
 
 /// The outcome of a run.
@@ -63,19 +63,19 @@ pub(crate) struct Report {
     /// The log, followed by the final state of every process if an invariant was violated.
     pub(crate) log: Vec<String>,
     pub(crate) counts: Counts,
-    pub(crate) took: Time,
+    pub(crate) elapsed: Time,
     pub(crate) num_events: u64,
 }
 
 /// Runs the simulation for one seed to completion.
 ///
 /// `size` is the number of coordinators. If it is `None`, it is derived from the seed.
-pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, is_logged: bool) -> Report {
-    let mut sim = Sim::new(seed, size, bug, is_logged);
+pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: bool) -> Report {
+    let mut sim = Sim::new(seed, size, bug, enable_log);
     let mut num_events = 0;
     while sim.env.oracle.violation().is_none() && !sim.is_finished() {
         num_events += 1;
-        let Some((node, event)) = sim.env.net.next() else {
+        let Some((node, event)) = sim.env.net.next_event() else {
             sim.env
                 .oracle
                 .add_violation("the event queue is empty".to_owned());
@@ -88,17 +88,17 @@ pub(crate) fn run(seed: u64, size: Option<u64>, bug: PlantedBug, is_logged: bool
                 .oracle
                 .add_violation("the run exceeded the event limit".to_owned());
         }
-        sim.check_time();
+        sim.check_timeouts();
     }
     sim.report(num_events)
 }
 
 impl Sim {
-    fn new(seed: u64, size: Option<u64>, bug: PlantedBug, is_logged: bool) -> Self {
+    fn new(seed: u64, size: Option<u64>, bug: PlantedBug, enable_log: bool) -> Self {
         let mut rng = Rng::new(seed ^ 0xfa17);
-        let mut profile = Profile::of(&mut rng, bug.needs_segments());
-        let may_partition = profile.redundancy != "full" && bug == PlantedBug::Nothing;
-        if may_partition && !seed.is_multiple_of(3) || bug == PlantedBug::ForgetSums {
+        let mut profile = Profile::sample(&mut rng, bug.needs_segments());
+        let may_partition = profile.redundancy != "full" && bug == PlantedBug::NoBug;
+        if may_partition && !seed.is_multiple_of(3) || bug == PlantedBug::DiscardPartialSums {
             profile.partition = match seed / 3 % 5 {
                 0 => Partition::Segments,
                 1 => Partition::Auto,
@@ -107,21 +107,21 @@ impl Sim {
                 _ => Partition::Stages(Some(4)),
             };
         }
-        profile.stops_early = seed % 4 == 3 && bug == PlantedBug::Nothing;
-        let control = ControlPlane::of(seed, size);
+        profile.stops_early = seed % 4 == 3 && bug == PlantedBug::NoBug;
+        let control = ControlPlane::from_seed(seed, size);
         let env = Env {
             net: Net::new(seed),
             oracle: Oracle::new(),
             bug,
             files: Rc::new(RefCell::new(Files::new(seed % 7 == 2))),
             delayed_reports: Vec::new(),
-            points: Vec::new(),
+            hit_failpoints: Vec::new(),
             spawns: Vec::new(),
             exits: Vec::new(),
             num_pids: 0,
             listening: BTreeMap::new(),
             powered_off: BTreeSet::new(),
-            log: is_logged.then(Vec::new),
+            log: enable_log.then(Vec::new),
         };
         let mut sim = Self {
             env,
@@ -129,18 +129,18 @@ impl Sim {
             profile,
             control,
             workers: BTreeMap::new(),
-            lives: BTreeMap::new(),
+            host_records: BTreeMap::new(),
             ranks: BTreeMap::new(),
-            vanished: BTreeSet::new(),
+            crashed: BTreeSet::new(),
             requests: BTreeMap::new(),
             num_requests: 0,
-            armed: Vec::new(),
+            pending_faults: Vec::new(),
             faults_stopped_at: None,
             completed_at: None,
-            observed: 0,
-            checked: BTreeMap::new(),
+            last_observed_index: 0,
+            checked_indexes: BTreeMap::new(),
             is_submitting: false,
-            committed: None,
+            checkpoint_step: None,
         };
         let profile = format!("{:?} {:?}", sim.profile, sim.control);
         sim.env.log(format_args!("{profile}"));
@@ -149,67 +149,73 @@ impl Sim {
             sim.add_worker();
         }
         sim.submit();
-        let first = sim.profile.first_fault;
-        sim.env.net.timer(Node::Outside, first, Timer::InjectFault);
+        let first = sim.profile.first_fault_at;
+        sim.env
+            .net
+            .set_timer(Node::Simulator, first, Timer::InjectFault);
         let duration = sim.profile.fault_duration;
         sim.env
             .net
-            .timer(Node::Outside, duration, Timer::StopFaults);
+            .set_timer(Node::Simulator, duration, Timer::StopFaults);
         sim
     }
 
     // Processes.
 
     pub(super) fn add_worker(&mut self) {
-        let host = u32::try_from(self.lives.len()).unwrap_or(u32::MAX) + 1;
+        let host = u32::try_from(self.host_records.len()).unwrap_or(u32::MAX) + 1;
         let num_devices = if self.rng.chance(30) { 2 } else { 1 };
-        self.lives.insert(host, (0, num_devices));
+        self.host_records.insert(host, (0, num_devices));
         self.start_worker(host);
     }
 
     fn start_worker(&mut self, host: u32) {
-        if let Some((life, num_devices)) = self.lives.get_mut(&host)
+        if let Some((incarnation, num_devices)) = self.host_records.get_mut(&host)
             && !self.workers.contains_key(&host)
         {
-            *life += 1;
-            let seats = self.control.seats();
-            let worker = Worker::new(host, *life, *num_devices, seats, &mut self.env);
-            self.env
-                .log(format_args!("-- worker w{host}.{} starts", worker.life));
+            *incarnation += 1;
+            let slots = self.control.slots();
+            let worker = Worker::new(host, *incarnation, *num_devices, slots, &mut self.env);
+            self.env.log(format_args!(
+                "-- worker w{host}.{} starts",
+                worker.incarnation
+            ));
             self.workers.insert(host, worker);
         }
     }
 
     /// Kills a worker process. Its ranks see their connections close.
-    pub(super) fn kill_worker(&mut self, host: u32, down: Time) {
+    pub(super) fn kill_worker(&mut self, host: u32, downtime: Time) {
         if let Some(worker) = self.workers.remove(&host) {
-            self.env
-                .log(format_args!("-- kill worker w{host}.{}", worker.life));
-            self.env.net.die(worker.node());
+            self.env.log(format_args!(
+                "-- kill worker w{host}.{}",
+                worker.incarnation
+            ));
+            self.env.net.on_process_exit(worker.node());
             let timer = Timer::Restart(worker.node());
-            self.env.net.timer(Node::Outside, down, timer);
+            self.env.net.set_timer(Node::Simulator, downtime, timer);
         }
     }
 
     /// Crashes a machine with all its processes. Peers are not notified.
-    pub(super) fn crash_host(&mut self, host: u32, down: Time) {
+    pub(super) fn crash_host(&mut self, host: u32, downtime: Time) {
         let Some(worker) = self.workers.remove(&host) else {
             return;
         };
         self.env
-            .log(format_args!("-- crash host w{host}.{}", worker.life));
+            .log(format_args!("-- crash host w{host}.{}", worker.incarnation));
         let pids: Vec<u32> = self.ranks_on(host);
         let ranks = pids.iter().map(|pid| Node::Rank { pid: *pid });
         for node in ranks.chain([worker.node()]) {
-            self.env.net.vanish(node);
-            self.vanished.insert(node);
+            self.env.net.on_machine_crash(node);
+            self.crashed.insert(node);
         }
         for rank in pids.iter().filter_map(|pid| self.ranks.remove(pid)) {
             let process = ProcessId(rank.key.process);
             self.env.oracle.segments.record_exit(process);
         }
         let timer = Timer::Restart(worker.node());
-        self.env.net.timer(Node::Outside, down, timer);
+        self.env.net.set_timer(Node::Simulator, downtime, timer);
     }
 
     pub(super) fn ranks_on(&self, host: u32) -> Vec<u32> {
@@ -224,15 +230,16 @@ impl Sim {
         self.env.log(format_args!("-- p{pid} exits: {reason}"));
         let process = ProcessId(rank.key.process);
         self.env.oracle.segments.record_exit(process);
-        self.env.net.die(Node::Rank { pid });
+        self.env.net.on_process_exit(Node::Rank { pid });
         let worker = self.workers.get(&rank.host);
-        if let Some(worker) = worker.filter(|worker| worker.life == rank.life) {
-            let timer = Timer::Ended {
+        if let Some(worker) = worker.filter(|worker| worker.incarnation == rank.worker_incarnation)
+        {
+            let timer = Timer::ProcessExited {
                 key: rank.key,
                 reason: reason.to_owned(),
             };
             let node = worker.node();
-            self.env.net.timer_between(node, (200, 60 * MS), timer);
+            self.env.net.set_random_timer(node, (200, 60 * MS), timer);
         }
     }
 
@@ -240,16 +247,16 @@ impl Sim {
 
     fn dispatch(&mut self, node: Node, event: Event) {
         match node {
-            Node::Outside => self.outside(event),
-            Node::Coordinator { id, .. } => match self.control.host_mut(id) {
-                Some(host) if host.node() == node => {
-                    host.handle(event, &mut self.env);
+            Node::Simulator => self.handle_simulator_event(event),
+            Node::Coordinator { id, .. } => match self.control.process_mut(id) {
+                Some(process) if process.node() == node => {
+                    process.handle(event, &mut self.env);
                     self.observe(id);
                 }
                 _ => self.refuse(node, &event),
             },
-            Node::Worker { host, life } => match self.workers.get_mut(&host) {
-                Some(worker) if worker.life == life => {
+            Node::Worker { host, incarnation } => match self.workers.get_mut(&host) {
+                Some(worker) if worker.incarnation == incarnation => {
                     worker.handle(event, &mut self.env);
                 }
                 _ => self.refuse(node, &event),
@@ -264,7 +271,7 @@ impl Sim {
     /// Refuses a connection to a process that is not running, unless its machine has crashed.
     fn refuse(&mut self, node: Node, event: &Event) {
         if let Event::Message { stream, message } = event
-            && !self.vanished.contains(&node)
+            && !self.crashed.contains(&node)
             && matches!(
                 message,
                 Message::Dial { .. }
@@ -278,7 +285,7 @@ impl Sim {
         }
     }
 
-    fn outside(&mut self, event: Event) {
+    fn handle_simulator_event(&mut self, event: Event) {
         let Event::Timer(timer) = event else { return };
         match timer {
             Timer::InjectFault => self.inject_next_fault(),
@@ -289,14 +296,14 @@ impl Sim {
             }
             Timer::Restart(Node::Coordinator { id, .. }) => self.start_coordinator(id),
             Timer::Restart(Node::Worker { host, .. }) => self.start_worker(host),
-            Timer::Ask(number) => self.ask(number),
+            Timer::SendRequest(number) => self.send_request(number),
             Timer::Kill(Node::Rank { pid }) => self.terminate_rank(pid, "signal 9"),
-            Timer::Later(Later::Submit) => self.submit(),
-            Timer::Later(Later::Undrain(host)) => self.drain(host, false),
-            Timer::Later(Later::Rescale) => self.scale(self.profile.max),
+            Timer::FollowUp(FollowUp::Submit) => self.submit(),
+            Timer::FollowUp(FollowUp::Undrain(host)) => self.drain(host, false),
+            Timer::FollowUp(FollowUp::Rescale) => self.scale(self.profile.max),
             Timer::InjectGroupFault => self.inject_next_group_fault(),
-            Timer::Operate => self.operate(),
-            Timer::Read => self.read(),
+            Timer::OperatorStep => self.run_operator_step(),
+            Timer::Read => self.start_read(),
             _ => {}
         }
     }
@@ -304,45 +311,51 @@ impl Sim {
     /// Applies the immediate consequences of the last event.
     fn process_effects(&mut self) {
         for spawn in std::mem::take(&mut self.env.spawns) {
-            let rank = Rank::new(spawn.pid, spawn.host, spawn.life, spawn.key, &mut self.env);
+            let rank = Rank::new(
+                spawn.pid,
+                spawn.host,
+                spawn.worker_incarnation,
+                spawn.key,
+                &mut self.env,
+            );
             self.ranks.insert(spawn.pid, rank);
         }
         for (pid, reason) in std::mem::take(&mut self.env.exits) {
             self.terminate_rank(pid, &reason);
         }
-        for (point, node) in std::mem::take(&mut self.env.points) {
-            self.reached(point, node);
-            self.reached_group(point, node);
+        for (point, node) in std::mem::take(&mut self.env.hit_failpoints) {
+            self.on_failpoint(point, node);
+            self.on_group_failpoint(point, node);
         }
-        self.after_coordinators();
-        self.check_end();
+        self.poll_coordinators();
+        self.check_job_end();
     }
 
     // Checks.
 
     pub(super) fn job(&self) -> Option<Arc<Job>> {
-        self.control.leader()?.machine.job(&job_name())
+        self.control.leader()?.state_machine.job(&job_name())
     }
 
     /// Checks a coordinator's state if it has applied more entries than any coordinator before.
     pub(super) fn observe(&mut self, id: u64) {
-        let Some(host) = self.control.host(id) else {
+        let Some(process) = self.control.process(id) else {
             return;
         };
         // Only log entries change a job, and inspecting a finished job decodes it each time.
-        let applied = host.applied();
-        if self.checked.insert(id, applied) == Some(applied) {
+        let applied = process.applied();
+        if self.checked_indexes.insert(id, applied) == Some(applied) {
             return;
         }
-        let Some(job) = host.machine.job(&job_name()) else {
+        let Some(job) = process.state_machine.job(&job_name()) else {
             return;
         };
         self.env.oracle.check_world(&job);
-        if applied <= self.observed {
+        if applied <= self.last_observed_index {
             return;
         }
-        self.observed = applied;
-        let holder = |world: &World| {
+        self.last_observed_index = applied;
+        let find_survivor = |world: &World| {
             let ranks = world.ranks.iter().find_map(|placement| {
                 let mut ranks = self.ranks.values();
                 ranks.find(|rank| {
@@ -350,7 +363,8 @@ impl Sim {
                     rank.key.process == placement.process.0
                         && worker.is_some_and(|worker| {
                             let incarnation = placement.seat.incarnation.0;
-                            worker.life == rank.life && worker.life == incarnation
+                            worker.incarnation == rank.worker_incarnation
+                                && worker.incarnation == incarnation
                         })
                         && rank
                             .step()
@@ -359,26 +373,28 @@ impl Sim {
             });
             ranks.map(|rank| format!("p{} at step {:?}", rank.pid, rank.step()))
         };
-        self.env.oracle.observe(&job, host.events(), holder);
-        let committed = job.latest_manifest().map(|manifest| manifest.step.0);
-        if committed != self.committed {
-            self.committed = committed;
-            let node = host.node();
-            self.env.point(Point::Committed, node);
+        self.env
+            .oracle
+            .observe(&job, process.events(), find_survivor);
+        let latest_step = job.latest_manifest().map(|manifest| manifest.step.0);
+        if latest_step != self.checkpoint_step {
+            self.checkpoint_step = latest_step;
+            let node = process.node();
+            self.env.hit_failpoint(Failpoint::Committed, node);
         }
     }
 
     /// Detects from the leader's state that the job has ended.
-    fn check_end(&mut self) {
+    fn check_job_end(&mut self) {
         if self.completed_at.is_some() {
             return;
         }
         let Some(job) = self.job() else { return };
-        let ended = match &job.phase {
+        let outcome_kind = match &job.phase {
             Phase::Ended(outcome) => Some(outcome.kind),
             _ => None,
         };
-        match ended {
+        match outcome_kind {
             Some(OutcomeKind::Completed) => {
                 self.completed_at = Some(self.env.net.now);
                 self.check_segments();
@@ -386,9 +402,9 @@ impl Sim {
             }
             Some(_) if !self.is_submitting => {
                 self.is_submitting = true;
-                let after = (10 * MS, 2 * SECOND);
-                let timer = Timer::Later(Later::Submit);
-                self.env.net.timer_between(Node::Outside, after, timer);
+                let delay = (10 * MS, 2 * SECOND);
+                let timer = Timer::FollowUp(FollowUp::Submit);
+                self.env.net.set_random_timer(Node::Simulator, delay, timer);
             }
             _ => {}
         }
@@ -405,7 +421,9 @@ impl Sim {
         for rank in self.ranks.values() {
             let process = ProcessId(rank.key.process);
             let oracle = &mut self.env.oracle;
-            let violation = oracle.segments.check_end(process, rank.segments(), &world);
+            let violation = oracle
+                .segments
+                .check_final_segments(process, rank.segments(), &world);
             if let Some(violation) = violation {
                 oracle.add_violation(violation);
             }
@@ -420,44 +438,44 @@ impl Sim {
         self.env.log(format_args!("-- faults stop"));
         self.stop_group_faults();
         self.faults_stopped_at = Some(self.env.net.now);
-        self.armed.clear();
-        for host in self.lives.keys().copied().collect::<Vec<_>>() {
+        self.pending_faults.clear();
+        for host in self.host_records.keys().copied().collect::<Vec<_>>() {
             self.drain(host, false);
         }
         self.scale(self.profile.max);
     }
 
     fn is_finished(&self) -> bool {
-        let is_over = self.ranks.is_empty() && self.requests.is_empty();
-        self.completed_at.is_some() && is_over && self.is_group_healthy()
+        let is_idle = self.ranks.is_empty() && self.requests.is_empty();
+        self.completed_at.is_some() && is_idle && self.is_group_healthy()
     }
 
-    fn check_time(&mut self) {
+    fn check_timeouts(&mut self) {
         let now = self.env.net.now;
         let Some(stopped_at) = self.faults_stopped_at else {
             return;
         };
-        let length = match self.profile.partition {
+        let timeout = match self.profile.partition {
             Partition::Whole => COMPLETION_TIMEOUT,
             _ => PARTITIONED_COMPLETION_TIMEOUT,
         };
-        if self.completed_at.is_none() && now > stopped_at + length {
-            let waits = self.job().map(|job| job.phase.clone());
+        if self.completed_at.is_none() && now > stopped_at + timeout {
+            let phase = self.job().map(|job| job.phase.clone());
             self.env.oracle.add_violation(format!(
-                "the job has not completed {} s after the last fault: {waits:?}",
-                length / SECOND
+                "the job has not completed {} s after the last fault: {phase:?}",
+                timeout / SECOND
             ));
         }
         if self
             .completed_at
-            .is_some_and(|at| now > at.max(stopped_at) + SHUTDOWN_TIMEOUT)
+            .is_some_and(|time| now > time.max(stopped_at) + SHUTDOWN_TIMEOUT)
         {
-            let left = self.ranks.keys().collect::<Vec<_>>();
-            let asked = self.requests.keys().collect::<Vec<_>>();
-            let group = self.control.view();
+            let pids = self.ranks.keys().collect::<Vec<_>>();
+            let requests = self.requests.keys().collect::<Vec<_>>();
+            let group = self.control.describe();
             let violation = format!(
-                "the job has completed, but processes {left:?} are still running, requests \
-                 {asked:?} are unanswered, or the coordinator group is unhealthy: {group}"
+                "the job has completed, but processes {pids:?} are still running, requests \
+                 {requests:?} are unanswered, or the coordinator group is unhealthy: {group}"
             );
             self.env.oracle.add_violation(violation);
         }
@@ -465,18 +483,18 @@ impl Sim {
 
     fn report(mut self, num_events: u64) -> Report {
         if self.env.oracle.violation().is_none() {
-            for host in self.control.hosts() {
-                self.env.oracle.check_events(host.events());
+            for process in self.control.processes() {
+                self.env.oracle.check_events(process.events());
                 let oracle = &mut self.env.oracle.replicas;
-                oracle.compare(&host.machine, host.applied());
+                oracle.compare(&process.state_machine, process.applied());
             }
-            self.env.oracle.gather();
+            self.env.oracle.collect_results();
         }
         let mut log = self.env.log.take().unwrap_or_default();
         if self.env.oracle.violation().is_some() {
-            log.push(self.control.view());
-            if let Some(host) = self.control.leader() {
-                let view = host.machine.job_view("sim");
+            log.push(self.control.describe());
+            if let Some(process) = self.control.leader() {
+                let view = process.state_machine.job_view("sim");
                 log.push(format!("{view:#?}"));
                 let job = self.job();
                 let world = job
@@ -484,14 +502,14 @@ impl Sim {
                     .map(|job| (&job.world, &job.standbys, &job.phase));
                 log.push(format!("{world:#?}"));
             }
-            log.extend(self.workers.values().map(Worker::view));
-            log.extend(self.ranks.values().map(Rank::view));
+            log.extend(self.workers.values().map(Worker::describe));
+            log.extend(self.ranks.values().map(Rank::describe));
         }
         Report {
             violation: self.env.oracle.violation().cloned(),
             log,
             counts: self.env.oracle.counts,
-            took: self.env.net.now,
+            elapsed: self.env.net.now,
             num_events,
         }
     }

@@ -16,41 +16,41 @@ use super::oracle::Oracle;
 /// decisions and their execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
-    Nothing,
+    NoBug,
     /// A step is applied even though it completed after the rank reported its world as closed.
     ApplyWhenClosed,
     /// Frames are matched by sender only, ignoring their generation.
-    AnyGeneration,
+    IgnoreGeneration,
     /// Contributions from a failed rank are counted in addition to the recomputed ones.
-    CountTheDead,
+    CountFailedRankTwice,
     /// A checkpoint's files are reported before the records of its steps are durable.
-    ReportEarly,
+    ReportBeforeDurable,
     /// A coordinator treats a write as durable before it has been synced.
-    AnswerBeforeSync,
+    ReplyBeforeSync,
     /// A coordinator that lost its disk rejoins under its old id, and the other members do not
     /// check the store id. It therefore votes, and counts toward a quorum, a second time.
-    ComeBackEmpty,
+    RejoinWithEmptyDisk,
     /// Checkpoint files from an abandoned history are reported late and accepted as a checkpoint of
     /// the current history.
-    AnyHistory,
+    IgnoreHistory,
     // Bugs that involve optimizer state segments.
     /// A rank releases segments as soon as its own copies finish, before the world has run a step.
     /// At that point no rank knows that the receivers have them.
-    GiveUpWhenMoved,
+    ReleaseSegmentsEarly,
     /// Segments are freed without reporting their release.
     FreeWithoutNotice,
     /// A rank reports holding a segment before it has received it.
-    NotifyBeforeTaking,
+    NotifyBeforeReceiving,
     /// A rank reports having all parameters before it has gathered them.
     NotifyBeforeGathering,
     /// A segment is copied without its parameters, which are left to a later gather. If the world
     /// closes first, the receiver sends stale parameters in the next world.
     CopyWithoutParameters,
     /// Segments are never released.
-    KeepAll,
+    NeverReleaseSegments,
     /// A rank of a partitioned model discards its sums for an unfinished step when the world
     /// closes.
-    ForgetSums,
+    DiscardPartialSums,
 }
 
 impl PlantedBug {
@@ -58,20 +58,20 @@ impl PlantedBug {
     pub(crate) fn needs_segments(self) -> bool {
         matches!(
             self,
-            Self::GiveUpWhenMoved
+            Self::ReleaseSegmentsEarly
                 | Self::FreeWithoutNotice
-                | Self::NotifyBeforeTaking
+                | Self::NotifyBeforeReceiving
                 | Self::NotifyBeforeGathering
                 | Self::CopyWithoutParameters
-                | Self::KeepAll
-                | Self::ForgetSums
+                | Self::NeverReleaseSegments
+                | Self::DiscardPartialSums
         )
     }
 }
 
 /// A point in a process's execution at which a fault can be triggered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Point {
+pub(crate) enum Failpoint {
     Preparing,
     Entering,
     /// The ranks of a new world start their rendezvous.
@@ -112,41 +112,41 @@ pub(crate) enum Point {
 }
 
 /// The points that coordinators reach.
-pub(crate) const GROUP_POINTS: [Point; 8] = [
-    Point::Decided,
-    Point::Committed,
-    Point::Elected,
-    Point::Snapshotting,
-    Point::SendingSnapshot,
-    Point::Restored,
-    Point::Changing,
-    Point::Changed,
+pub(crate) const GROUP_FAILPOINTS: [Failpoint; 8] = [
+    Failpoint::Decided,
+    Failpoint::Committed,
+    Failpoint::Elected,
+    Failpoint::Snapshotting,
+    Failpoint::SendingSnapshot,
+    Failpoint::Restored,
+    Failpoint::Changing,
+    Failpoint::Changed,
 ];
 
-pub(crate) const POINTS: [Point; 20] = [
-    Point::Preparing,
-    Point::Entering,
-    Point::Rendezvous,
-    Point::Sending,
-    Point::Receiving,
-    Point::Computing,
-    Point::Reducing,
-    Point::Applying,
-    Point::Applied,
-    Point::Evaluating,
-    Point::Writing,
-    Point::Moving,
-    Point::Gathering,
-    Point::Asking,
-    Point::Copying,
-    Point::Following,
-    Point::Closed,
-    Point::Done,
-    Point::Decided,
-    Point::Committed,
+pub(crate) const FAILPOINTS: [Failpoint; 20] = [
+    Failpoint::Preparing,
+    Failpoint::Entering,
+    Failpoint::Rendezvous,
+    Failpoint::Sending,
+    Failpoint::Receiving,
+    Failpoint::Computing,
+    Failpoint::Reducing,
+    Failpoint::Applying,
+    Failpoint::Applied,
+    Failpoint::Evaluating,
+    Failpoint::Writing,
+    Failpoint::Moving,
+    Failpoint::Gathering,
+    Failpoint::Asking,
+    Failpoint::Copying,
+    Failpoint::Following,
+    Failpoint::Closed,
+    Failpoint::Done,
+    Failpoint::Decided,
+    Failpoint::Committed,
 ];
 
-/// A report that [`PlantedBug::AnyHistory`] delivers to the coordinator late.
+/// A report that [`PlantedBug::IgnoreHistory`] delivers to the coordinator late.
 #[derive(Debug)]
 pub(crate) struct DelayedReport {
     pub(crate) report: v1::RankReport,
@@ -159,7 +159,7 @@ pub(crate) struct DelayedReport {
 pub(crate) struct Spawn {
     pub(crate) pid: u32,
     pub(crate) host: u32,
-    pub(crate) life: u64,
+    pub(crate) worker_incarnation: u64,
     pub(crate) key: v1::RankKey,
 }
 
@@ -170,14 +170,14 @@ pub(crate) struct Env {
     pub(crate) bug: PlantedBug,
     pub(crate) files: Rc<RefCell<Files>>,
     pub(crate) delayed_reports: Vec<DelayedReport>,
-    pub(crate) points: Vec<(Point, Node)>,
+    pub(crate) hit_failpoints: Vec<(Failpoint, Node)>,
     pub(crate) spawns: Vec<Spawn>,
     /// Processes that exited voluntarily, with their reasons.
     pub(crate) exits: Vec<(u32, String)>,
     pub(crate) num_pids: u32,
-    /// The listening coordinators, by seat.
+    /// The listening coordinators, by slot (machine number).
     pub(crate) listening: BTreeMap<u32, Node>,
-    /// Seats whose machines are powered off. Connections to them hang instead of being refused.
+    /// Slots whose machines are powered off. Connections to them hang instead of being refused.
     pub(crate) powered_off: BTreeSet<u32>,
     /// The log lines, or `None` if logging is disabled.
     pub(crate) log: Option<Vec<String>>,
@@ -195,18 +195,18 @@ impl Env {
         }
     }
 
-    pub(crate) fn point(&mut self, point: Point, node: Node) {
-        self.points.push((point, node));
+    pub(crate) fn hit_failpoint(&mut self, point: Failpoint, node: Node) {
+        self.hit_failpoints.push((point, node));
     }
 
-    /// Returns the coordinator listening at a seat.
-    pub(crate) fn at(&self, seat: u32) -> Option<Node> {
-        self.listening.get(&seat).copied()
+    /// Returns the coordinator listening at a slot.
+    pub(crate) fn coordinator_at(&self, slot: u32) -> Option<Node> {
+        self.listening.get(&slot).copied()
     }
 
-    /// Whether the machine at a seat is powered off.
-    pub(crate) fn is_powered_off(&self, seat: u32) -> bool {
-        self.powered_off.contains(&seat)
+    /// Whether the machine at a slot is powered off.
+    pub(crate) fn is_powered_off(&self, slot: u32) -> bool {
+        self.powered_off.contains(&slot)
     }
 
     pub(crate) fn new_pid(&mut self) -> u32 {

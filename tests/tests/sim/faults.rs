@@ -4,9 +4,9 @@
 use muster_cluster::job::spec::Partition;
 
 use super::cluster::Sim;
-use super::coordinator::Host;
-use super::env::{POINTS, Point};
-use super::net::{Later, MS, Node, SECOND, Time, Timer};
+use super::coordinator::CoordinatorProcess;
+use super::env::{FAILPOINTS, Failpoint};
+use super::net::{FollowUp, MS, Node, SECOND, Time, Timer};
 use super::rng::Rng;
 use super::worker::Worker;
 
@@ -21,7 +21,7 @@ pub(super) enum Fault {
     PauseRank,
     PauseWorker,
     PauseCoordinator,
-    CutLink,
+    PartitionLink,
     DropStream,
     AddWorker,
     Scale,
@@ -39,7 +39,7 @@ const FAULTS: [(Fault, u64); 14] = [
     (Fault::PauseRank, 8),
     (Fault::PauseWorker, 5),
     (Fault::PauseCoordinator, 4),
-    (Fault::CutLink, 8),
+    (Fault::PartitionLink, 8),
     (Fault::DropStream, 8),
     (Fault::AddWorker, 4),
     (Fault::Scale, 5),
@@ -53,7 +53,7 @@ const CHURN_FAULTS: [(Fault, u64); 8] = [
     (Fault::KillRank, 10),
     (Fault::KillTwoRanks, 2),
     (Fault::PauseRank, 2),
-    (Fault::CutLink, 2),
+    (Fault::PartitionLink, 2),
     (Fault::DropStream, 1),
     (Fault::AddWorker, 2),
     (Fault::Scale, 5),
@@ -61,22 +61,22 @@ const CHURN_FAULTS: [(Fault, u64); 8] = [
 ];
 
 /// The points that are reached during a recovery.
-const RECOVERY_POINTS: [Point; 9] = [
-    Point::Closed,
-    Point::Decided,
-    Point::Entering,
-    Point::Rendezvous,
-    Point::Sending,
-    Point::Receiving,
-    Point::Moving,
-    Point::Gathering,
-    Point::Computing,
+const RECOVERY_FAILPOINTS: [Failpoint; 9] = [
+    Failpoint::Closed,
+    Failpoint::Decided,
+    Failpoint::Entering,
+    Failpoint::Rendezvous,
+    Failpoint::Sending,
+    Failpoint::Receiving,
+    Failpoint::Moving,
+    Failpoint::Gathering,
+    Failpoint::Computing,
 ];
 
 /// A fault that hits the next process to reach `point`, ignoring the first `skip` hits.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Armed {
-    point: Point,
+pub(super) struct PendingFault {
+    point: Failpoint,
     skip: u64,
     fault: Fault,
 }
@@ -92,96 +92,99 @@ pub(super) struct Profile {
     pub(super) partition: Partition,
     /// Whether the job keeps its best parameters and uses early stopping.
     pub(super) stops_early: bool,
-    pub(super) first_fault: Time,
+    pub(super) first_fault_at: Time,
     pub(super) fault_duration: Time,
-    gap: Time,
+    mean_fault_interval: Time,
     faults: Vec<Fault>,
 }
 
 impl Profile {
-    /// Draws a profile. `is_shared` forces a job whose optimizer state is sharded into segments.
-    pub(super) fn of(rng: &mut Rng, is_shared: bool) -> Self {
-        let number = |number: u64| u32::try_from(number).unwrap_or(1);
+    /// Samples a profile. `is_sharded` forces a job whose optimizer state is sharded into segments.
+    pub(super) fn sample(rng: &mut Rng, is_sharded: bool) -> Self {
+        let to_u32 = |value: u64| u32::try_from(value).unwrap_or(1);
         let redundancy = match rng.below(10) {
-            0..6 if !is_shared => "full",
+            0..6 if !is_sharded => "full",
             0..9 => "shadow",
             _ => "none",
         };
-        let is_shared = redundancy != "full";
-        let num_workers = number(match is_shared {
+        let is_sharded = redundancy != "full";
+        let num_workers = to_u32(match is_sharded {
             true => rng.between(2, 5),
             false => rng.between(1, 4),
         });
-        let min = number(rng.between(1, 2)).min(num_workers);
+        let min = to_u32(rng.between(1, 2)).min(num_workers);
         // Each seed enables a subset of the faults, so that frequent ones do not mask rare ones.
         let percent = rng.between(15, 90);
         let mut faults = Vec::new();
-        let all = if is_shared {
+        let weights = if is_sharded {
             &CHURN_FAULTS[..]
         } else {
             &FAULTS
         };
-        for (fault, weight) in all {
+        for (fault, weight) in weights {
             if rng.chance(percent) {
                 faults.extend((0..*weight).map(|_| *fault));
             }
         }
-        let (first_fault, gap) = match is_shared {
+        let (first_fault_at, interval) = match is_sharded {
             true => ((400 * MS, SECOND), (20 * MS, 500 * MS)),
             false => ((SECOND, 3 * SECOND), (20 * MS, 1_500 * MS)),
         };
         Self {
             num_workers,
             min,
-            max: number(rng.between(u64::from(min), 5)),
-            spares: number(rng.between(0, 1)),
+            max: to_u32(rng.between(u64::from(min), 5)),
+            spares: to_u32(rng.between(0, 1)),
             redundancy,
             partition: Partition::Whole,
             stops_early: false,
-            first_fault: rng.between(first_fault.0, first_fault.1),
+            first_fault_at: rng.between(first_fault_at.0, first_fault_at.1),
             fault_duration: rng.between(4 * SECOND, 16 * SECOND),
-            gap: rng.between(gap.0, gap.1),
+            mean_fault_interval: rng.between(interval.0, interval.1),
             faults,
         }
     }
 }
 
 impl Sim {
-    /// Injects or arms one fault, and schedules the next.
+    /// Injects one fault, now or at a failpoint, and schedules the next.
     pub(super) fn inject_next_fault(&mut self) {
         if self.faults_stopped_at.is_some() {
             return;
         }
-        let after = self.rng.between(MS, 2 * self.profile.gap);
-        self.env.net.timer(Node::Outside, after, Timer::InjectFault);
+        let delay = self.rng.between(MS, 2 * self.profile.mean_fault_interval);
+        self.env
+            .net
+            .set_timer(Node::Simulator, delay, Timer::InjectFault);
         let Some(fault) = self.rng.pick(&self.profile.faults) else {
             return;
         };
-        if self.armed.len() < 2 && self.rng.chance(50) {
-            self.arm(fault, &POINTS, 6);
+        if self.pending_faults.len() < 2 && self.rng.chance(50) {
+            self.defer_fault(fault, &FAILPOINTS, 6);
         } else {
             self.inject(fault, None);
         }
     }
 
-    fn arm(&mut self, fault: Fault, points: &[Point], num_skips: u64) {
-        let point = self.rng.pick(points).unwrap_or(Point::Reducing);
+    fn defer_fault(&mut self, fault: Fault, points: &[Failpoint], num_skips: u64) {
+        let point = self.rng.pick(points).unwrap_or(Failpoint::Reducing);
         let skip = self.rng.below(num_skips);
-        self.armed.push(Armed { point, skip, fault });
+        self.pending_faults
+            .push(PendingFault { point, skip, fault });
     }
 
-    /// Injects the armed faults that fire when a process reaches this point.
-    pub(super) fn reached(&mut self, point: Point, node: Node) {
+    /// Injects the pending faults that fire when a process reaches this failpoint.
+    pub(super) fn on_failpoint(&mut self, point: Failpoint, node: Node) {
         let mut triggered = Vec::new();
-        self.armed.retain_mut(|armed| {
-            if armed.point != point {
+        self.pending_faults.retain_mut(|pending| {
+            if pending.point != point {
                 return true;
             }
-            let is_due = armed.skip == 0;
+            let is_due = pending.skip == 0;
             if is_due {
-                triggered.push(armed.fault);
+                triggered.push(pending.fault);
             }
-            armed.skip = armed.skip.saturating_sub(1);
+            pending.skip = pending.skip.saturating_sub(1);
             !is_due
         });
         for fault in triggered {
@@ -191,21 +194,21 @@ impl Sim {
             if self.rng.chance(40)
                 && let Some(fault) = self.rng.pick(&self.profile.faults)
             {
-                self.arm(fault, &RECOVERY_POINTS, 4);
+                self.defer_fault(fault, &RECOVERY_FAILPOINTS, 4);
             }
         }
     }
 
-    /// Injects a fault, targeting the process `near` if possible.
-    fn inject(&mut self, fault: Fault, near: Option<Node>) {
+    /// Injects a fault into the process `target` if possible.
+    fn inject(&mut self, fault: Fault, target: Option<Node>) {
         self.env.oracle.counts.faults += 1;
-        let down = if self.rng.chance(80) {
+        let downtime = if self.rng.chance(80) {
             self.rng.between(50 * MS, 2 * SECOND)
         } else {
             self.rng.between(2 * SECOND, 6 * SECOND)
         };
-        let rank = self.pick_rank(near);
-        let host = match near {
+        let rank = self.pick_rank(target);
+        let host = match target {
             Some(Node::Worker { host, .. }) => Some(host),
             Some(Node::Rank { .. }) => rank.and_then(|pid| Some(self.ranks.get(&pid)?.host)),
             _ => {
@@ -222,17 +225,17 @@ impl Sim {
             }
             Fault::KillWorker => {
                 if let Some(host) = host {
-                    self.kill_worker(host, down);
+                    self.kill_worker(host, downtime);
                 }
             }
             Fault::CrashHost => {
                 if let Some(host) = host {
-                    self.crash_host(host, down);
+                    self.crash_host(host, downtime);
                 }
             }
             Fault::KillCoordinator => {
-                if let Some(id) = self.pick_coordinator(near) {
-                    self.kill_coordinator(id, down);
+                if let Some(id) = self.pick_coordinator(target) {
+                    self.kill_coordinator(id, downtime);
                 }
             }
             Fault::PauseRank => self.pause(rank.map(|pid| Node::Rank { pid })),
@@ -241,18 +244,18 @@ impl Sim {
                 self.pause(worker.map(Worker::node));
             }
             Fault::PauseCoordinator => {
-                let id = self.pick_coordinator(near);
-                let host = id.and_then(|id| self.control.host(id));
-                self.pause(host.map(Host::node));
+                let id = self.pick_coordinator(target);
+                let process = id.and_then(|id| self.control.process(id));
+                self.pause(process.map(CoordinatorProcess::node));
             }
-            Fault::CutLink => self.cut(host),
+            Fault::PartitionLink => self.partition_host(host),
             Fault::DropStream => {
                 let worker = host.and_then(|host| self.workers.get(&host));
                 if let Some((control, bulk)) = worker.and_then(Worker::streams) {
                     self.env
                         .log(format_args!("-- drop the stream of w{host:?}"));
-                    let one = if self.rng.chance(70) { control } else { bulk };
-                    self.env.net.break_stream(one);
+                    let stream = if self.rng.chance(70) { control } else { bulk };
+                    self.env.net.break_stream(stream);
                 }
             }
             Fault::AddWorker => {
@@ -263,24 +266,24 @@ impl Sim {
             Fault::Scale => {
                 let max = self.rng.between(u64::from(self.profile.min), 6);
                 self.scale(u32::try_from(max).unwrap_or(1));
-                let after = self.rng.between(500 * MS, 4 * SECOND);
-                let timer = Timer::Later(Later::Rescale);
-                self.env.net.timer(Node::Outside, after, timer);
+                let delay = self.rng.between(500 * MS, 4 * SECOND);
+                let timer = Timer::FollowUp(FollowUp::Rescale);
+                self.env.net.set_timer(Node::Simulator, delay, timer);
             }
             Fault::Drain => {
                 if let Some(host) = host {
                     self.drain(host, true);
-                    let after = self.rng.between(500 * MS, 5 * SECOND);
-                    let timer = Timer::Later(Later::Undrain(host));
-                    self.env.net.timer(Node::Outside, after, timer);
+                    let delay = self.rng.between(500 * MS, 5 * SECOND);
+                    let timer = Timer::FollowUp(FollowUp::Undrain(host));
+                    self.env.net.set_timer(Node::Simulator, delay, timer);
                 }
             }
             Fault::Stop => self.stop(),
         }
     }
 
-    fn pick_rank(&mut self, near: Option<Node>) -> Option<u32> {
-        if let Some(Node::Rank { pid }) = near
+    fn pick_rank(&mut self, target: Option<Node>) -> Option<u32> {
+        if let Some(Node::Rank { pid }) = target
             && self.ranks.contains_key(&pid)
         {
             return Some(pid);
@@ -295,36 +298,36 @@ impl Sim {
         if self.rng.chance(50) {
             self.terminate_rank(pid, "signal 9");
         } else {
-            let after = self.rng.between(1, 10 * MS);
+            let delay = self.rng.between(1, 10 * MS);
             let timer = Timer::Kill(Node::Rank { pid });
-            self.env.net.timer(Node::Outside, after, timer);
+            self.env.net.set_timer(Node::Simulator, delay, timer);
         }
     }
 
     pub(super) fn pause(&mut self, node: Option<Node>) {
-        let length = self.rng.between(10 * MS, 3 * SECOND);
+        let duration = self.rng.between(10 * MS, 3 * SECOND);
         if let Some(node) = node {
             self.env
-                .log(format_args!("-- pause {node:?} for {} ms", length / MS));
-            self.env.net.pause(node, length);
+                .log(format_args!("-- pause {node:?} for {} ms", duration / MS));
+            self.env.net.pause(node, duration);
         }
     }
 
-    fn cut(&mut self, host: Option<u32>) {
+    fn partition_host(&mut self, host: Option<u32>) {
         let Some(host) = host else { return };
         let others: Vec<u32> = self
             .workers
             .keys()
             .copied()
-            .filter(|one| *one != host)
+            .filter(|other| *other != host)
             .collect();
-        let length = self.rng.between(50 * MS, 6 * SECOND);
+        let duration = self.rng.between(50 * MS, 6 * SECOND);
         if let Some(other) = self.rng.pick(&others) {
             self.env.log(format_args!(
-                "-- cut w{host} from w{other} for {} ms",
-                length / MS
+                "-- partition w{host} from w{other} for {} ms",
+                duration / MS
             ));
-            self.env.net.cut_link([host, other], length);
+            self.env.net.partition_link([host, other], duration);
         }
     }
 }

@@ -9,15 +9,15 @@ pub(crate) struct Files {
     /// The step and contents of each file, by name.
     files: BTreeMap<String, (u64, Vec<u8>)>,
     /// Whether some writes fail because the disk is full.
-    is_often_full: bool,
+    is_sometimes_full: bool,
     /// The process and step of each write that has already failed.
-    refused: BTreeSet<(u32, u64)>,
+    failed_writes: BTreeSet<(u32, u64)>,
 }
 
 impl Files {
-    pub(crate) fn new(is_often_full: bool) -> Self {
+    pub(crate) fn new(is_sometimes_full: bool) -> Self {
         Self {
-            is_often_full,
+            is_sometimes_full,
             ..Self::default()
         }
     }
@@ -32,16 +32,16 @@ impl Files {
 
     /// Whether this process's checkpoint write for this step fails with a full disk. A retry always
     /// succeeds.
-    pub(crate) fn refuses(&mut self, pid: u32, step: u64) -> bool {
-        self.is_often_full
+    pub(crate) fn should_fail_write(&mut self, pid: u32, step: u64) -> bool {
+        self.is_sometimes_full
             && mix(u64::from(pid) << 32 ^ step).is_multiple_of(3)
-            && self.refused.insert((pid, step))
+            && self.failed_writes.insert((pid, step))
     }
 
     /// Removes the same files as `muster_trainer::checkpoint::remove_retired`.
     pub(crate) fn remove_retired(&mut self, keep: &[String]) {
-        let kept = keep.iter().filter_map(|name| self.files.get(name));
-        if let Some(newest) = kept.map(|(step, _)| *step).max() {
+        let retained = keep.iter().filter_map(|name| self.files.get(name));
+        if let Some(newest) = retained.map(|(step, _)| *step).max() {
             self.files
                 .retain(|name, (step, _)| *step > newest || keep.contains(name));
         }

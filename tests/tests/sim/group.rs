@@ -1,5 +1,6 @@
 //! A single-threaded model of `muster_collective::Group` around the real reduction state machine.
 //! It matches frames to operations, buffers early frames, and keeps returning its first error.
+//! A rank that leaves sends a goodbye frame with its reason for leaving.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub(crate) struct Group {
     finished: Option<Reduced>,
     inbox: VecDeque<Incoming>,
     /// Frames that belong to the next operation.
-    early: Vec<(RankId, Frame)>,
+    early_frames: Vec<(RankId, Frame)>,
     /// Unread messages, indexed by the sending rank.
     messages: Vec<VecDeque<Vec<u8>>>,
     lost: Vec<(RankId, LossReason)>,
@@ -35,16 +36,16 @@ pub(crate) struct Group {
     /// Set externally to cancel any wait in progress.
     is_revoked: Arc<AtomicBool>,
     /// Planted bug: accept frames from other generations.
-    admits_all: bool,
+    accepts_any_generation: bool,
     /// Outgoing frames.
-    pub(crate) out: Vec<(RankId, Frame)>,
+    pub(crate) outbox: Vec<(RankId, Frame)>,
 }
 
 impl Group {
     pub(crate) fn new(
         membership: Membership,
         pool: Pool,
-        admits_all: bool,
+        accepts_any_generation: bool,
         is_revoked: Arc<AtomicBool>,
     ) -> Self {
         Self {
@@ -54,13 +55,13 @@ impl Group {
             running: None,
             finished: None,
             inbox: VecDeque::new(),
-            early: Vec::new(),
+            early_frames: Vec::new(),
             messages: vec![VecDeque::new(); membership.size as usize],
             lost: Vec::new(),
             failure: None,
             is_revoked,
-            admits_all,
-            out: Vec::new(),
+            accepts_any_generation,
+            outbox: Vec::new(),
         }
     }
 
@@ -90,7 +91,7 @@ impl Group {
         self.is_revoked.load(Ordering::Relaxed)
     }
 
-    fn usable(&self) -> Result<(), Error> {
+    fn check_usable(&self) -> Result<(), Error> {
         match &self.failure {
             Some(failure) => Err(failure.clone()),
             None if self.is_revoked() => Err(Error::Revoked),
@@ -105,20 +106,20 @@ impl Group {
 
     /// Starts an operation. Call [`Self::poll`] to complete it.
     pub(crate) fn start(&mut self, operation: Operation) -> Result<(), Error> {
-        self.usable()?;
-        let mut machine = Reduction::new(self.membership, self.sequence, operation, &self.pool)?;
+        self.check_usable()?;
+        let mut reduction = Reduction::new(self.membership, self.sequence, operation, &self.pool)?;
         let mut inputs = vec![Input::Start];
-        let early = std::mem::take(&mut self.early).into_iter();
-        inputs.extend(early.map(|(from, frame)| Input::Frame { from, frame }));
+        let early_frames = std::mem::take(&mut self.early_frames).into_iter();
+        inputs.extend(early_frames.map(|(from, frame)| Input::Frame { from, frame }));
         let lost = self.lost.iter().copied();
         inputs.extend(lost.map(|(rank, reason)| Input::Lost { rank, reason }));
         let mut outputs = Vec::new();
         for input in inputs {
-            machine.handle(input, &mut outputs);
+            reduction.handle(input, &mut outputs);
         }
-        self.running = Some(machine);
-        if let Some(ended) = self.execute(outputs) {
-            self.finished = Some(ended?);
+        self.running = Some(reduction);
+        if let Some(result) = self.execute(outputs) {
+            self.finished = Some(result?);
         }
         Ok(())
     }
@@ -127,11 +128,11 @@ impl Group {
     fn execute(&mut self, outputs: Vec<Output>) -> Option<Result<Reduced, Error>> {
         for output in outputs {
             match output {
-                Output::Send { to, frame } => self.out.push((to, frame)),
+                Output::Send { to, frame } => self.outbox.push((to, frame)),
                 Output::Done => {
-                    let machine = self.running.take()?;
+                    let reduction = self.running.take()?;
                     self.sequence += 1;
-                    return machine.finish().map(Ok);
+                    return reduction.finish().map(Ok);
                 }
                 Output::Failed(error) => {
                     self.sequence += 1;
@@ -158,18 +159,18 @@ impl Group {
                     Err(error) => return Some(Err(self.fail(error))),
                 }
             };
-            if let Some(ended) = self.input(input) {
-                return Some(ended);
+            if let Some(result) = self.handle_input(input) {
+                return Some(result);
             }
         }
     }
 
     /// Signals that the operation's deadline has passed.
     pub(crate) fn time_out(&mut self) -> Option<Result<Reduced, Error>> {
-        self.input(Input::Deadline)
+        self.handle_input(Input::Deadline)
     }
 
-    fn input(&mut self, input: Input) -> Option<Result<Reduced, Error>> {
+    fn handle_input(&mut self, input: Input) -> Option<Result<Reduced, Error>> {
         let mut outputs = Vec::new();
         self.running.as_mut()?.handle(input, &mut outputs);
         self.execute(outputs)
@@ -183,12 +184,12 @@ impl Group {
             bytes: bytes.into(),
         };
         let frame = self.frame(Body::Message(part));
-        self.out.push((to, frame));
+        self.outbox.push((to, frame));
     }
 
     /// Returns the next message from a rank, or `None` if none has arrived.
     pub(crate) fn recv(&mut self, from: RankId) -> Option<Result<Vec<u8>, Error>> {
-        if let Err(error) = self.usable() {
+        if let Err(error) = self.check_usable() {
             return Some(Err(self.fail(error)));
         }
         loop {
@@ -214,10 +215,10 @@ impl Group {
 
     fn route(&mut self, incoming: Incoming) -> Result<Option<Input>, Error> {
         let (from, frame) = match incoming {
-            Incoming::Lost { rank, reason } => return Ok(Some(self.lose(rank, reason))),
+            Incoming::Lost { rank, reason } => return Ok(Some(self.mark_lost(rank, reason))),
             Incoming::Frame { from, frame } => (from, frame),
         };
-        if !self.admits_all && frame.admit(&self.membership, from).is_err() {
+        if !self.accepts_any_generation && frame.admit(&self.membership, from).is_err() {
             return Ok(None);
         }
         match &frame.body {
@@ -227,9 +228,9 @@ impl Group {
             }
             Body::Goodbye(cause) => {
                 let (rank, reason) = cause.loss(from, &self.membership);
-                let input = self.lose(rank, reason);
+                let input = self.mark_lost(rank, reason);
                 if rank != from {
-                    self.lose(from, LossReason::GaveUp);
+                    self.mark_lost(from, LossReason::GaveUp);
                 }
                 Ok(Some(input))
             }
@@ -245,7 +246,7 @@ impl Group {
         } else if frame.sequence < next {
             Ok(Some(Input::Frame { from, frame }))
         } else if frame.sequence == next {
-            self.early.push((from, frame));
+            self.early_frames.push((from, frame));
             Ok(None)
         } else {
             let what = format!("operation {} before {next}", frame.sequence);
@@ -253,7 +254,7 @@ impl Group {
         }
     }
 
-    fn lose(&mut self, rank: RankId, reason: LossReason) -> Input {
+    fn mark_lost(&mut self, rank: RankId, reason: LossReason) -> Input {
         if !self.lost.contains(&(rank, reason)) {
             self.lost.push((rank, reason));
         }
@@ -261,7 +262,7 @@ impl Group {
     }
 
     /// Returns the frame that this rank sends to all peers when it leaves.
-    pub(crate) fn goodbye(&self) -> Frame {
+    pub(crate) fn goodbye_frame(&self) -> Frame {
         let cause = match &self.failure {
             Some(Error::PeerLost { rank, .. }) => Cause::Lost(*rank),
             Some(Error::Revoked) => Cause::Revoked,
@@ -273,7 +274,7 @@ impl Group {
     }
 
     /// Returns the frame that this rank sends to an unresponsive peer before disconnecting it.
-    pub(crate) fn goodbye_to(&self, silent: RankId) -> Frame {
+    pub(crate) fn goodbye_frame_for(&self, silent: RankId) -> Frame {
         self.frame(Body::Goodbye(Cause::Lost(silent)))
     }
 }

@@ -39,17 +39,17 @@ pub(crate) fn submission(text: &str) -> Submission {
 
 /// Returns the function that resolves a submission into a job spec.
 pub(crate) fn resolver() -> ResolveJob {
-    Arc::new(spec_of)
+    Arc::new(resolve_spec)
 }
 
-fn spec_of(submission: &Submission, _known: Option<&JobSpec>) -> Result<JobSpec, Error> {
+fn resolve_spec(submission: &Submission, _known: Option<&JobSpec>) -> Result<JobSpec, Error> {
     let draft = JobDraft::parse(&SCHEMA, &submission.draft, "the job", "", &[])?;
     let mut resolved = draft.resolve(&SCHEMA, &submission.base_dir);
     let table = &mut resolved.table;
-    let read = |error| Error::new("the job", error);
+    let to_job_error = |error| Error::new("the job", error);
     let (num_shards, stop) = (
-        table.value("train.logical_shards").map_err(read)?,
-        StopSpec::of(table).map_err(read)?,
+        table.value("train.logical_shards").map_err(to_job_error)?,
+        StopSpec::of(table).map_err(to_job_error)?,
     );
     table.set("work", "x".repeat(PADDING_BYTES), Decides::Nothing);
     JobSpec::new(resolved, num_shards, stop, "simulated".to_owned())

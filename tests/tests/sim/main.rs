@@ -11,10 +11,10 @@
 //!    view of it.
 //!
 //! ```text
-//! SIM_SEED=7 cargo test -p muster-tests --test sim one_seed -- --nocapture          one seed, with its log
-//! SIM_GROUP=5 SIM_SEED=7 cargo test -p muster-tests --test sim one_seed -- --nocapture   with five coordinators
-//! SIM_SEEDS=0..2000 cargo test -p muster-tests --test sim many_seeds -- --ignored --nocapture
-//! ```
+//! SIM_SEED=7 cargo test -p muster-tests --test sim one_seed -- --nocapture          one seed, with
+//! its log SIM_GROUP=5 SIM_SEED=7 cargo test -p muster-tests --test sim one_seed -- --nocapture
+//! with five coordinators SIM_SEEDS=0..2000 cargo test -p muster-tests --test sim many_seeds --
+//! --ignored --nocapture ```
 
 #![allow(
     clippy::unwrap_used,
@@ -42,8 +42,8 @@ use cluster::{Report, run};
 use env::PlantedBug;
 
 /// Runs a seed. On a violation, panics with the command that reproduces it.
-fn check(seed: u64, size: Option<u64>) -> Report {
-    let report = run(seed, size, PlantedBug::Nothing, false);
+fn check_seed(seed: u64, size: Option<u64>) -> Report {
+    let report = run(seed, size, PlantedBug::NoBug, false);
     if let Some(violation) = &report.violation {
         panic!(
             "seed {seed}: {violation}\nto reproduce:\n    {group}SIM_SEED={seed} cargo test \
@@ -59,7 +59,7 @@ fn check(seed: u64, size: Option<u64>) -> Report {
 #[test]
 fn job_reaches_same_final_state_under_random_faults() {
     for seed in 0..60 {
-        check(seed, None);
+        check_seed(seed, None);
     }
 }
 
@@ -68,14 +68,14 @@ fn job_reaches_same_final_state_under_random_faults() {
 #[test]
 fn moved_segment_is_retained_until_all_ranks_complete_a_step() {
     for seed in [1840, 4226] {
-        check(seed, None);
+        check_seed(seed, None);
     }
 }
 
 #[test]
 fn same_seed_produces_identical_run() {
     for seed in 0..3 {
-        let [first, second] = [(); 2].map(|()| run(seed, None, PlantedBug::Nothing, true));
+        let [first, second] = [(); 2].map(|()| run(seed, None, PlantedBug::NoBug, true));
         assert!(first.log == second.log, "two runs of seed {seed} differ");
         assert!(first.log.len() > 100, "the log of seed {seed} is too short");
     }
@@ -100,12 +100,15 @@ fn check_detected(bugs: &[(PlantedBug, &str)]) {
 fn planted_bugs_are_detected() {
     check_detected(&[
         (PlantedBug::ApplyWhenClosed, ""),
-        (PlantedBug::AnyGeneration, ""),
-        (PlantedBug::CountTheDead, "different state"),
-        (PlantedBug::ReportEarly, "durable records of history"),
-        (PlantedBug::AnswerBeforeSync, ""),
-        (PlantedBug::ComeBackEmpty, ""),
-        (PlantedBug::AnyHistory, "durable records of history"),
+        (PlantedBug::IgnoreGeneration, ""),
+        (PlantedBug::CountFailedRankTwice, "different state"),
+        (
+            PlantedBug::ReportBeforeDurable,
+            "durable records of history",
+        ),
+        (PlantedBug::ReplyBeforeSync, ""),
+        (PlantedBug::RejoinWithEmptyDisk, ""),
+        (PlantedBug::IgnoreHistory, "durable records of history"),
     ]);
 }
 
@@ -113,20 +116,20 @@ fn planted_bugs_are_detected() {
 fn planted_segment_bugs_are_detected() {
     check_detected(&[
         (
-            PlantedBug::GiveUpWhenMoved,
+            PlantedBug::ReleaseSegmentsEarly,
             "every segment has a live holder",
         ),
         (PlantedBug::FreeWithoutNotice, "but does not hold it"),
-        (PlantedBug::NotifyBeforeTaking, "but does not hold it"),
+        (PlantedBug::NotifyBeforeReceiving, "but does not hold it"),
         (PlantedBug::NotifyBeforeGathering, "parameters"),
         (PlantedBug::CopyWithoutParameters, "parameters"),
-        (PlantedBug::KeepAll, "finished with segments"),
-        (PlantedBug::ForgetSums, "the sums of step"),
+        (PlantedBug::NeverReleaseSegments, "finished with segments"),
+        (PlantedBug::DiscardPartialSums, "the sums of step"),
     ]);
 }
 
 /// Returns the number of coordinators set by `SIM_GROUP`. If it is unset, the seed decides.
-fn group() -> Option<u64> {
+fn group_size() -> Option<u64> {
     let size = std::env::var("SIM_GROUP").ok()?;
     Some(size.parse().unwrap())
 }
@@ -137,13 +140,13 @@ fn one_seed() {
     let Ok(seed) = std::env::var("SIM_SEED") else {
         return;
     };
-    let report = run(seed.parse().unwrap(), group(), PlantedBug::Nothing, true);
+    let report = run(seed.parse().unwrap(), group_size(), PlantedBug::NoBug, true);
     for line in &report.log {
         println!("{line}");
     }
     println!(
         "{} ms, {} events, {:?}",
-        report.took / 1000,
+        report.elapsed / 1000,
         report.num_events,
         report.counts
     );
@@ -159,7 +162,7 @@ fn many_seeds() {
     let mut num_failed = 0;
     let mut total = oracle::Counts::default();
     for seed in from.parse::<u64>().unwrap()..to.parse().unwrap() {
-        let report = run(seed, group(), PlantedBug::Nothing, false);
+        let report = run(seed, group_size(), PlantedBug::NoBug, false);
         total += report.counts;
         if let Some(violation) = report.violation {
             num_failed += 1;

@@ -16,15 +16,15 @@ use muster_trainer::{Batch, Entry, Group, Layout, LearnerError, Metrics};
 use super::rng::mix;
 
 /// The parameter count. Three segments have 1,024 parameters each, and the rest are empty.
-pub(crate) const NUM_ELEMENTS: usize = NUM_ENTRIES * LEN;
+pub(crate) const NUM_ELEMENTS: usize = NUM_ENTRIES * ENTRY_LEN;
 const NUM_ENTRIES: usize = 3;
-const LEN: usize = 1024;
+const ENTRY_LEN: usize = 1024;
 
 /// Only one in this many parameters has a gradient.
 const STRIDE: usize = 256;
 
 /// Bits per activation value. A 64-bit hash is split into integers that fit into an f32.
-const BITS: u32 = 22;
+const BITS_PER_VALUE: u32 = 22;
 
 /// A chain of four sections. The last section shares its parameters with the first.
 #[derive(Debug)]
@@ -36,14 +36,15 @@ pub(crate) struct Mixer {
 
 /// Hashes `bits` to a number between -1 and 1.
 #[expect(clippy::cast_precision_loss, reason = "24 bits fit into an f32")]
-fn unit(bits: u64) -> f32 {
+fn hash_to_unit_range(bits: u64) -> f32 {
     (mix(bits) >> 40) as f32 / 8_388_608.0 - 1.0
 }
 
 /// Encodes `bits` as the activations of `num_samples` samples.
 #[expect(clippy::cast_precision_loss, reason = "22 bits fit into an f32")]
-fn rows(bits: u64, num_samples: usize) -> Tensor<2> {
-    let row = [0, 1, 2].map(|part| (bits >> (part * BITS) & ((1 << BITS) - 1)) as f32);
+fn encode_hash(bits: u64, num_samples: usize) -> Tensor<2> {
+    let row = [0, 1, 2]
+        .map(|part| (bits >> (part * BITS_PER_VALUE) & ((1 << BITS_PER_VALUE) - 1)) as f32);
     Tensor::new(row.repeat(num_samples), [num_samples, 3], &Device::Host)
 }
 
@@ -52,11 +53,11 @@ fn rows(bits: u64, num_samples: usize) -> Tensor<2> {
     clippy::cast_sign_loss,
     reason = "the values are non-negative integers"
 )]
-fn bits(rows: Tensor<2>) -> u64 {
+fn decode_hash(rows: Tensor<2>) -> u64 {
     let values = rows.into_vec().unwrap();
     let parts = (0..3).zip(values);
     parts.fold(0, |bits, (part, value)| {
-        bits | (value as u64) << (part * BITS)
+        bits | (value as u64) << (part * BITS_PER_VALUE)
     })
 }
 
@@ -64,7 +65,7 @@ impl Mixer {
     pub(crate) fn new() -> Self {
         let mut layout = Layout::default();
         for number in 0..NUM_ENTRIES {
-            layout.push(format!("values{number}"), [LEN], Group::Bias);
+            layout.push(format!("values{number}"), [ENTRY_LEN], Group::Bias);
         }
         let sections = [0, 1, 2, 0].into_iter().enumerate();
         let sections = sections.map(|(number, entry)| Section {
@@ -80,7 +81,7 @@ impl Mixer {
     }
 
     /// Hashes the parameters of a section that have gradients.
-    fn fold(&self, section: usize, parameters: &Parameters) -> u64 {
+    fn hash_parameters(&self, section: usize, parameters: &Parameters) -> u64 {
         let values = parameters.get(self.sections[section].entries[0]);
         let values = values.into_vec().unwrap();
         values.iter().step_by(STRIDE).fold(1, |sum: u64, value| {
@@ -88,70 +89,75 @@ impl Mixer {
         })
     }
 
-    /// Returns the input of each section in `run`, followed by the output of the last one.
-    fn pass(&self, run: Range<usize>, parameters: &Parameters, enters: u64) -> Vec<u64> {
-        let mut all = vec![enters];
-        for section in run {
-            all.push(mix(
-                all[all.len() - 1].rotate_left(7) ^ self.fold(section, parameters)
-            ));
+    /// Returns the input of each section in `range`, followed by the output of the last one.
+    fn forward_hashes(
+        &self,
+        range: Range<usize>,
+        parameters: &Parameters,
+        input_hash: u64,
+    ) -> Vec<u64> {
+        let mut hashes = vec![input_hash];
+        for section in range {
+            hashes
+                .push(mix(hashes[hashes.len() - 1].rotate_left(7)
+                    ^ self.hash_parameters(section, parameters)));
         }
-        all
+        hashes
     }
 
-    /// Returns parameter gradients scaled by 1e-3 to 1e3, and the gradient of the input to `run`.
-    fn back(
+    /// Returns parameter gradients scaled by 1e-3 to 1e3, and the gradient of the input to `range`.
+    fn backward_hashes(
         &self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
-        entered: &[u64],
+        inputs: &[u64],
         mut gradient: u64,
     ) -> (Vec<(usize, Contribution)>, u64) {
         let mut entries = Vec::new();
-        for (section, entered) in run.zip(entered).rev() {
-            let mut values = vec![0.0; LEN];
-            for (at, value) in (0u64..).zip(values.iter_mut().step_by(STRIDE)) {
-                let bits = mix(gradient ^ entered ^ at);
+        for (section, input) in range.zip(inputs).rev() {
+            let mut values = vec![0.0; ENTRY_LEN];
+            for (index, value) in (0u64..).zip(values.iter_mut().step_by(STRIDE)) {
+                let bits = mix(gradient ^ input ^ index);
                 let exponent = i32::try_from(bits % 7).unwrap_or_default() - 3;
-                *value = unit(bits) * 10f32.powi(exponent);
+                *value = hash_to_unit_range(bits) * 10f32.powi(exponent);
             }
-            let values = Tensor::new(values, [LEN], &Device::Host);
+            let values = Tensor::new(values, [ENTRY_LEN], &Device::Host);
             entries.push((
                 self.sections[section].entries[0],
                 Contribution::Values(values),
             ));
-            gradient = mix(gradient ^ self.fold(section, parameters));
+            gradient = mix(gradient ^ self.hash_parameters(section, parameters));
         }
         (entries, gradient)
     }
 }
 
-fn enters(shard: Shard<'_>, input: Option<Tensor<2>>) -> u64 {
+fn input_hash(shard: Shard<'_>, input: Option<Tensor<2>>) -> u64 {
     input.map_or_else(
         || {
-            let mut place = [0.0];
-            shard.rng.site("place").uniform(&mut place);
-            u64::from(place[0].to_bits())
+            let mut sample = [0.0];
+            shard.rng.site("place").uniform(&mut sample);
+            u64::from(sample[0].to_bits())
         },
-        bits,
+        decode_hash,
     )
 }
 
-struct Passed<'a> {
+struct SavedForward<'a> {
     mixer: &'a Mixer,
-    run: Range<usize>,
-    entered: Vec<u64>,
+    range: Range<usize>,
+    inputs: Vec<u64>,
     num_samples: usize,
 }
 
-impl Kept for Passed<'_> {
+impl Kept for SavedForward<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
-        let is_first = self.run.start == 0;
+        let is_first = self.range.start == 0;
         let (entries, gradient) =
             self.mixer
-                .back(self.run, parameters, &self.entered, bits(gradient));
+                .backward_hashes(self.range, parameters, &self.inputs, decode_hash(gradient));
         Gradients {
-            input: (!is_first).then(|| rows(gradient, self.num_samples)),
+            input: (!is_first).then(|| encode_hash(gradient, self.num_samples)),
             entries,
         }
     }
@@ -180,21 +186,21 @@ impl Chain for Mixer {
 
     fn forward<'a>(
         &'a self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
     ) -> Result<(Tensor<2>, Box<dyn Kept + 'a>), LearnerError> {
-        let mut entered = self.pass(run.clone(), parameters, enters(shard, input));
-        let last = entered.pop().unwrap_or_default();
+        let mut inputs = self.forward_hashes(range.clone(), parameters, input_hash(shard, input));
+        let last = inputs.pop().unwrap_or_default();
         let num_samples = shard.batch.labels.len();
-        let kept = Passed {
+        let saved = SavedForward {
             mixer: self,
-            run,
-            entered,
+            range,
+            inputs,
             num_samples,
         };
-        Ok((rows(last, num_samples), Box::new(kept)))
+        Ok((encode_hash(last, num_samples), Box::new(saved)))
     }
 
     fn finish<'a>(
@@ -205,13 +211,13 @@ impl Chain for Mixer {
         input: Option<Tensor<2>>,
         _: GradientHook<'_>,
     ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
-        let run = first..self.sections.len();
-        let entered = self.pass(run.clone(), parameters, enters(shard, input));
-        let last = entered[entered.len() - 1];
-        let (entries, gradient) = self.back(run, parameters, &entered, last);
+        let range = first..self.sections.len();
+        let inputs = self.forward_hashes(range.clone(), parameters, input_hash(shard, input));
+        let last = inputs[inputs.len() - 1];
+        let (entries, gradient) = self.backward_hashes(range, parameters, &inputs, last);
         let num_samples = shard.batch.labels.len();
         let gradients = Gradients {
-            input: (first > 0).then(|| rows(gradient, num_samples)),
+            input: (first > 0).then(|| encode_hash(gradient, num_samples)),
             entries,
         };
         let sums = BTreeMap::from([("loss".to_owned(), 1.0)]);
@@ -224,13 +230,13 @@ impl Chain for Mixer {
 
     fn infer(
         &self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
         batch: &Batch,
         input: Option<Tensor<2>>,
     ) -> Result<Tensor<2>, LearnerError> {
-        let all = self.pass(run, parameters, input.map_or(1, bits));
-        Ok(rows(all[all.len() - 1], batch.labels.len()))
+        let hashes = self.forward_hashes(range, parameters, input.map_or(1, decode_hash));
+        Ok(encode_hash(hashes[hashes.len() - 1], batch.labels.len()))
     }
 
     #[expect(
@@ -244,13 +250,13 @@ impl Chain for Mixer {
         batch: &Batch,
         input: Option<Tensor<2>>,
     ) -> Result<Metrics, LearnerError> {
-        let all = self.pass(
+        let hashes = self.forward_hashes(
             first..self.sections.len(),
             parameters,
-            input.map_or(1, bits),
+            input.map_or(1, decode_hash),
         );
         let num_samples = batch.labels.len() as u64;
-        let loss = (mix(all[all.len() - 1] ^ num_samples) >> 12) as f64 / 1e9;
+        let loss = (mix(hashes[hashes.len() - 1] ^ num_samples) >> 12) as f64 / 1e9;
         let sums = BTreeMap::from([("loss".to_owned(), loss)]);
         Ok(Metrics { num_samples, sums })
     }

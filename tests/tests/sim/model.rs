@@ -1,5 +1,6 @@
 //! The real trainer wrapped with correctness checks, and the fault-free reference run that it is
-//! compared with. The reference is computed without ranks.
+//! compared with. The reference is computed without ranks. A segment is one shard of the parameters
+//! and their optimizer state.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,9 +27,9 @@ use super::mixer::{Mixer, NUM_ELEMENTS};
 
 pub(crate) const NUM_SHARDS: u32 = 8;
 pub(crate) const TOTAL_STEPS: u64 = 70;
-pub(crate) const CHECKPOINT_EVERY: u64 = 6;
-pub(crate) const CHECKPOINT_KEEP: u32 = 2;
-pub(crate) const EVALUATE_EVERY: u64 = 5;
+pub(crate) const CHECKPOINT_INTERVAL: u64 = 6;
+pub(crate) const NUM_RETAINED_CHECKPOINTS: u32 = 2;
+pub(crate) const EVALUATION_INTERVAL: u64 = 5;
 pub(crate) const PATIENCE: u64 = 3;
 
 /// The job identity as recorded by the control plane.
@@ -43,7 +44,7 @@ static JOB: LazyLock<(Recipe, Dataset)> = LazyLock::new(|| {
     let text = format!(
         "[data]\nsource = \"rows.csv\"\nshape = [1]\nnum_classes = 2\nholdout = 0.5\n[train]\nseed = 5\n\
          global_batch_size = {NUM_SHARDS}\nlogical_shards = {NUM_SHARDS}\nsteps = {TOTAL_STEPS}\n\
-         evaluate_every_steps = {EVALUATE_EVERY}\nclip_norm = 1.0\n\
+         evaluate_every_steps = {EVALUATION_INTERVAL}\nclip_norm = 1.0\n\
          [optimizer]\nkind = \"sgd\"\nmomentum = 0.9\nlearning_rate = 0.1\n"
     );
     let sections = [top()].into_iter().chain(recipe::sections());
@@ -75,18 +76,26 @@ fn trainer(is_partitioned: bool, stops_early: bool) -> Trainer {
             .set("train.patience", PATIENCE, Decides::Course);
         recipe = Recipe::read(&recipe.table).unwrap();
     }
-    let new = if is_partitioned {
+    let constructor = if is_partitioned {
         Trainer::partitioned
     } else {
         Trainer::new
     };
-    new(&recipe, Box::new(Mixer::new()), dataset).unwrap()
+    constructor(&recipe, Box::new(Mixer::new()), dataset).unwrap()
 }
 
 /// Returns the scripted evaluation result after a step. The loss improves a few times and then
 /// plateaus, so that early stopping triggers exactly at [`TOTAL_STEPS`].
 fn scripted_evaluation(step: Step) -> BTreeMap<String, f64> {
-    let is_better = [5, 10, 25, 30, 45, TOTAL_STEPS - PATIENCE * EVALUATE_EVERY].contains(&step.0);
+    let is_better = [
+        5,
+        10,
+        25,
+        30,
+        45,
+        TOTAL_STEPS - PATIENCE * EVALUATION_INTERVAL,
+    ]
+    .contains(&step.0);
     [(
         "loss".to_owned(),
         if is_better { 1.0 / step.0 as f64 } else { 1.0 },
@@ -106,7 +115,7 @@ pub(crate) struct State {
 }
 
 impl State {
-    fn of(trainer: &Trainer) -> Self {
+    fn from_trainer(trainer: &Trainer) -> Self {
         let segment = |segment: u32| {
             let values = trainer.segment(segment).unwrap().unwrap();
             let parameters = trainer.parameters(segment).unwrap();
@@ -130,7 +139,7 @@ static REFERENCE_STATES_WITH_BEST: LazyLock<Vec<State>> = LazyLock::new(|| refer
 
 fn reference_run(stops_early: bool) -> Vec<State> {
     let mut trainer = trainer(false, stops_early);
-    let mut states = vec![State::of(&trainer)];
+    let mut states = vec![State::from_trainer(&trainer)];
     for _ in 0..TOTAL_STEPS {
         let mut sums = Accumulator::new(NUM_SHARDS, NUM_ELEMENTS, Pool::default());
         let notes = (0..NUM_SHARDS).map(ShardId).map(|shard| {
@@ -143,8 +152,8 @@ fn reference_run(stops_early: bool) -> Vec<State> {
         trainer
             .apply(&sums.subtrees()[0].values[..], &notes)
             .unwrap();
-        states.push(State::of(&trainer));
-        if trainer.step().0.is_multiple_of(EVALUATE_EVERY) {
+        states.push(State::from_trainer(&trainer));
+        if trainer.step().0.is_multiple_of(EVALUATION_INTERVAL) {
             trainer
                 .evaluated(&scripted_evaluation(trainer.step()))
                 .unwrap();
@@ -161,9 +170,9 @@ pub(crate) enum Change {
     /// The trainer replaced its state with a received or restored one.
     Received,
     /// The set of optimizer state segments held by the trainer changed to this one.
-    Kept(BTreeSet<u32>),
+    SegmentsChanged(BTreeSet<u32>),
     /// A check failed.
-    Wrong(String),
+    Violation(String),
 }
 
 /// A rank's trainer, wrapped to check its state and report every [`Change`].
@@ -173,9 +182,9 @@ pub(crate) struct CheckedTrainer<T> {
     /// Whether the trainer holds only the parameters of its own segments.
     is_partitioned: bool,
     /// Planted bug: segments are received without their parameters.
-    forgets_parameters: bool,
+    drops_parameters: bool,
     /// The most recently received segment.
-    taken: Option<u32>,
+    last_received: Option<u32>,
 }
 
 impl<T> std::fmt::Debug for CheckedTrainer<T> {
@@ -185,7 +194,7 @@ impl<T> std::fmt::Debug for CheckedTrainer<T> {
 }
 
 impl<T: Fn(u64, Change)> CheckedTrainer<T> {
-    pub(crate) fn new(on_change: T, spec: &JobSpec, forgets_parameters: bool) -> Self {
+    pub(crate) fn new(on_change: T, spec: &JobSpec, drops_parameters: bool) -> Self {
         let is_partitioned = spec.workers.partition.is_partitioned();
         Self {
             trainer: trainer(
@@ -194,8 +203,8 @@ impl<T: Fn(u64, Change)> CheckedTrainer<T> {
             ),
             is_partitioned,
             on_change,
-            forgets_parameters,
-            taken: None,
+            drops_parameters,
+            last_received: None,
         }
     }
 
@@ -214,7 +223,7 @@ impl<T: Fn(u64, Change)> CheckedTrainer<T> {
     }
 
     /// Compares the held segments, best evaluation and sample trace with the reference run.
-    fn check_kept(&self) {
+    fn check_held_state(&self) {
         let expected = self.expected();
         for segment in self.trainer.kept() {
             let [parameters, values] = &expected.segments[&segment];
@@ -222,31 +231,31 @@ impl<T: Fn(u64, Change)> CheckedTrainer<T> {
             if found[..] != values[..]
                 || self.trainer.parameters(segment).unwrap()[..] != parameters[..]
             {
-                self.notify(Change::Wrong(format!(
+                self.notify(Change::Violation(format!(
                     "has a different state than the reference run in segment {segment}"
                 )));
             }
         }
         if self.trainer.head().best != expected.head.best {
-            self.notify(Change::Wrong(
+            self.notify(Change::Violation(
                 "has a different best evaluation than the reference run".to_owned(),
             ));
         }
         if self.trainer.trace() != expected.trace {
-            self.notify(Change::Wrong(
+            self.notify(Change::Violation(
                 "read different samples than the reference run".to_owned(),
             ));
         }
     }
 
-    /// Compares all parameters with the reference run before the action `what` uses them.
-    fn check_parameters(&self, what: &str) {
-        let is_right = |(segment, [parameters, _]): (&u32, &[Vec<f32>; 2])| {
+    /// Compares all parameters with the reference run before `action` uses them.
+    fn check_parameters(&self, action: &str) {
+        let matches_reference = |(segment, [parameters, _]): (&u32, &[Vec<f32>; 2])| {
             self.trainer.parameters(*segment).unwrap()[..] == parameters[..]
         };
-        if !self.is_partitioned && !self.expected().segments.iter().all(is_right) {
-            self.notify(Change::Wrong(format!(
-                "{what} with parameters from a different step"
+        if !self.is_partitioned && !self.expected().segments.iter().all(matches_reference) {
+            self.notify(Change::Violation(format!(
+                "{action} with parameters from a different step"
             )));
         }
     }
@@ -254,8 +263,8 @@ impl<T: Fn(u64, Change)> CheckedTrainer<T> {
 
 /// Forwards each listed method to the wrapped trainer.
 macro_rules! delegate {
-    ($(fn $name:ident($($a:ident: $at:ty),*) -> $result:ty;)*) => {
-        $(fn $name(&self $(, $a: $at)*) -> $result {
+    ($(fn $name:ident($($a:ident: $ty:ty),*) -> $result:ty;)*) => {
+        $(fn $name(&self $(, $a: $ty)*) -> $result {
             self.trainer.$name($($a),*)
         })*
     };
@@ -303,14 +312,14 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
 
     fn apply(&mut self, reduced: View<'_>, notes: &[ShardNote]) -> Result<StepReport, Error> {
         let report = self.trainer.apply(reduced, notes)?;
-        self.check_kept();
+        self.check_held_state();
         self.notify(Change::Applied);
         Ok(report)
     }
 
     fn begin(&mut self) -> Result<(), Error> {
         self.trainer.begin()?;
-        self.check_kept();
+        self.check_held_state();
         Ok(())
     }
 
@@ -319,13 +328,13 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
     }
 
     fn samples(&mut self, shard: ShardId) -> Result<ShardSamples, Error> {
-        self.check_kept();
+        self.check_held_state();
         self.trainer.samples(shard)
     }
 
     fn apply_sums(&mut self, sums: &SegmentSums, notes: &[ShardNote]) -> Result<StepReport, Error> {
         let report = self.trainer.apply_sums(sums, notes)?;
-        self.check_kept();
+        self.check_held_state();
         self.notify(Change::Applied);
         Ok(report)
     }
@@ -342,14 +351,14 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
 
     fn take_over(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
         self.trainer.take_over(head, parts)?;
-        self.check_kept();
+        self.check_held_state();
         self.notify(Change::Received);
         Ok(())
     }
 
     fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
         self.trainer.restore(files, identity)?;
-        self.check_kept();
+        self.check_held_state();
         self.check_parameters("starts");
         self.notify(Change::Received);
         Ok(())
@@ -368,7 +377,9 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
 
     fn keep(&mut self, kept: &BTreeSet<u32>) {
         self.trainer.keep(kept);
-        self.notify(Change::Kept(self.trainer.kept().into_iter().collect()));
+        self.notify(Change::SegmentsChanged(
+            self.trainer.kept().into_iter().collect(),
+        ));
     }
 
     fn set_head(&mut self, head: Head) {
@@ -377,14 +388,16 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
     }
 
     fn take_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {
-        self.taken = Some(segment);
+        self.last_received = Some(segment);
         self.trainer.take_segment(segment, values)?;
-        self.notify(Change::Kept(self.trainer.kept().into_iter().collect()));
+        self.notify(Change::SegmentsChanged(
+            self.trainer.kept().into_iter().collect(),
+        ));
         Ok(())
     }
 
     fn set_parameters(&mut self, segment: u32, values: &[f32]) {
-        if self.taken.take() != Some(segment) || !self.forgets_parameters {
+        if self.last_received.take() != Some(segment) || !self.drops_parameters {
             self.trainer.set_parameters(segment, values);
         }
     }

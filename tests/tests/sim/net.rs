@@ -1,5 +1,5 @@
-//! The simulated clock and network: message delivery, timers, paused processes and cut links. The
-//! simulated processes interpret the messages.
+//! The simulated clock and network: message delivery, timers, paused processes and partitions.
+//! The simulated processes interpret the messages.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::rng::Rng;
 
 mod datagrams;
 
-pub(crate) use datagrams::{Datagram, DatagramFaults, Payload, seat_host};
+pub(crate) use datagrams::{Datagram, DatagramFaults, Payload, slot_host};
 
 /// Microseconds since the start of the run.
 pub(crate) type Time = u64;
@@ -24,23 +24,23 @@ pub(crate) const SECOND: Time = 1_000 * MS;
 /// The silence after which a rank considers a peer lost.
 pub(crate) const SILENCE_TIMEOUT: Time = SECOND;
 
-/// One incarnation of a process. `life` distinguishes restarts.
+/// A simulated process. `incarnation` distinguishes restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Node {
     /// A control plane member, identified by its member id.
     Coordinator {
         id: u64,
-        life: u64,
+        incarnation: u64,
     },
     Worker {
         host: u32,
-        life: u64,
+        incarnation: u64,
     },
     Rank {
         pid: u32,
     },
     /// The simulator itself, which runs faults, clients and the operator.
-    Outside,
+    Simulator,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +53,7 @@ pub(crate) enum Event {
         message: Message,
     },
     /// The other end of the stream closed it or exited.
-    End {
+    StreamClosed {
         stream: StreamId,
     },
     /// A datagram from another coordinator.
@@ -67,9 +67,9 @@ pub(crate) enum Message {
     ToWorker(v1::to_worker::Message),
     /// A worker opens its bulk stream.
     Subscribe,
-    /// The final message from a coordinator that is not the leader, with the leader's seat if
-    /// known.
-    NotLeading(Option<u32>),
+    /// The final message from a coordinator that is not the leader, with the leader's slot
+    /// (machine number) if known.
+    NotLeader(Option<u32>),
     Record(v1::StepRecord),
     Ack(v1::RecordAck),
     /// A rank process connects to its worker.
@@ -91,10 +91,10 @@ pub(crate) enum Message {
     /// A standby connects to a rank in order to follow its steps.
     FeedHello,
     FeedWelcome,
-    FeedAsk(Ask),
+    FeedRequested(Ask),
     FeedPart(OutgoingPart),
     FeedStep(AppliedStep),
-    FeedLevel {
+    FeedCaughtUp {
         step: u64,
     },
     FeedRefused(Ask),
@@ -107,36 +107,36 @@ pub(crate) enum Timer {
     StoreSynced,
     SnapshotWritten,
     SnapshotStored,
-    SnapshotLate(u64),
+    SnapshotTimeout(u64),
     // Worker timers.
     Heartbeat,
     Connect,
     Spawned(v1::RankKey),
-    Ended { key: v1::RankKey, reason: String },
+    ProcessExited { key: v1::RankKey, reason: String },
     // Rank timers.
     Boot,
     Work(u64),
     Dial { generation: u64, rank: u32 },
-    Call(u64),
-    Arrived,
+    ReconnectFeed(u64),
+    StepReceived,
     Silence(StreamId),
     // Simulator timers.
     InjectFault,
     StopFaults,
     Resume(Node),
     Restart(Node),
-    Ask(u64),
+    SendRequest(u64),
     Kill(Node),
-    Later(Later),
+    FollowUp(FollowUp),
     // Control plane timers.
     InjectGroupFault,
-    Operate,
+    OperatorStep,
     Read,
 }
 
 /// A follow-up request, sent some time after an earlier one.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Later {
+pub(crate) enum FollowUp {
     Submit,
     Undrain(u32),
     Rescale,
@@ -145,42 +145,42 @@ pub(crate) enum Later {
 /// The message latency of a stream in microseconds, as a usual range and a rare, slower range.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Latency {
-    pub(crate) usual: (Time, Time),
-    pub(crate) rare: (Time, Time),
+    pub(crate) typical: (Time, Time),
+    pub(crate) tail: (Time, Time),
 }
 
-pub(crate) const BETWEEN_RANKS: Latency = Latency {
-    usual: (50, MS),
-    rare: (MS, 60 * MS),
+pub(crate) const RANK_LATENCY: Latency = Latency {
+    typical: (50, MS),
+    tail: (MS, 60 * MS),
 };
 /// The latency of the few links between ranks that are slow.
-pub(crate) const BETWEEN_RANKS_SLOW: Latency = Latency {
-    usual: (MS, 25 * MS),
-    rare: (20 * MS, 150 * MS),
+pub(crate) const SLOW_RANK_LATENCY: Latency = Latency {
+    typical: (MS, 25 * MS),
+    tail: (20 * MS, 150 * MS),
 };
-pub(crate) const TO_COORDINATOR: Latency = Latency {
-    usual: (100, 5 * MS),
-    rare: (5 * MS, 200 * MS),
+pub(crate) const COORDINATOR_LATENCY: Latency = Latency {
+    typical: (100, 5 * MS),
+    tail: (5 * MS, 200 * MS),
 };
-pub(crate) const WITHIN_HOST: Latency = Latency {
-    usual: (20, 2 * MS),
-    rare: (2 * MS, 50 * MS),
+pub(crate) const LOCAL_LATENCY: Latency = Latency {
+    typical: (20, 2 * MS),
+    tail: (2 * MS, 50 * MS),
 };
 
 #[derive(Debug)]
 struct Stream {
-    ends: [Node; 2],
-    /// The hosts of the two ends, if cutting the link between them affects the stream.
+    endpoints: [Node; 2],
+    /// The hosts of the two ends, if a partition between them affects the stream.
     hosts: Option<[u32; 2]>,
     latency: Latency,
     /// Whether the stream connects two ranks, which detect each other's silence.
     is_watched: bool,
     /// For each end, the arrival time of the last message that it sent.
-    last: [Time; 2],
+    last_arrival: [Time; 2],
     /// For each end, whether it has closed the stream.
-    has_ended: [bool; 2],
+    is_closed: [bool; 2],
     /// The time at which one end's machine crashed. The other end is not notified.
-    vanished: Option<Time>,
+    crashed_at: Option<Time>,
 }
 
 #[derive(Debug)]
@@ -190,7 +190,7 @@ struct Pause {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Cut {
+struct LinkPartition {
     since: Time,
     until: Time,
 }
@@ -204,8 +204,8 @@ pub(crate) struct Net {
     streams: BTreeMap<StreamId, Stream>,
     num_streams: u64,
     paused: BTreeMap<Node, Pause>,
-    /// Cut links, keyed by sending host and receiving host.
-    cuts: BTreeMap<[u32; 2], Cut>,
+    /// Partitioned links, keyed by sending host and receiving host.
+    partitions: BTreeMap<[u32; 2], LinkPartition>,
     pub(crate) datagram_faults: DatagramFaults,
 }
 
@@ -219,31 +219,31 @@ impl Net {
             streams: BTreeMap::new(),
             num_streams: 0,
             paused: BTreeMap::new(),
-            cuts: BTreeMap::new(),
+            partitions: BTreeMap::new(),
             datagram_faults: DatagramFaults::default(),
         }
     }
 
-    fn put(&mut self, at: Time, node: Node, event: Event) {
+    fn schedule(&mut self, time: Time, node: Node, event: Event) {
         self.num_scheduled += 1;
-        self.queue.insert((at, self.num_scheduled), (node, event));
+        self.queue.insert((time, self.num_scheduled), (node, event));
     }
 
-    pub(crate) fn timer(&mut self, node: Node, after: Time, timer: Timer) {
-        self.put(self.now + after, node, Event::Timer(timer));
+    pub(crate) fn set_timer(&mut self, node: Node, delay: Time, timer: Timer) {
+        self.schedule(self.now + delay, node, Event::Timer(timer));
     }
 
     /// Schedules a timer after a random delay in `range`.
-    pub(crate) fn timer_between(&mut self, node: Node, range: (Time, Time), timer: Timer) {
-        let after = self.rng.between(range.0, range.1);
-        self.timer(node, after, timer);
+    pub(crate) fn set_random_timer(&mut self, node: Node, range: (Time, Time), timer: Timer) {
+        let delay = self.rng.between(range.0, range.1);
+        self.set_timer(node, delay, timer);
     }
 
     /// Returns the next event and its target process. Events for paused processes are set aside.
-    pub(crate) fn next(&mut self) -> Option<(Node, Event)> {
+    pub(crate) fn next_event(&mut self) -> Option<(Node, Event)> {
         loop {
-            let ((at, _), (node, event)) = self.queue.pop_first()?;
-            self.now = at;
+            let ((time, _), (node, event)) = self.queue.pop_first()?;
+            self.now = time;
             match self.paused.get_mut(&node) {
                 Some(pause) => pause.backlog.push(event),
                 None => return Some((node, event)),
@@ -254,28 +254,32 @@ impl Net {
     /// Opens a stream between two processes.
     pub(crate) fn open(
         &mut self,
-        ends: [Node; 2],
+        endpoints: [Node; 2],
         hosts: Option<[u32; 2]>,
         latency: Latency,
     ) -> StreamId {
         self.num_streams += 1;
         let id = StreamId(self.num_streams);
         let stream = Stream {
-            ends,
-            hosts: hosts.filter(|[one, other]| one != other).map(sorted),
-            is_watched: matches!(ends, [Node::Rank { .. }, Node::Rank { .. }]),
+            endpoints,
+            hosts: hosts.filter(|[first, second]| first != second).map(sorted),
+            is_watched: matches!(endpoints, [Node::Rank { .. }, Node::Rank { .. }]),
             latency,
-            last: [self.now; 2],
-            has_ended: [false; 2],
-            vanished: None,
+            last_arrival: [self.now; 2],
+            is_closed: [false; 2],
+            crashed_at: None,
         };
         self.streams.insert(id, stream);
         id
     }
 
-    fn delay(&mut self, latency: Latency) -> Time {
-        let is_rare = self.rng.chance(3);
-        let (low, high) = if is_rare { latency.rare } else { latency.usual };
+    fn sample_delay(&mut self, latency: Latency) -> Time {
+        let is_tail = self.rng.chance(3);
+        let (low, high) = if is_tail {
+            latency.tail
+        } else {
+            latency.typical
+        };
         self.rng.between(low, high)
     }
 
@@ -283,22 +287,26 @@ impl Net {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
-        let side = usize::from(stream.ends[1] == from);
-        if stream.has_ended[side] {
+        let side = usize::from(stream.endpoints[1] == from);
+        if stream.is_closed[side] {
             return;
         }
-        let (to, latency, last) = (stream.ends[1 - side], stream.latency, stream.last[side]);
-        let cut = stream.hosts.and_then(|hosts| self.cut(hosts));
-        let base = cut.map_or(self.now, |cut| cut.until);
-        let at = (base + self.delay(latency)).max(last + 1);
+        let (to, latency, last_arrival) = (
+            stream.endpoints[1 - side],
+            stream.latency,
+            stream.last_arrival[side],
+        );
+        let partition = stream.hosts.and_then(|hosts| self.active_partition(hosts));
+        let base = partition.map_or(self.now, |partition| partition.until);
+        let time = (base + self.sample_delay(latency)).max(last_arrival + 1);
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.last[side] = at;
-            stream.has_ended[side] = matches!(event, Event::End { .. });
-            if stream.has_ended == [true; 2] {
+            stream.last_arrival[side] = time;
+            stream.is_closed[side] = matches!(event, Event::StreamClosed { .. });
+            if stream.is_closed == [true; 2] {
                 self.streams.remove(&id);
             }
         }
-        self.put(at, to, event);
+        self.schedule(time, to, event);
     }
 
     pub(crate) fn send(&mut self, from: Node, stream: StreamId, message: Message) {
@@ -307,11 +315,11 @@ impl Net {
 
     /// Closes one end of a stream.
     pub(crate) fn close(&mut self, from: Node, stream: StreamId) {
-        self.transmit(from, stream, Event::End { stream });
+        self.transmit(from, stream, Event::StreamClosed { stream });
     }
 
     /// Handles a process exit. Its streams close, and its last messages may be lost.
-    pub(crate) fn die(&mut self, node: Node) {
+    pub(crate) fn on_process_exit(&mut self, node: Node) {
         self.paused.remove(&node);
         for id in self.streams_of(node) {
             self.drop_last_messages(id, node);
@@ -321,13 +329,13 @@ impl Net {
     }
 
     /// Handles the crash of a process's machine. The other ends of its streams are not notified.
-    pub(crate) fn vanish(&mut self, node: Node) {
+    pub(crate) fn on_machine_crash(&mut self, node: Node) {
         self.paused.remove(&node);
         let now = self.now;
         for id in self.streams_of(node) {
             self.drop_last_messages(id, node);
             if let Some(stream) = self.streams.get_mut(&id) {
-                stream.vanished.get_or_insert(now);
+                stream.crashed_at.get_or_insert(now);
             }
             self.watch_for_silence(id);
         }
@@ -338,17 +346,17 @@ impl Net {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
-        for end in stream.ends {
-            self.drop_last_messages(id, end);
-            self.close(end, id);
+        for endpoint in stream.endpoints {
+            self.drop_last_messages(id, endpoint);
+            self.close(endpoint, id);
         }
         self.streams.remove(&id);
     }
 
     fn streams_of(&self, node: Node) -> Vec<StreamId> {
-        let all = self.streams.iter();
-        let mine = all.filter(|(_, stream)| stream.ends.contains(&node));
-        mine.map(|(id, _)| *id).collect()
+        let streams = self.streams.iter();
+        let attached = streams.filter(|(_, stream)| stream.endpoints.contains(&node));
+        attached.map(|(id, _)| *id).collect()
     }
 
     /// Drops a random suffix of the messages that `from` has in flight.
@@ -357,25 +365,25 @@ impl Net {
             let is_on_stream = matches!(event, Event::Message { stream, .. } if *stream == id);
             is_on_stream && *to != from
         });
-        let in_flight: Vec<(Time, u64)> = in_flight.map(|(at, _)| *at).collect();
-        let num_kept = self.rng.below(in_flight.len() as u64 + 1);
-        for at in in_flight
+        let in_flight: Vec<(Time, u64)> = in_flight.map(|(key, _)| *key).collect();
+        let num_delivered = self.rng.below(in_flight.len() as u64 + 1);
+        for key in in_flight
             .iter()
-            .skip(usize::try_from(num_kept).unwrap_or_default())
+            .skip(usize::try_from(num_delivered).unwrap_or_default())
         {
-            self.queue.remove(at);
+            self.queue.remove(key);
         }
     }
 
     /// Pauses a process. The caller must handle [`Timer::Resume`].
-    pub(crate) fn pause(&mut self, node: Node, length: Time) {
+    pub(crate) fn pause(&mut self, node: Node, duration: Time) {
         if self.paused.contains_key(&node) {
             return;
         }
         let since = self.now;
         let backlog = Vec::new();
         self.paused.insert(node, Pause { since, backlog });
-        self.timer(Node::Outside, length, Timer::Resume(node));
+        self.set_timer(Node::Simulator, duration, Timer::Resume(node));
         for id in self.streams_of(node) {
             self.watch_for_silence(id);
         }
@@ -388,7 +396,7 @@ impl Net {
         };
         // A process that was itself paused does not treat its peers as silent. A coordinator
         // handles disk and clock events before stream messages.
-        let rank = |event: &Event| match event {
+        let priority = |event: &Event| match event {
             Event::Timer(Timer::StoreSynced | Timer::SnapshotWritten) => 0,
             Event::Datagram(_) => 1,
             Event::Timer(Timer::Tick) => 2,
@@ -396,15 +404,15 @@ impl Net {
         };
         let mut backlog = pause.backlog;
         backlog.retain(|event| !matches!(event, Event::Timer(Timer::Silence(_))));
-        backlog.sort_by_key(rank);
+        backlog.sort_by_key(priority);
         // The backlog is older, so it precedes all other events at the current time.
         let later = self.queue.split_off(&(self.now + 1, 0));
-        let same = std::mem::replace(&mut self.queue, later);
+        let due_now = std::mem::replace(&mut self.queue, later);
         for event in backlog {
-            self.put(self.now, node, event);
+            self.schedule(self.now, node, event);
         }
-        for (to, event) in same.into_values() {
-            self.put(self.now, to, event);
+        for (to, event) in due_now.into_values() {
+            self.schedule(self.now, to, event);
         }
         for id in self.streams_of(node) {
             self.watch_for_silence(id);
@@ -415,51 +423,58 @@ impl Net {
         self.paused.contains_key(&node)
     }
 
-    /// Blocks traffic between two hosts in both directions for `length`.
-    pub(crate) fn cut_link(&mut self, hosts: [u32; 2], length: Time) {
+    /// Blocks traffic between two hosts in both directions for `duration`.
+    pub(crate) fn partition_link(&mut self, hosts: [u32; 2], duration: Time) {
         let hosts = sorted(hosts);
-        let [one, other] = hosts;
-        self.cut_way([one, other], length);
-        self.cut_way([other, one], length);
-        let all = self.streams.iter();
-        let across = all.filter(|(_, stream)| stream.hosts == Some(hosts));
-        for id in across.map(|(id, _)| *id).collect::<Vec<_>>() {
+        let [first, second] = hosts;
+        self.partition_one_way([first, second], duration);
+        self.partition_one_way([second, first], duration);
+        let streams = self.streams.iter();
+        let affected = streams.filter(|(_, stream)| stream.hosts == Some(hosts));
+        for id in affected.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.watch_for_silence(id);
         }
     }
 
-    /// Blocks traffic from the first host to the second for `length`.
-    pub(crate) fn cut_way(&mut self, way: [u32; 2], length: Time) {
-        let cut = Cut {
+    /// Blocks traffic from the first host to the second for `duration`.
+    pub(crate) fn partition_one_way(&mut self, link: [u32; 2], duration: Time) {
+        let partition = LinkPartition {
             since: self.now,
-            until: self.now + length,
+            until: self.now + duration,
         };
-        self.cuts.insert(way, cut);
+        self.partitions.insert(link, partition);
     }
 
-    /// Returns the active cut between two hosts. A cut in either direction blocks a stream.
-    fn cut(&self, [one, other]: [u32; 2]) -> Option<Cut> {
-        let ways = [[one, other], [other, one]];
-        let cuts = ways.into_iter().filter_map(|way| self.cuts.get(&way));
-        cuts.filter(|cut| cut.until > self.now)
-            .max_by_key(|cut| cut.until)
+    /// Returns the active partition between two hosts. Either direction blocks a stream.
+    fn active_partition(&self, [first, second]: [u32; 2]) -> Option<LinkPartition> {
+        let links = [[first, second], [second, first]];
+        let partitions = links
+            .into_iter()
+            .filter_map(|link| self.partitions.get(&link));
+        partitions
+            .filter(|partition| partition.until > self.now)
+            .max_by_key(|partition| partition.until)
             .copied()
     }
 
-    /// Whether the link between two hosts is cut, so that no connection can be opened.
-    pub(crate) fn is_cut(&self, hosts: [u32; 2]) -> bool {
-        self.cut(hosts).is_some()
+    /// Whether two hosts are partitioned, so that no connection can be opened.
+    pub(crate) fn is_partitioned(&self, hosts: [u32; 2]) -> bool {
+        self.active_partition(hosts).is_some()
     }
 
     /// Returns the time for which `listener` has received nothing from the other end of a stream.
-    pub(crate) fn silence(&self, id: StreamId, listener: Node) -> Time {
+    pub(crate) fn silence_duration(&self, id: StreamId, listener: Node) -> Time {
         let Some(stream) = self.streams.get(&id) else {
             return 0;
         };
-        let peer = stream.ends[usize::from(stream.ends[0] == listener)];
+        let peer = stream.endpoints[usize::from(stream.endpoints[0] == listener)];
         let paused = self.paused.get(&peer).map(|pause| pause.since);
-        let cut = stream.hosts.and_then(|hosts| self.cut(hosts));
-        let since = [paused, cut.map(|cut| cut.since), stream.vanished];
+        let partition = stream.hosts.and_then(|hosts| self.active_partition(hosts));
+        let since = [
+            paused,
+            partition.map(|partition| partition.since),
+            stream.crashed_at,
+        ];
         let first = since.into_iter().flatten().min();
         first.map_or(0, |first| self.now - first)
     }
@@ -469,12 +484,18 @@ impl Net {
         let Some(stream) = self.streams.get(&id).filter(|stream| stream.is_watched) else {
             return;
         };
-        let is_cut = stream.hosts.and_then(|hosts| self.cut(hosts)).is_some();
-        let is_paused = stream.ends.iter().any(|end| self.paused.contains_key(end));
-        if is_cut || is_paused || stream.vanished.is_some() {
-            for end in stream.ends {
-                self.timer_between(
-                    end,
+        let is_partitioned = stream
+            .hosts
+            .and_then(|hosts| self.active_partition(hosts))
+            .is_some();
+        let is_paused = stream
+            .endpoints
+            .iter()
+            .any(|endpoint| self.paused.contains_key(endpoint));
+        if is_partitioned || is_paused || stream.crashed_at.is_some() {
+            for endpoint in stream.endpoints {
+                self.set_random_timer(
+                    endpoint,
                     (SILENCE_TIMEOUT, SILENCE_TIMEOUT + SILENCE_TIMEOUT / 4),
                     Timer::Silence(id),
                 );
@@ -483,6 +504,6 @@ impl Net {
     }
 }
 
-fn sorted([one, other]: [u32; 2]) -> [u32; 2] {
-    [one.min(other), one.max(other)]
+fn sorted([first, second]: [u32; 2]) -> [u32; 2] {
+    [first.min(second), first.max(second)]
 }

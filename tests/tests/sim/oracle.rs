@@ -1,4 +1,7 @@
 //! Checks of the cluster's invariants. Each violation is a message, and the first one ends the run.
+//!
+//! A world is the set of ranks of one generation. A history is a numbered sequence of steps, and a
+//! new one starts when the job falls back to a checkpoint.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -10,8 +13,8 @@ use muster_proto::v1;
 use replicas::Replicas;
 use segments::Segments;
 
-use super::coordinator::Line;
-use super::model::{EVALUATE_EVERY, REFERENCE_STATES, TOTAL_STEPS};
+use super::coordinator::EventLine;
+use super::model::{EVALUATION_INTERVAL, REFERENCE_STATES, TOTAL_STEPS};
 
 pub(crate) mod replicas;
 mod segments;
@@ -34,7 +37,7 @@ pub(crate) struct Oracle {
     applied: BTreeMap<(u32, u64), u64>,
     evaluations: BTreeMap<u64, String>,
     worlds: BTreeMap<u64, World>,
-    seen: LastSeen,
+    last_seen: LastSeen,
     pub(crate) counts: Counts,
     pub(crate) replicas: Replicas,
     pub(crate) segments: Segments,
@@ -93,7 +96,7 @@ impl Oracle {
             applied: BTreeMap::new(),
             evaluations: BTreeMap::new(),
             worlds: BTreeMap::new(),
-            seen: LastSeen::default(),
+            last_seen: LastSeen::default(),
             counts: Counts::default(),
             replicas: Replicas::default(),
             segments: Segments::default(),
@@ -110,11 +113,11 @@ impl Oracle {
 
     /// Returns the most recently observed world.
     pub(crate) fn last_world(&self) -> Option<&World> {
-        self.seen.world.as_ref()
+        self.last_seen.world.as_ref()
     }
 
     /// Collects the violations and counts of the replica and segment checks.
-    pub(crate) fn gather(&mut self) {
+    pub(crate) fn collect_results(&mut self) {
         self.violations.extend(self.replicas.take_violations());
         self.counts.elections = self.replicas.num_elections;
         self.counts.reads = self.replicas.num_reads;
@@ -122,7 +125,7 @@ impl Oracle {
     }
 
     /// Checks that a process applies steps consecutively.
-    pub(crate) fn applied(&mut self, pid: u32, history: u64, step: u64) {
+    pub(crate) fn check_applied(&mut self, pid: u32, history: u64, step: u64) {
         self.counts.steps += 1;
         let last = self.applied.insert((pid, history), step);
         if last.is_some_and(|last| last + 1 != step) {
@@ -133,7 +136,7 @@ impl Oracle {
     }
 
     /// Checks that a state received from peers or read from a checkpoint is not a step backwards.
-    pub(crate) fn received(&mut self, pid: u32, history: u64, step: u64) {
+    pub(crate) fn check_received(&mut self, pid: u32, history: u64, step: u64) {
         let last = self.applied.insert((pid, history), step);
         if last.is_some_and(|last| last > step) {
             self.add_violation(format!(
@@ -144,12 +147,12 @@ impl Oracle {
 
     /// Allows a process to go back to an earlier step. A follower may adopt an older state, because
     /// it may have been ahead of all surviving processes.
-    pub(crate) fn rewound(&mut self, pid: u32, history: u64) {
+    pub(crate) fn allow_rewind(&mut self, pid: u32, history: u64) {
         self.applied.remove(&(pid, history));
     }
 
     /// Checks that all evaluations of a step are identical.
-    pub(crate) fn evaluated(&mut self, evaluated: &v1::Evaluated) {
+    pub(crate) fn check_evaluation(&mut self, evaluated: &v1::Evaluated) {
         let (step, metrics) = (evaluated.step, format!("{:?}", evaluated.metrics));
         let first = self.evaluations.entry(step).or_insert(metrics.clone());
         if *first != metrics {
@@ -162,22 +165,22 @@ impl Oracle {
     pub(crate) fn check_world(&mut self, job: &Job) {
         let Some(world) = &job.world else { return };
         let generation = job.generation.0;
-        let known = self.worlds.entry(generation);
-        if known.or_insert_with(|| world.clone()) != world {
+        let entry = self.worlds.entry(generation);
+        if entry.or_insert_with(|| world.clone()) != world {
             self.add_violation(format!("generation {generation} has two different worlds"));
         }
     }
 
-    /// Checks the job state after an entry that no coordinator had applied before. `holder` finds a
-    /// live process in a world whose state is newer than the last checkpoint.
+    /// Checks the job state after an entry that no coordinator had applied before. `find_survivor`
+    /// finds a live process in a world whose state is newer than the last checkpoint.
     pub(crate) fn observe(
         &mut self,
         job: &Job,
-        durable: &[Line],
-        holder: impl Fn(&World) -> Option<String>,
+        durable_events: &[EventLine],
+        find_survivor: impl Fn(&World) -> Option<String>,
     ) {
         let (generation, history) = (job.generation.0, job.history.0);
-        let last = self.seen.clone();
+        let last = self.last_seen.clone();
         if generation < last.generation || history < last.history {
             self.add_violation(format!(
                 "generation {} and history {} went back to {generation} and {history}",
@@ -192,23 +195,23 @@ impl Oracle {
         }
         let fell_back = history > last.history && job.num_submissions == last.num_submissions;
         let fell_back = fell_back && last.history > 0;
-        let is_shared = job.spec.workers.redundancy.is_shared();
+        let is_sharded = job.spec.workers.redundancy.is_shared();
         if let Some(world) = &job.world
             && last.generation != generation
-            && is_shared
+            && is_sharded
         {
             let old = last.world.as_ref().filter(|_| fell_back);
-            let violation = self.segments.made(old, world);
+            let violation = self.segments.record_world(old, world);
             self.violations.extend(violation);
         }
         if fell_back {
             self.counts.fallbacks += 1;
-            let held = last.world.as_ref().filter(|_| !is_shared);
-            let held = held.and_then(holder);
-            if let Some(who) = held {
-                let why = job.ledger.last().map(|entry| entry.reason.clone());
+            let old_world = last.world.as_ref().filter(|_| !is_sharded);
+            if let Some(survivor) = old_world.and_then(find_survivor) {
+                let reason = job.ledger.last().map(|entry| entry.reason.clone());
                 self.add_violation(format!(
-                    "the job fell back to history {history} although {who} is alive: {why:?}"
+                    "the job fell back to history {history} although {survivor} is alive: \
+                     {reason:?}"
                 ));
             }
         }
@@ -220,7 +223,7 @@ impl Oracle {
             ));
         }
         if committed > last.committed {
-            self.committed(job, durable);
+            self.check_checkpoint(job, durable_events);
         }
         if let Phase::Ended(outcome) = &job.phase {
             // Random faults can kill the rank with the same shard five times, which fails the job.
@@ -229,25 +232,27 @@ impl Oracle {
                 self.add_violation(format!("the job failed: {}", outcome.reason));
             }
             if outcome.kind == OutcomeKind::Completed {
-                let end = &REFERENCE_STATES[REFERENCE_STATES.len() - 1];
-                let end = (
+                let last_state = &REFERENCE_STATES[REFERENCE_STATES.len() - 1];
+                let expected = (
                     TOTAL_STEPS,
-                    end.arena_hash.clone(),
-                    end.optimizer_hash.clone(),
-                    end.trace.clone(),
+                    last_state.arena_hash.clone(),
+                    last_state.optimizer_hash.clone(),
+                    last_state.trace.clone(),
                 );
-                let got = (
+                let actual = (
                     outcome.step.0,
                     outcome.arena_hash.clone(),
                     outcome.optimizer_hash.clone(),
                     outcome.trace.clone(),
                 );
-                if end != got {
-                    self.add_violation(format!("the job finished with {got:?}, expected {end:?}"));
+                if expected != actual {
+                    self.add_violation(format!(
+                        "the job finished with {actual:?}, expected {expected:?}"
+                    ));
                 }
             }
         }
-        self.seen = LastSeen {
+        self.last_seen = LastSeen {
             generation,
             history,
             num_submissions: job.num_submissions,
@@ -258,31 +263,34 @@ impl Oracle {
     }
 
     /// Checks a newly committed checkpoint. All records up to its step must be durable.
-    fn committed(&mut self, job: &Job, durable: &[Line]) {
+    fn check_checkpoint(&mut self, job: &Job, durable_events: &[EventLine]) {
         let Some(manifest) = job.latest_manifest() else {
             return;
         };
         let (history, step) = (manifest.history.0, manifest.step.0);
-        let mut from = None;
-        let mut newest = 0;
+        let mut first_step = None;
+        let mut last_step = 0;
         let mut evaluated = None;
-        let events = durable.iter().map(|(event, _)| event);
+        let events = durable_events.iter().map(|(event, _)| event);
         for event in events.filter(|event| event.history == history) {
             match &event.what {
-                What::Generation { from_step, .. } => from = from.or(Some(*from_step)),
-                What::Step { step, .. } => newest = *step,
+                What::Generation { from_step, .. } => first_step = first_step.or(Some(*from_step)),
+                What::Step { step, .. } => last_step = *step,
                 What::Evaluated { step, .. } => evaluated = Some(*step),
                 _ => {}
             }
         }
-        if newest < step && from.is_some_and(|from| from < step) {
+        if last_step < step && first_step.is_some_and(|first_step| first_step < step) {
             self.add_violation(format!(
                 "the checkpoint of step {step} is committed, but the durable records of \
-                 history {history} end at step {newest}"
+                 history {history} end at step {last_step}"
             ));
         }
-        let is_due = step.is_multiple_of(EVALUATE_EVERY) || step == TOTAL_STEPS;
-        if is_due && evaluated < Some(step) && from.is_some_and(|from| from < step) {
+        let is_due = step.is_multiple_of(EVALUATION_INTERVAL) || step == TOTAL_STEPS;
+        if is_due
+            && evaluated < Some(step)
+            && first_step.is_some_and(|first_step| first_step < step)
+        {
             self.add_violation(format!(
                 "the checkpoint of step {step} is committed without its evaluation record"
             ));
@@ -297,17 +305,17 @@ impl Oracle {
     }
 
     /// Checks that the stored events contain each step of a history exactly once, without gaps.
-    pub(crate) fn check_events(&mut self, durable: &[Line]) {
-        let mut at: BTreeMap<u64, u64> = BTreeMap::new();
+    pub(crate) fn check_events(&mut self, durable_events: &[EventLine]) {
+        let mut last_steps: BTreeMap<u64, u64> = BTreeMap::new();
         let mut evaluated: BTreeMap<u64, u64> = BTreeMap::new();
-        for (event, _) in durable {
+        for (event, _) in durable_events {
             let history = event.history;
             match &event.what {
                 What::Generation { from_step, .. } => {
-                    at.entry(history).or_insert(*from_step);
+                    last_steps.entry(history).or_insert(*from_step);
                 }
                 What::Step { step, .. } => {
-                    let last = at.insert(history, *step);
+                    let last = last_steps.insert(history, *step);
                     if last.is_none_or(|last| last + 1 != *step) {
                         self.add_violation(format!(
                             "step {step} of history {history} is recorded after {last:?}"

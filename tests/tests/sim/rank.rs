@@ -22,12 +22,12 @@ use v1::rank_report::Report;
 use v1::step_record::Record;
 use v1::to_rank::Message as ToRank;
 
-use super::env::{Env, PlantedBug, Point};
+use super::env::{Env, Failpoint, PlantedBug};
 use super::model::{Change, CheckedTrainer, recipe};
 use super::net::{Event, MS, Message, Node, StreamId, Timer};
-use calls::Calls;
+use calls::FeedConnections;
 use links::Connections;
-use port::{LocalTask, Port, RankProcess, Request};
+use port::{LocalTask, RankProcess, Request, SharedState};
 
 /// An incoming connection from another rank that has not been accepted yet.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ struct PendingConnection {
 pub(crate) struct Rank {
     pub(crate) pid: u32,
     pub(crate) host: u32,
-    pub(crate) life: u64,
+    pub(crate) worker_incarnation: u64,
     /// The key that the worker started this process with.
     pub(crate) key: v1::RankKey,
     control: Option<StreamId>,
@@ -52,7 +52,7 @@ pub(crate) struct Rank {
     /// Whether the process has reported `Ready`.
     is_ready: bool,
     pending: Vec<PendingConnection>,
-    calls: Calls,
+    feeds: FeedConnections,
     /// The process at the other end of every connection, including closed ones.
     peers: BTreeMap<StreamId, u32>,
     /// The number of steps applied to the state, if there is one. Once the process has been a rank
@@ -60,8 +60,8 @@ pub(crate) struct Rank {
     step: Option<u64>,
     was_rank: bool,
     /// The optimizer state segments that the process holds. They must include all that it reports.
-    kept: BTreeSet<u32>,
-    is_over: bool,
+    held_segments: BTreeSet<u32>,
+    has_exited: bool,
 }
 
 /// Returns the address on which a process listens.
@@ -69,7 +69,7 @@ fn address(pid: u32, host: u32) -> String {
     format!("{pid}:{host}")
 }
 
-fn parse(address: &str) -> Option<(u32, u32)> {
+fn parse_address(address: &str) -> Option<(u32, u32)> {
     let (pid, host) = address.split_once(':')?;
     Some((pid.parse().ok()?, host.parse().ok()?))
 }
@@ -80,10 +80,10 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
     let observer = process.clone();
     let on_change = move |step, change| observer.request(Request::Change(step, change));
     let spec = convert::job_from(job).unwrap();
-    let forgets = bug == PlantedBug::CopyWithoutParameters;
+    let drops_parameters = bug == PlantedBug::CopyWithoutParameters;
     let job = Job {
         train: recipe().train.clone(),
-        trainer: Box::new(CheckedTrainer::new(on_change, &spec, forgets)),
+        trainer: Box::new(CheckedTrainer::new(on_change, &spec, drops_parameters)),
         spec,
     };
     let ready = v1::Ready {
@@ -107,13 +107,20 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
 }
 
 impl Rank {
-    pub(crate) fn new(pid: u32, host: u32, life: u64, key: v1::RankKey, env: &mut Env) -> Self {
+    pub(crate) fn new(
+        pid: u32,
+        host: u32,
+        worker_incarnation: u64,
+        key: v1::RankKey,
+        env: &mut Env,
+    ) -> Self {
         let node = Node::Rank { pid };
-        env.net.timer_between(node, (5 * MS, 100 * MS), Timer::Boot);
+        env.net
+            .set_random_timer(node, (5 * MS, 100 * MS), Timer::Boot);
         Self {
             pid,
             host,
-            life,
+            worker_incarnation,
             key,
             control: None,
             bulk: None,
@@ -121,12 +128,12 @@ impl Rank {
             tasks: Vec::new(),
             is_ready: false,
             pending: Vec::new(),
-            calls: Calls::default(),
+            feeds: FeedConnections::default(),
             peers: BTreeMap::new(),
             step: None,
             was_rank: false,
-            kept: BTreeSet::new(),
-            is_over: false,
+            held_segments: BTreeSet::new(),
+            has_exited: false,
         }
     }
 
@@ -134,8 +141,8 @@ impl Rank {
         Node::Rank { pid: self.pid }
     }
 
-    fn port(&self) -> Option<RefMut<'_, Port>> {
-        self.process.as_ref().map(RankProcess::port)
+    fn shared(&self) -> Option<RefMut<'_, SharedState>> {
+        self.process.as_ref().map(RankProcess::shared)
     }
 
     /// Returns the number of steps applied to the rank's state, if it has one.
@@ -145,20 +152,20 @@ impl Rank {
 
     /// Returns the optimizer state segments that the rank holds.
     pub(crate) fn segments(&self) -> &BTreeSet<u32> {
-        &self.kept
+        &self.held_segments
     }
 
     pub(crate) fn handle(&mut self, event: Event, env: &mut Env) {
-        if self.is_over {
+        if self.has_exited {
             return;
         }
-        if let Some(mut port) = self.port() {
-            port.now = env.net.now;
+        if let Some(mut shared) = self.shared() {
+            shared.now = env.net.now;
         }
         match event {
-            Event::Timer(timer) => self.timer(&timer, env),
-            Event::Message { stream, message } => self.message(stream, message, env),
-            Event::End { stream } => self.ended(stream, env),
+            Event::Timer(timer) => self.handle_timer(&timer, env),
+            Event::Message { stream, message } => self.handle_message(stream, message, env),
+            Event::StreamClosed { stream } => self.on_stream_closed(stream, env),
             Event::Datagram(_) => {}
         }
         self.run_tasks(env);
@@ -169,64 +176,66 @@ impl Rank {
         loop {
             self.accept_pending(env);
             self.deliver(env);
-            let Some(mut port) = self.port().filter(|_| !self.is_over) else {
+            let Some(mut shared) = self.shared().filter(|_| !self.has_exited) else {
                 return;
             };
-            let new = std::mem::take(&mut port.tasks);
-            let has_changed = std::mem::take(&mut port.has_changed);
-            drop(port);
-            if new.is_empty() && !has_changed {
+            let new_tasks = std::mem::take(&mut shared.tasks);
+            let has_changed = std::mem::take(&mut shared.has_changed);
+            drop(shared);
+            if new_tasks.is_empty() && !has_changed {
                 break;
             }
-            self.tasks.extend(new);
+            self.tasks.extend(new_tasks);
             let mut context = Context::from_waker(Waker::noop());
             self.tasks
                 .retain_mut(|task| task.as_mut().poll(&mut context) == Poll::Pending);
             self.execute(env);
         }
-        self.feed(env);
+        self.send_to_followers(env);
     }
 
     /// Executes the requests that the tasks have queued.
     fn execute(&mut self, env: &mut Env) {
         self.flush(env);
         let requests = self
-            .port()
-            .map(|mut port| std::mem::take(&mut port.requests));
+            .shared()
+            .map(|mut shared| std::mem::take(&mut shared.requests));
         for request in requests.into_iter().flatten() {
             match request {
                 Request::Timer(number, range) => {
                     let node = self.node();
-                    env.net.timer_between(node, range, Timer::Work(number));
+                    env.net.set_random_timer(node, range, Timer::Work(number));
                 }
-                Request::Point(point) => env.point(point, self.node()),
+                Request::Failpoint(point) => env.hit_failpoint(point, self.node()),
                 Request::Record(record) => {
                     if let Some(Record::Evaluated(evaluated)) = &record.record {
-                        env.oracle.evaluated(evaluated);
+                        env.oracle.check_evaluation(evaluated);
                     }
                     if let Some(bulk) = self.bulk {
                         env.net.send(self.node(), bulk, Message::Record(record));
                     }
                 }
                 Request::Report(report) => self.report(report, env),
-                Request::Change(step, change) => self.changed(step, change, env),
-                Request::Mesh => self.begin_mesh(env),
-                Request::Abandon(mesh) => self.abandon_mesh(&mesh, env),
-                Request::Listen(streams) => {
+                Request::Change(step, change) => self.on_change(step, change, env),
+                Request::ConnectMesh => self.begin_mesh(env),
+                Request::AbortMesh(mesh) => self.abort_mesh(&mesh, env),
+                Request::WatchSilence(streams) => {
                     for stream in streams {
                         env.net.watch_for_silence(stream);
                     }
                 }
-                Request::Retire(connections) => {
-                    let is_other = |one: &_| !std::rc::Rc::ptr_eq(one, &connections);
-                    if let Some(mut port) = self.port() {
-                        port.groups.retain(is_other);
+                Request::LeaveWorld(connections) => {
+                    let is_other = |group: &_| !std::rc::Rc::ptr_eq(group, &connections);
+                    if let Some(mut shared) = self.shared() {
+                        shared.groups.retain(is_other);
                     }
-                    self.retire(&connections.borrow(), env);
+                    self.close_connections(&connections.borrow(), env);
                 }
-                Request::Call(process, address) => self.begin_call(process, &address, env),
-                Request::Ask(process, ask) => self.ask(process, ask, env),
-                Request::HangUp(process) => self.hang_up(process, env),
+                Request::Follow(process, address) => self.follow(process, &address, env),
+                Request::SendToFeed(process, request) => {
+                    self.send_feed_request(process, request, env);
+                }
+                Request::Unfollow(process) => self.unfollow(process, env),
                 Request::Exit(reason) => self.exit(&reason, env),
             }
         }
@@ -235,11 +244,13 @@ impl Rank {
 
     /// Checks that the rank holds every segment that it reports.
     fn check_segments(&self, env: &mut Env) {
-        let Some(mut port) = self.port() else { return };
-        let named = port.control.machine().segments().iter().copied();
-        if let Some(segment) = named
+        let Some(mut shared) = self.shared() else {
+            return;
+        };
+        let reported = shared.control.machine().segments().iter().copied();
+        if let Some(segment) = reported
             .flat_map(Run::shards)
-            .find(|segment| !self.kept.contains(segment))
+            .find(|segment| !self.held_segments.contains(segment))
         {
             env.oracle.add_violation(format!(
                 "process {} reports segment {segment} but does not hold it",
@@ -250,10 +261,10 @@ impl Rank {
 
     /// Sends the outgoing frames of all groups.
     fn flush(&self, env: &mut Env) {
-        let Some(port) = self.port() else { return };
-        for connections in &port.groups {
+        let Some(shared) = self.shared() else { return };
+        for connections in &shared.groups {
             let Connections { group, streams } = &mut *connections.borrow_mut();
-            for (to, frame) in group.out.drain(..) {
+            for (to, frame) in group.outbox.drain(..) {
                 let mut streams = streams.iter();
                 if let Some((stream, _)) = streams.find(|(_, rank)| **rank == to) {
                     env.net.send(self.node(), *stream, Message::Frame(frame));
@@ -263,8 +274,8 @@ impl Rank {
     }
 
     /// Sends a goodbye frame on each connection and closes it.
-    fn retire(&self, connections: &Connections, env: &mut Env) {
-        let goodbye = connections.group.goodbye();
+    fn close_connections(&self, connections: &Connections, env: &mut Env) {
+        let goodbye = connections.group.goodbye_frame();
         for stream in connections.streams.keys() {
             let goodbye = Message::Frame(goodbye.clone());
             env.net.send(self.node(), *stream, goodbye);
@@ -273,38 +284,38 @@ impl Rank {
     }
 
     /// Handles a change to the training state.
-    fn changed(&mut self, step: u64, change: Change, env: &mut Env) {
-        let (history, generation) = self.port().map_or((0, 0), |port| {
-            let key = port.control.key();
+    fn on_change(&mut self, step: u64, change: Change, env: &mut Env) {
+        let (history, generation) = self.shared().map_or((0, 0), |shared| {
+            let key = shared.control.key();
             (key.history, key.generation)
         });
         match change {
             Change::Applied => {
                 self.step = Some(step);
-                env.oracle.applied(self.pid, history, step);
+                env.oracle.check_applied(self.pid, history, step);
                 env.log(format_args!("p{} applied step {step}", self.pid));
                 env.oracle
                     .segments
-                    .steps(generation, ProcessId(self.key.process));
+                    .record_step(generation, ProcessId(self.key.process));
             }
             Change::Received => {
                 // A follower may have been ahead of all surviving processes.
                 if !self.was_rank {
-                    env.oracle.rewound(self.pid, history);
+                    env.oracle.allow_rewind(self.pid, history);
                 }
                 self.step = Some(step);
-                env.oracle.received(self.pid, history, step);
+                env.oracle.check_received(self.pid, history, step);
             }
-            Change::Kept(kept) => self.kept = kept,
-            Change::Wrong(what) => env
+            Change::SegmentsChanged(segments) => self.held_segments = segments,
+            Change::Violation(problem) => env
                 .oracle
-                .add_violation(format!("process {} {what}, at step {step}", self.pid)),
+                .add_violation(format!("process {} {problem}, at step {step}", self.pid)),
         }
     }
 
     /// Exits the process.
     fn exit(&mut self, reason: &str, env: &mut Env) {
-        if !std::mem::replace(&mut self.is_over, true) {
+        if !std::mem::replace(&mut self.has_exited, true) {
             env.exits.push((self.pid, reason.to_owned()));
         }
     }
@@ -315,7 +326,9 @@ impl Rank {
             order: Some(Order::Committed(committed)),
             ..
         }) = &message
-            && self.port().is_some_and(|port| port.control.key().rank == 0)
+            && self
+                .shared()
+                .is_some_and(|shared| shared.control.key().rank == 0)
         {
             env.files.borrow_mut().remove_retired(&committed.keep);
         }
@@ -327,10 +340,10 @@ impl Rank {
             (None, ToRank::Assignment(assignment)) => {
                 let files = env.files.clone();
                 let process = RankProcess::new(self.pid, env.bug, assignment.clone(), files);
-                process.port().now = env.net.now;
+                process.shared().now = env.net.now;
                 let address = address(self.pid, self.host);
-                let life = run(process.clone(), assignment, address, env.bug);
-                self.tasks.push(Box::pin(life));
+                let lifecycle = run(process.clone(), assignment, address, env.bug);
+                self.tasks.push(Box::pin(lifecycle));
                 self.process = Some(process);
             }
             (None, _) => {}
@@ -342,15 +355,17 @@ impl Rank {
         match &report.report {
             Some(Report::Ready(_)) => self.is_ready = true,
             Some(Report::Closed(closed)) => {
-                env.point(Point::Closed, self.node());
-                let kept = closed.holdings.clone().unwrap_or_default().kept;
-                let kept = convert::runs(kept)
+                env.hit_failpoint(Failpoint::Closed, self.node());
+                let ranges = closed.holdings.clone().unwrap_or_default().kept;
+                let segments = convert::runs(ranges)
                     .unwrap()
                     .into_iter()
                     .flat_map(Run::shards);
-                env.oracle.segments.reports(process, kept.collect());
+                env.oracle
+                    .segments
+                    .record_report(process, segments.collect());
             }
-            Some(Report::Done(_)) => env.point(Point::Done, self.node()),
+            Some(Report::Done(_)) => env.hit_failpoint(Failpoint::Done, self.node()),
             Some(Report::Failed(failed)) => env
                 .oracle
                 .add_violation(format!("process {} failed: {}", self.pid, failed.message)),
@@ -360,7 +375,7 @@ impl Rank {
             "p{} reports {:?} as {}",
             self.pid,
             report.report,
-            short(&report.key.clone().unwrap_or_default())
+            format_key(&report.key.clone().unwrap_or_default())
         ));
         if let Some(control) = self.control {
             env.net
@@ -369,29 +384,29 @@ impl Rank {
     }
 
     /// Describes the process in one line for the log.
-    pub(crate) fn view(&self) -> String {
-        let port = self.port();
-        let port = port.as_deref();
-        let waiting = port.map(|port| {
-            let groups = port.groups.iter();
-            let waiting = groups.map(|one| one.borrow().group.waiting_for());
+    pub(crate) fn describe(&self) -> String {
+        let shared = self.shared();
+        let shared = shared.as_deref();
+        let waiting = shared.map(|shared| {
+            let groups = shared.groups.iter();
+            let waiting = groups.map(|entry| entry.borrow().group.waiting_for());
             waiting.collect::<Vec<_>>()
         });
         format!(
             "p{} on w{}.{} as {}: step {:?}, waiting for {waiting:?}, connecting {:?}, {:?}",
             self.pid,
             self.host,
-            self.life,
-            short(port.map_or(&self.key, |port| port.control.key())),
+            self.worker_incarnation,
+            format_key(shared.map_or(&self.key, |shared| shared.control.key())),
             self.step,
-            port.map(|port| &port.mesh),
-            port.map(|port| &port.control),
+            shared.map(|shared| &shared.mesh),
+            shared.map(|shared| &shared.control),
         )
     }
 }
 
 /// Formats a rank key compactly.
-pub(crate) fn short(key: &v1::RankKey) -> String {
+pub(crate) fn format_key(key: &v1::RankKey) -> String {
     format!(
         "process {} rank {} of h{} g{}",
         key.process, key.rank, key.history, key.generation

@@ -29,10 +29,10 @@ impl Rng {
         self.below(100) < percent
     }
 
-    pub(crate) fn pick<T: Clone>(&mut self, all: &[T]) -> Option<T> {
-        let len = u64::try_from(all.len()).ok().filter(|len| *len > 0)?;
-        let at = usize::try_from(self.below(len)).ok()?;
-        all.get(at).cloned()
+    pub(crate) fn pick<T: Clone>(&mut self, items: &[T]) -> Option<T> {
+        let len = u64::try_from(items.len()).ok().filter(|len| *len > 0)?;
+        let index = usize::try_from(self.below(len)).ok()?;
+        items.get(index).cloned()
     }
 }
 

@@ -1,5 +1,7 @@
 //! A simulated worker daemon around the real agent. It models the IO layer of `muster-worker`: rank
 //! processes, their connections, the streams to the coordinator, and unacknowledged records.
+//!
+//! A slot is a numbered machine that can run one coordinator.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +12,15 @@ use v1::from_worker::Message as ToCoordinator;
 
 use super::env::{Env, Spawn};
 use super::net::{
-    Event, MS, Message, Node, SECOND, StreamId, TO_COORDINATOR, Time, Timer, seat_host,
+    COORDINATOR_LATENCY, Event, MS, Message, Node, SECOND, StreamId, Time, Timer, slot_host,
 };
-use super::rank::short;
+use super::rank::format_key;
 
-const HEARTBEAT: Time = 250 * MS;
+const HEARTBEAT_INTERVAL: Time = 250 * MS;
 
 /// The initial and maximum backoff between attempts to connect to a coordinator.
-const MIN_WAIT: Time = 100 * MS;
-const MAX_WAIT: Time = 2_000 * MS;
+const MIN_BACKOFF: Time = 100 * MS;
+const MAX_BACKOFF: Time = 2_000 * MS;
 
 /// Timeouts for detecting an unresponsive coordinator, while connecting and once connected. The
 /// real timeouts are longer, which would only lengthen the simulation.
@@ -38,53 +40,55 @@ struct Process {
 #[derive(Debug)]
 pub(crate) struct Worker {
     pub(crate) host: u32,
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     agent: Agent,
     processes: BTreeMap<Place, Process>,
     unacked: Unacked,
     /// The control and bulk streams to the coordinator.
     link: Option<(StreamId, StreamId)>,
-    wait: Time,
-    /// The coordinator seats. `next_seat` indexes the one to try next.
-    seats: Vec<u32>,
-    next_seat: usize,
-    /// The leader's seat, if a coordinator has reported it.
+    backoff: Time,
+    /// The coordinator slots. `next_slot` indexes the one to try next.
+    slots: Vec<u32>,
+    next_slot: usize,
+    /// The leader's slot, if a coordinator has reported it.
     leader: Option<u32>,
 }
 
-pub(crate) fn name(host: u32) -> String {
+pub(crate) fn worker_name(host: u32) -> String {
     format!("w{host}")
 }
 
 impl Worker {
     pub(crate) fn new(
         host: u32,
-        life: u64,
+        incarnation: u64,
         num_devices: u32,
-        seats: Vec<u32>,
+        slots: Vec<u32>,
         env: &mut Env,
     ) -> Self {
         let worker = v1::RegisterWorker {
-            worker: name(host),
-            incarnation: life,
+            worker: worker_name(host),
+            incarnation,
             num_devices,
             class: Some(v1::NumericsClass::default()),
             host: "127.0.0.1".to_owned(),
             gpus: Vec::new(),
         };
-        let node = Node::Worker { host, life };
-        env.net.timer_between(node, (MS, 50 * MS), Timer::Connect);
-        env.net.timer(node, HEARTBEAT, Timer::Heartbeat);
+        let node = Node::Worker { host, incarnation };
+        env.net
+            .set_random_timer(node, (MS, 50 * MS), Timer::Connect);
+        env.net
+            .set_timer(node, HEARTBEAT_INTERVAL, Timer::Heartbeat);
         Self {
             host,
-            life,
+            incarnation,
             agent: Agent::new(worker),
             processes: BTreeMap::new(),
             unacked: Unacked::default(),
             link: None,
-            wait: MIN_WAIT,
-            seats,
-            next_seat: 0,
+            backoff: MIN_BACKOFF,
+            slots,
+            next_slot: 0,
             leader: None,
         }
     }
@@ -92,7 +96,7 @@ impl Worker {
     pub(crate) fn node(&self) -> Node {
         Node::Worker {
             host: self.host,
-            life: self.life,
+            incarnation: self.incarnation,
         }
     }
 
@@ -103,26 +107,27 @@ impl Worker {
     pub(crate) fn handle(&mut self, event: Event, env: &mut Env) {
         match event {
             Event::Datagram(_) => {}
-            Event::Timer(timer) => self.timer(timer, env),
-            Event::Message { stream, message } => self.message(stream, message, env),
-            Event::End { stream } => self.ended(stream, env),
+            Event::Timer(timer) => self.handle_timer(timer, env),
+            Event::Message { stream, message } => self.handle_message(stream, message, env),
+            Event::StreamClosed { stream } => self.on_stream_closed(stream, env),
         }
     }
 
-    fn timer(&mut self, timer: Timer, env: &mut Env) {
+    fn handle_timer(&mut self, timer: Timer, env: &mut Env) {
         match timer {
             Timer::Heartbeat => {
-                env.net.timer(self.node(), HEARTBEAT, Timer::Heartbeat);
+                env.net
+                    .set_timer(self.node(), HEARTBEAT_INTERVAL, Timer::Heartbeat);
                 self.send_to_coordinator(ToCoordinator::Heartbeat(v1::Heartbeat::default()), env);
                 if let Some((control, _)) = self.link
-                    && env.net.silence(control, self.node()) > PING_TIMEOUT
+                    && env.net.silence_duration(control, self.node()) > PING_TIMEOUT
                 {
-                    self.ended(control, env);
+                    self.on_stream_closed(control, env);
                 }
             }
             Timer::Connect => self.dial(env),
-            Timer::Spawned(key) => self.spawned(key, env),
-            Timer::Ended { key, reason } => {
+            Timer::Spawned(key) => self.on_spawned(key, env),
+            Timer::ProcessExited { key, reason } => {
                 self.processes.remove(&place(&key));
                 let log_tail = String::new();
                 let key = Some(key);
@@ -132,46 +137,46 @@ impl Worker {
                     log_tail,
                     ..v1::RankExited::default()
                 };
-                self.input(Input::Exited(exited), env);
+                self.handle_input(Input::Exited(exited), env);
             }
             _ => {}
         }
     }
 
-    /// Connects to the reported leader, or else tries the next seat.
+    /// Connects to the reported leader, or else tries the next slot.
     fn dial(&mut self, env: &mut Env) {
-        let next = self.seats.get(self.next_seat % self.seats.len()).copied();
-        self.next_seat += 1;
-        let Some(seat) = self.leader.take().or(next) else {
+        let next = self.slots.get(self.next_slot % self.slots.len()).copied();
+        self.next_slot += 1;
+        let Some(slot) = self.leader.take().or(next) else {
             return;
         };
-        let hosts = [self.host, seat_host(seat)];
-        let is_silent = env.is_powered_off(seat) || env.net.is_cut(hosts);
-        match env.at(seat) {
-            Some(coordinator) if !is_silent => self.connect(coordinator, hosts, env),
+        let hosts = [self.host, slot_host(slot)];
+        let is_unreachable = env.is_powered_off(slot) || env.net.is_partitioned(hosts);
+        match env.coordinator_at(slot) {
+            Some(coordinator) if !is_unreachable => self.connect(coordinator, hosts, env),
             _ => {
-                let silence = if is_silent { CONNECT_TIMEOUT } else { 0 };
+                let timeout = if is_unreachable { CONNECT_TIMEOUT } else { 0 };
                 env.net
-                    .timer(self.node(), self.wait + silence, Timer::Connect);
-                self.wait = (self.wait * 2).min(MAX_WAIT);
+                    .set_timer(self.node(), self.backoff + timeout, Timer::Connect);
+                self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
             }
         }
     }
 
     fn connect(&mut self, coordinator: Node, hosts: [u32; 2], env: &mut Env) {
         let ends = [self.node(), coordinator];
-        let control = env.net.open(ends, Some(hosts), TO_COORDINATOR);
-        let bulk = env.net.open(ends, Some(hosts), TO_COORDINATOR);
+        let control = env.net.open(ends, Some(hosts), COORDINATOR_LATENCY);
+        let bulk = env.net.open(ends, Some(hosts), COORDINATOR_LATENCY);
         self.link = Some((control, bulk));
         env.net.send(self.node(), bulk, Message::Subscribe);
         for record in self.unacked.iter() {
             env.net
                 .send(self.node(), bulk, Message::Record(record.clone()));
         }
-        self.input(Input::Connected, env);
+        self.handle_input(Input::Connected, env);
     }
 
-    fn ended(&mut self, stream: StreamId, env: &mut Env) {
+    fn on_stream_closed(&mut self, stream: StreamId, env: &mut Env) {
         env.net.close(self.node(), stream);
         let Some((control, bulk)) = self.link else {
             return;
@@ -180,21 +185,21 @@ impl Worker {
             self.link = None;
             env.net.break_stream(control);
             env.net.break_stream(bulk);
-            self.input(Input::Disconnected, env);
-            env.net.timer(self.node(), self.wait, Timer::Connect);
-            self.wait = (self.wait * 2).min(MAX_WAIT);
+            self.handle_input(Input::Disconnected, env);
+            env.net.set_timer(self.node(), self.backoff, Timer::Connect);
+            self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    fn message(&mut self, stream: StreamId, message: Message, env: &mut Env) {
+    fn handle_message(&mut self, stream: StreamId, message: Message, env: &mut Env) {
         match message {
-            Message::NotLeading(leader) => self.leader = leader,
+            Message::NotLeader(leader) => self.leader = leader,
             // Ignore messages from a stream that has been replaced.
             Message::ToWorker(message) if self.link.is_some_and(|link| link.0 == stream) => {
-                self.wait = MIN_WAIT;
-                self.input(Input::FromCoordinator(message), env);
+                self.backoff = MIN_BACKOFF;
+                self.handle_input(Input::FromCoordinator(message), env);
             }
-            Message::Ack(ack) => self.acknowledged(&ack, env),
+            Message::Ack(ack) => self.on_ack(&ack, env),
             Message::RankHello { key, is_bulk } => {
                 let Some(process) = self.processes.get_mut(&place(&key)) else {
                     env.net.close(self.node(), stream);
@@ -204,10 +209,10 @@ impl Worker {
                     process.bulk = Some(stream);
                 } else {
                     process.control = Some(stream);
-                    self.input(Input::RankConnected(key), env);
+                    self.handle_input(Input::RankConnected(key), env);
                 }
             }
-            Message::FromRank(report) => self.input(Input::FromRank(report), env),
+            Message::FromRank(report) => self.handle_input(Input::FromRank(report), env),
             Message::Record(record) => {
                 if self.unacked.keep(&record)
                     && let Some((_, bulk)) = self.link
@@ -221,7 +226,7 @@ impl Worker {
 
     /// Forwards an acknowledgement to every process of the history, because any of them may become
     /// the sender of records.
-    fn acknowledged(&mut self, ack: &v1::RecordAck, env: &mut Env) {
+    fn on_ack(&mut self, ack: &v1::RecordAck, env: &mut Env) {
         self.unacked.acknowledged(ack);
         for process in self.processes.values() {
             let is_same_history = process.key.job == ack.job && process.key.history == ack.history;
@@ -239,7 +244,7 @@ impl Worker {
         }
     }
 
-    fn input(&mut self, input: Input, env: &mut Env) {
+    fn handle_input(&mut self, input: Input, env: &mut Env) {
         let mut outputs = Vec::new();
         self.agent.handle(input, &mut outputs);
         for output in outputs {
@@ -254,7 +259,7 @@ impl Worker {
                     };
                     self.processes.insert(place(&key), process);
                     let timer = Timer::Spawned(key);
-                    env.net.timer_between(self.node(), (MS, 30 * MS), timer);
+                    env.net.set_random_timer(self.node(), (MS, 30 * MS), timer);
                 }
                 Output::Kill(key) => {
                     if let Some(process) = self.processes.get_mut(&place(&key)) {
@@ -283,11 +288,11 @@ impl Worker {
     fn kill(&self, place: &Place, env: &mut Env) {
         if let Some(pid) = self.processes.get(place).and_then(|process| process.pid) {
             let timer = Timer::Kill(Node::Rank { pid });
-            env.net.timer_between(Node::Outside, (1, MS), timer);
+            env.net.set_random_timer(Node::Simulator, (1, MS), timer);
         }
     }
 
-    fn spawned(&mut self, key: v1::RankKey, env: &mut Env) {
+    fn on_spawned(&mut self, key: v1::RankKey, env: &mut Env) {
         let Some(process) = self.processes.get_mut(&place(&key)) else {
             return;
         };
@@ -296,24 +301,24 @@ impl Worker {
         let is_killed = process.is_killed;
         env.log(format_args!(
             "p{pid} is {} on w{}.{}",
-            short(&key),
+            format_key(&key),
             self.host,
-            self.life
+            self.incarnation
         ));
         env.spawns.push(Spawn {
             pid,
             host: self.host,
-            life: self.life,
+            worker_incarnation: self.incarnation,
             key: key.clone(),
         });
         if is_killed {
             self.kill(&place(&key), env);
         }
-        self.input(Input::Started { key, pid }, env);
+        self.handle_input(Input::Started { key, pid }, env);
     }
 
-    pub(crate) fn view(&self) -> String {
-        let running: Vec<String> = self.agent.running().map(short).collect();
-        format!("w{}.{} runs {running:?}", self.host, self.life)
+    pub(crate) fn describe(&self) -> String {
+        let running: Vec<String> = self.agent.running().map(format_key).collect();
+        format!("w{}.{} runs {running:?}", self.host, self.incarnation)
     }
 }

@@ -1,131 +1,140 @@
 //! A simulated operator that replaces a control plane member step by step, using membership change
 //! commands. It sends each command to the leader and polls for the result.
+//!
+//! A slot is a numbered machine that can run one coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_coordinator_core::consensus::{Change, ReplicaId};
 
 use super::super::cluster::Sim;
-use super::super::coordinator::seat_of;
-use super::super::env::Point;
+use super::super::coordinator::parse_slot;
+use super::super::env::Failpoint;
 use super::super::net::{MS, Node, SECOND, Time, Timer};
 use super::{ControlPlane, Member};
 
 /// The range of the interval between operator steps.
-const STEP_PAUSE: (Time, Time) = (50 * MS, 300 * MS);
+const STEP_INTERVAL: (Time, Time) = (50 * MS, 300 * MS);
 
 /// A member replacement in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Replacement {
     pub(super) old: u64,
-    seat: u32,
+    slot: u32,
     /// The highest member id when the replacement started.
-    newest: u64,
+    highest_old_id: u64,
     /// The time at which the old member left the group.
     done_at: Option<Time>,
 }
 
 /// Time for which the operator leaves a removed member running, because the entry that removed it
 /// may not be durable yet.
-const GRACE: Time = SECOND;
+const GRACE_PERIOD: Time = SECOND;
 
 /// The next step of a replacement.
-enum Next {
+enum OperatorAction {
     Wait,
     Start(u64),
-    Transfer,
+    TransferLeadership,
     Change(Change),
     Done,
 }
 
 impl ControlPlane {
     /// Chooses the operator's next step from the leader's state.
-    fn next(&self, replacement: Replacement) -> Next {
+    fn next_action(&self, replacement: Replacement) -> OperatorAction {
         let Replacement {
-            old, seat, newest, ..
+            old,
+            slot,
+            highest_old_id,
+            ..
         } = replacement;
         let Some(leader) = self.leader() else {
-            return Next::Wait;
+            return OperatorAction::Wait;
         };
-        let voters = leader.machine.status().membership.voters;
-        let mut members = leader.machine.members().iter();
-        let new = members
-            .find(|(id, member)| id.0 > newest && seat_of(&member.address) == Some(seat))
+        let voters = leader.state_machine.status().membership.voters;
+        let mut members = leader.state_machine.members().iter();
+        let new_id = members
+            .find(|(id, member)| id.0 > highest_old_id && parse_slot(&member.address) == Some(slot))
             .map(|(id, _)| id);
-        match new {
-            None => Next::Change(Change::AddLearner(ReplicaId(
-                leader.machine.members().newest() + 1,
+        match new_id {
+            None => OperatorAction::Change(Change::AddLearner(ReplicaId(
+                leader.state_machine.members().newest() + 1,
             ))),
-            Some(new) if !self.members.contains_key(&new.0) => Next::Start(new.0),
-            Some(new) if !voters.contains(&new) => Next::Wait,
-            Some(_) if !voters.contains(&ReplicaId(old)) => Next::Done,
-            Some(_) if leader.id == old => Next::Transfer,
-            Some(_) => Next::Change(Change::Remove(ReplicaId(old))),
+            Some(new_id) if !self.members.contains_key(&new_id.0) => {
+                OperatorAction::Start(new_id.0)
+            }
+            Some(new_id) if !voters.contains(&new_id) => OperatorAction::Wait,
+            Some(_) if !voters.contains(&ReplicaId(old)) => OperatorAction::Done,
+            Some(_) if leader.id == old => OperatorAction::TransferLeadership,
+            Some(_) => OperatorAction::Change(Change::Remove(ReplicaId(old))),
         }
     }
 }
 
 impl Sim {
-    /// Returns a seat that no member occupies.
-    pub(super) fn free_seat(&self) -> Option<u32> {
+    /// Returns a slot that no member occupies.
+    pub(super) fn free_slot(&self) -> Option<u32> {
         let members = self.control.members.values();
-        let taken: BTreeSet<u32> = members.map(|member| member.seat).collect();
-        let mut seats = self.control.seats.iter();
-        seats.find(|seat| !taken.contains(seat)).copied()
+        let occupied: BTreeSet<u32> = members.map(|member| member.slot).collect();
+        let mut slots = self.control.slots.iter();
+        slots.find(|slot| !occupied.contains(slot)).copied()
     }
 
-    /// Starts replacing member `old` with a new member at `seat`.
-    pub(super) fn replace(&mut self, old: u64, seat: u32, after: Time) {
-        let newest = self.control.members.keys().max().copied();
+    /// Starts replacing member `old` with a new member at `slot`.
+    pub(super) fn replace(&mut self, old: u64, slot: u32, delay: Time) {
+        let highest_old_id = self.control.members.keys().max().copied();
         self.control.replacement = Some(Replacement {
             old,
-            seat,
-            newest: newest.unwrap_or_default(),
+            slot,
+            highest_old_id: highest_old_id.unwrap_or_default(),
             done_at: None,
         });
-        self.env.net.timer(Node::Outside, after, Timer::Operate);
+        self.env
+            .net
+            .set_timer(Node::Simulator, delay, Timer::OperatorStep);
     }
 
     /// Runs the next step of the current replacement.
-    pub(in super::super) fn operate(&mut self) {
+    pub(in super::super) fn run_operator_step(&mut self) {
         let Some(replacement) = self.control.replacement else {
             return;
         };
         self.env
             .net
-            .timer_between(Node::Outside, STEP_PAUSE, Timer::Operate);
-        let Replacement { old, seat, .. } = replacement;
-        let next = self.control.next(replacement);
+            .set_random_timer(Node::Simulator, STEP_INTERVAL, Timer::OperatorStep);
+        let Replacement { old, slot, .. } = replacement;
+        let action = self.control.next_action(replacement);
         let now = self.env.net.now;
         if let Some(replacement) = &mut self.control.replacement {
             let done_at = replacement.done_at.unwrap_or(now);
-            replacement.done_at = matches!(next, Next::Done).then_some(done_at);
-            if matches!(next, Next::Done) && now < done_at + GRACE {
+            replacement.done_at = matches!(action, OperatorAction::Done).then_some(done_at);
+            if matches!(action, OperatorAction::Done) && now < done_at + GRACE_PERIOD {
                 return;
             }
         }
-        match next {
-            Next::Wait => {}
-            Next::Start(new) => {
+        match action {
+            OperatorAction::Wait => {}
+            OperatorAction::Start(new_id) => {
                 let disk = self.control.new_disk(Vec::new());
                 let member = Member {
-                    seat,
-                    host: None,
+                    slot,
+                    process: None,
                     disk: Some(disk),
-                    moved: BTreeMap::new(),
+                    relocated_slots: BTreeMap::new(),
                 };
-                self.control.members.insert(new, member);
-                self.start_coordinator(new);
+                self.control.members.insert(new_id, member);
+                self.start_coordinator(new_id);
             }
-            Next::Transfer => self.transfer(),
-            Next::Change(change) => self.change(change, seat),
-            Next::Done => {
+            OperatorAction::TransferLeadership => self.transfer_leadership(),
+            OperatorAction::Change(change) => self.change_membership(change, slot),
+            OperatorAction::Done => {
                 self.env
                     .log(format_args!("-- member {old} has been replaced"));
                 self.env.oracle.counts.members += 1;
                 self.control.replacement = None;
                 if let Some((node, _)) = self.stop_coordinator(old) {
-                    self.env.net.die(node);
+                    self.env.net.on_process_exit(node);
                 }
                 self.control.members.remove(&old);
             }
@@ -133,28 +142,28 @@ impl Sim {
     }
 
     /// Sends a membership change to the leader.
-    fn change(&mut self, change: Change, seat: u32) {
+    fn change_membership(&mut self, change: Change, slot: u32) {
         self.env.log(format_args!("-- operator: {change:?}"));
-        let address = matches!(change, Change::AddLearner(_)).then_some(seat);
-        let leader = self.control.leader().map(|host| host.id);
+        let address = matches!(change, Change::AddLearner(_)).then_some(slot);
+        let leader = self.control.leader().map(|process| process.id);
         let member = leader.and_then(|id| self.control.members.get_mut(&id));
-        if let Some(host) = member.and_then(|member| member.host.as_mut())
-            && !self.env.net.is_paused(host.node())
+        if let Some(process) = member.and_then(|member| member.process.as_mut())
+            && !self.env.net.is_paused(process.node())
         {
-            self.env.point(Point::Changing, host.node());
-            host.change(change, address, &mut self.env);
+            self.env.hit_failpoint(Failpoint::Changing, process.node());
+            process.change_membership(change, address, &mut self.env);
         }
     }
 
     /// Asks the leader to transfer leadership.
-    pub(super) fn transfer(&mut self) {
-        let leader = self.control.leader().map(|host| host.id);
+    pub(super) fn transfer_leadership(&mut self) {
+        let leader = self.control.leader().map(|process| process.id);
         let member = leader.and_then(|id| self.control.members.get_mut(&id));
-        if let Some(host) = member.and_then(|member| member.host.as_mut()) {
+        if let Some(process) = member.and_then(|member| member.process.as_mut()) {
             self.env
-                .log(format_args!("-- {} transfers leadership", host.id));
+                .log(format_args!("-- {} transfers leadership", process.id));
             self.env.oracle.counts.transfers += 1;
-            host.transfer(&mut self.env);
+            process.transfer_leadership(&mut self.env);
         }
     }
 }

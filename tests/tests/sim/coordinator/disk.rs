@@ -14,7 +14,7 @@ use crate::job::resolver;
 const NUM_SNAPSHOTS: usize = 2;
 
 /// An event and its line in the event file.
-pub(crate) type Line = (Event, String);
+pub(crate) type EventLine = (Event, String);
 
 /// A write that may not be durable yet.
 #[derive(Clone, Debug)]
@@ -34,30 +34,30 @@ pub(crate) enum Write {
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     pub(crate) store_id: [u8; 16],
-    /// The founding members, including this one. Empty if this member joins an existing group.
-    pub(crate) founders: Vec<u64>,
+    /// The initial members, including this one. Empty if this member joins an existing group.
+    pub(crate) initial_members: Vec<u64>,
     hard_state: HardState,
     start: Mark,
     log: Vec<Entry>,
     snapshots: BTreeMap<u64, Vec<u8>>,
-    pub(crate) events: Vec<Line>,
+    pub(crate) events: Vec<EventLine>,
     /// The number of event lines that survive any crash.
     pub(crate) num_durable: usize,
     /// For each snapshot index, the number of preceding event lines and the lines received with it.
-    staged: BTreeMap<u64, (usize, Vec<Line>)>,
+    staged: BTreeMap<u64, (usize, Vec<EventLine>)>,
 }
 
 impl Disk {
     /// Creates a blank disk.
-    pub(crate) fn new(store_id: [u8; 16], founders: Vec<u64>) -> Self {
-        let genesis = if founders.is_empty() {
+    pub(crate) fn new(store_id: [u8; 16], initial_members: Vec<u64>) -> Self {
+        let genesis = if initial_members.is_empty() {
             Recovered::default()
         } else {
-            Recovered::genesis(founders.iter().copied().map(ReplicaId))
+            Recovered::genesis(initial_members.iter().copied().map(ReplicaId))
         };
         Self {
             store_id,
-            founders,
+            initial_members,
             hard_state: genesis.hard_state,
             start: genesis.start,
             log: Vec::new(),
@@ -123,7 +123,7 @@ impl Disk {
     }
 
     /// Stores a snapshot taken by this coordinator.
-    pub(crate) fn keep_taken(&mut self, index: u64, file: Vec<u8>) {
+    pub(crate) fn save_local_snapshot(&mut self, index: u64, file: Vec<u8>) {
         self.snapshots.insert(index, file);
         while self.snapshots.len() > NUM_SNAPSHOTS {
             self.snapshots.pop_first();
@@ -131,29 +131,29 @@ impl Disk {
     }
 
     /// Stores a snapshot received from another member.
-    pub(crate) fn keep_received(&mut self, index: u64, file: Vec<u8>) {
+    pub(crate) fn save_received_snapshot(&mut self, index: u64, file: Vec<u8>) {
         self.snapshots.insert(index, file);
     }
 
     /// Holds the event lines received with a snapshot, and the number of lines that precede them,
     /// until the snapshot is installed.
-    pub(crate) fn stage(&mut self, index: u64, lines: (usize, Vec<Line>)) {
+    pub(crate) fn stage(&mut self, index: u64, lines: (usize, Vec<EventLine>)) {
         self.staged.insert(index, lines);
     }
 
     /// Appends the staged events of a snapshot and truncates the event file to `num_bytes`.
     pub(crate) fn install(&mut self, index: u64, num_bytes: u64) -> Result<(), String> {
-        if let Some((num, lines)) = self.staged.remove(&index) {
-            if self.events.len() < num {
-                return Err(format!("fewer than {num} events precede the staged ones"));
+        if let Some((count, lines)) = self.staged.remove(&index) {
+            if self.events.len() < count {
+                return Err(format!("fewer than {count} events precede the staged ones"));
             }
-            self.events.truncate(num);
+            self.events.truncate(count);
             self.events.extend(lines);
         }
         self.staged.clear();
-        let num = num_lines(&self.events, num_bytes)?;
-        self.events.truncate(num);
-        self.num_durable = num;
+        let count = num_lines(&self.events, num_bytes)?;
+        self.events.truncate(count);
+        self.num_durable = count;
         Ok(())
     }
 
@@ -168,20 +168,21 @@ impl Disk {
 }
 
 /// Returns the number of leading lines whose lengths add up to `num_bytes`.
-pub(crate) fn num_lines(lines: &[Line], num_bytes: u64) -> Result<usize, String> {
-    let mut left = num_bytes;
-    for (num, (_, line)) in lines.iter().enumerate() {
-        if left == 0 {
-            return Ok(num);
+pub(crate) fn num_lines(lines: &[EventLine], num_bytes: u64) -> Result<usize, String> {
+    let mut remaining = num_bytes;
+    for (count, (_, line)) in lines.iter().enumerate() {
+        if remaining == 0 {
+            return Ok(count);
         }
-        let rest = left.checked_sub(line.len() as u64);
-        left = rest
-            .ok_or_else(|| format!("offset {num_bytes} of the event file is inside line {num}"))?;
+        let rest = remaining.checked_sub(line.len() as u64);
+        remaining = rest.ok_or_else(|| {
+            format!("offset {num_bytes} of the event file is inside line {count}")
+        })?;
     }
-    match left {
+    match remaining {
         0 => Ok(lines.len()),
-        left => Err(format!(
-            "{left} bytes of the events covered by a snapshot are missing"
+        remaining => Err(format!(
+            "{remaining} bytes of the events covered by a snapshot are missing"
         )),
     }
 }

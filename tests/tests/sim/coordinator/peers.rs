@@ -1,4 +1,5 @@
-//! Communication between simulated coordinators. Models `coordinator/src/peers`.
+//! Communication between simulated coordinators. Models `coordinator/src/peers`. A slot is a
+//! numbered machine that can run one coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +9,8 @@ use muster_coordinator_core::{Input, Members, Snapshot};
 
 use muster_proto::v1::PeerHello;
 
-use super::disk::{Line, num_lines};
-use super::{End, Host, seat_of};
+use super::disk::{EventLine, num_lines};
+use super::{CoordinatorProcess, ExitReason, parse_slot};
 use crate::env::{Env, PlantedBug};
 use crate::job::resolver;
 use crate::net::{Datagram, MS, Node, Payload, SECOND, Time, Timer};
@@ -29,7 +30,7 @@ struct ReceivedSnapshot {
     hello: PeerHello,
     index: u64,
     file: Vec<u8>,
-    events: Vec<Line>,
+    events: Vec<EventLine>,
     /// The number of event lines that this coordinator had when the snapshot arrived.
     num_lines: usize,
     bytes: Vec<u8>,
@@ -51,20 +52,20 @@ impl Peers {
         self.members = members;
     }
 
-    /// Returns the seat of a member.
-    pub(super) fn seat_of(&self, id: ReplicaId) -> Option<u32> {
-        seat_of(&self.members.get(id)?.address)
+    /// Returns the slot of a member.
+    pub(super) fn slot_of(&self, id: ReplicaId) -> Option<u32> {
+        parse_slot(&self.members.get(id)?.address)
     }
 }
 
-impl Host {
+impl CoordinatorProcess {
     /// Drops all connections from other members, forcing each to repeat its handshake.
     pub(crate) fn disconnect(&mut self) {
         self.peers.admitted.clear();
     }
 
     pub(super) fn send(&mut self, to: ReplicaId, bytes: Vec<u8>, env: &mut Env) {
-        self.post(to, Payload::Message(bytes), env);
+        self.send_payload(to, Payload::Message(bytes), env);
     }
 
     pub(super) fn send_snapshot(
@@ -81,7 +82,7 @@ impl Host {
         let (Some(file), Some(Ok(snapshot))) = (file, snapshot) else {
             // The file has already been deleted. The consensus layer retries with a newer snapshot.
             let is_stored = false;
-            self.input(
+            self.handle_input(
                 Input::SnapshotSent {
                     to,
                     delivered: is_stored,
@@ -91,8 +92,8 @@ impl Host {
             return;
         };
         env.oracle.counts.snapshots_sent += 1;
-        let num = num_lines(&self.disk.events, num_event_bytes(&snapshot));
-        let num = num.unwrap_or_else(|reason| {
+        let num_events = num_lines(&self.disk.events, num_event_bytes(&snapshot));
+        let num_events = num_events.unwrap_or_else(|reason| {
             env.oracle
                 .add_violation(format!("cannot send snapshot {index}: {reason}"));
             0
@@ -100,53 +101,56 @@ impl Host {
         let payload = Payload::Snapshot {
             index,
             file,
-            events: self.disk.events[..num].to_vec(),
+            events: self.disk.events[..num_events].to_vec(),
             bytes,
         };
         self.peers.sending.insert(to, index);
         env.net
-            .timer(self.node(), SNAPSHOT_TIMEOUT, Timer::SnapshotLate(to.0));
-        self.post(to, payload, env);
+            .set_timer(self.node(), SNAPSHOT_TIMEOUT, Timer::SnapshotTimeout(to.0));
+        self.send_payload(to, payload, env);
     }
 
     /// Sends a datagram to a member, if its address is known.
-    fn post(&mut self, to: ReplicaId, payload: Payload, env: &mut Env) {
-        let seat = self.peers.seat_of(to);
-        let Some(seat) = seat.filter(|seat| *seat != self.seat) else {
+    fn send_payload(&mut self, to: ReplicaId, payload: Payload, env: &mut Env) {
+        let slot = self.peers.slot_of(to);
+        let Some(slot) = slot.filter(|slot| *slot != self.slot) else {
             return;
         };
         let datagram = Datagram {
             from: self.node(),
-            hello: self.machine.hello_to(to),
+            hello: self.state_machine.hello_to(to),
             payload,
         };
-        match env.at(seat) {
-            Some(node) => env.net.send_datagram([self.seat, seat], node, &datagram),
-            None if env.is_powered_off(seat) => {}
+        match env.coordinator_at(slot) {
+            Some(node) => env.net.send_datagram([self.slot, slot], node, &datagram),
+            None if env.is_powered_off(slot) => {}
             None => {
-                let refused = Datagram {
+                let unreachable = Datagram {
                     payload: Payload::Unreachable,
                     ..datagram
                 };
                 env.net
-                    .send_datagram([seat, self.seat], self.node(), &refused);
+                    .send_datagram([slot, self.slot], self.node(), &unreachable);
             }
         }
     }
 
     /// Replies to the sender of a datagram.
-    fn answer(&self, to: Node, hello: &PeerHello, payload: Payload, env: &mut Env) {
-        let from = hello.from.as_ref().and_then(|from| seat_of(&from.address));
-        let Some(seat) = from else { return };
+    fn reply(&self, to: Node, hello: &PeerHello, payload: Payload, env: &mut Env) {
+        let from = hello
+            .from
+            .as_ref()
+            .and_then(|from| parse_slot(&from.address));
+        let Some(slot) = from else { return };
         let datagram = Datagram {
             from: self.node(),
             hello: hello.clone(),
             payload,
         };
-        env.net.send_datagram([self.seat, seat], to, &datagram);
+        env.net.send_datagram([self.slot, slot], to, &datagram);
     }
 
-    pub(super) fn datagram(&mut self, datagram: Datagram, env: &mut Env) {
+    pub(super) fn handle_datagram(&mut self, datagram: Datagram, env: &mut Env) {
         let Datagram {
             from,
             hello,
@@ -155,31 +159,31 @@ impl Host {
         let to = ReplicaId(hello.to);
         match payload {
             Payload::Unreachable => {
-                self.input(Input::Unreachable(to), env);
-                self.sent(to, None, false, env);
+                self.handle_input(Input::Unreachable(to), env);
+                self.finish_snapshot_send(to, None, false, env);
             }
             Payload::Refused { reason, is_final } => {
                 env.log(format_args!(
                     "{} was refused by {from:?}: {reason}",
                     self.id
                 ));
-                self.sent(to, None, false, env);
+                self.finish_snapshot_send(to, None, false, env);
                 if is_final {
-                    self.end = Some(End::Refused(reason));
+                    self.exit_reason = Some(ExitReason::Refused(reason));
                 }
             }
             Payload::SnapshotStored { index, is_stored } => {
-                self.sent(to, Some(index), is_stored, env);
+                self.finish_snapshot_send(to, Some(index), is_stored, env);
             }
             Payload::Message(bytes) => {
-                if let Some(from) = self.admit(from, &hello, env) {
+                if let Some(from) = self.accept_hello(from, &hello, env) {
                     let snapshot = None;
                     let input = Input::Peer {
                         from,
                         bytes,
                         snapshot,
                     };
-                    self.input(input, env);
+                    self.handle_input(input, env);
                 }
             }
             Payload::Snapshot {
@@ -188,12 +192,12 @@ impl Host {
                 events,
                 bytes,
             } => {
-                if self.admit(from, &hello, env).is_none() {
+                if self.accept_hello(from, &hello, env).is_none() {
                     return;
                 }
                 if self.peers.received.is_some() {
                     let is_stored = false;
-                    self.answer(
+                    self.reply(
                         from,
                         &hello,
                         Payload::SnapshotStored { index, is_stored },
@@ -210,27 +214,29 @@ impl Host {
                     num_lines: self.disk.events.len(),
                     bytes,
                 });
-                let most = if env.net.rng.chance(20) {
+                let max_delay = if env.net.rng.chance(20) {
                     SECOND
                 } else {
                     80 * MS
                 };
                 env.net
-                    .timer_between(self.node(), (MS, most), Timer::SnapshotStored);
+                    .set_random_timer(self.node(), (MS, max_delay), Timer::SnapshotStored);
             }
         }
     }
 
-    pub(super) fn peer_timer(&mut self, timer: &Timer, env: &mut Env) {
+    pub(super) fn handle_peer_timer(&mut self, timer: &Timer, env: &mut Env) {
         match timer {
-            Timer::SnapshotStored => self.snapshot_stored(env),
-            Timer::SnapshotLate(to) => self.sent(ReplicaId(*to), None, false, env),
+            Timer::SnapshotStored => self.on_snapshot_stored(env),
+            Timer::SnapshotTimeout(to) => {
+                self.finish_snapshot_send(ReplicaId(*to), None, false, env);
+            }
             _ => {}
         }
     }
 
     /// Handles a received snapshot once it is durable.
-    fn snapshot_stored(&mut self, env: &mut Env) {
+    fn on_snapshot_stored(&mut self, env: &mut Env) {
         let Some(received) = self.peers.received.take() else {
             return;
         };
@@ -251,7 +257,7 @@ impl Host {
         }
         // Syncing the snapshot file also makes all earlier event lines durable.
         self.disk.num_durable = self.disk.events.len();
-        self.disk.keep_received(index, file);
+        self.disk.save_received_snapshot(index, file);
         let Node::Coordinator { id, .. } = from else {
             return;
         };
@@ -260,9 +266,9 @@ impl Host {
             bytes,
             snapshot: Some(Box::new(snapshot)),
         };
-        self.input(input, env);
+        self.handle_input(input, env);
         let is_stored = true;
-        self.answer(
+        self.reply(
             from,
             &hello,
             Payload::SnapshotStored { index, is_stored },
@@ -271,11 +277,17 @@ impl Host {
     }
 
     /// Reports to the consensus layer whether a member received the snapshot sent to it.
-    fn sent(&mut self, to: ReplicaId, index: Option<u64>, is_stored: bool, env: &mut Env) {
-        let known = self.peers.sending.get(&to).copied();
-        if known.is_some() && index.is_none_or(|index| known == Some(index)) {
+    fn finish_snapshot_send(
+        &mut self,
+        to: ReplicaId,
+        index: Option<u64>,
+        is_stored: bool,
+        env: &mut Env,
+    ) {
+        let in_flight = self.peers.sending.get(&to).copied();
+        if in_flight.is_some() && index.is_none_or(|index| in_flight == Some(index)) {
             self.peers.sending.remove(&to);
-            self.input(
+            self.handle_input(
                 Input::SnapshotSent {
                     to,
                     delivered: is_stored,
@@ -286,28 +298,27 @@ impl Host {
     }
 
     /// Returns the sender's id if its hello is accepted. The hello is checked once per connection.
-    fn admit(&mut self, from: Node, hello: &PeerHello, env: &mut Env) -> Option<ReplicaId> {
+    fn accept_hello(&mut self, from: Node, hello: &PeerHello, env: &mut Env) -> Option<ReplicaId> {
         let id = hello.from.as_ref().map_or(0, |from| from.id);
-        if self.peers.admitted.contains(&from) || env.bug == PlantedBug::ComeBackEmpty {
+        if self.peers.admitted.contains(&from) || env.bug == PlantedBug::RejoinWithEmptyDisk {
             return Some(ReplicaId(id));
         }
-        match self.machine.admit(hello.clone()) {
+        match self.state_machine.admit(hello.clone()) {
             Ok(member) => {
                 self.peers.admitted.insert(from);
-                self.input(Input::PeerHello(member), env);
+                self.handle_input(Input::PeerHello(member), env);
                 Some(ReplicaId(id))
             }
             Err(error) => {
                 let is_final = match &error {
-                    AdmissionError::OtherDisk { id: who } | AdmissionError::NotAMember(who) => {
-                        *who == id
-                    }
+                    AdmissionError::OtherDisk { id: rejected_id }
+                    | AdmissionError::NotAMember(rejected_id) => *rejected_id == id,
                     AdmissionError::OtherCluster { .. }
                     | AdmissionError::WrongRecipient { .. }
                     | AdmissionError::OtherRules { .. } => false,
                 };
                 let reason = error.to_string();
-                self.answer(from, hello, Payload::Refused { reason, is_final }, env);
+                self.reply(from, hello, Payload::Refused { reason, is_final }, env);
                 None
             }
         }

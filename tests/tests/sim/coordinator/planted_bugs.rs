@@ -8,37 +8,37 @@ use crate::env::{DelayedReport, Env, PlantedBug};
 use crate::net::{SECOND, StreamId, Time};
 
 /// The delay of a held report, unless its history is abandoned first.
-const DELAY: Time = SECOND;
+const REPORT_DELAY: Time = SECOND;
 
 /// Returns the messages to pass to the state machine when `message` arrives.
 ///
-/// With [`PlantedBug::AnyHistory`], the file reports of every other checkpoint are delayed. If
+/// With [`PlantedBug::IgnoreHistory`], the file reports of every other checkpoint are delayed. If
 /// their history is abandoned in the meantime, they are delivered with the key of the current
 /// history.
 pub(super) fn delay(message: From, stream: StreamId, env: &mut Env) -> Vec<From> {
-    if env.bug != PlantedBug::AnyHistory {
+    if env.bug != PlantedBug::IgnoreHistory {
         return vec![message];
     }
     let mut messages = Vec::new();
-    let present = match &message {
+    let current_key = match &message {
         From::Report(report) => report.key.clone(),
         _ => None,
     };
     let now = env.net.now;
     env.delayed_reports.retain_mut(|delayed| {
         let history = |key: &v1::RankKey| key.history;
-        let is_old = delayed.report.key.as_ref().map(history) < present.as_ref().map(history);
+        let is_old = delayed.report.key.as_ref().map(history) < current_key.as_ref().map(history);
         if is_old {
-            delayed.report.key.clone_from(&present);
+            delayed.report.key.clone_from(&current_key);
         }
-        let is_due = is_old || delayed.stream == stream && now > delayed.since + DELAY;
+        let is_due = is_old || delayed.stream == stream && now > delayed.since + REPORT_DELAY;
         if is_due {
             messages.push(From::Report(delayed.report.clone()));
         }
         !is_due
     });
     match message {
-        From::Report(report) if is_late(&report) => {
+        From::Report(report) if should_delay(&report) => {
             let since = env.net.now;
             env.delayed_reports.push(DelayedReport {
                 report,
@@ -51,6 +51,6 @@ pub(super) fn delay(message: From, stream: StreamId, env: &mut Env) -> Vec<From>
     messages
 }
 
-fn is_late(report: &v1::RankReport) -> bool {
+fn should_delay(report: &v1::RankReport) -> bool {
     matches!(&report.report, Some(Report::CheckpointPart(part)) if part.step.is_multiple_of(12))
 }

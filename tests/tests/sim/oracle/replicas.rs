@@ -11,17 +11,17 @@ use muster_coordinator_core::consensus::{Entry, Role, Status};
 use crate::rng::mix;
 
 /// States are compared after every entry whose index is a multiple of this value.
-const COMPARE_EVERY: u64 = 4;
+const COMPARISON_INTERVAL: u64 = 4;
 
 /// An entry's term and a hash of its data.
 type EntryDigest = (u64, u64);
 
 /// The log entries that one replica has written, by index.
 #[derive(Debug, Default)]
-pub(crate) struct Written(BTreeMap<u64, EntryDigest>);
+pub(crate) struct WrittenLog(BTreeMap<u64, EntryDigest>);
 
-impl Written {
-    pub(crate) fn of(entries: &[Entry]) -> Self {
+impl WrittenLog {
+    pub(crate) fn from_entries(entries: &[Entry]) -> Self {
         let mut written = Self::default();
         written.append(entries);
         written
@@ -35,7 +35,7 @@ impl Written {
         self.0.extend(entries.iter().map(digest));
     }
 
-    pub(crate) fn at(&self, index: u64) -> Option<EntryDigest> {
+    pub(crate) fn get(&self, index: u64) -> Option<EntryDigest> {
         self.0.get(&index).copied()
     }
 
@@ -61,7 +61,7 @@ pub(crate) struct Replicas {
     /// The hash of the state after each entry, by index.
     states: BTreeMap<u64, u64>,
     /// The highest index that any member has applied.
-    newest: u64,
+    max_applied: u64,
     answers: BTreeMap<u64, Answer>,
     /// For each pending read, the last applied entry and the answered requests at the time it
     /// started.
@@ -75,8 +75,8 @@ impl Replicas {
         std::mem::take(&mut self.violations)
     }
 
-    pub(crate) fn newest(&self) -> u64 {
-        self.newest
+    pub(crate) fn max_applied(&self) -> u64 {
+        self.max_applied
     }
 
     /// Checks from a member's status that its term has only one leader.
@@ -100,13 +100,13 @@ impl Replicas {
 
     /// Checks that all members apply the same entry at an index. `digest` is `None` if this member
     /// never wrote the entry.
-    pub(crate) fn applied(&mut self, id: u64, index: u64, digest: Option<EntryDigest>) {
+    pub(crate) fn check_applied(&mut self, id: u64, index: u64, digest: Option<EntryDigest>) {
         let Some(digest) = digest else {
             let violation = format!("{id} applied entry {index}, which it never wrote");
             self.violations.push(violation);
             return;
         };
-        self.newest = self.newest.max(index);
+        self.max_applied = self.max_applied.max(index);
         let first = *self.entries.entry(index).or_insert(digest);
         if first != digest {
             self.violations.push(format!(
@@ -117,49 +117,50 @@ impl Replicas {
         }
     }
 
-    /// Compares a member's state with that of the others, once every [`COMPARE_EVERY`] entries.
-    pub(crate) fn check_state(&mut self, machine: &Coordinator, index: u64) {
-        if index.is_multiple_of(COMPARE_EVERY) {
-            self.compare(machine, index);
+    /// Compares a member's state with that of the others, once every [`COMPARISON_INTERVAL`]
+    /// entries.
+    pub(crate) fn check_state(&mut self, state_machine: &Coordinator, index: u64) {
+        if index.is_multiple_of(COMPARISON_INTERVAL) {
+            self.compare(state_machine, index);
         }
     }
 
     /// Checks a state that a member restored from a snapshot.
-    pub(crate) fn restored(&mut self, machine: &Coordinator, index: u64) {
-        if index > self.newest {
+    pub(crate) fn check_restored(&mut self, state_machine: &Coordinator, index: u64) {
+        if index > self.max_applied {
             let violation = format!("a snapshot covers entry {index}, which no member applied");
             self.violations.push(violation);
         }
-        self.compare(machine, index);
+        self.compare(state_machine, index);
     }
 
-    pub(crate) fn compare(&mut self, machine: &Coordinator, index: u64) {
-        let state = hash(&machine.snapshot().encode());
+    pub(crate) fn compare(&mut self, state_machine: &Coordinator, index: u64) {
+        let state = hash(&state_machine.snapshot().encode());
         let first = *self.states.entry(index).or_insert(state);
         if first != state {
-            let id = machine.options().id.0;
+            let id = state_machine.options().id.0;
             self.violations.push(format!(
                 "{id} has a different state after entry {index} than another member"
             ));
         }
     }
 
-    /// Checks that all members have the same event at position `at`.
-    pub(crate) fn check_event(&mut self, id: u64, at: usize, line: &str) {
+    /// Checks that all members have the same event at `position`.
+    pub(crate) fn check_event(&mut self, id: u64, position: usize, line: &str) {
         let event = hash(line.as_bytes());
-        match self.events.get(at) {
+        match self.events.get(position) {
             Some(first) if *first == event => {}
-            None if at == self.events.len() => self.events.push(event),
+            None if position == self.events.len() => self.events.push(event),
             _ => self.violations.push(format!(
-                "{id} emitted a different event at position {at} than another member: {line}"
+                "{id} emitted a different event at position {position} than another member: {line}"
             )),
         }
     }
 
     /// Checks all events of a member that received them from another member.
     pub(crate) fn check_events<'a>(&mut self, id: u64, lines: impl Iterator<Item = &'a str>) {
-        for (at, line) in lines.enumerate() {
-            self.check_event(id, at, line);
+        for (position, line) in lines.enumerate() {
+            self.check_event(id, position, line);
         }
     }
 
@@ -169,7 +170,7 @@ impl Replicas {
     }
 
     /// Checks that a retried request gets the same reply.
-    pub(crate) fn answered(&mut self, number: u64, answer: &Answer) {
+    pub(crate) fn check_reply(&mut self, number: u64, answer: &Answer) {
         let first = self.answers.entry(number).or_insert_with(|| answer.clone());
         let comparable = |answer: &Answer| answer.clone().map_err(|refusal| refusal.to_string());
         if comparable(first) != comparable(answer) {
@@ -180,18 +181,19 @@ impl Replicas {
     }
 
     /// Records the start of a linearizable read.
-    pub(crate) fn read_began(&mut self, number: u64) {
-        let known = self.answers.keys().copied().collect();
-        self.reads.insert(number, (self.newest, known));
+    pub(crate) fn record_read_start(&mut self, number: u64) {
+        let answered_requests = self.answers.keys().copied().collect();
+        self.reads
+            .insert(number, (self.max_applied, answered_requests));
     }
 
     /// Checks that the state returned to a read is not stale.
-    pub(crate) fn read_answered(&mut self, number: u64, machine: &Coordinator) {
-        let Some((index, known)) = self.reads.remove(&number) else {
+    pub(crate) fn check_read(&mut self, number: u64, state_machine: &Coordinator) {
+        let Some((index, answered_requests)) = self.reads.remove(&number) else {
             return;
         };
         self.num_reads += 1;
-        let (id, applied) = (machine.options().id.0, machine.status().applied);
+        let (id, applied) = (state_machine.options().id.0, state_machine.status().applied);
         if applied < index {
             self.violations.push(format!(
                 "{id} answered a read at entry {applied}, but entry {index} was applied \
@@ -200,9 +202,9 @@ impl Replicas {
         }
         let is_unknown = |number: &&u64| {
             let request = u128::from(**number).to_le_bytes();
-            machine.state().answered.answer_to(request).is_none()
+            state_machine.state().answered.answer_to(request).is_none()
         };
-        if let Some(number) = known.iter().find(is_unknown) {
+        if let Some(number) = answered_requests.iter().find(is_unknown) {
             self.violations.push(format!(
                 "{id} answered a read without request {number}, which was acknowledged \
                  before the read started"

@@ -1,5 +1,5 @@
 //! Connections between ranks and the standbys that follow their steps. Models
-//! `worker/rank/src/{feed,call}.rs`.
+//! `worker/rank/src/{feed,call}.rs`. The feed is the stream of state and steps sent to a follower.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -8,15 +8,15 @@ use muster_rank_engine::control::{Event, ReceivedPart};
 use muster_rank_engine::feed::{Ask, Item};
 
 use super::super::env::Env;
-use super::super::net::{BETWEEN_RANKS, MS, Message, Node, StreamId, Time, Timer};
-use super::{Rank, parse};
+use super::super::net::{MS, Message, Node, RANK_LATENCY, StreamId, Time, Timer};
+use super::{Rank, parse_address};
 
 /// The delay before reconnecting to a process.
-const PAUSE: Time = 100 * MS;
+const RECONNECT_DELAY: Time = 100 * MS;
 
 /// A process's connections to its followers and to the processes that it follows.
 #[derive(Debug, Default)]
-pub(super) struct Calls {
+pub(super) struct FeedConnections {
     followers: BTreeSet<StreamId>,
     /// The followed processes, each with its address and its connection, if open.
     followed: BTreeMap<ProcessId, ((u32, u32), Option<StreamId>)>,
@@ -26,10 +26,10 @@ pub(super) struct Calls {
     is_received: bool,
 }
 
-impl Calls {
-    fn caller(&self, stream: StreamId) -> Option<ProcessId> {
-        let mut calls = self.followed.iter();
-        let found = calls.find(|(_, (_, call))| *call == Some(stream));
+impl FeedConnections {
+    fn followed_process(&self, stream: StreamId) -> Option<ProcessId> {
+        let mut feeds = self.followed.iter();
+        let found = feeds.find(|(_, (_, connection))| *connection == Some(stream));
         found.map(|(process, _)| *process)
     }
 }
@@ -40,22 +40,22 @@ impl Rank {
         let node = self.node();
         match message {
             Message::FeedHello => {
-                let Some(mut port) = self.port().filter(|_| self.is_ready) else {
+                let Some(mut shared) = self.shared().filter(|_| self.is_ready) else {
                     // A process does not listen until it is ready.
                     return env.net.close(node, stream);
                 };
-                port.feed.connected(stream.0);
-                drop(port);
-                self.calls.followers.insert(stream);
+                shared.feed.connected(stream.0);
+                drop(shared);
+                self.feeds.followers.insert(stream);
                 env.net.send(node, stream, Message::FeedWelcome);
             }
-            Message::FeedAsk(ask) => {
-                if let Some(mut port) = self.port() {
-                    port.feed.asked(stream.0, ask);
+            Message::FeedRequested(request) => {
+                if let Some(mut shared) = self.shared() {
+                    shared.feed.asked(stream.0, request);
                 }
             }
             message => {
-                if let Some(from) = self.calls.caller(stream) {
+                if let Some(from) = self.feeds.followed_process(stream) {
                     self.handle_followed(from, message, env);
                 }
             }
@@ -69,27 +69,27 @@ impl Rank {
             Message::FeedPart(part) => {
                 let bytes = (part.values.len() * size_of::<f32>()) as u64;
                 let (attempt, head) = (part.attempt, part.head);
-                let begins = Event::Part {
+                let start_event = Event::Part {
                     from,
                     attempt,
                     head,
                     bytes,
                 };
-                self.enqueue(begins, env);
+                self.enqueue(start_event, env);
                 let part = ReceivedPart {
                     values: part.values,
                     records: part.records,
                     acked: part.acked,
                 };
-                let whole = Event::Whole {
+                let complete_event = Event::Whole {
                     from,
                     attempt,
                     part,
                 };
-                self.enqueue(whole, env);
+                self.enqueue(complete_event, env);
             }
             Message::FeedStep(last) => self.enqueue(Event::Step { from, last }, env),
-            Message::FeedLevel { step } => self.enqueue(Event::Level { from, step }, env),
+            Message::FeedCaughtUp { step } => self.enqueue(Event::Level { from, step }, env),
             Message::FeedRefused(ask) => self.enqueue(Event::Refused { from, ask }, env),
             _ => {}
         }
@@ -98,47 +98,48 @@ impl Rank {
     /// Queues an event. A step is delivered only after a delay that models the transfer of its
     /// vector.
     fn enqueue(&mut self, event: Event, env: &mut Env) {
-        self.calls.arriving.push_back(event);
-        if self.calls.arriving.len() == 1 {
+        self.feeds.arriving.push_back(event);
+        if self.feeds.arriving.len() == 1 {
             self.begin_arrival(env);
         }
     }
 
     fn begin_arrival(&mut self, env: &mut Env) {
-        let is_step = match self.calls.arriving.front() {
+        let is_step = match self.feeds.arriving.front() {
             Some(Event::Step { last, .. }) => {
-                if let Some(mut port) = self.port() {
-                    port.control.step_begins(last.step);
+                if let Some(mut shared) = self.shared() {
+                    shared.control.step_begins(last.step);
                 }
                 true
             }
             _ => false,
         };
-        self.calls.is_received = !is_step;
+        self.feeds.is_received = !is_step;
         if is_step {
             let node = self.node();
-            env.net.timer_between(node, (0, 10 * MS), Timer::Arrived);
+            env.net
+                .set_random_timer(node, (0, 10 * MS), Timer::StepReceived);
         }
     }
 
     /// Marks the vector of the pending step as received.
-    pub(super) fn step_arrived(&mut self) {
-        self.calls.is_received = true;
+    pub(super) fn on_step_received(&mut self) {
+        self.feeds.is_received = true;
     }
 
     /// Delivers received events to the engine until its mailbox is full.
     pub(super) fn deliver(&mut self, env: &mut Env) {
-        while self.calls.is_received
-            && let Some(event) = self.calls.arriving.pop_front()
+        while self.feeds.is_received
+            && let Some(event) = self.feeds.arriving.pop_front()
         {
             let mut event = Some(event);
-            let offered = self.port().map(|mut port| {
-                let offered = port.control.offer(&mut event);
-                port.has_changed |= offered.is_some();
+            let offered = self.shared().map(|mut shared| {
+                let offered = shared.control.offer(&mut event);
+                shared.has_changed |= offered.is_some();
                 offered
             });
             if let Some(event) = event.filter(|_| offered == Some(None)) {
-                self.calls.arriving.push_front(event);
+                self.feeds.arriving.push_front(event);
                 return;
             }
             self.begin_arrival(env);
@@ -147,81 +148,86 @@ impl Rank {
 
     /// Handles a closed or silent connection between a rank and a follower. Returns `false` if the
     /// stream is not such a connection.
-    pub(super) fn feed_ended(&mut self, stream: StreamId, env: &mut Env) -> bool {
-        if self.calls.followers.remove(&stream) {
-            if let Some(mut port) = self.port() {
-                port.feed.gone(stream.0);
+    pub(super) fn on_feed_closed(&mut self, stream: StreamId, env: &mut Env) -> bool {
+        if self.feeds.followers.remove(&stream) {
+            if let Some(mut shared) = self.shared() {
+                shared.feed.gone(stream.0);
             }
             return true;
         }
-        let Some(process) = self.calls.caller(stream) else {
+        let Some(process) = self.feeds.followed_process(stream) else {
             return false;
         };
-        if let Some((_, call)) = self.calls.followed.get_mut(&process) {
-            *call = None;
+        if let Some((_, connection)) = self.feeds.followed.get_mut(&process) {
+            *connection = None;
         }
         let node = self.node();
-        env.net.timer(node, PAUSE, Timer::Call(process.0));
+        env.net
+            .set_timer(node, RECONNECT_DELAY, Timer::ReconnectFeed(process.0));
         let lost = Event::Lost(process, "no reply from peer".to_owned());
         self.enqueue(lost, env);
         true
     }
 
     /// Whether the stream is a connection to a followed process.
-    pub(super) fn is_call(&self, stream: StreamId) -> bool {
-        self.calls.caller(stream).is_some()
+    pub(super) fn is_followed_stream(&self, stream: StreamId) -> bool {
+        self.feeds.followed_process(stream).is_some()
     }
 
     /// Starts following a process.
-    pub(super) fn begin_call(&mut self, process: ProcessId, address: &str, env: &mut Env) {
-        if let Some(at) = parse(address) {
-            self.calls.followed.insert(process, (at, None));
-            self.call(process, env);
+    pub(super) fn follow(&mut self, process: ProcessId, address: &str, env: &mut Env) {
+        if let Some(peer) = parse_address(address) {
+            self.feeds.followed.insert(process, (peer, None));
+            self.connect_feed(process, env);
         }
     }
 
-    pub(super) fn call(&mut self, process: ProcessId, env: &mut Env) {
+    pub(super) fn connect_feed(&mut self, process: ProcessId, env: &mut Env) {
         let (node, host) = (self.node(), self.host);
-        let Some(((pid, at), call @ None)) = self.calls.followed.get_mut(&process) else {
+        let Some(((pid, peer_host), connection @ None)) = self.feeds.followed.get_mut(&process)
+        else {
             return;
         };
         let ends = [node, Node::Rank { pid: *pid }];
-        let stream = env.net.open(ends, Some([host, *at]), BETWEEN_RANKS);
-        *call = Some(stream);
+        let stream = env.net.open(ends, Some([host, *peer_host]), RANK_LATENCY);
+        *connection = Some(stream);
         env.net.send(node, stream, Message::FeedHello);
         env.net.watch_for_silence(stream);
     }
 
-    pub(super) fn ask(&self, process: ProcessId, ask: Ask, env: &mut Env) {
-        if let Some((_, Some(stream))) = self.calls.followed.get(&process) {
-            env.net.send(self.node(), *stream, Message::FeedAsk(ask));
+    pub(super) fn send_feed_request(&self, process: ProcessId, request: Ask, env: &mut Env) {
+        if let Some((_, Some(stream))) = self.feeds.followed.get(&process) {
+            env.net
+                .send(self.node(), *stream, Message::FeedRequested(request));
         }
     }
 
-    pub(super) fn hang_up(&mut self, process: ProcessId, env: &mut Env) {
-        if let Some((_, Some(stream))) = self.calls.followed.remove(&process) {
+    pub(super) fn unfollow(&mut self, process: ProcessId, env: &mut Env) {
+        if let Some((_, Some(stream))) = self.feeds.followed.remove(&process) {
             env.net.close(self.node(), stream);
         }
     }
 
     /// Sends pending states and steps to followers.
-    pub(super) fn feed(&mut self, env: &mut Env) {
+    pub(super) fn send_to_followers(&mut self, env: &mut Env) {
         let node = self.node();
-        for stream in self.calls.followers.clone() {
-            let Some(mut port) = self.port() else { return };
-            while let Some(item) = port.feed.next(stream.0) {
+        for stream in self.feeds.followers.clone() {
+            let Some(mut shared) = self.shared() else {
+                return;
+            };
+            while let Some(item) = shared.feed.next(stream.0) {
                 let message = match item {
                     Item::Part(part) => Message::FeedPart(part),
                     Item::Step(last) => Message::FeedStep((*last).clone()),
-                    Item::Level { step } => Message::FeedLevel { step },
-                    Item::Refused(ask) => Message::FeedRefused(ask),
+                    Item::Level { step } => Message::FeedCaughtUp { step },
+                    Item::Refused(request) => Message::FeedRefused(request),
                 };
                 env.net.send(node, stream, message);
             }
-            let is_over = !port.feed.has(stream.0);
-            drop(port);
-            if is_over {
-                self.calls.followers.remove(&stream);
+            let is_dropped = !shared.feed.has(stream.0);
+            drop(shared);
+            if is_dropped {
+                self.feeds.followers.remove(&stream);
                 env.net.close(node, stream);
             }
         }

@@ -18,7 +18,7 @@ use super::super::net::{SECOND, StreamId, Time};
 use super::port::{RankProcess, Request};
 
 /// The timeout of a collective operation. In a real cluster, the coordinator sets it.
-const TIMEOUT: Time = 60 * SECOND;
+const OPERATION_TIMEOUT: Time = 60 * SECOND;
 
 /// A group and the streams that carry its frames.
 #[derive(Debug)]
@@ -43,26 +43,32 @@ impl SimLinks {
     /// Reports a protocol error as a violation, because simulated ranks never send invalid data.
     fn check_protocol<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         if let Err(error @ Error::Protocol { .. }) = &result {
-            let wrong = Change::Wrong(format!("got a protocol error: {error}"));
-            self.process.request(Request::Change(0, wrong));
+            let violation = Change::Violation(format!("got a protocol error: {error}"));
+            self.process.request(Request::Change(0, violation));
         }
         result
     }
 
-    async fn operate(&mut self, operation: Operation) -> Result<muster_collective::Reduced, Error> {
+    async fn run_operation(
+        &mut self,
+        operation: Operation,
+    ) -> Result<muster_collective::Reduced, Error> {
         self.connections.borrow_mut().group.start(operation)?;
-        let timer = self.process.port().timer((TIMEOUT, TIMEOUT));
-        let ended = poll_fn(|_| {
+        let timer = self
+            .process
+            .shared()
+            .start_timer((OPERATION_TIMEOUT, OPERATION_TIMEOUT));
+        let result = poll_fn(|_| {
             let group = &mut self.connections.borrow_mut().group;
-            let ended = group.poll().or_else(|| {
-                let is_late = self.process.port().has_expired(timer);
-                is_late.then(|| group.time_out()).flatten()
+            let result = group.poll().or_else(|| {
+                let has_timed_out = self.process.shared().has_expired(timer);
+                has_timed_out.then(|| group.time_out()).flatten()
             });
-            ended.map_or(Poll::Pending, Poll::Ready)
+            result.map_or(Poll::Pending, Poll::Ready)
         });
-        let ended = ended.await;
-        self.process.port().timers.remove(&timer);
-        self.check_protocol(ended)
+        let result = result.await;
+        self.process.shared().timers.remove(&timer);
+        self.check_protocol(result)
     }
 }
 
@@ -97,8 +103,8 @@ impl Links for SimLinks {
         Err(Error::Protocol { rank: from, what })
     }
 
-    async fn all_gather(&mut self, mine: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
-        let gathered = self.operate(Operation::exchange(mine)).await?;
+    async fn all_gather(&mut self, payload: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
+        let gathered = self.run_operation(Operation::exchange(payload)).await?;
         Ok(gathered.notes)
     }
 
@@ -114,7 +120,7 @@ impl Links for SimLinks {
             mine: held.subtrees(),
             note: sum.note,
         };
-        let reduced = self.operate(operation).await?;
+        let reduced = self.run_operation(operation).await?;
         Ok((Reduced::Host(reduced.vector), reduced.notes))
     }
 
@@ -123,6 +129,6 @@ impl Links for SimLinks {
     }
 
     fn retire(self) {
-        self.process.request(Request::Retire(self.connections));
+        self.process.request(Request::LeaveWorld(self.connections));
     }
 }

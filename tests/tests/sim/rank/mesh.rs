@@ -18,17 +18,17 @@ use muster_rank_engine::{Process as _, RankError};
 use super::super::env::{Env, PlantedBug};
 use super::super::group::{Group, Incoming};
 use super::super::net::{
-    BETWEEN_RANKS, BETWEEN_RANKS_SLOW, MS, Message, Node, SECOND, StreamId, Time, Timer,
+    MS, Message, Node, RANK_LATENCY, SECOND, SLOW_RANK_LATENCY, StreamId, Time, Timer,
 };
 use super::links::{Connections, SimLinks};
 use super::port::{RankProcess, Request};
-use super::{PendingConnection, Rank, parse};
+use super::{PendingConnection, Rank, parse_address};
 
 /// Time for which a rank waits for its peers to connect.
-const TIMEOUT: Time = 60 * SECOND;
+const CONNECT_TIMEOUT: Time = 60 * SECOND;
 
 /// The delay before redialing a peer.
-const REDIAL_PAUSE: Time = 10 * MS;
+const REDIAL_DELAY: Time = 10 * MS;
 
 /// The connections of a world during setup.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(super) struct Mesh {
     /// The ranks still to be dialed, each with its attempt in progress, if any.
     dials: BTreeMap<RankId, Option<StreamId>>,
     /// Events received before all ranks were connected.
-    pub(super) early: Vec<Incoming>,
+    pub(super) early_events: Vec<Incoming>,
 }
 
 impl Mesh {
@@ -47,18 +47,19 @@ impl Mesh {
         self.streams.len() + 1 == self.membership.size as usize
     }
 
-    fn missing(&self) -> Vec<RankId> {
-        let all = (0..self.membership.size).map(RankId);
-        let own = self.membership.rank;
-        all.filter(|rank| *rank != own && !self.streams.contains_key(rank))
+    fn missing_ranks(&self) -> Vec<RankId> {
+        let ranks = (0..self.membership.size).map(RankId);
+        let this_rank = self.membership.rank;
+        ranks
+            .filter(|rank| *rank != this_rank && !self.streams.contains_key(rank))
             .collect()
     }
 
     /// Returns the peer that is being dialed on this stream.
-    fn dialled(&self, stream: StreamId) -> Option<RankId> {
+    fn dialed_rank(&self, stream: StreamId) -> Option<RankId> {
         let mut dials = self.dials.iter();
-        let dialled = dials.find(|(_, dial)| **dial == Some(stream));
-        dialled.map(|(rank, _)| *rank)
+        let entry = dials.find(|(_, dial)| **dial == Some(stream));
+        entry.map(|(rank, _)| *rank)
     }
 }
 
@@ -85,23 +86,23 @@ impl SimConnector {
 
     /// Returns the result of connection setup, or `None` while it is in progress.
     fn outcome(&self, timer: u64) -> Option<Result<Mesh, Error>> {
-        let mut port = self.process.port();
-        let is_late = port.has_expired(timer);
-        let mesh = port.mesh.take()?;
+        let mut shared = self.process.shared();
+        let has_timed_out = shared.has_expired(timer);
+        let mesh = shared.mesh.take()?;
         if self.is_revoked.load(Ordering::Relaxed) {
-            port.requests.push(Request::Abandon(mesh));
+            shared.requests.push(Request::AbortMesh(mesh));
             return Some(Err(Error::Revoked));
         }
-        if is_late {
-            let waiting_for = mesh.missing();
-            port.requests.push(Request::Abandon(mesh));
+        if has_timed_out {
+            let waiting_for = mesh.missing_ranks();
+            shared.requests.push(Request::AbortMesh(mesh));
             return Some(Err(Error::TimedOut { waiting_for }));
         }
         if mesh.is_complete() {
-            port.timers.remove(&timer);
+            shared.timers.remove(&timer);
             return Some(Ok(mesh));
         }
-        port.mesh = Some(mesh);
+        shared.mesh = Some(mesh);
         None
     }
 }
@@ -121,16 +122,19 @@ impl Connector for SimConnector {
     ) -> Result<SimLinks, RankError> {
         let higher = self.membership.rank.0 + 1..self.membership.size;
         let timer = {
-            let mut port = self.process.port();
-            port.mesh = Some(Mesh {
+            let mut shared = self.process.shared();
+            shared.mesh = Some(Mesh {
                 membership: self.membership,
-                peers: addresses.iter().filter_map(|one| parse(one)).collect(),
+                peers: addresses
+                    .iter()
+                    .filter_map(|address| parse_address(address))
+                    .collect(),
                 streams: BTreeMap::new(),
                 dials: higher.map(|rank| (RankId(rank), None)).collect(),
-                early: Vec::new(),
+                early_events: Vec::new(),
             });
-            port.requests.push(Request::Mesh);
-            port.timer((TIMEOUT, TIMEOUT))
+            shared.requests.push(Request::ConnectMesh);
+            shared.start_timer((CONNECT_TIMEOUT, CONNECT_TIMEOUT))
         };
         let connected = poll_fn(|_| self.outcome(timer).map_or(Poll::Pending, Poll::Ready));
         let mesh = connected.await.map_err(|error| {
@@ -138,14 +142,19 @@ impl Connector for SimConnector {
             self.process
                 .update(|control| control.closed_by(generation, &error))
         })?;
-        let admits_all = self.process.port().bug == PlantedBug::AnyGeneration;
+        let accepts_any_generation = self.process.shared().bug == PlantedBug::IgnoreGeneration;
         let is_revoked = Arc::clone(&self.is_revoked);
-        let mut group = Group::new(self.membership, Pool::default(), admits_all, is_revoked);
-        for incoming in mesh.early {
+        let mut group = Group::new(
+            self.membership,
+            Pool::default(),
+            accepts_any_generation,
+            is_revoked,
+        );
+        for incoming in mesh.early_events {
             group.receive(incoming);
         }
-        let all = mesh.streams.values().copied().collect();
-        self.process.request(Request::Listen(all));
+        let stream_ids = mesh.streams.values().copied().collect();
+        self.process.request(Request::WatchSilence(stream_ids));
         let streams = mesh
             .streams
             .into_iter()
@@ -154,7 +163,7 @@ impl Connector for SimConnector {
             group,
             streams: streams.collect(),
         }));
-        self.process.port().groups.push(Rc::clone(&connections));
+        self.process.shared().groups.push(Rc::clone(&connections));
         Ok(SimLinks {
             process: self.process,
             connections,
@@ -165,8 +174,8 @@ impl Connector for SimConnector {
 impl Rank {
     /// Starts dialing all higher ranks.
     pub(super) fn begin_mesh(&self, env: &mut Env) {
-        let port = self.port();
-        let Some(mesh) = port.as_ref().and_then(|port| port.mesh.as_ref()) else {
+        let shared = self.shared();
+        let Some(mesh) = shared.as_ref().and_then(|shared| shared.mesh.as_ref()) else {
             return;
         };
         let generation = mesh.membership.generation.0;
@@ -175,12 +184,12 @@ impl Rank {
                 generation,
                 rank: *rank,
             };
-            env.net.timer(self.node(), 0, timer);
+            env.net.set_timer(self.node(), 0, timer);
         }
     }
 
     /// Aborts connection setup and closes its streams.
-    pub(super) fn abandon_mesh(&self, mesh: &Mesh, env: &mut Env) {
+    pub(super) fn abort_mesh(&self, mesh: &Mesh, env: &mut Env) {
         for stream in mesh.streams.values().chain(mesh.dials.values().flatten()) {
             env.net.close(self.node(), *stream);
         }
@@ -188,61 +197,61 @@ impl Rank {
 
     pub(super) fn dial(&mut self, generation: u64, rank: RankId, env: &mut Env) {
         let (node, host) = (self.node(), self.host);
-        let mut port = self.port();
-        let mesh = port.as_mut().and_then(|port| port.mesh.as_mut());
+        let mut shared = self.shared();
+        let mesh = shared.as_mut().and_then(|shared| shared.mesh.as_mut());
         let Some(mesh) = mesh.filter(|mesh| mesh.membership.generation.0 == generation) else {
             return;
         };
         let Some(dial) = mesh.dials.get_mut(&rank) else {
             return;
         };
-        let (pid, at) = mesh.peers[rank.0 as usize];
+        let (pid, peer_host) = mesh.peers[rank.0 as usize];
         let ends = [node, Node::Rank { pid }];
         let is_slow = env.net.rng.chance(8);
         let latency = if is_slow {
-            BETWEEN_RANKS_SLOW
+            SLOW_RANK_LATENCY
         } else {
-            BETWEEN_RANKS
+            RANK_LATENCY
         };
-        let stream = env.net.open(ends, Some([host, at]), latency);
+        let stream = env.net.open(ends, Some([host, peer_host]), latency);
         *dial = Some(stream);
         let message = Message::Dial {
             history: mesh.membership.history.0,
             generation,
             from: mesh.membership.rank.0,
         };
-        drop(port);
+        drop(shared);
         self.peers.insert(stream, pid);
         env.net.send(node, stream, message);
     }
 
     /// Schedules a redial after a failed connection attempt. Returns `false` if the stream was not
     /// such an attempt.
-    pub(super) fn dial_ended(&mut self, stream: StreamId, env: &mut Env) -> bool {
-        let mut port = self.port();
-        let Some(mesh) = port.as_mut().and_then(|port| port.mesh.as_mut()) else {
+    pub(super) fn on_dial_closed(&mut self, stream: StreamId, env: &mut Env) -> bool {
+        let mut shared = self.shared();
+        let Some(mesh) = shared.as_mut().and_then(|shared| shared.mesh.as_mut()) else {
             return false;
         };
-        let Some(rank) = mesh.dialled(stream) else {
+        let Some(rank) = mesh.dialed_rank(stream) else {
             return false;
         };
         mesh.dials.insert(rank, None);
         let (generation, rank) = (mesh.membership.generation.0, rank.0);
         env.net
-            .timer(self.node(), REDIAL_PAUSE, Timer::Dial { generation, rank });
+            .set_timer(self.node(), REDIAL_DELAY, Timer::Dial { generation, rank });
         true
     }
 
-    pub(super) fn welcomed(&mut self, stream: StreamId, env: &mut Env) {
-        let mut port = self.port();
-        let mesh = port.as_mut().and_then(|port| port.mesh.as_mut());
-        let known = mesh.and_then(|mesh| {
-            let rank = mesh.dialled(stream)?;
+    pub(super) fn on_welcome(&mut self, stream: StreamId, env: &mut Env) {
+        let mut shared = self.shared();
+        let mesh = shared.as_mut().and_then(|shared| shared.mesh.as_mut());
+        let accepted = mesh.and_then(|mesh| {
+            let rank = mesh.dialed_rank(stream)?;
             mesh.dials.remove(&rank);
             mesh.streams.insert(rank, stream);
             Some(())
         });
-        if known.is_none() {
+        if accepted.is_none() {
             env.net.close(self.node(), stream);
         }
     }
@@ -252,9 +261,9 @@ impl Rank {
     pub(super) fn accept_pending(&mut self, env: &mut Env) {
         let node = self.node();
         let pending = std::mem::take(&mut self.pending);
-        let mut port = self.process.as_ref().map(RankProcess::port);
-        let Some(mesh) = port.as_mut().and_then(|port| port.mesh.as_mut()) else {
-            drop(port);
+        let mut shared = self.process.as_ref().map(RankProcess::shared);
+        let Some(mesh) = shared.as_mut().and_then(|shared| shared.mesh.as_mut()) else {
+            drop(shared);
             self.pending = pending;
             return;
         };

@@ -18,29 +18,29 @@ fn is_release(action: &Action) -> bool {
     )
 }
 
-/// Swaps, adds or removes actions to simulate the planted bug. `kept` is the set of segments that
-/// the rank should end up with.
-pub(super) fn alter(bug: PlantedBug, kept: &BTreeSet<u32>, actions: &mut Vec<Action>) {
+/// Swaps, adds or removes actions to simulate the planted bug. `assigned` is the set of segments
+/// that the rank should end up with.
+pub(super) fn apply_bug(bug: PlantedBug, assigned: &BTreeSet<u32>, actions: &mut Vec<Action>) {
     match bug {
-        PlantedBug::GiveUpWhenMoved => {
+        PlantedBug::ReleaseSegmentsEarly => {
             let Some(last) = actions.iter().rposition(is_copy) else {
                 return;
             };
-            let after = last + 1 + usize::from(matches!(actions[last], Action::Take { .. }));
-            let left = Notice::Left(runs(kept.iter().copied()));
-            let all_but = kept.clone();
-            let early = [Action::Notify(left), Action::Free { all_but }];
-            actions.splice(after..after, early);
+            let position = last + 1 + usize::from(matches!(actions[last], Action::Take { .. }));
+            let notice = Notice::Left(runs(assigned.iter().copied()));
+            let all_but = assigned.clone();
+            let early_release = [Action::Notify(notice), Action::Free { all_but }];
+            actions.splice(position..position, early_release);
         }
         PlantedBug::FreeWithoutNotice => {
             actions.retain(|action| !matches!(action, Action::Notify(Notice::Left(_))));
         }
-        PlantedBug::KeepAll => actions.retain(|action| !is_release(action)),
-        PlantedBug::NotifyBeforeTaking | PlantedBug::NotifyBeforeGathering => {
-            for at in 1..actions.len() {
-                let should_swap = match (&actions[at - 1], &actions[at]) {
+        PlantedBug::NeverReleaseSegments => actions.retain(|action| !is_release(action)),
+        PlantedBug::NotifyBeforeReceiving | PlantedBug::NotifyBeforeGathering => {
+            for index in 1..actions.len() {
+                let should_swap = match (&actions[index - 1], &actions[index]) {
                     (Action::Take { .. }, Action::Notify(Notice::Kept(_))) => {
-                        bug == PlantedBug::NotifyBeforeTaking
+                        bug == PlantedBug::NotifyBeforeReceiving
                     }
                     (Action::Gather { .. }, Action::Notify(Notice::Gathered)) => {
                         bug == PlantedBug::NotifyBeforeGathering
@@ -48,7 +48,7 @@ pub(super) fn alter(bug: PlantedBug, kept: &BTreeSet<u32>, actions: &mut Vec<Act
                     _ => false,
                 };
                 if should_swap {
-                    actions.swap(at - 1, at);
+                    actions.swap(index - 1, index);
                 }
             }
         }

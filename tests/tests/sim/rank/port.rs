@@ -14,7 +14,7 @@ use muster_rank_engine::feed::{Ask, Feed};
 use muster_rank_engine::segments::SegmentPlan;
 use muster_rank_engine::{Control, OutgoingPart};
 
-use super::super::env::{PlantedBug, Point};
+use super::super::env::{Failpoint, PlantedBug};
 use super::super::files::Files;
 use super::super::model::Change;
 use super::super::net::{StreamId, Time};
@@ -22,7 +22,7 @@ use super::links::{Connections, SimLinks};
 use super::mesh::Mesh;
 
 /// The maximum number of steps queued for a follower.
-const MAX_WAITING: usize = 4;
+const MAX_QUEUED_STEPS: usize = 4;
 
 pub(super) type LocalTask = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -31,27 +31,27 @@ pub(super) type LocalTask = Pin<Box<dyn Future<Output = ()>>>;
 pub(super) enum Request {
     /// Start a timer with a random duration in this range.
     Timer(u64, (Time, Time)),
-    Point(Point),
+    Failpoint(Failpoint),
     Record(v1::StepRecord),
     Report(v1::RankReport),
     /// Report a change to the training state, which is at the given step.
     Change(u64, Change),
     /// Connect to the ranks of the mesh.
-    Mesh,
+    ConnectMesh,
     /// Watch these connections for silence.
-    Listen(Vec<StreamId>),
+    WatchSilence(Vec<StreamId>),
     /// Abort connection setup.
-    Abandon(Mesh),
+    AbortMesh(Mesh),
     /// Leave a world.
-    Retire(Rc<RefCell<Connections>>),
-    Call(ProcessId, String),
-    Ask(ProcessId, Ask),
-    HangUp(ProcessId),
+    LeaveWorld(Rc<RefCell<Connections>>),
+    Follow(ProcessId, String),
+    SendToFeed(ProcessId, Ask),
+    Unfollow(ProcessId),
     Exit(String),
 }
 
 /// The state shared between a rank's tasks and the simulator.
-pub(super) struct Port {
+pub(super) struct SharedState {
     pub(super) pid: u32,
     pub(super) now: Time,
     pub(super) bug: PlantedBug,
@@ -74,9 +74,9 @@ pub(super) struct Port {
     pub(super) segments: Option<SegmentPlan>,
 }
 
-/// A shared handle to a [`Port`].
+/// A shared handle to a [`SharedState`].
 #[derive(Clone)]
-pub(crate) struct RankProcess(Rc<RefCell<Port>>);
+pub(crate) struct RankProcess(Rc<RefCell<SharedState>>);
 
 impl RankProcess {
     pub(super) fn new(
@@ -85,12 +85,12 @@ impl RankProcess {
         assignment: v1::Assignment,
         files: Rc<RefCell<Files>>,
     ) -> Self {
-        Self(Rc::new(RefCell::new(Port {
+        Self(Rc::new(RefCell::new(SharedState {
             pid,
             now: 0,
             bug,
             control: Control::new(assignment),
-            feed: Feed::new(MAX_WAITING),
+            feed: Feed::new(MAX_QUEUED_STEPS),
             requests: Vec::new(),
             tasks: Vec::new(),
             has_changed: true,
@@ -103,14 +103,14 @@ impl RankProcess {
         })))
     }
 
-    pub(super) fn port(&self) -> RefMut<'_, Port> {
+    pub(super) fn shared(&self) -> RefMut<'_, SharedState> {
         self.0.borrow_mut()
     }
 }
 
-impl Port {
+impl SharedState {
     /// Starts a timer with a random duration in `range` and returns its number.
-    pub(super) fn timer(&mut self, range: (Time, Time)) -> u64 {
+    pub(super) fn start_timer(&mut self, range: (Time, Time)) -> u64 {
         self.num_timers += 1;
         self.timers.insert(self.num_timers, false);
         self.requests.push(Request::Timer(self.num_timers, range));
@@ -127,16 +127,18 @@ impl Port {
     }
 
     /// Queues the records, reports and exit that result from a change to the shared state.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn queue_effects(&mut self) {
         self.has_changed = true;
         let mut effects = self.control.settle();
-        if self.bug == PlantedBug::ReportEarly {
+        if self.bug == PlantedBug::ReportBeforeDurable {
             for record in &effects.records {
                 let machine = self.control.machine();
                 match &record.record {
-                    Some(v1::step_record::Record::Applied(one)) => machine.acked((one.step, false)),
-                    Some(v1::step_record::Record::Evaluated(one)) => {
-                        machine.acked((one.step, true));
+                    Some(v1::step_record::Record::Applied(applied)) => {
+                        machine.acked((applied.step, false));
+                    }
+                    Some(v1::step_record::Record::Evaluated(evaluated)) => {
+                        machine.acked((evaluated.step, true));
                     }
                     None => {}
                 }

@@ -20,35 +20,35 @@ use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task};
 use muster_trainer::checkpoint::{Bytes, CheckpointError, Content, File, file_ref};
 use muster_trainer::{Training, Vector};
 
-use super::super::env::{PlantedBug, Point};
+use super::super::env::{Failpoint, PlantedBug};
 use super::super::net::{MS, Time};
 use super::links::SimLinks;
 use super::mesh::SimConnector;
 use super::planted_bugs;
 use super::port::{RankProcess, Request};
 
-/// Returns the fault injection point for a place in the engine, and the range of time spent there.
-fn point_and_delay(place: Place) -> (Option<Point>, (Time, Time)) {
-    match place {
-        Place::Restore => (Some(Point::Preparing), (5 * MS, 150 * MS)),
-        Place::Enter => (Some(Point::Entering), (0, 0)),
-        Place::Meet => (Some(Point::Rendezvous), (0, 0)),
-        Place::Give => (Some(Point::Sending), (0, 0)),
-        Place::Take => (Some(Point::Receiving), (0, 0)),
+/// Returns the failpoint for a location in the engine, and the range of time spent there.
+fn failpoint_and_delay(location: Place) -> (Option<Failpoint>, (Time, Time)) {
+    match location {
+        Place::Restore => (Some(Failpoint::Preparing), (5 * MS, 150 * MS)),
+        Place::Enter => (Some(Failpoint::Entering), (0, 0)),
+        Place::Meet => (Some(Failpoint::Rendezvous), (0, 0)),
+        Place::Give => (Some(Failpoint::Sending), (0, 0)),
+        Place::Take => (Some(Failpoint::Receiving), (0, 0)),
         Place::TakeOver => (None, (MS, 20 * MS)),
-        Place::Compute(_) => (Some(Point::Computing), (2 * MS, 15 * MS)),
-        Place::Backward(_) => (Some(Point::Computing), (0, 2 * MS)),
-        Place::Sum | Place::Reduce => (Some(Point::Reducing), (0, 0)),
+        Place::Compute(_) => (Some(Failpoint::Computing), (2 * MS, 15 * MS)),
+        Place::Backward(_) => (Some(Failpoint::Computing), (0, 2 * MS)),
+        Place::Sum | Place::Reduce => (Some(Failpoint::Reducing), (0, 0)),
         Place::Reduced => (None, (1, 2 * MS)),
-        Place::Update => (Some(Point::Applying), (MS, 8 * MS)),
-        Place::Updated => (Some(Point::Applied), (0, 0)),
-        Place::Copy => (Some(Point::Copying), (0, 0)),
-        Place::Evaluate(_) => (Some(Point::Evaluating), (MS, 10 * MS)),
-        Place::Write(..) => (Some(Point::Writing), (MS, 50 * MS)),
-        Place::Move => (Some(Point::Moving), (0, 2 * MS)),
-        Place::Gather => (Some(Point::Gathering), (0, 2 * MS)),
+        Place::Update => (Some(Failpoint::Applying), (MS, 8 * MS)),
+        Place::Updated => (Some(Failpoint::Applied), (0, 0)),
+        Place::Copy => (Some(Failpoint::Copying), (0, 0)),
+        Place::Evaluate(_) => (Some(Failpoint::Evaluating), (MS, 10 * MS)),
+        Place::Write(..) => (Some(Failpoint::Writing), (MS, 50 * MS)),
+        Place::Move => (Some(Failpoint::Moving), (0, 2 * MS)),
+        Place::Gather => (Some(Failpoint::Gathering), (0, 2 * MS)),
         Place::Follow => (None, (MS, 8 * MS)),
-        Place::Followed => (Some(Point::Following), (0, 0)),
+        Place::Followed => (Some(Failpoint::Following), (0, 0)),
         Place::Ready | Place::Healed | Place::Snapshot | Place::Written(..) | Place::Closed => {
             (None, (0, 0))
         }
@@ -58,8 +58,8 @@ fn point_and_delay(place: Place) -> (Option<Point>, (Time, Time)) {
 impl RankProcess {
     /// Sleeps for a random duration in `range`.
     async fn sleep(&self, range: (Time, Time)) {
-        let timer = self.port().timer(range);
-        poll_fn(|_| match self.port().has_expired(timer) {
+        let timer = self.shared().start_timer(range);
+        poll_fn(|_| match self.shared().has_expired(timer) {
             true => Poll::Ready(()),
             false => Poll::Pending,
         })
@@ -67,7 +67,7 @@ impl RankProcess {
     }
 
     pub(super) fn request(&self, request: Request) {
-        self.port().requests.push(request);
+        self.shared().requests.push(request);
     }
 }
 
@@ -76,9 +76,9 @@ impl Process for RankProcess {
     type Connector = SimConnector;
 
     fn update<T>(&self, change: impl FnOnce(&mut Control<SimLinks>) -> T) -> T {
-        let mut port = self.port();
-        let result = change(&mut port.control);
-        port.settle();
+        let mut shared = self.shared();
+        let result = change(&mut shared.control);
+        shared.queue_effects();
         result
     }
 
@@ -87,10 +87,10 @@ impl Process for RankProcess {
         mut ready: impl FnMut(&mut Control<SimLinks>) -> Option<T>,
     ) -> impl Future<Output = T> {
         poll_fn(move |_| {
-            let mut port = self.port();
-            match ready(&mut port.control) {
+            let mut shared = self.shared();
+            match ready(&mut shared.control) {
                 Some(result) => {
-                    port.has_changed = true;
+                    shared.has_changed = true;
                     Poll::Ready(result)
                 }
                 None => Poll::Pending,
@@ -100,14 +100,14 @@ impl Process for RankProcess {
 
     fn start(&self, task: Task<Self>) -> Result<(), RankError> {
         let task = Box::pin(task.run(self.clone()));
-        self.port().tasks.push(task);
+        self.shared().tasks.push(task);
         Ok(())
     }
 
-    async fn at(&self, place: Place) {
-        let (point, range) = point_and_delay(place);
+    async fn at(&self, location: Place) {
+        let (point, range) = failpoint_and_delay(location);
         if let Some(point) = point {
-            self.request(Request::Point(point));
+            self.request(Request::Failpoint(point));
         }
         if range.1 > 0 {
             self.sleep(range).await;
@@ -115,7 +115,7 @@ impl Process for RankProcess {
     }
 
     fn now(&self) -> Duration {
-        Duration::from_micros(self.port().now)
+        Duration::from_micros(self.shared().now)
     }
 
     fn time(&self) -> f64 {
@@ -127,17 +127,17 @@ impl Process for RankProcess {
         time: Duration,
         mut ready: impl FnMut(&mut Control<SimLinks>) -> Option<T>,
     ) -> Option<T> {
-        let length = time.saturating_sub(self.now()).as_micros();
-        let length = Time::try_from(length).unwrap();
-        let timer = self.port().timer((length, length));
+        let micros = time.saturating_sub(self.now()).as_micros();
+        let micros = Time::try_from(micros).unwrap();
+        let timer = self.shared().start_timer((micros, micros));
         poll_fn(|_| {
-            let mut port = self.port();
-            if let Some(result) = ready(&mut port.control) {
-                port.timers.remove(&timer);
-                port.has_changed = true;
+            let mut shared = self.shared();
+            if let Some(result) = ready(&mut shared.control) {
+                shared.timers.remove(&timer);
+                shared.has_changed = true;
                 return Poll::Ready(Some(result));
             }
-            match port.has_expired(timer) {
+            match shared.has_expired(timer) {
                 true => Poll::Ready(None),
                 false => Poll::Pending,
             }
@@ -150,33 +150,33 @@ impl Process for RankProcess {
         assignment: &v1::Assignment,
         _trainer: &dyn Training,
     ) -> Result<SimConnector, RankError> {
-        self.port().segments = SegmentPlan::of(assignment).ok().flatten();
+        self.shared().segments = SegmentPlan::of(assignment).ok().flatten();
         Ok(SimConnector::new(self.clone(), assignment))
     }
 
     fn feed<T>(&self, change: impl FnOnce(&mut Feed<OutgoingPart, Arc<AppliedStep>>) -> T) -> T {
-        change(&mut self.port().feed)
+        change(&mut self.shared().feed)
     }
 
     fn call(&self, process: ProcessId, address: &str, _lengths: Lengths) -> Result<(), RankError> {
-        self.request(Request::Call(process, address.to_owned()));
+        self.request(Request::Follow(process, address.to_owned()));
         Ok(())
     }
 
-    fn ask(&self, process: ProcessId, ask: Ask) {
-        if let Ask::State(_) = ask {
-            self.request(Request::Point(Point::Asking));
+    fn ask(&self, process: ProcessId, request: Ask) {
+        if let Ask::State(_) = request {
+            self.request(Request::Failpoint(Failpoint::Asking));
         }
-        self.request(Request::Ask(process, ask));
+        self.request(Request::SendToFeed(process, request));
     }
 
     fn hang_up(&self, process: ProcessId) {
-        self.request(Request::HangUp(process));
+        self.request(Request::Unfollow(process));
     }
 
     async fn read(&self, checkpoint: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankError> {
-        let port = self.port();
-        let files = port.files.borrow();
+        let shared = self.shared();
+        let files = shared.files.borrow();
         if let Some(bytes) = files.read(&file.name) {
             return Ok(bytes.into());
         }
@@ -187,7 +187,8 @@ impl Process for RankProcess {
                 step: checkpoint.step,
                 reason: "its files are gone".to_owned(),
             }),
-            // A newer checkpoint may have replaced this one before the process was ready to read it.
+            // A newer checkpoint may have replaced this one before the process was ready to read
+            // it.
             false => Err(RankError::Fault("checkpoint files are absent".to_owned())),
         }
     }
@@ -199,18 +200,18 @@ impl Process for RankProcess {
         content: Content,
         file: &File<'_>,
     ) -> Result<FileRef, CheckpointError> {
-        let port = self.port();
-        let mut files = port.files.borrow_mut();
-        if files.refuses(port.pid, step.0) {
+        let shared = self.shared();
+        let mut files = shared.files.borrow_mut();
+        if files.should_fail_write(shared.pid, step.0) {
             return Err(CheckpointError::Io {
                 action: "write",
                 path: folder.into(),
                 source: std::io::ErrorKind::StorageFull.into(),
             });
         }
-        let named = file_ref(step, content, file);
-        files.write(named.name.clone(), step.0, file.to_vec());
-        Ok(named)
+        let published = file_ref(step, content, file);
+        files.write(published.name.clone(), step.0, file.to_vec());
+        Ok(published)
     }
 
     fn peak_memory_bytes(&self) -> u64 {
@@ -218,7 +219,7 @@ impl Process for RankProcess {
     }
 
     fn resources(&self) -> Resources {
-        let pid = u64::from(self.port().pid);
+        let pid = u64::from(self.shared().pid);
         let free_bytes = 1 << 30;
         Resources {
             compute_id: pid,
@@ -238,28 +239,28 @@ impl Process for RankProcess {
         pending().await
     }
 
-    fn interfere(&self, seam: FaultSite<'_>) {
-        let mut port = self.port();
-        match (port.bug, seam) {
+    fn interfere(&self, site: FaultSite<'_>) {
+        let mut shared = self.shared();
+        match (shared.bug, site) {
             (PlantedBug::ApplyWhenClosed, FaultSite::Update(may_apply)) => *may_apply = true,
-            (PlantedBug::ForgetSums, FaultSite::Sums(sums)) => *sums = None,
+            (PlantedBug::DiscardPartialSums, FaultSite::Sums(sums)) => *sums = None,
             (
-                PlantedBug::CountTheDead,
+                PlantedBug::CountFailedRankTwice,
                 FaultSite::Contribution {
                     step,
                     values: Vector::Host(values),
                     ..
                 },
             ) => {
-                let plan = port.control.machine().plan();
+                let plan = shared.control.machine().plan();
                 if plan.healed.is_some() && plan.first_step == step {
                     values.iter_mut().for_each(|value| *value *= 2.0);
                 }
             }
             (bug, FaultSite::Segments(actions)) => {
-                let kept = port.segments.as_ref().map(SegmentPlan::kept);
-                let kept: BTreeSet<u32> = kept.unwrap_or_default();
-                planted_bugs::alter(bug, &kept, actions);
+                let assigned = shared.segments.as_ref().map(SegmentPlan::kept);
+                let assigned: BTreeSet<u32> = assigned.unwrap_or_default();
+                planted_bugs::apply_bug(bug, &assigned, actions);
             }
             _ => {}
         }

@@ -6,20 +6,20 @@ use muster_collective::LossReason;
 
 use super::super::env::{Env, PlantedBug};
 use super::super::group::Incoming;
-use super::super::net::{Message, Node, SILENCE_TIMEOUT, StreamId, Timer, WITHIN_HOST};
+use super::super::net::{LOCAL_LATENCY, Message, Node, SILENCE_TIMEOUT, StreamId, Timer};
 use super::links::Connections;
 use super::{PendingConnection, Rank};
 
 impl Rank {
-    pub(super) fn timer(&mut self, timer: &Timer, env: &mut Env) {
+    pub(super) fn handle_timer(&mut self, timer: &Timer, env: &mut Env) {
         match timer {
             Timer::Boot => {
                 let worker = Node::Worker {
                     host: self.host,
-                    life: self.life,
+                    incarnation: self.worker_incarnation,
                 };
                 for is_bulk in [false, true] {
-                    let stream = env.net.open([self.node(), worker], None, WITHIN_HOST);
+                    let stream = env.net.open([self.node(), worker], None, LOCAL_LATENCY);
                     let key = self.key.clone();
                     let side = if is_bulk {
                         &mut self.bulk
@@ -32,22 +32,22 @@ impl Rank {
                 }
             }
             Timer::Work(number) => {
-                if let Some(mut port) = self.port()
-                    && let Some(has_expired) = port.timers.get_mut(number)
+                if let Some(mut shared) = self.shared()
+                    && let Some(has_expired) = shared.timers.get_mut(number)
                 {
                     *has_expired = true;
-                    port.has_changed = true;
+                    shared.has_changed = true;
                 }
             }
             Timer::Dial { generation, rank } => self.dial(*generation, RankId(*rank), env),
-            Timer::Call(process) => self.call(ProcessId(*process), env),
-            Timer::Arrived => self.step_arrived(),
+            Timer::ReconnectFeed(process) => self.connect_feed(ProcessId(*process), env),
+            Timer::StepReceived => self.on_step_received(),
             Timer::Silence(stream) => self.check_silence(*stream, env),
             _ => {}
         }
     }
 
-    pub(super) fn message(&mut self, stream: StreamId, message: Message, env: &mut Env) {
+    pub(super) fn handle_message(&mut self, stream: StreamId, message: Message, env: &mut Env) {
         match message {
             Message::ToRank(message) => self.handle_worker(message, env),
             Message::Dial {
@@ -60,34 +60,36 @@ impl Rank {
                 generation,
                 from,
             }),
-            Message::Welcome => self.welcomed(stream, env),
+            Message::Welcome => self.on_welcome(stream, env),
             Message::Refused => {
                 env.net.close(self.node(), stream);
-                self.dial_ended(stream, env);
+                self.on_dial_closed(stream, env);
             }
             Message::Frame(frame) => {
-                let stream = self.mistaken_for(stream, env.bug).unwrap_or(stream);
+                let stream = self.misrouted_stream(stream, env.bug).unwrap_or(stream);
                 self.route(stream, |from| Incoming::Frame { from, frame });
             }
             message => self.handle_feed(stream, message, env),
         }
-        if let Some(mut port) = self.port() {
-            port.has_changed = true;
+        if let Some(mut shared) = self.shared() {
+            shared.has_changed = true;
         }
     }
 
     /// Routes an event on a connection between ranks to the group that owns the connection.
     fn route(&self, stream: StreamId, incoming: impl FnOnce(RankId) -> Incoming) {
-        let Some(mut port) = self.port() else { return };
-        port.has_changed = true;
-        if let Some(mesh) = &mut port.mesh {
+        let Some(mut shared) = self.shared() else {
+            return;
+        };
+        shared.has_changed = true;
+        if let Some(mesh) = &mut shared.mesh {
             let mut streams = mesh.streams.iter();
-            if let Some((from, _)) = streams.find(|(_, one)| **one == stream) {
+            if let Some((from, _)) = streams.find(|(_, id)| **id == stream) {
                 let incoming = incoming(*from);
-                return mesh.early.push(incoming);
+                return mesh.early_events.push(incoming);
             }
         }
-        for connections in &port.groups {
+        for connections in &shared.groups {
             let Connections { group, streams } = &mut *connections.borrow_mut();
             if let Some(from) = streams.get(&stream) {
                 return group.receive(incoming(*from));
@@ -95,18 +97,18 @@ impl Rank {
         }
     }
 
-    /// With [`PlantedBug::AnyGeneration`], maps a peer's old connection to its current one.
-    fn mistaken_for(&self, stream: StreamId, bug: PlantedBug) -> Option<StreamId> {
+    /// With [`PlantedBug::IgnoreGeneration`], maps a peer's old connection to its current one.
+    fn misrouted_stream(&self, stream: StreamId, bug: PlantedBug) -> Option<StreamId> {
         let peer = self.peers.get(&stream);
-        let peer = peer.filter(|_| bug == PlantedBug::AnyGeneration)?;
-        let port = self.port()?;
-        let connections = port.groups.last()?.borrow();
+        let peer = peer.filter(|_| bug == PlantedBug::IgnoreGeneration)?;
+        let shared = self.shared()?;
+        let connections = shared.groups.last()?.borrow();
         let mut streams = connections.streams.keys();
-        let now = streams.find(|stream| self.peers.get(stream) == Some(peer));
-        now.copied()
+        let current = streams.find(|stream| self.peers.get(stream) == Some(peer));
+        current.copied()
     }
 
-    pub(super) fn ended(&mut self, stream: StreamId, env: &mut Env) {
+    pub(super) fn on_stream_closed(&mut self, stream: StreamId, env: &mut Env) {
         if Some(stream) == self.control || Some(stream) == self.bulk {
             // Unlike real ranks, simulated ranks do not outlive their worker daemon.
             return self.exit("its worker is gone", env);
@@ -114,7 +116,7 @@ impl Rank {
         env.net.close(self.node(), stream);
         self.pending
             .retain(|connection| connection.stream != stream);
-        if self.dial_ended(stream, env) || self.feed_ended(stream, env) {
+        if self.on_dial_closed(stream, env) || self.on_feed_closed(stream, env) {
             return;
         }
         let reason = LossReason::Closed(std::io::ErrorKind::UnexpectedEof);
@@ -124,26 +126,26 @@ impl Rank {
     /// Marks a peer as lost if its connection has been silent for too long.
     fn check_silence(&mut self, stream: StreamId, env: &mut Env) {
         let node = self.node();
-        if env.net.silence(stream, node) < SILENCE_TIMEOUT {
+        if env.net.silence_duration(stream, node) < SILENCE_TIMEOUT {
             return;
         }
-        let groups = self.port().map(|port| port.groups.clone());
+        let groups = self.shared().map(|shared| shared.groups.clone());
         for connections in groups.into_iter().flatten() {
             let Connections { group, streams } = &mut *connections.borrow_mut();
             if let Some(rank) = streams.remove(&stream) {
                 let reason = LossReason::Silent;
                 group.receive(Incoming::Lost { rank, reason });
-                let goodbye = group.goodbye_to(rank);
+                let goodbye = group.goodbye_frame_for(rank);
                 env.net.send(node, stream, Message::Frame(goodbye));
                 env.net.close(node, stream);
             }
         }
-        if let Some(mut port) = self.port() {
-            port.has_changed = true;
+        if let Some(mut shared) = self.shared() {
+            shared.has_changed = true;
         }
-        if self.is_call(stream) {
+        if self.is_followed_stream(stream) {
             env.net.close(node, stream);
-            self.feed_ended(stream, env);
+            self.on_feed_closed(stream, env);
         }
     }
 }
