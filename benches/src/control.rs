@@ -56,7 +56,7 @@ impl Selection {
         let (tables, number) = match arguments {
             [] => (TABLES.map(|(_, table)| table).to_vec(), None),
             [name, rest @ ..] => {
-                let (_, table) = TABLES.iter().find(|(known, _)| known == name)?;
+                let (_, table) = TABLES.iter().find(|(table_name, _)| table_name == name)?;
                 let number = match rest {
                     [] => None,
                     [number] => Some(number.parse().ok().filter(|number| *number > 0)?),
@@ -87,18 +87,18 @@ pub(crate) fn run(muster: &Path, selection: &Selection) -> Result<String, String
                     Table::Pages => pages::run(muster, number(5_000)).await,
                 }
             };
-            tables.push(or_interrupted(Box::pin(table)).await?);
+            tables.push(run_until_ctrl_c(Box::pin(table)).await?);
         }
         Ok(tables.join("\n\n"))
     })
 }
 
 /// Runs a benchmark until it finishes or Ctrl-C is pressed. Dropping it kills its processes.
-async fn or_interrupted(
-    measured: impl Future<Output = Result<String, String>>,
+async fn run_until_ctrl_c(
+    benchmark: impl Future<Output = Result<String, String>>,
 ) -> Result<String, String> {
     tokio::select! {
-        measured = measured => measured,
+        benchmark = benchmark => benchmark,
         _ = tokio::signal::ctrl_c() => Err("interrupted".to_owned()),
     }
 }

@@ -10,27 +10,27 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::run::{Rng, Run, Waited, median, number};
+use crate::run::{Rng, Run, WaitOutcome, median, number};
 
 /// The mean time between kills, in multiples of the baseline step time.
 const STEPS_PER_KILL: f64 = 1.5;
 
 /// A workload, named after its step time on four ranks and two cores.
-pub(crate) struct Load {
+pub(crate) struct Workload {
     name: &'static str,
     channels: &'static str,
     hidden: &'static str,
     batch: u32,
 }
 
-pub(crate) const LOADS: [Load; 2] = [
-    Load {
+pub(crate) const WORKLOADS: [Workload; 2] = [
+    Workload {
         name: "0.3 s",
         channels: "[64, 128]",
         hidden: "512",
         batch: 1600,
     },
-    Load {
+    Workload {
         name: "2 s",
         channels: "[208, 416]",
         hidden: "512",
@@ -38,21 +38,21 @@ pub(crate) const LOADS: [Load; 2] = [
     },
 ];
 
-fn arguments(load: &Load, steps: u64) -> Vec<String> {
+fn arguments(workload: &Workload, steps: u64) -> Vec<String> {
     let mut arguments = vec!["--workers".to_owned(), "4".to_owned()];
-    let set = [
+    let settings = [
         format!("train.steps={steps}"),
-        format!("train.global_batch_size={}", load.batch),
+        format!("train.global_batch_size={}", workload.batch),
         "train.logical_shards=64".to_owned(),
         format!("train.evaluate_every_steps={}", steps.max(1)),
-        format!("model.channels={}", load.channels),
-        format!("model.hidden={}", load.hidden),
+        format!("model.channels={}", workload.channels),
+        format!("model.hidden={}", workload.hidden),
         "workers.min=1".to_owned(),
         "workers.spares=2".to_owned(),
         "checkpoint.every_steps=100".to_owned(),
     ];
-    for one in set {
-        arguments.extend(["--set".to_owned(), one]);
+    for setting in settings {
+        arguments.extend(["--set".to_owned(), setting]);
     }
     arguments
 }
@@ -69,32 +69,32 @@ struct Outcome {
     hashes: [String; 3],
 }
 
-/// Measures every workload, or only the one named `only`, with and without kills. Returns the
+/// Measures every workload, or only the one named `filter`, with and without kills. Returns the
 /// table.
-pub(crate) fn run(muster: &Path, steps: u64, only: Option<&str>) -> Result<String, String> {
+pub(crate) fn run(muster: &Path, steps: u64, filter: Option<&str>) -> Result<String, String> {
     let mut lines = vec![
         "| step time | baseline | with kills | kills | worlds | steps run | efficiency | \
          bitwise identical |"
             .to_owned(),
         "|---|---|---|---|---|---|---|---|".to_owned(),
     ];
-    let loads = LOADS
+    let workloads = WORKLOADS
         .iter()
-        .filter(|load| only.is_none_or(|name| name == load.name));
-    let loads: Vec<&Load> = loads.collect();
-    if loads.is_empty() {
-        let names: Vec<&str> = LOADS.iter().map(|load| load.name).collect();
+        .filter(|workload| filter.is_none_or(|name| name == workload.name));
+    let workloads: Vec<&Workload> = workloads.collect();
+    if workloads.is_empty() {
+        let names: Vec<&str> = WORKLOADS.iter().map(|workload| workload.name).collect();
         let names = names.join("\" or \"");
         return Err(format!("unknown step time; expected \"{names}\""));
     }
-    for load in loads {
-        let baseline = train(muster, load, steps, None)?;
+    for workload in workloads {
+        let baseline = train(muster, workload, steps, None)?;
         eprintln!("baseline: {:.3} s per step", baseline.step_s);
         let mean = Duration::from_secs_f64(STEPS_PER_KILL * baseline.step_s);
-        let with_kills = train(muster, load, steps, Some(mean))?;
+        let with_kills = train(muster, workload, steps, Some(mean))?;
         // Run the baseline both before and after the kills, so that background load affects both
         // sides equally.
-        let baseline_after = train(muster, load, steps, None)?;
+        let baseline_after = train(muster, workload, steps, None)?;
         eprintln!("baseline: {:.3} s per step", baseline_after.step_s);
         let baseline_s = f64::midpoint(baseline.wall_s, baseline_after.wall_s);
         lines.push(format!(
@@ -132,18 +132,18 @@ pub(crate) fn run(muster: &Path, steps: u64, only: Option<&str>) -> Result<Strin
 
 fn train(
     muster: &Path,
-    load: &Load,
+    workload: &Workload,
     steps: u64,
     kill_every: Option<Duration>,
 ) -> Result<Outcome, String> {
-    let mut run = Run::start(muster, "job.toml", &arguments(load, steps))?;
+    let mut run = Run::start(muster, "job.toml", &arguments(workload, steps))?;
     let mut rng = Rng(1);
     let mut next_kill = None;
     let mut num_kills = 0;
     loop {
         match run.wait(next_kill)? {
-            Waited::Ended => break,
-            Waited::TimedOut => {
+            WaitOutcome::Exited => break,
+            WaitOutcome::TimedOut => {
                 if let Some(pid) = rng.pick(&run.pids())
                     && kill(pid)
                 {
@@ -151,7 +151,7 @@ fn train(
                 }
                 next_kill = kill_every.map(|mean| Instant::now() + rng.exponential(mean));
             }
-            Waited::Event(event) => {
+            WaitOutcome::Event(event) => {
                 let is_last = event["step"].as_u64() >= Some(steps);
                 if event["event"] == "step" && is_last {
                     next_kill = None;
@@ -199,8 +199,8 @@ fn outcome(events: &[Value], num_kills: u32) -> Result<Outcome, String> {
 /// in a job whose steps take milliseconds, so that recomputing the missing shards is negligible.
 pub(crate) fn pause(muster: &Path, num_kills: usize) -> Result<String, String> {
     let mut arguments = vec!["--workers".to_owned(), "4".to_owned()];
-    for set in ["train.steps=1000000", "workers.min=1", "workers.spares=1"] {
-        arguments.extend(["--set".to_owned(), set.to_owned()]);
+    for setting in ["train.steps=1000000", "workers.min=1", "workers.spares=1"] {
+        arguments.extend(["--set".to_owned(), setting.to_owned()]);
     }
     let mut run = Run::start(muster, "mlp.toml", &arguments)?;
     let mut rng = Rng(1);
@@ -209,44 +209,46 @@ pub(crate) fn pause(muster: &Path, num_kills: usize) -> Result<String, String> {
     let mut last_step = None;
     let mut next_kill = None;
     let mut size = 0;
-    let mut killed = None;
+    let mut killed_at = None;
     while pauses.len() < num_kills {
         match run.wait(next_kill)? {
-            Waited::Ended => return Err("the job finished before all kills were done".to_owned()),
-            Waited::TimedOut => {
+            WaitOutcome::Exited => {
+                return Err("the job finished before all kills were done".to_owned());
+            }
+            WaitOutcome::TimedOut => {
                 next_kill = None;
                 if let Some(pid) = rng.pick(&run.pids())
                     && kill(pid)
                 {
-                    killed = Some(now_s());
+                    killed_at = Some(now_s());
                 }
             }
-            Waited::Event(event) if event["event"] == "generation" => {
+            WaitOutcome::Event(event) if event["event"] == "generation" => {
                 size = event["world_size"].as_u64().unwrap_or_default();
             }
-            Waited::Event(event) if event["event"] == "step" => {
+            WaitOutcome::Event(event) if event["event"] == "step" => {
                 let time = number(&event, "time")?;
                 let gap = last_step.replace(time).map_or(0.0, |last| time - last);
-                match killed {
-                    Some(at) if time > at => {
+                match killed_at {
+                    Some(kill_time) if time > kill_time => {
                         pauses.push(gap);
-                        killed = None;
+                        killed_at = None;
                     }
                     Some(_) => {}
                     None => baseline.push(gap),
                 }
                 // Schedule the next kill once the world is back at full size, with a delay to let
                 // it run.
-                if size == 4 && next_kill.is_none() && killed.is_none() {
+                if size == 4 && next_kill.is_none() && killed_at.is_none() {
                     let wait =
                         Duration::from_millis(300) + rng.exponential(Duration::from_millis(200));
                     next_kill = Some(Instant::now() + wait);
                 }
             }
-            Waited::Event(_) => {}
+            WaitOutcome::Event(_) => {}
         }
     }
-    run.end();
+    run.abort();
     let step = median(baseline.iter().copied());
     let worst = pauses.iter().copied().fold(0.0, f64::max);
     Ok(format!(

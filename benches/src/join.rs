@@ -14,10 +14,10 @@ use crate::run::{median, number};
 const JOB: &str = "digits-mlp";
 
 /// The number of steps measured before the worker joins, and again after it has joined.
-const STEPS_AROUND: usize = 20;
+const NUM_MEASURED_STEPS: usize = 20;
 
 /// The timeout of each wait.
-const DEADLINE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// State values per parameter: the parameter and its two AdamW moments.
 const VALUES_PER_PARAMETER: f64 = 3.0;
@@ -72,7 +72,7 @@ impl Cluster {
 
     /// Starts a worker with one device. Returns the start time in seconds since the Unix epoch.
     fn join(&mut self, name: &str) -> Result<f64, String> {
-        let began = now_s()?;
+        let start_s = now_s()?;
         let worker = Command::new(&self.muster)
             .args(["worker", "--join", &self.address, "--name", name])
             .args(["--devices", "1", "--state"])
@@ -82,7 +82,7 @@ impl Cluster {
             .spawn()
             .map_err(|error| error.to_string())?;
         self.children.push(worker);
-        Ok(began)
+        Ok(start_s)
     }
 
     fn run_cli(&self, arguments: &[&str]) -> Result<String, String> {
@@ -101,7 +101,7 @@ impl Cluster {
     }
 
     /// Streams the job's events until the cluster stops.
-    fn follow(&mut self) -> Result<Followed, String> {
+    fn follow(&mut self) -> Result<EventStream, String> {
         let mut child = Command::new(&self.muster)
             .args([
                 "logs",
@@ -127,37 +127,37 @@ impl Cluster {
             let mut events = lines.filter_map(|line| serde_json::from_str(&line).ok());
             events.try_for_each(|event| sender.send(event).ok())
         });
-        Ok(Followed {
+        Ok(EventStream {
             events,
-            known: Vec::new(),
+            received: Vec::new(),
         })
     }
 }
 
 /// A job's events: those received so far, and a channel for the rest.
-struct Followed {
+struct EventStream {
     events: Receiver<Value>,
-    known: Vec<Value>,
+    received: Vec<Value>,
 }
 
-impl Followed {
+impl EventStream {
     /// Waits until the latest world has `world_size` ranks and has run `num_steps` steps.
     fn wait_for(&mut self, world_size: u64, num_steps: usize) -> Result<(), String> {
-        let until = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let mut worlds = self.known.iter();
+            let mut worlds = self.received.iter();
             let last = worlds.rfind(|event| event["event"] == "generation");
             if let Some(last) = last.filter(|last| last["world_size"] == world_size)
-                && steps_of(&self.known, &last["generation"])?.len() >= num_steps
+                && step_times(&self.received, &last["generation"])?.len() >= num_steps
             {
                 return Ok(());
             }
-            let left = until.saturating_duration_since(Instant::now());
-            let event = self.events.recv_timeout(left);
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let event = self.events.recv_timeout(remaining);
             let event = event.map_err(|_| {
                 format!("timed out waiting for {num_steps} steps with {world_size} ranks")
             });
-            self.known.push(event?);
+            self.received.push(event?);
         }
     }
 }
@@ -171,7 +171,7 @@ fn now_s() -> Result<f64, String> {
 
 /// Returns the time at which each step of a generation was applied, in seconds since the Unix
 /// epoch.
-fn steps_of(events: &[Value], generation: &Value) -> Result<Vec<f64>, String> {
+fn step_times(events: &[Value], generation: &Value) -> Result<Vec<f64>, String> {
     let steps = events
         .iter()
         .filter(|event| event["event"] == "step" && event["generation"] == *generation);
@@ -197,7 +197,7 @@ pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
     cluster.join("b")?;
     let job = format!("{}/../examples/digits/mlp.toml", env!("CARGO_MANIFEST_DIR"));
     let mut arguments = vec!["submit", &job];
-    for set in [
+    for setting in [
         hidden.as_str(),
         "train.epochs=100000",
         "train.logical_shards=4",
@@ -206,29 +206,30 @@ pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
         "workers.min=2",
         "workers.max=3",
     ] {
-        arguments.extend(["--set", set]);
+        arguments.extend(["--set", setting]);
     }
     cluster.run_cli(&arguments)?;
-    let mut followed = cluster.follow()?;
-    followed.wait_for(2, STEPS_AROUND)?;
-    let joined = cluster.join("c")?;
-    followed.wait_for(3, STEPS_AROUND)?;
-    let events = followed.known;
+    let mut stream = cluster.follow()?;
+    stream.wait_for(2, NUM_MEASURED_STEPS)?;
+    let join_time = cluster.join("c")?;
+    stream.wait_for(3, NUM_MEASURED_STEPS)?;
+    let events = stream.received;
     let world = |size: u64| {
         let mut worlds = events.iter().filter(|event| event["event"] == "generation");
         let last = worlds.rfind(|world| world["world_size"] == size);
         last.map(|world| world["generation"].clone())
     };
-    let old = steps_of(
+    let old_world = step_times(
         &events,
         &world(2).ok_or("the job never ran with two ranks")?,
     )?;
-    let new = steps_of(
+    let new_world = step_times(
         &events,
         &world(3).ok_or("the job never ran with three ranks")?,
     )?;
-    let (before, meanwhile): (Vec<f64>, Vec<f64>) = old.iter().partition(|time| **time < joined);
-    let (Some(last), Some(first)) = (old.last(), new.first()) else {
+    let (before, during_join): (Vec<f64>, Vec<f64>) =
+        old_world.iter().partition(|time| **time < join_time);
+    let (Some(last), Some(first)) = (old_world.last(), new_world.first()) else {
         return Err("no steps were recorded before or after the join".to_owned());
     };
     Ok([
@@ -244,11 +245,11 @@ pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
         ),
         format!(
             "| median step while the third rank starts and catches up | {:.3} |",
-            median(gaps(&meanwhile))
+            median(gaps(&during_join))
         ),
         format!(
             "| longest step in that period | {:.3} |",
-            longest(gaps(&meanwhile))
+            longest(gaps(&during_join))
         ),
         format!(
             "| from the last step with two ranks to the first with three | {:.3} |",
@@ -256,11 +257,11 @@ pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
         ),
         format!(
             "| median step with three ranks | {:.3} |",
-            median(gaps(&new))
+            median(gaps(&new_world))
         ),
         format!(
             "| from `muster worker --join` to the first step with three ranks | {:.3} |",
-            first - joined
+            first - join_time
         ),
     ]
     .join("\n"))

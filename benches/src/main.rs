@@ -51,13 +51,13 @@ fn main() -> ExitCode {
 
 /// Runs the benchmark that the arguments select. Returns `None` if they are invalid.
 fn measure(arguments: &[&str]) -> Option<Result<String, String>> {
-    let (which, rest) = arguments.split_first()?;
+    let (name, rest) = arguments.split_first()?;
     let number = |default: u64| match rest.first() {
         None => Some(default),
         Some(text) => text.parse::<u64>().ok().filter(|number| *number > 0),
     };
     let size = |number: u64| usize::try_from(number).ok();
-    Some(match *which {
+    Some(match *name {
         "overhead" => {
             let rounds = size(number(5)?)?;
             muster().and_then(|muster| overhead::run(&muster, rounds))

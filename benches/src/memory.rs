@@ -6,10 +6,10 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::run::{Run, Waited};
+use crate::run::{Run, WaitOutcome};
 
 /// A model with 17 million parameters, or 204 MB of state including Adam's two moments.
-const SET: [&str; 8] = [
+const SETTINGS: [&str; 8] = [
     "model.hidden=[1536, 1536, 1536, 1536, 1536, 1536, 1536, 1536]",
     "train.global_batch_size=32",
     "train.logical_shards=8",
@@ -36,11 +36,11 @@ pub(crate) fn run(muster: &Path) -> Result<String, String> {
         ("none", "segments"),
         ("shadow", "stages"),
     ] {
-        let (peaks, end) = peaks_of(muster, redundancy, partition)?;
+        let (peaks, final_event) = measure_peaks(muster, redundancy, partition)?;
         let largest = peaks.iter().copied().fold(0.0, f64::max);
         let mean = peaks.iter().sum::<f64>() / peaks.len().max(1) as f64;
         let hash = |name: &str| {
-            let text = end[name].as_str().unwrap_or_default();
+            let text = final_event[name].as_str().unwrap_or_default();
             text.chars().take(12).collect::<String>()
         };
         lines.push(format!(
@@ -60,17 +60,21 @@ pub(crate) fn run(muster: &Path) -> Result<String, String> {
 }
 
 /// Returns the peak memory of each rank process in MB, and the job's `finished` event.
-fn peaks_of(muster: &Path, redundancy: &str, partition: &str) -> Result<(Vec<f64>, Value), String> {
+fn measure_peaks(
+    muster: &Path,
+    redundancy: &str,
+    partition: &str,
+) -> Result<(Vec<f64>, Value), String> {
     let mut arguments = vec!["--workers".to_owned(), "4".to_owned()];
     let redundancy = format!("workers.redundancy={redundancy}");
     let partition = format!("workers.partition={partition}");
-    for one in SET.iter().copied().chain([&*redundancy, &*partition]) {
-        arguments.extend(["--set".to_owned(), one.to_owned()]);
+    for setting in SETTINGS.iter().copied().chain([&*redundancy, &*partition]) {
+        arguments.extend(["--set".to_owned(), setting.to_owned()]);
     }
     let mut run = Run::start(muster, "mlp.toml", &arguments)?;
     let mut peaks = BTreeMap::new();
     // The last checkpoint event arrives while the ranks are still running.
-    while let Waited::Event(_) = run.wait(None)? {
+    while let WaitOutcome::Event(_) = run.wait(None)? {
         for pid in run.pids() {
             if let Some(peak) = peak_mb(pid) {
                 peaks.insert(pid, peak);
@@ -78,10 +82,10 @@ fn peaks_of(muster: &Path, redundancy: &str, partition: &str) -> Result<(Vec<f64
         }
     }
     let events = run.finish()?;
-    let mut ends = events.into_iter().rev();
-    let end = ends.find(|event| event["event"] == "finished");
-    let end = end.ok_or("the job has no `finished` event")?;
-    Ok((peaks.into_values().collect(), end))
+    let mut newest_first = events.into_iter().rev();
+    let final_event = newest_first.find(|event| event["event"] == "finished");
+    let final_event = final_event.ok_or("the job has no `finished` event")?;
+    Ok((peaks.into_values().collect(), final_event))
 }
 
 fn peak_mb(pid: u32) -> Option<f64> {

@@ -10,12 +10,12 @@ pub(crate) use self::reductions::{RANK, rank};
 use crate::run::{median, muster};
 
 /// The directory with the benchmark programs for the other frameworks.
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/peers");
+const PEERS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/peers");
 
-/// Returns both tables, or only the one named `only`. Returns `None` if that name is unknown.
-pub(crate) fn run(num_rounds: usize, only: Option<&str>) -> Option<Result<String, String>> {
+/// Returns both tables, or only the one named `filter`. Returns `None` if that name is unknown.
+pub(crate) fn run(num_rounds: usize, filter: Option<&str>) -> Option<Result<String, String>> {
     let steps = || steps::run(&muster()?, num_rounds);
-    match only {
+    match filter {
         None => Some(
             reductions::run(num_rounds).and_then(|first| Ok(format!("{first}\n\n{}", steps()?))),
         ),
@@ -29,7 +29,7 @@ fn error_string(error: impl std::fmt::Display) -> String {
     format!("{error}")
 }
 
-fn numbers(output: &str) -> Result<Vec<f64>, String> {
+fn parse_numbers(output: &str) -> Result<Vec<f64>, String> {
     output
         .split_whitespace()
         .map(|word| {
@@ -46,7 +46,7 @@ fn run_and_parse(command: &mut Command) -> Result<Vec<f64>, String> {
         .output()
         .map_err(|error| format!("{command:?}: {error}"))?;
     match output.status.success() {
-        true => numbers(&String::from_utf8_lossy(&output.stdout)),
+        true => parse_numbers(&String::from_utf8_lossy(&output.stdout)),
         false => Err(format!(
             "{command:?}: {}",
             String::from_utf8_lossy(&output.stderr)

@@ -22,17 +22,17 @@ pub(crate) struct Run {
 }
 
 /// The result of waiting for an event.
-pub(crate) enum Waited {
+pub(crate) enum WaitOutcome {
     Event(Value),
     TimedOut,
-    Ended,
+    Exited,
 }
 
 impl Run {
     /// Starts a job with extra `arguments`. A relative `job` path is resolved in `examples/digits`.
     pub(crate) fn start(muster: &Path, job: &str, arguments: &[String]) -> Result<Self, String> {
-        static RUN: AtomicU32 = AtomicU32::new(0);
-        let number = RUN.fetch_add(1, Ordering::Relaxed);
+        static NEXT_RUN_ID: AtomicU32 = AtomicU32::new(0);
+        let number = NEXT_RUN_ID.fetch_add(1, Ordering::Relaxed);
         let name = format!("muster-bench-{}-{number}", std::process::id());
         let state = std::env::temp_dir().join(name);
         let job = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/digits")).join(job);
@@ -68,26 +68,30 @@ impl Run {
         })
     }
 
-    /// Waits for the next event, at most until `until`.
-    pub(crate) fn wait(&mut self, until: Option<Instant>) -> Result<Waited, String> {
-        let line = match until {
+    /// Waits for the next event, at most until `deadline`.
+    pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> Result<WaitOutcome, String> {
+        let line = match deadline {
             None => self
                 .lines
                 .recv()
                 .map_err(|_| RecvTimeoutError::Disconnected),
-            Some(until) => {
-                let left = until.saturating_duration_since(Instant::now());
-                self.lines.recv_timeout(left)
+            Some(deadline) => {
+                let remaining = deadline.saturating_duration_since(Instant::now());
+                self.lines.recv_timeout(remaining)
             }
         };
         let line = match line {
             Ok(line) => line,
-            Err(RecvTimeoutError::Timeout) => return Ok(Waited::TimedOut),
-            Err(RecvTimeoutError::Disconnected) => return Ok(Waited::Ended),
+            Err(RecvTimeoutError::Timeout) => return Ok(WaitOutcome::TimedOut),
+            Err(RecvTimeoutError::Disconnected) => return Ok(WaitOutcome::Exited),
         };
         let event: Value =
             serde_json::from_str(&line).map_err(|error| format!("{line}: {error}"))?;
-        let index = |name: &str| event[name].as_u64().and_then(|it| usize::try_from(it).ok());
+        let index = |name: &str| {
+            event[name]
+                .as_u64()
+                .and_then(|value| usize::try_from(value).ok())
+        };
         match event["event"].as_str() {
             Some("generation") => {
                 let size = index("world_size").unwrap_or_default();
@@ -104,7 +108,7 @@ impl Run {
             _ => {}
         }
         self.events.push(event.clone());
-        Ok(Waited::Event(event))
+        Ok(WaitOutcome::Event(event))
     }
 
     /// Returns the rank process ids reported so far for the latest world.
@@ -114,7 +118,7 @@ impl Run {
 
     /// Waits for the run to finish and returns all events. Removes the state directory on success.
     pub(crate) fn finish(mut self) -> Result<Vec<Value>, String> {
-        while let Waited::Event(_) = self.wait(None)? {}
+        while let WaitOutcome::Event(_) = self.wait(None)? {}
         let status = self.child.wait().map_err(|error| error.to_string())?;
         let state = self.state.display();
         // Keep the state directory of a failed run for debugging.
@@ -130,7 +134,7 @@ impl Run {
 
 impl Run {
     /// Kills a run that would not finish by itself.
-    pub(crate) fn end(mut self) {
+    pub(crate) fn abort(mut self) {
         // The run's other processes exit with the root process.
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -156,10 +160,10 @@ impl Rng {
         mean.mul_f64(-(1.0 - self.uniform()).ln())
     }
 
-    /// Picks an element of `from` uniformly at random.
-    pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> Option<T> {
-        let index = (self.uniform() * from.len() as f64) as usize;
-        from.get(index).copied()
+    /// Picks an element of `items` uniformly at random.
+    pub(crate) fn pick<T: Copy>(&mut self, items: &[T]) -> Option<T> {
+        let index = (self.uniform() * items.len() as f64) as usize;
+        items.get(index).copied()
     }
 }
 

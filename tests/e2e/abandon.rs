@@ -8,14 +8,14 @@ use std::time::Duration;
 use muster_tests::{Cluster, Signal, eventually};
 use serde_json::Value;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const JOB: &str = "digits-mlp";
 
-fn show(cluster: &Cluster) -> Value {
+fn show_job(cluster: &Cluster) -> Value {
     cluster.json(&["show", JOB, "--json"])
 }
 
-fn rank_of(job: &Value, worker: &str) -> u32 {
+fn rank_pid(job: &Value, worker: &str) -> u32 {
     let mut ranks = job["ranks"].as_array().unwrap().iter();
     let rank = ranks.find(|rank| rank["worker"] == worker).unwrap();
     u32::try_from(rank["pid"].as_u64().unwrap()).unwrap()
@@ -28,35 +28,35 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
     let mut cluster = Cluster::with(env!("CARGO_BIN_EXE_muster"), &long_timeout);
     cluster.start_worker("a", 1);
     let daemon = cluster.start_worker("b", 1);
-    let set = [
+    let settings = [
         "workers.min=1",
         "workers.max=2",
         "train.epochs=100000",
         "checkpoint.every_steps=20",
     ];
-    cluster.submit("mlp.toml", &set);
-    let job = eventually(DEADLINE, "a checkpoint of two ranks", || {
-        let job = show(&cluster);
+    cluster.submit("mlp.toml", &settings);
+    let job = eventually(TIMEOUT, "a checkpoint of two ranks", || {
+        let job = show_job(&cluster);
         let is_committed = !job["checkpoints"].as_array().unwrap().is_empty();
         (is_committed && job["world_size"] == 2).then_some(job)
     });
-    let refused = cluster.run(&["job", "abandon-state", JOB]);
-    let stderr = String::from_utf8(refused.stderr).unwrap();
-    assert_eq!(refused.status.code(), Some(2));
+    let rejection = cluster.run(&["job", "abandon-state", JOB]);
+    let stderr = String::from_utf8(rejection.stderr).unwrap();
+    assert_eq!(rejection.status.code(), Some(2));
     assert!(
         stderr.contains("is not waiting for an unreachable rank"),
         "{stderr}"
     );
 
-    let (first, last) = (rank_of(&job, "a"), rank_of(&job, "b"));
+    let (first, last) = (rank_pid(&job, "a"), rank_pid(&job, "b"));
     // Stop the last holder's daemon first, so that it cannot forward a report from its rank.
     cluster.sandbox.kill(daemon, Signal::STOP);
     cluster.sandbox.kill(first, Signal::KILL);
     cluster.sandbox.kill(last, Signal::STOP);
-    eventually(DEADLINE, "the wait for the last holder", || {
-        let job = show(&cluster);
+    eventually(TIMEOUT, "the wait for the last holder", || {
+        let job = show_job(&cluster);
         let reason = job["reason"].as_str().unwrap();
-        let nodes = cluster.text(&["nodes"]);
+        let nodes = cluster.run_ok(&["nodes"]);
         let is_waiting =
             reason.contains("waiting for rank") && reason.contains("to report its state");
         (is_waiting && nodes.contains("silent for")).then_some(())
@@ -64,8 +64,8 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
     let reply = cluster.json(&["job", "abandon-state", JOB, "--json"]);
     let message = reply["message"].as_str().unwrap();
     assert!(message.contains("has stopped waiting"), "{message}");
-    let job = eventually(DEADLINE, "steps from the checkpoint", || {
-        let job = show(&cluster);
+    let job = eventually(TIMEOUT, "steps from the checkpoint", || {
+        let job = show_job(&cluster);
         let has_advanced = job["step"].as_u64() > reply["committed_step"].as_u64();
         (job["history"] == 2 && job["world_size"] == 1 && has_advanced).then_some(job)
     });
@@ -81,10 +81,10 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
     // Resume the rank first, because its daemon kills it as soon as the daemon resumes.
     cluster.sandbox.kill(last, Signal::CONT);
     cluster.sandbox.kill(daemon, Signal::CONT);
-    let job = eventually(DEADLINE, "two ranks", || {
-        let job = show(&cluster);
+    let job = eventually(TIMEOUT, "two ranks", || {
+        let job = show_job(&cluster);
         (job["world_size"] == 2).then_some(job)
     });
     assert_eq!(job["history"], 2);
-    assert_ne!(rank_of(&job, "b"), last);
+    assert_ne!(rank_pid(&job, "b"), last);
 }

@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use muster_tests::{
-    Failpoints, Finished, Sandbox, Signal, TrainCommand, processes_of, undisturbed,
+    Failpoints, Finished, Sandbox, Signal, TrainCommand, baseline_hashes, list_processes,
 };
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const STEPS: u64 = 120;
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The worker of the job's second process, into which `MUSTER_TEST_FLAW` injects faults.
 const FAULTY_WORKER: &str = "worker-1";
@@ -21,120 +21,132 @@ fn job(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
     sandbox
         .train("small.toml")
         .workers(num_workers)
-        .set(&steps())
+        .set(&steps_setting())
         .set("checkpoint.every_steps=25")
 }
 
-fn steps() -> String {
+fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
 /// Returns a job whose second process computes wrong contributions from step 20 on, whenever it
 /// audits or is audited.
-fn faulty<'a>(sandbox: &'a Sandbox, num_workers: u32, how: &str) -> TrainCommand<'a> {
+fn faulty_job<'a>(sandbox: &'a Sandbox, num_workers: u32, flaw_kind: &str) -> TrainCommand<'a> {
     job(sandbox, num_workers)
         .set("train.audit_every=1")
-        .env("MUSTER_TEST_FLAW", &format!("2:20:{how}"))
+        .env("MUSTER_TEST_FLAW", &format!("2:20:{flaw_kind}"))
 }
 
 /// Checks that a run matches one without audits or failures, and ran every step exactly once.
-fn check(sandbox: &Sandbox, finished: &Finished, what: &str) {
-    finished.check_completed(sandbox, what);
-    let hashes = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(finished.hashes(), hashes, "{what}");
-    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{what}");
+fn assert_matches_baseline(sandbox: &Sandbox, finished: &Finished, label: &str) {
+    finished.assert_completed(sandbox, label);
+    let hashes = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
+    assert_eq!(finished.hashes(), hashes, "{label}");
+    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
 }
 
 /// Checks that only the faulty worker is distrusted, and that the others continue without it.
-fn check_excluded(finished: &Finished, num_workers: u32, what: &str) {
+fn assert_excluded(finished: &Finished, num_workers: u32, label: &str) {
     let is_distrust = |event: &Value| event["event"] == "distrusted";
     let events = &finished.events;
-    let at = events.iter().position(is_distrust);
-    let at = at.unwrap_or_else(|| panic!("{what}: no worker is distrusted: {events:#?}"));
-    assert_eq!(events[at]["worker"], FAULTY_WORKER, "{what}");
-    let reason = events[at]["reason"].as_str().unwrap();
-    let words = "the result of rank 1 for shard ";
-    assert!(reason.contains(words), "{what}: {reason}");
-    let later = &events[at + 1..];
-    assert!(!later.iter().any(is_distrust), "{what}: {later:#?}");
-    let of_kind = |kind| later.iter().filter(move |event| event["event"] == kind);
-    let sizes: Vec<_> = of_kind("generation")
+    let index = events.iter().position(is_distrust);
+    let index = index.unwrap_or_else(|| panic!("{label}: no worker is distrusted: {events:#?}"));
+    assert_eq!(events[index]["worker"], FAULTY_WORKER, "{label}");
+    let reason = events[index]["reason"].as_str().unwrap();
+    let expected = "the result of rank 1 for shard ";
+    assert!(reason.contains(expected), "{label}: {reason}");
+    let later_events = &events[index + 1..];
+    assert!(
+        !later_events.iter().any(is_distrust),
+        "{label}: {later_events:#?}"
+    );
+    let events_of_kind = |kind| {
+        later_events
+            .iter()
+            .filter(move |event| event["event"] == kind)
+    };
+    let sizes: Vec<_> = events_of_kind("generation")
         .map(|world| &world["world_size"])
         .collect();
-    assert_eq!(sizes, [&Value::from(num_workers - 1)], "{what}: {later:#?}");
-    let mut ranks = of_kind("rank");
+    assert_eq!(
+        sizes,
+        [&Value::from(num_workers - 1)],
+        "{label}: {later_events:#?}"
+    );
+    let mut ranks = events_of_kind("rank");
     assert!(
         ranks.all(|rank| rank["worker"] != FAULTY_WORKER),
-        "{what}: {later:#?}"
+        "{label}: {later_events:#?}"
     );
     let histories = events.iter().map(|event| &event["history"]);
     assert!(
         histories
             .clone()
             .eq(histories.map(|_| &events[0]["history"])),
-        "{what}: the job must not roll back"
+        "{label}: the job must not roll back"
     );
 }
 
 #[test]
 fn audits_keep_results_and_accuse_no_rank_even_after_kills() {
-    for (num_workers, every) in [(1, 1), (2, 1), (3, 7)] {
+    for (num_workers, interval) in [(1, 1), (2, 1), (3, 7)] {
         let sandbox = Sandbox::new(BINARY);
-        let audited = job(&sandbox, num_workers).set(&format!("train.audit_every={every}"));
+        let audited = job(&sandbox, num_workers).set(&format!("train.audit_every={interval}"));
         let finished = audited.start().finish();
-        let what = format!("{num_workers} workers, audit every {every} steps");
-        check(&sandbox, &finished, &what);
-        assert_eq!(finished.of_kind("distrusted").count(), 0, "{what}");
+        let label = format!("{num_workers} workers, audit every {interval} steps");
+        assert_matches_baseline(&sandbox, &finished, &label);
+        assert_eq!(finished.events_of_kind("distrusted").count(), 0, "{label}");
     }
     for (rank, step) in [(0, 7), (2, 64)] {
-        let what = format!("rank {rank} is killed at step {step}");
+        let label = format!("rank {rank} is killed at step {step}");
         let sandbox = Sandbox::new(BINARY);
         let train = job(&sandbox, 3).set("train.audit_every=1");
         let finished = train.start_and_kill(rank, step).finish();
-        check(&sandbox, &finished, &what);
-        assert!(finished.of_kind("lost").count() > 0, "{what}");
-        assert_eq!(finished.of_kind("distrusted").count(), 0, "{what}");
+        assert_matches_baseline(&sandbox, &finished, &label);
+        assert!(finished.events_of_kind("lost").count() > 0, "{label}");
+        assert_eq!(finished.events_of_kind("distrusted").count(), 0, "{label}");
     }
 }
 
 #[test]
 fn faulty_rank_among_three_is_identified_and_excluded() {
-    for (how, redundancy) in [("once", "full"), ("lasting", "full"), ("lasting", "shadow")] {
+    for (flaw_kind, redundancy) in [("once", "full"), ("lasting", "full"), ("lasting", "shadow")] {
         let sandbox = Sandbox::new(BINARY);
-        let train = faulty(&sandbox, 3, how).set(&format!("workers.redundancy={redundancy}"));
+        let train =
+            faulty_job(&sandbox, 3, flaw_kind).set(&format!("workers.redundancy={redundancy}"));
         let finished = train.start().finish();
-        let what = format!("{how}, {redundancy}");
-        check(&sandbox, &finished, &what);
-        check_excluded(&finished, 3, &what);
+        let label = format!("{flaw_kind}, {redundancy}");
+        assert_matches_baseline(&sandbox, &finished, &label);
+        assert_excluded(&finished, 3, &label);
     }
 }
 
 #[test]
 fn restarted_coordinator_still_excludes_faulty_worker() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    let hold = failpoints.hold(|point| point.generation == 2 && point.place == "reduce");
-    let train = faulty(&sandbox, 3, "lasting")
+    let hold = failpoints.hold(|point| point.generation == 2 && point.name == "reduce");
+    let train = faulty_job(&sandbox, 3, "lasting")
         .use_failpoints(&failpoints)
         .start();
-    let held = hold.wait("a world without the faulty worker", DEADLINE);
-    train.wait_for(|event| event["event"] == "distrusted", DEADLINE);
-    let processes = processes_of(&sandbox);
+    let held = hold.wait("a world without the faulty worker", TIMEOUT);
+    train.wait_for(|event| event["event"] == "distrusted", TIMEOUT);
+    let processes = list_processes(&sandbox);
     let coordinator = processes
         .iter()
         .find(|(_, line)| line.contains("muster coordinator"));
     sandbox.kill(coordinator.unwrap().0, Signal::KILL);
     drop(held);
     let finished = train.finish();
-    check(&sandbox, &finished, "a coordinator is killed");
-    check_excluded(&finished, 3, "a coordinator is killed");
+    assert_matches_baseline(&sandbox, &finished, "a coordinator is killed");
+    assert_excluded(&finished, 3, "a coordinator is killed");
 }
 
 #[test]
 fn faulty_rank_among_two_is_excluded_if_it_contradicts_itself() {
     let sandbox = Sandbox::new(BINARY);
-    let finished = faulty(&sandbox, 2, "once").start().finish();
-    check(&sandbox, &finished, "two workers");
-    check_excluded(&finished, 2, "two workers");
+    let finished = faulty_job(&sandbox, 2, "once").start().finish();
+    assert_matches_baseline(&sandbox, &finished, "two workers");
+    assert_excluded(&finished, 2, "two workers");
 }
 
 #[test]
@@ -153,14 +165,14 @@ fn job_fails_if_faulty_rank_cannot_be_identified() {
         let (events, stderr) = (&finished.events, &finished.stderr);
         assert_eq!(finished.status.code(), Some(1), "{events:#?}\n{stderr}");
         assert_eq!(finished.state(), "failed");
-        assert_eq!(processes_of(&sandbox), [], "no processes remain");
-        let reason = finished.end()["reason"].as_str().unwrap();
+        assert_eq!(list_processes(&sandbox), [], "no processes remain");
+        let reason = finished.final_event()["reason"].as_str().unwrap();
         for name in names {
             assert!(reason.contains(name), "{reason}");
         }
         assert!(reason.contains("was not applied"), "{reason}");
-        assert_eq!(finished.of_kind("distrusted").count(), 0);
-        let num_steps = finished.of_kind("step").count() as u64;
+        assert_eq!(finished.events_of_kind("distrusted").count(), 0);
+        let num_steps = finished.events_of_kind("step").count() as u64;
         assert!((20..STEPS).contains(&num_steps), "{num_steps}");
     }
 }

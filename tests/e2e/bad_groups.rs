@@ -16,8 +16,8 @@ fn group() -> Group {
 }
 
 /// Returns the path and contents of every file under a directory.
-fn files(folder: &Path) -> BTreeMap<String, Vec<u8>> {
-    let mut found = BTreeMap::new();
+fn read_files(folder: &Path) -> BTreeMap<String, Vec<u8>> {
+    let mut contents = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder).unwrap().flatten() {
@@ -25,24 +25,27 @@ fn files(folder: &Path) -> BTreeMap<String, Vec<u8>> {
             if path.is_dir() {
                 folders.push(path);
             } else {
-                found.insert(path.display().to_string(), fs::read(&path).unwrap());
+                contents.insert(path.display().to_string(), fs::read(&path).unwrap());
             }
         }
     }
-    found
+    contents
 }
 
-/// Checks that a command failed with one error message that contains all of `words`.
+/// Checks that a command failed with one error message that contains all of `fragments`.
 #[track_caller]
-fn check(output: &Output, code: i32, words: &[&str]) {
+fn assert_fails_with(output: &Output, code: i32, fragments: &[&str]) {
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(code), "{words:?}\n{stderr}");
+    assert_eq!(output.status.code(), Some(code), "{fragments:?}\n{stderr}");
     assert!(
         output.stdout.is_empty(),
-        "{words:?}: the coordinator started"
+        "{fragments:?}: the coordinator started"
     );
-    for word in words {
-        assert!(stderr.contains(word), "{word:?} is missing:\n{stderr}");
+    for fragment in fragments {
+        assert!(
+            stderr.contains(fragment),
+            "{fragment:?} is missing:\n{stderr}"
+        );
     }
     let errors = stderr.lines().filter(|line| line.starts_with("error:"));
     assert_eq!(errors.count(), 1, "expected one message:\n{stderr}");
@@ -50,7 +53,7 @@ fn check(output: &Output, code: i32, words: &[&str]) {
 }
 
 /// Returns a coordinator command with these arguments and a data directory that does not exist.
-fn coordinator(sandbox: &Sandbox, arguments: &[&str]) -> Command {
+fn coordinator_command(sandbox: &Sandbox, arguments: &[&str]) -> Command {
     let mut command = sandbox.muster();
     command
         .args(["coordinator", "--listen", "127.0.0.1:0", "--data"])
@@ -62,7 +65,7 @@ fn coordinator(sandbox: &Sandbox, arguments: &[&str]) -> Command {
 #[test]
 fn invalid_peer_lists_are_rejected_before_anything_is_written() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    let three = "1=a:1,2=b:1,3=c:1";
+    let three_peers = "1=a:1,2=b:1,3=c:1";
     let cases: [(&[&str], &[&str]); 9] = [
         (
             &["--id", "1", "--peers", "1=a:1,1=b:1,2=c:1"],
@@ -71,9 +74,9 @@ fn invalid_peer_lists_are_rejected_before_anything_is_written() {
                 "member numbers must be unique",
             ],
         ),
-        (&["--peers", three], &["--peers needs --id"]),
+        (&["--peers", three_peers], &["--peers needs --id"]),
         (
-            &["--id", "4", "--peers", three],
+            &["--id", "4", "--peers", three_peers],
             &["does not include member 4", "including this one"],
         ),
         (
@@ -98,12 +101,15 @@ fn invalid_peer_lists_are_rejected_before_anything_is_written() {
             &["--id is missing", "muster coordinator add"],
         ),
     ];
-    for (arguments, words) in cases {
-        let output = coordinator(&sandbox, arguments).output().unwrap();
+    for (arguments, fragments) in cases {
+        let output = coordinator_command(&sandbox, arguments).output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}: {stderr}");
-        for word in words {
-            assert!(stderr.contains(word), "{word:?} is missing:\n{stderr}");
+        for fragment in fragments {
+            assert!(
+                stderr.contains(fragment),
+                "{fragment:?} is missing:\n{stderr}"
+            );
         }
         assert!(!sandbox.path().join("data").exists(), "{arguments:?}");
     }
@@ -115,7 +121,7 @@ fn member_started_with_wrong_identity_is_rejected() {
     let _ = group.leader();
     group.kill(1);
     let data = group.data(1);
-    let before = files(&data);
+    let before = read_files(&data);
     let identity = |id: &str, peers: &str| {
         let mut command = group.cluster.sandbox.muster();
         command.args(["coordinator", "--listen", group.address(1), "--data"]);
@@ -124,10 +130,10 @@ fn member_started_with_wrong_identity_is_rejected() {
     };
     let peers = [1, 2, 3].map(|id| format!("{id}={}", group.address(id)));
     let output = identity("2", &peers.join(","));
-    check(&output, 2, &["--id 2", "belongs to member 1", "omit --id"]);
+    assert_fails_with(&output, 2, &["--id 2", "belongs to member 1", "omit --id"]);
     let others = [&peers[0], "2=127.0.0.1:1", &peers[2]].join(",");
     let output = identity("1", &others);
-    check(
+    assert_fails_with(
         &output,
         2,
         &[
@@ -141,25 +147,25 @@ fn member_started_with_wrong_identity_is_rejected() {
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.replace("\"format\": 1", "\"format\": 2")).unwrap();
     let output = group.command(1).output().unwrap();
-    check(
+    assert_fails_with(
         &output,
         2,
         &["identity.json", "format 2", "use the version that wrote it"],
     );
     fs::write(&file, &text[..text.len() / 2]).unwrap();
     let output = group.command(1).output().unwrap();
-    check(&output, 2, &["identity.json", "replace this member"]);
+    assert_fails_with(&output, 2, &["identity.json", "replace this member"]);
     fs::remove_file(&file).unwrap();
     let output = group.command(1).output().unwrap();
-    check(&output, 2, &["identity.json is missing"]);
+    assert_fails_with(&output, 2, &["identity.json is missing"]);
     fs::write(&file, &text).unwrap();
 
-    let after = files(&data);
+    let after = read_files(&data);
     let identity = |files: &BTreeMap<String, Vec<u8>>| {
-        let found = files
+        let entry = files
             .iter()
             .find(|(name, _)| name.ends_with("identity.json"));
-        found.map(|(_, bytes)| bytes.clone())
+        entry.map(|(_, bytes)| bytes.clone())
     };
     assert_eq!(identity(&before), identity(&after));
     // The rejected starts left the member's stored data intact.
@@ -183,19 +189,19 @@ fn unknown_member_that_joins_gets_instructions() {
         (unreachable, &[unreachable, "Connection refused"]),
     ];
     // Each command retries for a while, so run them concurrently.
-    let all_join = || {
+    let join_all = || {
         std::thread::scope(|scope| {
-            for (join, words) in cases {
+            for (join, fragments) in cases {
                 scope.spawn(move || {
                     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-                    let mut command = coordinator(&sandbox, &["--id", "7", "--join", join]);
-                    check(&command.output().unwrap(), 2, words);
+                    let mut command = coordinator_command(&sandbox, &["--id", "7", "--join", join]);
+                    assert_fails_with(&command.output().unwrap(), 2, fragments);
                     assert!(!sandbox.path().join("data").exists());
                 });
             }
         });
     };
-    let _ = group.under_one_leader(|_| all_join());
+    let _ = group.with_stable_leader(|_| join_all());
     assert_eq!(
         group.status().unwrap()["members"].as_array().unwrap().len(),
         3
@@ -206,13 +212,13 @@ fn unknown_member_that_joins_gets_instructions() {
 fn member_with_different_peers_exits() {
     let group = group();
     group.wait_until_applied(&[1, 2, 3]);
-    let begin = || {
+    let start_member = || {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-        let own = group.free_address();
+        let address = group.free_address();
         let peers = [
             format!("1={}", group.address(1)),
             format!("2={}", group.address(2)),
-            format!("3={own}"),
+            format!("3={address}"),
         ];
         let mut command = sandbox.muster();
         command.args(["coordinator", "--id", "3", "--peers", &peers.join(",")]);
@@ -222,7 +228,7 @@ fn member_with_different_peers_exits() {
         assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains("--peers differ"), "{stderr}");
     };
-    let _ = group.under_one_leader(|_| begin());
+    let _ = group.with_stable_leader(|_| start_member());
 }
 
 #[test]
@@ -237,24 +243,24 @@ fn minority_rejects_membership_changes() {
     // While the member believes that it is the leader, it accepts changes and may commit them
     // later.
     eventually(Duration::from_secs(60), "the leader to step down", || {
-        let status = group.at_member(leader, &["coordinator", "status"]);
+        let status = group.run_on_member(leader, &["coordinator", "status"]);
         let status = String::from_utf8(status.stdout).unwrap();
         status.contains(": no leader,").then_some(())
     });
-    let gone = others[0].to_string();
-    let asked = [
-        &["coordinator", "remove", &gone[..]][..],
+    let dead_id = others[0].to_string();
+    let commands = [
+        &["coordinator", "remove", &dead_id[..]][..],
         &["coordinator", "add", "127.0.0.1:4699"],
-        &["coordinator", "transfer", &gone],
+        &["coordinator", "transfer", &dead_id],
         &["submit", "mlp.toml"],
     ];
     // Each command retries for a while, so run them concurrently.
     std::thread::scope(|scope| {
         let group = &group;
-        for arguments in asked {
+        for arguments in commands {
             scope.spawn(move || {
-                let refused = group.refused_at(leader, 5, arguments);
-                check(&refused, 2, &["majority"]);
+                let output = group.run_expecting_rejection(leader, 5, arguments);
+                assert_fails_with(&output, 2, &["majority"]);
             });
         }
     });
@@ -264,7 +270,9 @@ fn minority_rejects_membership_changes() {
     group.wait_until_applied(&[1, 2, 3]);
     let status = group.status().unwrap();
     let members = status["members"].as_array().unwrap().iter();
-    let ids: Vec<u64> = members.map(|one| one["id"].as_u64().unwrap()).collect();
+    let ids: Vec<u64> = members
+        .map(|member| member["id"].as_u64().unwrap())
+        .collect();
     assert_eq!(ids, [1, 2, 3], "{status:#}");
 }
 
@@ -274,33 +282,33 @@ fn restore_rejects_invalid_backup_and_nonempty_directory() {
     group.cluster.submit("mlp.toml", &[]);
     let folder = group.cluster.sandbox.path().join("backup");
     let backup = folder.display().to_string();
-    let _ = group.cluster.text(&["coordinator", "backup", &backup]);
+    let _ = group.cluster.run_ok(&["coordinator", "backup", &backup]);
     let restore = |data: &Path, arguments: &[&str]| {
         let mut command = group.cluster.sandbox.muster();
         command.args(["coordinator", "restore", &backup, "--data"]);
         command.arg(data).args(arguments).output().unwrap()
     };
-    let used = group.data(1);
-    check(&restore(&used, &[]), 2, &["the directory is not empty"]);
-    let new = group.cluster.sandbox.path().join("new");
-    let even = ["--id", "1", "--peers", "1=a:1,2=b:1"];
-    check(&restore(&new, &even), 2, &["1, 3 or 5"]);
-    assert!(!new.exists(), "no files are written");
-    let about = folder.join("backup.json");
-    let text = fs::read_to_string(&about).unwrap();
-    fs::write(&about, text.replace("\"format\":1", "\"format\":2")).unwrap();
-    check(&restore(&new, &[]), 2, &["backup.json", "format 2"]);
-    fs::write(&about, &text).unwrap();
+    let used_dir = group.data(1);
+    assert_fails_with(&restore(&used_dir, &[]), 2, &["the directory is not empty"]);
+    let new_dir = group.cluster.sandbox.path().join("new");
+    let two_members = ["--id", "1", "--peers", "1=a:1,2=b:1"];
+    assert_fails_with(&restore(&new_dir, &two_members), 2, &["1, 3 or 5"]);
+    assert!(!new_dir.exists(), "no files are written");
+    let metadata_file = folder.join("backup.json");
+    let text = fs::read_to_string(&metadata_file).unwrap();
+    fs::write(&metadata_file, text.replace("\"format\":1", "\"format\":2")).unwrap();
+    assert_fails_with(&restore(&new_dir, &[]), 2, &["backup.json", "format 2"]);
+    fs::write(&metadata_file, &text).unwrap();
     let snapshot = folder.join("snapshot");
     let bytes = fs::read(&snapshot).unwrap();
     fs::write(&snapshot, &bytes[..bytes.len() / 2]).unwrap();
-    check(
-        &restore(&new, &[]),
+    assert_fails_with(
+        &restore(&new_dir, &[]),
         2,
         &[
             "snapshot",
             "expected a backup written by `muster coordinator backup`",
         ],
     );
-    assert!(!new.exists(), "no files are written");
+    assert!(!new_dir.exists(), "no files are written");
 }

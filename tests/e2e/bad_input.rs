@@ -7,10 +7,10 @@ use std::fs;
 use std::net::TcpListener;
 use std::process::Output;
 
-use muster_tests::{Cluster, Sandbox, processes_of};
+use muster_tests::{Cluster, Sandbox, list_processes};
 
-/// Runs `muster train` with `arguments`, and checks that it fails with all of `words`.
-fn refused(arguments: &[&str], words: &[&str]) {
+/// Runs `muster train` with `arguments`, and checks that it fails with all of `fragments`.
+fn assert_train_rejected(arguments: &[&str], fragments: &[&str]) {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let output = sandbox
         .muster()
@@ -18,21 +18,21 @@ fn refused(arguments: &[&str], words: &[&str]) {
         .args(arguments)
         .output()
         .unwrap();
-    check(&sandbox, &output, words);
+    assert_usage_error(&sandbox, &output, fragments);
 }
 
 /// Replaces a string in the job file, and checks that `muster train` fails with the location of the
-/// change and all of `words`.
-fn check_edit_is_rejected(old: &str, new: &str, words: &[&str]) {
+/// change and all of `fragments`.
+fn assert_edit_rejected(old: &str, new: &str, fragments: &[&str]) {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let file = sandbox.path().join("job.toml");
     let text = fs::read_to_string(&file).unwrap();
-    let at = text
+    let offset = text
         .find(old)
         .unwrap_or_else(|| panic!("{old:?} is not in the job file"));
-    let place = format!(
+    let location = format!(
         "job.toml:{}",
-        text[..at].lines().count() + usize::from(text[..at].ends_with('\n'))
+        text[..offset].lines().count() + usize::from(text[..offset].ends_with('\n'))
     );
     fs::write(&file, text.replacen(old, new, 1)).unwrap();
     let output = sandbox
@@ -40,15 +40,18 @@ fn check_edit_is_rejected(old: &str, new: &str, words: &[&str]) {
         .args(["train", "job.toml"])
         .output()
         .unwrap();
-    check(&sandbox, &output, &[&[&place[..]], words].concat());
+    assert_usage_error(&sandbox, &output, &[&[&location[..]], fragments].concat());
 }
 
-fn check(sandbox: &Sandbox, output: &Output, words: &[&str]) {
+fn assert_usage_error(sandbox: &Sandbox, output: &Output, fragments: &[&str]) {
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(2), "{words:?}\n{stderr}");
-    assert!(output.stdout.is_empty(), "{words:?}");
-    for word in words {
-        assert!(stderr.contains(word), "{word:?} is missing:\n{stderr}");
+    assert_eq!(output.status.code(), Some(2), "{fragments:?}\n{stderr}");
+    assert!(output.stdout.is_empty(), "{fragments:?}");
+    for fragment in fragments {
+        assert!(
+            stderr.contains(fragment),
+            "{fragment:?} is missing:\n{stderr}"
+        );
     }
     let lines = stderr.lines().filter(|line| !line.is_empty());
     assert!(lines.count() <= 2, "expected a single message:\n{stderr}");
@@ -56,8 +59,8 @@ fn check(sandbox: &Sandbox, output: &Output, words: &[&str]) {
     let written: Vec<_> = fs::read_dir(sandbox.state_dir())
         .map(Iterator::collect)
         .unwrap_or_default();
-    assert!(written.is_empty(), "{words:?}: {written:?}");
-    assert_eq!(processes_of(sandbox), []);
+    assert!(written.is_empty(), "{fragments:?}: {written:?}");
+    assert_eq!(list_processes(sandbox), []);
 }
 
 #[test]
@@ -67,48 +70,48 @@ fn gpu_job_is_rejected_immediately_without_usable_gpu() {
         return;
     }
     for device in ["cuda", "cuda:0"] {
-        let set = format!("workers.device={device}");
+        let setting = format!("workers.device={device}");
         let message = format!("job.toml: workers.device is \"{device}\", but this machine has");
-        let words = [message.as_str(), "set workers.device = \"cpu\""];
-        refused(&["--set", &set], &words);
+        let fragments = [message.as_str(), "set workers.device = \"cpu\""];
+        assert_train_rejected(&["--set", &setting], &fragments);
     }
 }
 
 #[test]
 fn job_file_errors_report_their_line() {
-    check_edit_is_rejected("dropout = 0.5", "dropuot = 0.5", &["dropuot", "dropout"]);
-    check_edit_is_rejected("seed = 0", "seed = \"zero\"", &["train.seed", "an integer"]);
-    check_edit_is_rejected(
+    assert_edit_rejected("dropout = 0.5", "dropuot = 0.5", &["dropuot", "dropout"]);
+    assert_edit_rejected("seed = 0", "seed = \"zero\"", &["train.seed", "an integer"]);
+    assert_edit_rejected(
         "global_batch_size = 64",
         "global_batch_size = 0",
         &["global_batch_size", "0"],
     );
-    check_edit_is_rejected("epochs = 30", "epochs = -3", &["epochs", "-3"]);
-    check_edit_is_rejected(
+    assert_edit_rejected("epochs = 30", "epochs = -3", &["epochs", "-3"]);
+    assert_edit_rejected(
         "logical_shards = 8",
         "logical_shards = 7",
         &["logical_shards", "64"],
     );
-    check_edit_is_rejected(
+    assert_edit_rejected(
         "family = \"cnn\"",
         "family = \"transformer\"",
         &["transformer", "cnn", "mlp"],
     );
-    check_edit_is_rejected(
+    assert_edit_rejected(
         "kind = \"adamw\"",
         "kind = \"adamx\"",
         &["adamx", "adam", "adamw", "sgd"],
     );
-    check_edit_is_rejected("[train]", "[train", &[]);
+    assert_edit_rejected("[train]", "[train", &[]);
 }
 
 #[test]
 fn command_line_errors_are_reported() {
-    refused(&["--set", "train.sede=7"], &["train.sede", "seed"]);
-    refused(&["--set", "nonsense"], &["nonsense", "="]);
-    refused(&["--workers", "9"], &["workers.max", "8"]);
+    assert_train_rejected(&["--set", "train.sede=7"], &["train.sede", "seed"]);
+    assert_train_rejected(&["--set", "nonsense"], &["nonsense", "="]);
+    assert_train_rejected(&["--workers", "9"], &["workers.max", "8"]);
     for option in ["--threads", "--ranks-per-gpu"] {
-        refused(&[option, "0"], &[option, "at least 1"]);
+        assert_train_rejected(&[option, "0"], &[option, "at least 1"]);
     }
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let output = sandbox
@@ -116,12 +119,12 @@ fn command_line_errors_are_reported() {
         .args(["train", "absent.toml"])
         .output()
         .unwrap();
-    check(&sandbox, &output, &["absent.toml", "No such file"]);
+    assert_usage_error(&sandbox, &output, &["absent.toml", "No such file"]);
 }
 
 #[test]
 fn data_errors_report_their_row() {
-    check_edit_is_rejected(
+    assert_edit_rejected(
         "source = \"digits.csv.gz\"",
         "source = \"absent.csv.gz\"",
         &["absent.csv.gz", "No such file"],
@@ -138,7 +141,7 @@ fn data_errors_report_their_row() {
         .args(["train", "job.toml", "--set", "data.source=rows.csv"])
         .output()
         .unwrap();
-    check(
+    assert_usage_error(
         &sandbox,
         &output,
         &["rows.csv:2", "64 fields", "64 features and a label"],
@@ -154,14 +157,14 @@ fn unwritable_checkpoint_folder_is_reported() {
         .args(["train", "job.toml", "--set", "checkpoint.folder=taken"])
         .output()
         .unwrap();
-    check(&sandbox, &output, &["taken", "checkpoints"]);
+    assert_usage_error(&sandbox, &output, &["taken", "checkpoints"]);
 }
 
 #[test]
 fn port_in_use_is_reported() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = taken.local_addr().unwrap().to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
     let data = sandbox.path().join("data");
     let output = sandbox
         .muster()
@@ -169,23 +172,23 @@ fn port_in_use_is_reported() {
         .arg(&data)
         .output()
         .unwrap();
-    check(&sandbox, &output, &[&address, "--listen"]);
+    assert_usage_error(&sandbox, &output, &[&address, "--listen"]);
     assert!(!data.exists());
 }
 
-/// Runs a coordinator with these settings, and checks that it fails with all of `words` without
+/// Runs a coordinator with these settings, and checks that it fails with all of `fragments` without
 /// creating its data directory.
-fn refused_coordinator(settings: &[&str], words: &[&str]) {
+fn assert_coordinator_rejected(settings: &[&str], fragments: &[&str]) {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let data = sandbox.path().join("data");
     // If the settings are wrongly accepted, the coordinator still exits, because the port is in
     // use.
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = taken.local_addr().unwrap().to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
     let mut command = sandbox.muster();
     command.args(["coordinator", "--listen", &address, "--data"]);
     let output = command.arg(&data).args(settings).output().unwrap();
-    check(&sandbox, &output, words);
+    assert_usage_error(&sandbox, &output, fragments);
     assert!(!data.exists(), "{settings:?}");
 }
 
@@ -198,20 +201,20 @@ fn conflicting_coordinator_settings_are_rejected() {
         ("60000", "1000"),
     ] {
         let settings = ["--detect-ms", detect, "--fallback-after-ms", fallback];
-        let named = [
+        let expected = [
             format!("--fallback-after-ms {fallback}"),
             format!("at least twice --detect-ms {detect}"),
         ];
-        refused_coordinator(&settings, &[&named[0], &named[1]]);
+        assert_coordinator_rejected(&settings, &[&expected[0], &expected[1]]);
     }
     // The check also applies if one of the two has its default value.
-    refused_coordinator(
+    assert_coordinator_rejected(
         &["--fallback-after-ms", "1999"],
         &["--fallback-after-ms 1999", "--detect-ms 1000"],
     );
     let settings = ["--detect-ms", "3000", "--fallback-after-ms", "6000"];
-    let served = Cluster::with(env!("CARGO_BIN_EXE_muster"), &settings);
-    assert!(served.text(&["ps"]).lines().count() <= 1);
+    let cluster = Cluster::with(env!("CARGO_BIN_EXE_muster"), &settings);
+    assert!(cluster.run_ok(&["ps"]).lines().count() <= 1);
 }
 
 #[test]
@@ -225,7 +228,7 @@ fn out_of_range_coordinator_settings_are_rejected() {
         ("--gather-ms", "600001", "0..=600000"),
     ] {
         let quoted = format!("'{value}'");
-        refused_coordinator(&[setting, value], &[setting, &quoted, range]);
+        assert_coordinator_rejected(&[setting, value], &[setting, &quoted, range]);
     }
 }
 
@@ -247,16 +250,16 @@ fn unreachable_coordinator_error_includes_address_and_timeout() {
             .args(["--coordinator", address, "--timeout", "1"])
             .output()
             .unwrap();
-        check(&sandbox, &output, &[address, "1 s", "--coordinator"]);
+        assert_usage_error(&sandbox, &output, &[address, "1 s", "--coordinator"]);
     }
-    let several = format!("{address},localhost:1");
+    let addresses = format!("{address},localhost:1");
     // The timeout is long enough to try both addresses, even on a busy machine.
     let output = sandbox
         .muster()
-        .args(["ps", "--coordinator", &several, "--timeout", "8"])
+        .args(["ps", "--coordinator", &addresses, "--timeout", "8"])
         .output()
         .unwrap();
-    check(
+    assert_usage_error(
         &sandbox,
         &output,
         &[&format!("{address}: "), "localhost:1: ", "8 s"],
@@ -266,13 +269,13 @@ fn unreachable_coordinator_error_includes_address_and_timeout() {
         .args(["ps", "--coordinator", "nowhere"])
         .output()
         .unwrap();
-    check(&sandbox, &output, &["nowhere", "host:port"]);
+    assert_usage_error(&sandbox, &output, &["nowhere", "host:port"]);
     let output = sandbox
         .muster()
         .args(["worker", "--join", "127.0.0.1:port"])
         .output()
         .unwrap();
-    check(&sandbox, &output, &["127.0.0.1:port", "host:port"]);
+    assert_usage_error(&sandbox, &output, &["127.0.0.1:port", "host:port"]);
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Chaos tests: random processes of a short job are killed at random times, all derived from one
-//! seed. The results must be bitwise identical to those of an undisturbed run. For even seeds the
+//! seed. The results must be bitwise identical to those of a fault-free run. For even seeds the
 //! test kills processes itself, at given steps. For odd seeds it runs `muster chaos` as a user
 //! would, which picks its own times.
 //!
@@ -17,23 +17,23 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, Failpoints, Finished, HeldRank, Sandbox, Signal, Train, TrainCommand, eventually,
-    processes_of, undisturbed,
+    Cluster, Failpoints, Finished, HeldRank, Sandbox, Signal, Train, TrainCommand, baseline_hashes,
+    eventually, list_processes,
 };
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
 /// A job with slow steps, so that timed kills land while it is running.
-const FILE: &str = "job.toml";
+const JOB_FILE: &str = "job.toml";
 const STEPS: u64 = 60;
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The failure detection timeout for runs that pause processes.
-const DETECT: Duration = Duration::from_secs(1);
+const DETECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of link cuts. A cut goes unnoticed if the coordinator stalls while it lasts.
-const ATTEMPTS: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
 /// A kind of process that may be killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,7 +44,7 @@ enum Target {
 }
 
 impl Target {
-    fn is(self, line: &str) -> bool {
+    fn matches(self, line: &str) -> bool {
         match self {
             Target::Rank => line.ends_with(" rank"),
             Target::Worker => line.contains("muster worker "),
@@ -102,15 +102,15 @@ impl Rng {
 }
 
 impl Plan {
-    fn of(seed: u64) -> Self {
+    fn from_seed(seed: u64) -> Self {
         let mut rng = Rng(seed);
         let num_workers = 2 + u32::try_from(rng.below(3)).unwrap();
         // At most four kills: the job fails after five consecutive failures on one shard, or five
         // coordinator failures in quick succession.
         let num_kills = 1 + rng.below(4);
         let kills = match seed % 2 {
-            0 => Kills::Direct(draw_kills(&mut rng, num_kills)),
-            _ => draw_command(&mut rng, seed, num_kills),
+            0 => Kills::Direct(random_kills(&mut rng, num_kills)),
+            _ => random_chaos_command(&mut rng, seed, num_kills),
         };
         let redundancy = ["full", "shadow", "none"][usize::try_from(rng.below(3)).unwrap()];
         Self {
@@ -122,7 +122,7 @@ impl Plan {
     }
 }
 
-fn draw_kills(rng: &mut Rng, num: u64) -> Vec<Kill> {
+fn random_kills(rng: &mut Rng, num: u64) -> Vec<Kill> {
     let kinds = [
         Target::Rank,
         Target::Rank,
@@ -140,14 +140,18 @@ fn draw_kills(rng: &mut Rng, num: u64) -> Vec<Kill> {
     kills
 }
 
-fn draw_command(rng: &mut Rng, seed: u64, num: u64) -> Kills {
+fn random_chaos_command(rng: &mut Rng, seed: u64, num: u64) -> Kills {
     let step = rng.below(STEPS / 2);
     let every_ms = 20 + rng.below(150);
-    let words = format!(
+    let command_line = format!(
         "--seed {seed} --what rank,worker,coordinator --kill-every {every_ms}ms --kills {num} --json"
     );
     let pause = (rng.below(3) == 0).then_some("--pause");
-    let arguments = words.split(' ').chain(pause).map(str::to_owned).collect();
+    let arguments = command_line
+        .split(' ')
+        .chain(pause)
+        .map(str::to_owned)
+        .collect();
     Kills::ByCommand {
         step,
         num,
@@ -157,13 +161,13 @@ fn draw_command(rng: &mut Rng, seed: u64, num: u64) -> Kills {
 
 fn job<'a>(sandbox: &'a Sandbox, num_workers: u32, redundancy: &str) -> TrainCommand<'a> {
     let redundancy = format!("workers.redundancy={redundancy}");
-    let train = sandbox.train(FILE).workers(num_workers);
+    let train = sandbox.train(JOB_FILE).workers(num_workers);
     let train = train.set(&redundancy);
     let train = train.arg("--threads").arg("1");
-    train.set(&steps()).set("checkpoint.every_steps=10")
+    train.set(&steps_setting()).set("checkpoint.every_steps=10")
 }
 
-fn steps() -> String {
+fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
@@ -173,7 +177,7 @@ fn wait_for_step(train: &Train<'_>, step: u64) {
         0 => true,
         step => event["event"] == "step" && event["step"].as_u64() >= Some(step),
     };
-    train.wait_for(is_match, DEADLINE);
+    train.wait_for(is_match, TIMEOUT);
 }
 
 /// Kills the selected process, if one of its kind exists, and returns a description of it.
@@ -181,21 +185,23 @@ fn execute_kill(sandbox: &Sandbox, train: &Train<'_>, kill: Kill) -> String {
     wait_for_step(train, kill.step);
     // This sleep is the random delay, not a wait for a condition.
     std::thread::sleep(Duration::from_micros(kill.after_us));
-    let processes = processes_of(sandbox).into_iter();
-    let of_kind: Vec<_> = processes.filter(|(_, line)| kill.target.is(line)).collect();
-    let Some(index) = kill.index.checked_rem(of_kind.len() as u64) else {
+    let processes = list_processes(sandbox).into_iter();
+    let candidates: Vec<_> = processes
+        .filter(|(_, line)| kill.target.matches(line))
+        .collect();
+    let Some(index) = kill.index.checked_rem(candidates.len() as u64) else {
         return format!("{kill:?}: no such process");
     };
-    let (pid, line) = &of_kind[usize::try_from(index).unwrap()];
+    let (pid, line) = &candidates[usize::try_from(index).unwrap()];
     sandbox.kill_if_alive(*pid, Signal::KILL);
     format!("{kill:?}: {pid} {line}")
 }
 
 /// Reads the address of a run's coordinator from a worker's command line.
-fn address_of(sandbox: &Sandbox) -> String {
-    eventually(DEADLINE, "a worker", || {
-        let mut processes = processes_of(sandbox).into_iter();
-        let (_, line) = processes.find(|(_, line)| Target::Worker.is(line))?;
+fn coordinator_address(sandbox: &Sandbox) -> String {
+    eventually(TIMEOUT, "a worker", || {
+        let mut processes = list_processes(sandbox).into_iter();
+        let (_, line) = processes.find(|(_, line)| Target::Worker.matches(line))?;
         let (_, rest) = line.split_once("--join ")?;
         rest.split(' ').next().map(str::to_owned)
     })
@@ -203,9 +209,14 @@ fn address_of(sandbox: &Sandbox) -> String {
 
 /// Runs `muster chaos`, holding the job until the command has found it. The command must perform
 /// all `num` actions unless the job finishes first. Returns one event per action.
-fn chaos(sandbox: &Sandbox, held: HeldRank, arguments: &[String], num: u64) -> Vec<Value> {
+fn run_chaos(sandbox: &Sandbox, held: HeldRank, arguments: &[String], num: u64) -> Vec<Value> {
     let mut command = sandbox.muster();
-    command.args(["chaos", "digits", "--coordinator", &address_of(sandbox)]);
+    command.args([
+        "chaos",
+        "digits",
+        "--coordinator",
+        &coordinator_address(sandbox),
+    ]);
     let command = command.args(arguments).stdin(Stdio::null());
     let mut child = command
         .stdout(Stdio::piped())
@@ -222,8 +233,8 @@ fn chaos(sandbox: &Sandbox, held: HeldRank, arguments: &[String], num: u64) -> V
     let actions = stdout.lines().map(serde_json::from_str);
     let mut actions = actions.collect::<Result<Vec<Value>, _>>().unwrap();
     let context = || format!("{arguments:?}\n{stdout}\n{stderr}");
-    let end = actions.pop().unwrap_or_else(|| panic!("{}", context()));
-    let reason = end["reason"].as_str().unwrap();
+    let summary = actions.pop().unwrap_or_else(|| panic!("{}", context()));
+    let reason = summary["reason"].as_str().unwrap();
     let is_expected = match reason {
         "the fault limit was reached" => output.status.success() && actions.len() as u64 == num,
         "the job has finished (completed)" => output.status.success(),
@@ -231,21 +242,23 @@ fn chaos(sandbox: &Sandbox, held: HeldRank, arguments: &[String], num: u64) -> V
         reason => reason.contains("did not respond within"),
     };
     assert!(is_expected, "{}", context());
-    assert_eq!(end["acts"], actions.len(), "{}", context());
-    for act in &actions {
-        let pid = u32::try_from(act["pid"].as_u64().unwrap()).unwrap();
-        let what = act["event"].as_str().unwrap();
+    assert_eq!(summary["acts"], actions.len(), "{}", context());
+    for action in &actions {
+        let pid = u32::try_from(action["pid"].as_u64().unwrap()).unwrap();
+        let event_kind = action["event"].as_str().unwrap();
         assert!(
-            ["killed", "missed", "paused"].contains(&what),
+            ["killed", "missed", "paused"].contains(&event_kind),
             "{}",
             context()
         );
         eventually(
-            DEADLINE,
-            &format!("the action to take effect: {act}"),
+            TIMEOUT,
+            &format!("the action to take effect: {action}"),
             || {
-                let has_ended = processes_of(sandbox).iter().all(|(one, _)| *one != pid);
-                (has_ended || what == "paused" && !is_stopped(pid)).then_some(())
+                let has_exited = list_processes(sandbox)
+                    .iter()
+                    .all(|(live_pid, _)| *live_pid != pid);
+                (has_exited || event_kind == "paused" && !is_stopped(pid)).then_some(())
             },
         );
     }
@@ -258,8 +271,8 @@ fn is_stopped(pid: u32) -> bool {
     status.is_ok_and(|status| status.contains("State:\tT"))
 }
 
-fn run(seed: u64) -> (Vec<String>, Finished) {
-    let plan = Plan::of(seed);
+fn run_seed(seed: u64) -> (Vec<String>, Finished) {
+    let plan = Plan::from_seed(seed);
     let sandbox = Sandbox::new(BINARY);
     let job = job(&sandbox, plan.num_workers, plan.redundancy);
     let job = job.env("MUSTER_SHARED_MEMORY", plan.shared_memory);
@@ -279,12 +292,16 @@ fn run(seed: u64) -> (Vec<String>, Finished) {
         } => {
             let failpoints = Failpoints::new();
             let hold = failpoints.hold_at(0, *step);
-            // Pauses last longer than `DETECT`, so the ranks notice them.
-            let pauses = arguments.iter().any(|argument| argument == "--pause");
-            let job = if pauses { job.detect(DETECT) } else { job };
+            // Pauses last longer than `DETECT_TIMEOUT`, so the ranks notice them.
+            let has_pauses = arguments.iter().any(|argument| argument == "--pause");
+            let job = if has_pauses {
+                job.detect_timeout(DETECT_TIMEOUT)
+            } else {
+                job
+            };
             let train = job.use_failpoints(&failpoints).start();
-            let held = hold.wait("the selected step", DEADLINE);
-            let actions = chaos(&sandbox, held, arguments, *num);
+            let held = hold.wait("the selected step", TIMEOUT);
+            let actions = run_chaos(&sandbox, held, arguments, *num);
             (train, actions.iter().map(Value::to_string).collect())
         }
     };
@@ -294,20 +311,24 @@ fn run(seed: u64) -> (Vec<String>, Finished) {
         format!("{plan:#?}\n{killed:#?}\n{events:#?}\n{stderr}")
     };
     assert_eq!(finished.status.code(), Some(0), "{}", context());
-    let expected = undisturbed(BINARY, FILE, &[&steps()]);
+    let expected = baseline_hashes(BINARY, JOB_FILE, &[&steps_setting()]);
     assert_eq!(finished.hashes(), expected, "{}", context());
-    assert_eq!(processes_of(&sandbox), [], "no processes remain");
+    assert_eq!(list_processes(&sandbox), [], "no processes remain");
     // Each history has consecutive steps with one event each, and the last one reaches the final
     // step.
     let mut histories: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-    for event in finished.of_kind("step") {
+    for event in finished.events_of_kind("step") {
         let number = |key: &str| event[key].as_u64().unwrap();
         let steps = histories.entry(number("history")).or_default();
         steps.push(number("step"));
     }
     for steps in histories.values() {
-        let follow = |pair: &[u64]| pair[1] == pair[0] + 1;
-        assert!(steps.windows(2).all(follow), "{steps:?}\n{}", context());
+        let is_consecutive = |pair: &[u64]| pair[1] == pair[0] + 1;
+        assert!(
+            steps.windows(2).all(is_consecutive),
+            "{steps:?}\n{}",
+            context()
+        );
     }
     let last = histories
         .values()
@@ -318,7 +339,7 @@ fn run(seed: u64) -> (Vec<String>, Finished) {
 }
 
 /// Returns a message with the command that reproduces a failed seed.
-fn repeat(seed: u64) -> String {
+fn reproduction_hint(seed: u64) -> String {
     format!(
         "seed {seed} failed; to reproduce:\n    CHAOS_SEED={seed} cargo test --workspace \
          --test e2e chaos::one_seed -- --nocapture"
@@ -329,10 +350,10 @@ fn repeat(seed: u64) -> String {
 fn ten_seeds_match_an_undisturbed_run() {
     let mut num_killed = [0; 2];
     for seed in 0..10 {
-        match catch_unwind(|| run(seed)) {
+        match catch_unwind(|| run_seed(seed)) {
             Ok((killed, _)) => num_killed[usize::try_from(seed % 2).unwrap()] += killed.len(),
             Err(panic) => {
-                eprintln!("{}", repeat(seed));
+                eprintln!("{}", reproduction_hint(seed));
                 std::panic::resume_unwind(panic);
             }
         }
@@ -349,17 +370,17 @@ fn partitioned_worker_is_excluded_and_rejoins() {
     for worker in ["a", "b"] {
         cluster.start_worker_as(worker, worker, &["--threads", "1"]);
     }
-    let sets = ["workers.max=2", "train.epochs=100000"].map(|set| ["--set", set]);
-    let _ = cluster.text(&[&["submit", "mlp.toml"][..], &sets.concat()[..]].concat());
-    let show = || cluster.json(&["show", JOB, "--json"]);
+    let overrides = ["workers.max=2", "train.epochs=100000"].map(|set| ["--set", set]);
+    let _ = cluster.run_ok(&[&["submit", "mlp.toml"][..], &overrides.concat()[..]].concat());
+    let show_job = || cluster.json(&["show", JOB, "--json"]);
     let generation_of = |job: &Value| job["generation"].as_u64().unwrap();
-    let mut before = eventually(DEADLINE, "steps with two ranks", || {
-        let job = show();
+    let mut before = eventually(TIMEOUT, "steps with two ranks", || {
+        let job = show_job();
         let is_match = job["world_size"] == 2 && job["step"].as_u64() > Some(20);
         is_match.then(|| generation_of(&job))
     });
     // With this seed the cut lasts 2.7 s, more than twice `detect_ms`.
-    let how = [
+    let chaos_args = [
         "--partition",
         "--kill-every",
         "300ms",
@@ -368,8 +389,8 @@ fn partitioned_worker_is_excluded_and_rejoins() {
         "--json",
     ];
     let mut excluded = None;
-    for _ in 0..ATTEMPTS {
-        let output = cluster.run(&[&["chaos", JOB, "--seed", "7"][..], &how[..]].concat());
+    for _ in 0..MAX_ATTEMPTS {
+        let output = cluster.run(&[&["chaos", JOB, "--seed", "7"][..], &chaos_args[..]].concat());
         let stderr = String::from_utf8(output.stderr).unwrap();
         if stderr.contains("this user may not trace it") {
             eprintln!("SKIPPED: {stderr}");
@@ -385,10 +406,10 @@ fn partitioned_worker_is_excluded_and_rejoins() {
         let longest = cuts.filter_map(|event| event["for_s"].as_f64());
         let longest = longest.fold(0.0, f64::max);
         assert!(longest > 2.5, "{stdout}");
-        let job = show();
+        let job = show_job();
         let worlds = job["worlds"].as_array().unwrap().iter();
-        let new = worlds.filter(|world| generation_of(world) > before);
-        let mut single_rank = new.filter(|world| world["world_size"] == 1);
+        let new_worlds = worlds.filter(|world| generation_of(world) > before);
+        let mut single_rank = new_worlds.filter(|world| world["world_size"] == 1);
         excluded = single_rank.next().map(generation_of);
         if excluded.is_some() {
             break;
@@ -396,17 +417,17 @@ fn partitioned_worker_is_excluded_and_rejoins() {
         before = generation_of(&job);
     }
     let excluded = excluded.expect("a world without the partitioned worker");
-    let at = eventually(DEADLINE, "two ranks again", || {
-        let job = show();
+    let rejoined_job = eventually(TIMEOUT, "two ranks again", || {
+        let job = show_job();
         (job["world_size"] == 2 && generation_of(&job) > excluded).then_some(job)
     });
-    assert_eq!(at["history"], 1, "{at:#}");
-    eventually(DEADLINE, "more steps", || {
-        (show()["step"].as_u64() > at["step"].as_u64()).then_some(())
+    assert_eq!(rejoined_job["history"], 1, "{rejoined_job:#}");
+    eventually(TIMEOUT, "more steps", || {
+        (show_job()["step"].as_u64() > rejoined_job["step"].as_u64()).then_some(())
     });
-    let _ = cluster.text(&["cancel", JOB]);
+    let _ = cluster.run_ok(&["cancel", JOB]);
     assert_eq!(cluster.run(&["wait", JOB]).status.code(), Some(1));
-    let text = cluster.text(&["ledger", JOB, "--verify"]);
+    let text = cluster.run_ok(&["ledger", JOB, "--verify"]);
     assert!(text.contains("verified up to step"), "{text}");
 }
 
@@ -416,7 +437,7 @@ fn one_seed() {
     let Ok(seed) = std::env::var("CHAOS_SEED") else {
         return;
     };
-    let (killed, finished) = run(seed.parse().unwrap());
+    let (killed, finished) = run_seed(seed.parse().unwrap());
     println!("{killed:#?}");
     for event in &finished.events {
         println!("{event}");
@@ -432,13 +453,13 @@ fn many_seeds() {
     let mut failed = Vec::new();
     let (mut num_runs, mut num_kills, mut num_worlds) = (0, 0, 0);
     for seed in from.parse::<u64>().unwrap()..to.parse().unwrap() {
-        match catch_unwind(AssertUnwindSafe(|| run(seed))) {
+        match catch_unwind(AssertUnwindSafe(|| run_seed(seed))) {
             Ok((killed, finished)) => {
                 num_kills += killed.len();
-                num_worlds += finished.of_kind("generation").count();
+                num_worlds += finished.events_of_kind("generation").count();
             }
             Err(_) => {
-                eprintln!("{}", repeat(seed));
+                eprintln!("{}", reproduction_hint(seed));
                 failed.push(seed);
             }
         }

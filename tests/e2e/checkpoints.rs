@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, Failpoints, Finished, Point, Sandbox, Signal, Train, TrainCommand, eventually,
-    processes_of, undisturbed,
+    Cluster, Failpoints, Finished, Point, Sandbox, Signal, Train, TrainCommand, baseline_hashes,
+    eventually, list_processes,
 };
 use serde_json::Value;
 
@@ -19,62 +19,62 @@ const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const STEPS: u64 = 120;
 
 /// Does not divide `STEPS`, so the final checkpoint is not a periodic one.
-const EVERY: u64 = 22;
-const DEADLINE: Duration = Duration::from_secs(60);
+const CHECKPOINT_INTERVAL: u64 = 22;
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn job(sandbox: &Sandbox, keep: u32) -> TrainCommand<'_> {
-    job_on(sandbox, 2, keep)
+fn job(sandbox: &Sandbox, num_retained: u32) -> TrainCommand<'_> {
+    job_with_workers(sandbox, 2, num_retained)
 }
 
-fn job_on(sandbox: &Sandbox, num_workers: u32, keep: u32) -> TrainCommand<'_> {
+fn job_with_workers(sandbox: &Sandbox, num_workers: u32, num_retained: u32) -> TrainCommand<'_> {
     let train = sandbox.train("small.toml").workers(num_workers);
     train
-        .set(&steps())
-        .set(&format!("checkpoint.every_steps={EVERY}"))
-        .set(&format!("checkpoint.keep={keep}"))
+        .set(&steps_setting())
+        .set(&format!("checkpoint.every_steps={CHECKPOINT_INTERVAL}"))
+        .set(&format!("checkpoint.keep={num_retained}"))
 }
 
-fn steps() -> String {
+fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
-fn check_is_completed(finished: &Finished) {
+fn assert_completed(finished: &Finished) {
     let context = || format!("{:#?}\n{}", finished.events, finished.stderr);
     assert_eq!(finished.status.code(), Some(0), "{}", context());
-    let hashes = undisturbed(BINARY, "small.toml", &[&steps()]);
+    let hashes = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
     assert_eq!(finished.hashes(), hashes, "{}", context());
 }
 
-/// Checks that the job failed with a reason that contains all of `words`.
-fn check_has_failed(finished: &Finished, words: &[&str]) {
+/// Checks that the job failed with a reason that contains all of `fragments`.
+fn assert_failed(finished: &Finished, fragments: &[&str]) {
     let context = || format!("{:#?}\n{}", finished.events, finished.stderr);
     assert_eq!(finished.status.code(), Some(1), "{}", context());
     assert_eq!(finished.state(), "failed", "{}", context());
-    let reason = finished.end()["reason"].as_str().unwrap();
-    for word in words {
-        assert!(reason.contains(word), "no {word:?} in {reason:?}");
+    let reason = finished.final_event()["reason"].as_str().unwrap();
+    for fragment in fragments {
+        assert!(reason.contains(fragment), "no {fragment:?} in {reason:?}");
     }
 }
 
 /// Returns the starting step of each world. On a busy machine there may be more worlds than
 /// failures, because shards move away from stragglers.
-fn from_steps(finished: &Finished) -> Vec<u64> {
-    let worlds = finished.of_kind("generation");
+fn world_start_steps(finished: &Finished) -> Vec<u64> {
+    let worlds = finished.events_of_kind("generation");
     worlds
         .filter_map(|event| event["from_step"].as_u64())
         .collect()
 }
 
 /// Interrupts the job after its second checkpoint, and returns the step at which it stopped.
-fn interrupted(sandbox: &Sandbox, keep: u32) -> u64 {
-    let train = job(sandbox, keep).start_and_interrupt(2 * EVERY + 5);
+fn run_and_interrupt(sandbox: &Sandbox, num_retained: u32) -> u64 {
+    let train = job(sandbox, num_retained).start_and_interrupt(2 * CHECKPOINT_INTERVAL + 5);
     let finished = train.finish();
     assert_eq!(finished.state(), "interrupted", "{}", finished.stderr);
-    finished.end()["step"].as_u64().unwrap()
+    finished.final_event()["step"].as_u64().unwrap()
 }
 
 /// Returns the job's only checkpoint directory.
-fn folder(sandbox: &Sandbox) -> PathBuf {
+fn checkpoint_dir(sandbox: &Sandbox) -> PathBuf {
     let folders = sandbox.state_dir().join("train/digits/checkpoints");
     let mut folders = fs::read_dir(folders).unwrap();
     let folder = folders.next().unwrap().unwrap().path();
@@ -83,14 +83,14 @@ fn folder(sandbox: &Sandbox) -> PathBuf {
 }
 
 /// Returns the parameter file of the newest checkpoint.
-fn newest(folder: &Path) -> PathBuf {
+fn newest_params_file(folder: &Path) -> PathBuf {
     let files = fs::read_dir(folder).unwrap();
     let paths = files.map(|entry| entry.unwrap().path());
     let is_params = |path: &PathBuf| path.display().to_string().contains("-params-");
     paths.filter(is_params).max().unwrap()
 }
 
-fn alter(path: &Path) {
+fn flip_bit(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -100,62 +100,62 @@ fn alter(path: &Path) {
 #[test]
 fn inaccessible_checkpoint_fails_job_with_one_message_and_is_kept() {
     let sandbox = Sandbox::new(BINARY);
-    let step = interrupted(&sandbox, 3);
-    let folder = folder(&sandbox);
-    let (file, aside) = (newest(&folder), sandbox.path().join("aside"));
+    let step = run_and_interrupt(&sandbox, 3);
+    let folder = checkpoint_dir(&sandbox);
+    let (file, backup) = (newest_params_file(&folder), sandbox.path().join("aside"));
     let name = format!("step-{step:08}-");
-    let fails = |why: &str| {
+    let assert_fails_with = |cause: &str| {
         let finished = job(&sandbox, 3).start().finish();
-        check_has_failed(&finished, &[&name, why, "is still valid", "--fresh"]);
-        let reason = finished.end()["reason"].as_str().unwrap();
+        assert_failed(&finished, &[&name, cause, "is still valid", "--fresh"]);
+        let reason = finished.final_event()["reason"].as_str().unwrap();
         assert_eq!(reason.matches("is still valid").count(), 1, "{reason}");
         assert_eq!(
-            from_steps(&finished),
+            world_start_steps(&finished),
             [step],
             "no older checkpoint is tried"
         );
-        assert_eq!(finished.of_kind("damaged").count(), 0);
-        assert_eq!(finished.end()["step"].as_u64(), Some(step));
-        assert_eq!(processes_of(&sandbox), [], "no processes remain");
+        assert_eq!(finished.events_of_kind("damaged").count(), 0);
+        assert_eq!(finished.final_event()["step"].as_u64(), Some(step));
+        assert_eq!(list_processes(&sandbox), [], "no processes remain");
     };
     // The directory is missing, as if its file system were not mounted.
-    fs::rename(&folder, &aside).unwrap();
-    fails("its folder does not exist");
-    fs::rename(&aside, &folder).unwrap();
+    fs::rename(&folder, &backup).unwrap();
+    assert_fails_with("its folder does not exist");
+    fs::rename(&backup, &folder).unwrap();
     // No user, not even root, can open a symlink that points to itself.
-    fs::rename(&file, &aside).unwrap();
+    fs::rename(&file, &backup).unwrap();
     symlink(&file, &file).unwrap();
-    fails("symbolic links");
+    assert_fails_with("symbolic links");
     fs::remove_file(&file).unwrap();
-    fs::rename(&aside, &file).unwrap();
+    fs::rename(&backup, &file).unwrap();
 
     let finished = job(&sandbox, 3).start().finish();
     assert_eq!(
-        from_steps(&finished)[0],
+        world_start_steps(&finished)[0],
         step,
         "the job resumes where it stopped"
     );
-    check_is_completed(&finished);
+    assert_completed(&finished);
 }
 
 #[test]
 fn job_with_only_a_corrupt_checkpoint_fails_instead_of_restarting() {
     let sandbox = Sandbox::new(BINARY);
-    let step = interrupted(&sandbox, 1);
-    let file = newest(&folder(&sandbox));
+    let step = run_and_interrupt(&sandbox, 1);
+    let file = newest_params_file(&checkpoint_dir(&sandbox));
     let name = file.file_name().unwrap().to_str().unwrap();
-    let whole = fs::read(&file).unwrap();
-    alter(&file);
-    let only = format!("the job's only checkpoint (step {step}) is damaged");
+    let original = fs::read(&file).unwrap();
+    flip_bit(&file);
+    let expected = format!("the job's only checkpoint (step {step}) is damaged");
     for _ in 0..2 {
         let finished = job(&sandbox, 1).start().finish();
-        check_has_failed(&finished, &[&only, name, "--fresh"]);
-        assert_eq!(from_steps(&finished), [step]);
+        assert_failed(&finished, &[&expected, name, "--fresh"]);
+        assert_eq!(world_start_steps(&finished), [step]);
     }
-    fs::write(&file, whole).unwrap();
+    fs::write(&file, original).unwrap();
     let finished = job(&sandbox, 1).start().finish();
-    assert_eq!(from_steps(&finished)[0], step);
-    check_is_completed(&finished);
+    assert_eq!(world_start_steps(&finished)[0], step);
+    assert_completed(&finished);
 }
 
 /// A checkpoint directory that a test can break and repair at any time.
@@ -196,27 +196,29 @@ impl Disk {
 }
 
 /// Waits for the first event of this kind after `step`.
-fn wait_for(train: &Train<'_>, kind: &str, step: u64) -> Value {
+fn wait_for_event(train: &Train<'_>, kind: &str, step: u64) -> Value {
     let is_match = |event: &Value| event["event"] == kind && event["step"].as_u64() > Some(step);
-    train.wait_for(is_match, DEADLINE)
+    train.wait_for(is_match, TIMEOUT)
 }
 
 #[test]
 fn checkpoint_write_failure_is_reported_and_next_checkpoint_is_tried() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let disk = Disk::new(&sandbox);
-    let hold = failpoints.hold(|point| point.place == "write params" && point.step == 2 * EVERY);
-    let again = failpoints.hold(|point| point.place == "snapshot" && point.step == 4 * EVERY);
+    let hold = failpoints
+        .hold(|point| point.name == "write params" && point.step == 2 * CHECKPOINT_INTERVAL);
+    let fourth_checkpoint =
+        failpoints.hold(|point| point.name == "snapshot" && point.step == 4 * CHECKPOINT_INTERVAL);
     let train = job(&sandbox, 3)
         .set(&disk.setting())
         .use_failpoints(&failpoints);
     let train = train.start();
-    let held = hold.wait("the second checkpoint", DEADLINE);
+    let held = hold.wait("the second checkpoint", TIMEOUT);
     // Wait until the first checkpoint's files are written and its steps are recorded.
-    wait_for(&train, "checkpoint", 0);
+    wait_for_event(&train, "checkpoint", 0);
     disk.fail();
     drop(held);
-    let event = wait_for(&train, "unwritten", EVERY);
+    let event = wait_for_event(&train, "unwritten", CHECKPOINT_INTERVAL);
     let reason = event["reason"].as_str().unwrap();
     assert!(
         reason.contains("could not") && reason.contains("Not a directory"),
@@ -226,23 +228,25 @@ fn checkpoint_write_failure_is_reported_and_next_checkpoint_is_tried() {
         event["rank"].is_u64() && event["worker"].is_string(),
         "{event}"
     );
-    wait_for(&train, "unwritten", 2 * EVERY);
-    let held = again.wait("the fourth checkpoint", DEADLINE);
+    wait_for_event(&train, "unwritten", 2 * CHECKPOINT_INTERVAL);
+    let held = fourth_checkpoint.wait("the fourth checkpoint", TIMEOUT);
     disk.repair();
     drop(held);
     let finished = train.finish();
-    check_is_completed(&finished);
+    assert_completed(&finished);
     assert_eq!(finished.histories().len(), 1, "no step was run again");
     let steps = |kind: &'static str| {
-        let steps = finished.of_kind(kind);
+        let steps = finished.events_of_kind(kind);
         steps
             .filter_map(|event| event["step"].as_u64())
             .collect::<Vec<_>>()
     };
     let written = steps("checkpoint");
-    assert!(written.contains(&EVERY) && !written.contains(&(3 * EVERY)));
     assert!(
-        written.contains(&(5 * EVERY)) && written.ends_with(&[STEPS]),
+        written.contains(&CHECKPOINT_INTERVAL) && !written.contains(&(3 * CHECKPOINT_INTERVAL))
+    );
+    assert!(
+        written.contains(&(5 * CHECKPOINT_INTERVAL)) && written.ends_with(&[STEPS]),
         "{written:?}"
     );
     let unwritten = steps("unwritten");
@@ -257,11 +261,11 @@ fn stopped_job_resumes_from_previous_checkpoint_if_final_write_fails() {
     let sandbox = Sandbox::new(BINARY);
     let disk = Disk::new(&sandbox);
     let job = || job(&sandbox, 3).set(&disk.setting());
-    let train = job().start_and_hold(0, EVERY + 5, |train, _| {
-        wait_for(train, "checkpoint", 0);
+    let train = job().start_and_hold(0, CHECKPOINT_INTERVAL + 5, |train, _| {
+        wait_for_event(train, "checkpoint", 0);
         disk.fail();
     });
-    let event = wait_for(&train, "unwritten", STEPS - 1);
+    let event = wait_for_event(&train, "unwritten", STEPS - 1);
     let reason = event["reason"].as_str().unwrap();
     assert!(
         reason.contains("keeps its state and tries again"),
@@ -270,16 +274,19 @@ fn stopped_job_resumes_from_previous_checkpoint_if_final_write_fails() {
     // The job has run all its steps, and waits for the disk until it is interrupted.
     train.interrupt();
     let finished = train.finish();
-    let last = format!("the final checkpoint, of step {STEPS}");
-    check_has_failed(&finished, &[&last, "Not a directory", "run the job again"]);
-    let stopped_at = finished.end()["step"].as_u64();
-    assert_eq!(stopped_at, Some(EVERY));
+    let expected = format!("the final checkpoint, of step {STEPS}");
+    assert_failed(
+        &finished,
+        &[&expected, "Not a directory", "run the job again"],
+    );
+    let stopped_at = finished.final_event()["step"].as_u64();
+    assert_eq!(stopped_at, Some(CHECKPOINT_INTERVAL));
 
     disk.repair();
     let finished = job().start().finish();
-    assert_eq!(from_steps(&finished).first().copied(), stopped_at);
-    check_is_completed(&finished);
-    assert_eq!(processes_of(&sandbox), [], "no processes remain");
+    assert_eq!(world_start_steps(&finished).first().copied(), stopped_at);
+    assert_completed(&finished);
+    assert_eq!(list_processes(&sandbox), [], "no processes remain");
 }
 
 /// The run retries its final checkpoint for 15 s, then exits without a second Ctrl-C.
@@ -288,15 +295,18 @@ fn stopped_run_exits_if_disk_fails_permanently() {
     let sandbox = Sandbox::new(BINARY);
     let disk = Disk::new(&sandbox);
     let job = job(&sandbox, 3).set(&disk.setting());
-    let train = job.start_and_stop(EVERY + 5, |train| {
-        wait_for(train, "checkpoint", 0);
+    let train = job.start_and_stop(CHECKPOINT_INTERVAL + 5, |train| {
+        wait_for_event(train, "checkpoint", 0);
         disk.fail();
         train.interrupt();
     });
     let finished = train.finish();
-    let words = ["the final checkpoint, of step", "Not a directory"];
-    check_has_failed(&finished, &words);
-    assert_eq!(finished.end()["step"].as_u64(), Some(EVERY));
+    let fragments = ["the final checkpoint, of step", "Not a directory"];
+    assert_failed(&finished, &fragments);
+    assert_eq!(
+        finished.final_event()["step"].as_u64(),
+        Some(CHECKPOINT_INTERVAL)
+    );
 }
 
 /// Simulates a network file system whose server restarts.
@@ -305,19 +315,19 @@ fn stopped_run_loses_no_step_if_disk_fails_briefly() {
     let sandbox = Sandbox::new(BINARY);
     let disk = Disk::new(&sandbox);
     let job = || job(&sandbox, 3).set(&disk.setting());
-    let train = job().start_and_stop(EVERY + 5, |train| {
+    let train = job().start_and_stop(CHECKPOINT_INTERVAL + 5, |train| {
         disk.fail();
         train.interrupt();
     });
-    wait_for(&train, "unwritten", EVERY);
+    wait_for_event(&train, "unwritten", CHECKPOINT_INTERVAL);
     disk.repair();
     let finished = train.finish();
     assert_eq!(finished.state(), "interrupted", "{}", finished.stderr);
-    let step = finished.end()["step"].as_u64();
-    assert!(step >= Some(EVERY + 5), "{step:?}");
+    let step = finished.final_event()["step"].as_u64();
+    assert!(step >= Some(CHECKPOINT_INTERVAL + 5), "{step:?}");
     let finished = job().start().finish();
-    assert_eq!(from_steps(&finished).first().copied(), step);
-    check_is_completed(&finished);
+    assert_eq!(world_start_steps(&finished).first().copied(), step);
+    assert_completed(&finished);
 }
 
 /// Simulates a disk that is full when the run finishes its last step.
@@ -327,17 +337,17 @@ fn finished_run_keeps_state_until_final_checkpoint_is_written() {
     let disk = Disk::new(&sandbox);
     let job = job(&sandbox, 3).set(&disk.setting());
     let train = job.start_and_hold(0, STEPS - 3, |_, _| disk.fail());
-    wait_for(&train, "unwritten", STEPS - 1);
+    wait_for_event(&train, "unwritten", STEPS - 1);
     disk.repair();
     let finished = train.finish();
-    check_is_completed(&finished);
+    assert_completed(&finished);
     assert_eq!(finished.histories().len(), 1, "no step was run again");
-    let last = finished.of_kind("checkpoint").last();
+    let last = finished.events_of_kind("checkpoint").last();
     assert_eq!(last.and_then(|last| last["step"].as_u64()), Some(STEPS));
 }
 
 /// Returns the `step-N` prefixes of the checkpoint files in the subdirectories of `folder`.
-fn steps_in(folder: &Path) -> BTreeSet<String> {
+fn checkpoint_steps_on_disk(folder: &Path) -> BTreeSet<String> {
     let folders = fs::read_dir(folder).unwrap();
     let files = folders.flat_map(|folder| fs::read_dir(folder.unwrap().path()).unwrap());
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
@@ -348,7 +358,7 @@ fn steps_in(folder: &Path) -> BTreeSet<String> {
 /// Ranks keep training without a coordinator, but skip checkpoints that would never be deleted.
 #[test]
 fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
-    const KEEP: usize = 2;
+    const NUM_RETAINED: usize = 2;
     // A long timeout, so that a process that stalls on a busy machine is not declared lost.
     let long_timeout = ["--detect-ms", "10000"];
     let mut cluster = Cluster::with(BINARY, &long_timeout);
@@ -367,36 +377,42 @@ fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
         &format!("checkpoint.folder={}", folder.display()),
     ];
     cluster.submit("mlp.toml", &settings);
-    let newest = |cluster: &Cluster| {
+    let newest_step = |cluster: &Cluster| {
         let job = cluster.json(&["show", "digits-mlp", "--json"]);
-        let all = job["checkpoints"].as_array().unwrap().clone();
-        all.last().and_then(|newest| newest["step"].as_u64())
+        let checkpoints = job["checkpoints"].as_array().unwrap().clone();
+        checkpoints
+            .last()
+            .and_then(|checkpoint| checkpoint["step"].as_u64())
     };
-    let held = hold.wait("three checkpoints", DEADLINE);
+    let held = hold.wait("three checkpoints", TIMEOUT);
     eventually(
-        DEADLINE,
+        TIMEOUT,
         "all three to be committed, and the first deleted",
-        || (newest(&cluster) == Some(9) && steps_in(&folder).len() == KEEP).then_some(()),
+        || {
+            (newest_step(&cluster) == Some(9)
+                && checkpoint_steps_on_disk(&folder).len() == NUM_RETAINED)
+                .then_some(())
+        },
     );
     cluster.kill_coordinator();
-    let away_from = held.point.step;
+    let outage_step = held.point.step;
     drop(held);
-    failpoints.wait_for("a hundred steps", DEADLINE, |point| {
-        point.step > away_from + 100
+    failpoints.wait_for("a hundred steps", TIMEOUT, |point| {
+        point.step > outage_step + 100
     });
-    // `KEEP` committed checkpoints, plus at most `KEEP + 1` that await the coordinator.
-    let steps = steps_in(&folder);
-    assert!(steps.len() <= 2 * KEEP + 1, "{steps:?}");
+    // `NUM_RETAINED` committed checkpoints, plus at most `KEEP + 1` that await the coordinator.
+    let steps = checkpoint_steps_on_disk(&folder);
+    assert!(steps.len() <= 2 * NUM_RETAINED + 1, "{steps:?}");
 
     cluster.start_coordinator();
-    eventually(DEADLINE, "a checkpoint of a later step", || {
-        (newest(&cluster) > Some(away_from + 100)).then_some(())
+    eventually(TIMEOUT, "a checkpoint of a later step", || {
+        (newest_step(&cluster) > Some(outage_step + 100)).then_some(())
     });
-    let reply = cluster.text(&["cancel", "digits-mlp"]);
+    let reply = cluster.run_ok(&["cancel", "digits-mlp"]);
     assert!(reply.contains("checkpoint"), "{reply}");
-    let waited = cluster.run(&["wait", "digits-mlp"]);
+    let wait_output = cluster.run(&["wait", "digits-mlp"]);
     assert_eq!(
-        waited.status.code(),
+        wait_output.status.code(),
         Some(1),
         "`wait` fails for a cancelled job"
     );
@@ -408,23 +424,31 @@ fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
 #[test]
 fn rank_blocked_on_disk_leaves_closed_world_immediately() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    let hold = failpoints.hold(|point| point.place == "write params" && point.step == EVERY);
-    let train = job_on(&sandbox, 3, 3).use_failpoints(&failpoints).start();
-    let held = hold.wait("the first checkpoint", DEADLINE);
-    let is_at = |rank: u64, place: &'static str| {
-        move |point: &Point| (point.rank, point.step) == (rank, 2 * EVERY) && point.place == place
+    let hold =
+        failpoints.hold(|point| point.name == "write params" && point.step == CHECKPOINT_INTERVAL);
+    let train = job_with_workers(&sandbox, 3, 3)
+        .use_failpoints(&failpoints)
+        .start();
+    let held = hold.wait("the first checkpoint", TIMEOUT);
+    let matches_point = |rank: u64, point_name: &'static str| {
+        move |point: &Point| {
+            (point.rank, point.step) == (rank, 2 * CHECKPOINT_INTERVAL) && point.name == point_name
+        }
     };
     assert_eq!(held.point.rank, 0);
-    failpoints.wait_for("the snapshot", DEADLINE, is_at(0, "snapshot"));
-    failpoints.wait_for("the next step", DEADLINE, is_at(2, "reduce"));
-    let other = failpoints.passed().into_iter().find(is_at(2, "reduce"));
-    train.kill(other.unwrap().pid, Signal::KILL);
-    let is_out =
-        |point: &Point| (point.process, point.place.as_str()) == (held.point.process, "closed");
-    failpoints.wait_for("the rank to leave its world", DEADLINE, is_out);
+    failpoints.wait_for("the snapshot", TIMEOUT, matches_point(0, "snapshot"));
+    failpoints.wait_for("the next step", TIMEOUT, matches_point(2, "reduce"));
+    let victim = failpoints
+        .reached_points()
+        .into_iter()
+        .find(matches_point(2, "reduce"));
+    train.kill(victim.unwrap().pid, Signal::KILL);
+    let has_left_world =
+        |point: &Point| (point.process, point.name.as_str()) == (held.point.process, "closed");
+    failpoints.wait_for("the rank to leave its world", TIMEOUT, has_left_world);
     drop(held);
     let finished = train.finish();
-    check_is_completed(&finished);
+    assert_completed(&finished);
     assert_eq!(finished.histories().len(), 1);
     assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
 }

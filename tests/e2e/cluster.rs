@@ -8,10 +8,10 @@ use std::net::TcpStream;
 use std::process::Stdio;
 use std::time::Duration;
 
-use muster_tests::{Cluster, Failpoints, Signal, eventually, processes_of};
+use muster_tests::{Cluster, Failpoints, Signal, eventually, list_processes};
 use serde_json::Value;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a cluster whose failure timeout tolerates process stalls on a busy machine.
 fn tolerant_cluster() -> Cluster {
@@ -19,25 +19,25 @@ fn tolerant_cluster() -> Cluster {
 }
 
 fn submit(cluster: &Cluster, arguments: &[&str]) -> Value {
-    let all = [
+    let command_line = [
         &["submit", "mlp.toml", "--json", "--set", "train.epochs=4"],
         arguments,
     ]
     .concat();
-    cluster.json(&all)
+    cluster.json(&command_line)
 }
 
 #[test]
 fn submitted_job_queues_with_a_reason_then_runs_and_is_shown() {
     let mut cluster = tolerant_cluster();
-    assert!(cluster.text(&["ps"]).contains("no jobs"));
-    assert!(cluster.text(&["nodes"]).contains("no workers"));
+    assert!(cluster.run_ok(&["ps"]).contains("no jobs"));
+    assert!(cluster.run_ok(&["nodes"]).contains("no workers"));
     let reply = submit(&cluster, &["--set", "workers.min=3"]);
     assert_eq!(
         (&reply["job"], &reply["status"]),
         (&"digits-mlp".into(), &"queued".into())
     );
-    let ps = cluster.text(&["ps"]);
+    let ps = cluster.run_ok(&["ps"]);
     assert!(ps.contains("waiting for workers: 0 free, 3 needed"), "{ps}");
     assert_eq!(
         submit(&cluster, &["--set", "workers.min=3"])["status"],
@@ -45,8 +45,12 @@ fn submitted_job_queues_with_a_reason_then_runs_and_is_shown() {
     );
     cluster.start_worker("a", 1);
     cluster.start_worker("b", 2);
-    assert!(cluster.text(&["wait", "digits-mlp"]).contains("completed"));
-    let nodes = cluster.text(&["nodes", "--json"]);
+    assert!(
+        cluster
+            .run_ok(&["wait", "digits-mlp"])
+            .contains("completed")
+    );
+    let nodes = cluster.run_ok(&["nodes", "--json"]);
     let devices: Vec<Value> = nodes
         .lines()
         .map(|line| serde_json::from_str::<Value>(line).unwrap()["devices"].clone())
@@ -60,11 +64,14 @@ fn submitted_job_queues_with_a_reason_then_runs_and_is_shown() {
     assert_eq!(job["worlds"][0]["world_size"], 3, "{job:#}");
     let peaks = job["peak_memory_bytes"].as_array().unwrap();
     // The executable's code alone takes more than 4 MiB.
-    let is_real = |peak: &Value| peak.as_u64() > Some(4 << 20);
-    assert!(peaks.len() == 3 && peaks.iter().all(is_real), "{job:#}");
-    let shown = cluster.text(&["show", "digits-mlp"]);
-    assert!(shown.contains("job started"), "{shown}");
-    let events = cluster.text(&["logs", "digits-mlp", "--events"]);
+    let is_plausible = |peak: &Value| peak.as_u64() > Some(4 << 20);
+    assert!(
+        peaks.len() == 3 && peaks.iter().all(is_plausible),
+        "{job:#}"
+    );
+    let show_output = cluster.run_ok(&["show", "digits-mlp"]);
+    assert!(show_output.contains("job started"), "{show_output}");
+    let events = cluster.run_ok(&["logs", "digits-mlp", "--events"]);
     let last: Value = serde_json::from_str(events.lines().last().unwrap()).unwrap();
     assert_eq!(
         (&last["event"], &last["state"]),
@@ -81,26 +88,31 @@ fn gpu_job_is_queued_until_a_worker_offers_a_gpu() {
     cluster.start_worker_as("a", "a", &["--gpus", "none"]);
     let reply = submit(&cluster, &["--set", "workers.device=cuda"]);
     assert_eq!(reply["status"], "queued");
-    eventually(DEADLINE, "the worker and the job's wait reason", || {
-        let nodes = cluster.text(&["nodes", "--json"]);
+    eventually(TIMEOUT, "the worker and the job's wait reason", || {
+        let nodes = cluster.run_ok(&["nodes", "--json"]);
         let node: Value = serde_json::from_str(nodes.lines().next()?).unwrap();
         assert_eq!(node["gpus"], serde_json::json!([]));
-        let ps = cluster.text(&["ps"]);
-        let why = "waiting for GPUs: 0 free, 1 needed; no worker has such a GPU";
-        (node["connected"] == true && ps.contains(why)).then_some(())
+        let ps = cluster.run_ok(&["ps"]);
+        let reason = "waiting for GPUs: 0 free, 1 needed; no worker has such a GPU";
+        (node["connected"] == true && ps.contains(reason)).then_some(())
     });
     // The device is not part of a job's identity, so this is the same job on CPUs.
-    assert!(!cluster.text(&["cancel", "digits-mlp"]).is_empty());
+    assert!(!cluster.run_ok(&["cancel", "digits-mlp"]).is_empty());
     assert_eq!(
         submit(&cluster, &["--set", "workers.device=auto"])["status"],
         "queued"
     );
-    assert!(cluster.text(&["wait", "digits-mlp"]).contains("completed"));
-    let job = cluster.json(&["show", "digits-mlp", "--json"]);
-    let why = job["worlds"][0]["reason"].as_str().unwrap();
     assert!(
-        why.contains("using CPUs (the job needs 1 GPU of the same class, and the cluster has 0)"),
-        "{why}"
+        cluster
+            .run_ok(&["wait", "digits-mlp"])
+            .contains("completed")
+    );
+    let job = cluster.json(&["show", "digits-mlp", "--json"]);
+    let reason = job["worlds"][0]["reason"].as_str().unwrap();
+    assert!(
+        reason
+            .contains("using CPUs (the job needs 1 GPU of the same class, and the cluster has 0)"),
+        "{reason}"
     );
 }
 
@@ -120,23 +132,23 @@ fn doctor_checks_clocks_and_connectivity() {
     assert_eq!(output.status.code(), Some(1), "one peer is unreachable");
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let findings = report["findings"].as_array().unwrap();
-    let of = |check: &str| -> Vec<&Value> {
+    let findings_for = |check: &str| -> Vec<&Value> {
         findings
             .iter()
-            .filter(|one| one["check"] == check)
+            .filter(|finding| finding["check"] == check)
             .collect()
     };
-    let [near, far] = of("peer")[..] else {
+    let [reachable, unreachable] = findings_for("peer")[..] else {
         panic!("two peers: {report:#}");
     };
     assert_eq!(
-        (&near["status"], &far["status"]),
+        (&reachable["status"], &unreachable["status"]),
         (&"ok".into(), &"FAIL".into())
     );
     // The coordinator runs on the same machine, so there is no clock skew.
-    assert_eq!(of("coordinator")[0]["status"], "ok", "{report:#}");
+    assert_eq!(findings_for("coordinator")[0]["status"], "ok", "{report:#}");
     assert!(
-        of("disk sync")[0]["found"]
+        findings_for("disk sync")[0]["found"]
             .as_str()
             .unwrap()
             .contains("a small synced write takes")
@@ -149,24 +161,24 @@ fn cancelled_job_stops_and_survives_coordinator_restart() {
     let mut cluster = tolerant_cluster();
     let worker = cluster.start_worker("a", 2);
     submit(&cluster, &["--set", "train.epochs=4000"]);
-    eventually(DEADLINE, "some steps", || {
+    eventually(TIMEOUT, "some steps", || {
         let job = cluster.json(&["show", "digits-mlp", "--json"]);
         (job["step"].as_u64() > Some(50)).then_some(())
     });
     assert!(
         cluster
-            .text(&["cancel", "digits-mlp"])
+            .run_ok(&["cancel", "digits-mlp"])
             .contains("checkpoint")
     );
-    let waited = cluster.run(&["wait", "digits-mlp"]);
+    let wait_output = cluster.run(&["wait", "digits-mlp"]);
     assert_eq!(
-        waited.status.code(),
+        wait_output.status.code(),
         Some(1),
         "`wait` fails for a cancelled job"
     );
     let before = cluster.json(&["show", "digits-mlp", "--json"]);
     assert_eq!(before["state"], "cancelled");
-    let events = cluster.text(&["logs", "digits-mlp", "--events"]);
+    let events = cluster.run_ok(&["logs", "digits-mlp", "--events"]);
 
     cluster.kill_coordinator();
     cluster.start_coordinator();
@@ -184,7 +196,7 @@ fn cancelled_job_stops_and_survives_coordinator_restart() {
         assert_eq!(after[key], before[key], "{key}");
     }
     assert_eq!(
-        cluster.text(&["logs", "digits-mlp", "--events"]),
+        cluster.run_ok(&["logs", "digits-mlp", "--events"]),
         events,
         "each event appears exactly once"
     );
@@ -196,25 +208,25 @@ fn cancelled_job_stops_and_survives_coordinator_restart() {
         (&"resumed".into(), &before["step"])
     );
     // On SIGTERM, a worker stops its ranks before it exits.
-    eventually(DEADLINE, "the job's ranks", || {
-        let num_ranks = processes_of(&cluster.sandbox)
+    eventually(TIMEOUT, "the job's ranks", || {
+        let num_ranks = list_processes(&cluster.sandbox)
             .iter()
             .filter(|(_, line)| line.ends_with(" rank"))
             .count();
         (num_ranks == 2).then_some(())
     });
     cluster.sandbox.kill(worker, Signal::TERM);
-    eventually(DEADLINE, "the worker to exit", || {
-        let all = processes_of(&cluster.sandbox);
-        (!all
+    eventually(TIMEOUT, "the worker to exit", || {
+        let processes = list_processes(&cluster.sandbox);
+        (!processes
             .iter()
             .any(|(_, line)| line.contains(" worker ") || line.ends_with(" rank")))
         .then_some(())
     });
     // The worker reported that its ranks exited, so the job does not wait for them to return.
-    eventually(DEADLINE, "the job's wait reason", || {
+    eventually(TIMEOUT, "the job's wait reason", || {
         cluster
-            .text(&["ps"])
+            .run_ok(&["ps"])
             .contains("waiting for workers: 0 free, 1 needed")
             .then_some(())
     });
@@ -246,10 +258,10 @@ fn garbage_connections_do_not_disturb_the_cluster() {
         &cluster,
         &["--set", "workers.min=2", "--set", "workers.max=2"],
     );
-    let held = hold.wait("some steps", DEADLINE);
+    let held = hold.wait("some steps", TIMEOUT);
     // Find the address on which the worker listens for its ranks.
-    let ports = eventually(DEADLINE, "a rank", || {
-        let ranks: Vec<u32> = processes_of(&cluster.sandbox)
+    let rank_address = eventually(TIMEOUT, "a rank", || {
+        let ranks: Vec<u32> = list_processes(&cluster.sandbox)
             .into_iter()
             .filter(|(_, line)| line.ends_with(" rank"))
             .map(|(pid, _)| pid)
@@ -263,33 +275,40 @@ fn garbage_connections_do_not_disturb_the_cluster() {
         contents.split(' ').next().map(str::to_owned)
     });
     // Send the same garbage, plus a well-formed hello that identifies no rank.
-    let nameless: &[u8] = b"\x08\0\0\0\x0a\x06\x0a\x04xxxx";
-    for bytes in garbage.into_iter().chain([nameless]) {
-        TcpStream::connect(&ports)
+    let anonymous_hello: &[u8] = b"\x08\0\0\0\x0a\x06\x0a\x04xxxx";
+    for bytes in garbage.into_iter().chain([anonymous_hello]) {
+        TcpStream::connect(&rank_address)
             .unwrap()
             .write_all(bytes)
             .unwrap();
     }
     cluster.wait_for_refusals("a", "rejected a connection to the rank listener", 5);
     drop(held);
-    assert!(cluster.text(&["wait", "digits-mlp"]).contains("completed"));
+    assert!(
+        cluster
+            .run_ok(&["wait", "digits-mlp"])
+            .contains("completed")
+    );
 }
 
 #[test]
 fn unresponsive_coordinator_does_not_block_connecting_to_another() {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     // The kernel accepts connections on this port, but no process responds.
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let both = format!("{},{}", silent.local_addr().unwrap(), cluster.address);
+    let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let addresses = format!("{},{}", unresponsive.local_addr().unwrap(), cluster.address);
     let mut command = cluster.sandbox.muster();
     command
-        .args(["worker", "--join", &both, "--name", "a"])
+        .args(["worker", "--join", &addresses, "--name", "a"])
         .stdout(Stdio::null());
     cluster.spawn("a", &mut command);
-    eventually(DEADLINE, "the worker", || {
-        cluster.text(&["nodes"]).contains("connected").then_some(())
+    eventually(TIMEOUT, "the worker", || {
+        cluster
+            .run_ok(&["nodes"])
+            .contains("connected")
+            .then_some(())
     });
-    let log = std::fs::read_to_string(cluster.log_of("a")).unwrap();
+    let log = std::fs::read_to_string(cluster.log_path("a")).unwrap();
     assert!(log.contains("did not respond for 2 s"), "{log}");
 }
 
@@ -298,12 +317,12 @@ fn log_follower_survives_coordinator_restart_and_gets_each_line_once() {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     let worker = cluster.start_worker("a", 1);
     submit(&cluster, &["--set", "train.epochs=100000"]);
-    let log_of_rank = cluster.log_of_first_process("a");
+    let rank_log = cluster.first_process_log("a");
     // Ranks print little, so append lines to the rank's log to simulate output.
     let print = |text: &str| {
         let mut log = std::fs::OpenOptions::new()
             .append(true)
-            .open(&log_of_rank)
+            .open(&rank_log)
             .unwrap();
         log.write_all(format!("{text}\n").as_bytes()).unwrap();
     };
@@ -317,12 +336,12 @@ fn log_follower_survives_coordinator_restart_and_gets_each_line_once() {
         "--coordinator",
         &cluster.address,
     ]);
-    let followed = cluster.sandbox.path().join("followed");
-    command.stdout(std::fs::File::create(&followed).unwrap());
+    let follower_output = cluster.sandbox.path().join("followed");
+    command.stdout(std::fs::File::create(&follower_output).unwrap());
     cluster.spawn("follower", &mut command);
     let wait_for = |text: &str| {
-        eventually(DEADLINE, text, || {
-            let lines = std::fs::read_to_string(&followed).unwrap();
+        eventually(TIMEOUT, text, || {
+            let lines = std::fs::read_to_string(&follower_output).unwrap();
             lines.contains(text).then_some(())
         });
     };
@@ -331,14 +350,14 @@ fn log_follower_survives_coordinator_restart_and_gets_each_line_once() {
     cluster.kill_coordinator();
     cluster.start_coordinator();
     // Lines printed before the worker notices the coordinator's failure may be lost.
-    eventually(DEADLINE, "the worker", || {
-        let nodes = cluster.text(&["nodes", "--json"]);
+    eventually(TIMEOUT, "the worker", || {
+        let nodes = cluster.run_ok(&["nodes", "--json"]);
         let node: Value = serde_json::from_str(nodes.lines().next()?).unwrap();
         (node["connected"] == true).then_some(())
     });
     print("line two");
     wait_for("line two");
-    let lines = std::fs::read_to_string(&followed).unwrap();
+    let lines = std::fs::read_to_string(&follower_output).unwrap();
     for text in ["line one", "line two"] {
         assert_eq!(lines.matches(text).count(), 1, "{text}: {lines}");
     }

@@ -12,13 +12,13 @@ use serde_json::Value;
 use crate::up::Up;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a GET request for `path` with the given `Host` header.
 fn request(url: &str, host: &str, path: &str) -> BufReader<TcpStream> {
     let address = url.strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     write!(
         stream,
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
@@ -27,16 +27,16 @@ fn request(url: &str, host: &str, path: &str) -> BufReader<TcpStream> {
     BufReader::new(stream)
 }
 
-pub(crate) fn text(url: &str, path: &str) -> String {
-    let mut text = String::new();
+pub(crate) fn http_get(url: &str, path: &str) -> String {
+    let mut response = String::new();
     request(url, "localhost", path)
-        .read_to_string(&mut text)
+        .read_to_string(&mut response)
         .unwrap();
-    text
+    response
 }
 
 /// Returns the first result of `find` on the following server-sent events of this kind.
-fn next<T>(
+fn next_event<T>(
     updates: &mut BufReader<TcpStream>,
     kind: &str,
     find: impl Fn(&Value) -> Option<T>,
@@ -60,16 +60,16 @@ fn next<T>(
 #[test]
 fn dashboard_shows_job_curves_and_rank_failure() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    let (name, value) = failpoints.variable();
+    let (name, value) = failpoints.env_var();
     let mut muster = sandbox.muster();
     muster.env(name, value);
-    let up = Up::start_by(muster, &sandbox, &[]);
+    let up = Up::start_with_command(muster, &sandbox, &[]);
     let url = up.ready["dashboard"].as_str().unwrap().to_owned();
-    assert!(text(&url, "/").contains("<title>Muster</title>"));
-    assert!(text(&url, "/api/jobs/digits").starts_with("HTTP/1.1 404"));
+    assert!(http_get(&url, "/").contains("<title>Muster</title>"));
+    assert!(http_get(&url, "/api/jobs/digits").starts_with("HTTP/1.1 404"));
 
     let hold = failpoints.hold_at(0, 30);
-    let _ = up.text(&[
+    let _ = up.run_ok(&[
         "submit",
         "small.toml",
         "--set",
@@ -77,33 +77,36 @@ fn dashboard_shows_job_curves_and_rank_failure() {
         "--set",
         "train.steps=60",
     ]);
-    let held = hold.wait("some steps", DEADLINE);
+    let held = hold.wait("some steps", TIMEOUT);
     let mut updates = request(&url, "127.0.0.1", "/api/updates?job=digits");
-    let last = next(&mut updates, "curves", |update| {
+    let last = next_event(&mut updates, "curves", |update| {
         let last = update["curves"]["loss"]["points"].as_array()?.last()?;
         last[0].as_u64().filter(|step| *step >= 20)
     });
     assert!(last <= 30, "{last}");
-    let pid = next(&mut updates, "job", |job| job["ranks"][1]["pid"].as_u64());
+    let pid = next_event(&mut updates, "job", |job| job["ranks"][1]["pid"].as_u64());
     sandbox.kill(u32::try_from(pid).unwrap(), Signal::KILL);
     drop(held);
-    let why = next(&mut updates, "curves", |update| {
+    let reason = next_event(&mut updates, "curves", |update| {
         let mut marks = update["marks"].as_array()?.iter();
         let lost = marks.find(|mark| mark["kind"] == "lost")?;
         lost["text"].as_str().map(str::to_owned)
     });
-    assert!(why.starts_with("rank 1 on worker-1 was lost"), "{why}");
+    assert!(
+        reason.starts_with("rank 1 on worker-1 was lost"),
+        "{reason}"
+    );
 
-    let metrics = text(&url, "/metrics");
+    let metrics = http_get(&url, "/metrics");
     assert!(
         metrics.contains("muster_worker_connected{worker=\"worker-0\"} 1"),
         "{metrics}"
     );
     // DNS rebinding: a third-party site whose host name resolves to this server is rejected.
-    let mut refused = String::new();
+    let mut response = String::new();
     request(&url, "muster.example", "/api/cluster")
-        .read_to_string(&mut refused)
+        .read_to_string(&mut response)
         .unwrap();
-    assert!(refused.starts_with("HTTP/1.1 421"), "{refused}");
+    assert!(response.starts_with("HTTP/1.1 421"), "{response}");
     up.interrupt();
 }

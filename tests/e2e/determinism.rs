@@ -12,39 +12,51 @@ fn run(job: &str, workers: u32, threads: u32, settings: &[&str]) -> Finished {
     run_in(&sandbox, job, workers, threads, settings)
 }
 
-fn run_in(sandbox: &Sandbox, job: &str, workers: u32, threads: u32, sets: &[&str]) -> Finished {
+fn run_in(
+    sandbox: &Sandbox,
+    job: &str,
+    workers: u32,
+    threads: u32,
+    overrides: &[&str],
+) -> Finished {
     let train = sandbox.train(job).workers(workers);
     let train = train.arg("--threads").arg(&threads.to_string());
-    let train = sets.iter().fold(train, |train, set| train.set(set));
+    let train = overrides
+        .iter()
+        .fold(train, |train, setting| train.set(setting));
     let finished = train.start().finish();
-    finished.check_completed(sandbox, &format!("{workers} workers of {threads} threads"));
+    finished.assert_completed(sandbox, &format!("{workers} workers of {threads} threads"));
     finished
 }
 
 #[test]
 fn cnn_results_are_identical_for_any_workers_and_threads() {
     let settings = ["train.epochs=4", "train.evaluate_every_steps=40"];
-    let one = run("job.toml", 1, 1, &settings);
-    assert_eq!(one.of_kind("step").count(), 90);
+    let baseline = run("job.toml", 1, 1, &settings);
+    assert_eq!(baseline.events_of_kind("step").count(), 90);
     for (workers, threads) in [(2, 4), (3, 1)] {
-        let what = format!("{workers} workers of {threads} threads");
+        let label = format!("{workers} workers of {threads} threads");
         let other = run("job.toml", workers, threads, &settings);
-        assert_eq!(other.hashes(), one.hashes(), "{what}");
+        assert_eq!(other.hashes(), baseline.hashes(), "{label}");
         let losses = |run: &Finished| {
-            run.of_kind("step")
+            run.events_of_kind("step")
                 .map(|step| step["loss"].clone())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(losses(&other), losses(&one), "{what}");
-        assert_eq!(other.end()["metrics"], one.end()["metrics"], "{what}");
+        assert_eq!(losses(&other), losses(&baseline), "{label}");
+        assert_eq!(
+            other.final_event()["metrics"],
+            baseline.final_event()["metrics"],
+            "{label}"
+        );
     }
 }
 
 #[test]
 fn mlp_results_are_identical_across_workers_and_differ_by_seed() {
     let one = run("mlp.toml", 1, 1, &["train.epochs=2"]);
-    let four = run("mlp.toml", 4, 1, &["train.epochs=2"]);
-    assert_eq!(four.hashes(), one.hashes());
+    let four_workers = run("mlp.toml", 4, 1, &["train.epochs=2"]);
+    assert_eq!(four_workers.hashes(), one.hashes());
     let other = run("mlp.toml", 2, 1, &["train.epochs=2", "train.seed=1"]);
     let (hashes, others) = (one.hashes(), other.hashes());
     assert!(
@@ -75,7 +87,7 @@ fn gpt_results_are_identical_for_one_and_two_workers() {
         run_in(&sandbox, "gpt2.toml", workers, 1, &settings)
     };
     let (one, two) = (run(1), run(2));
-    assert_eq!(one.of_kind("step").count(), 4);
+    assert_eq!(one.events_of_kind("step").count(), 4);
     assert_eq!(two.hashes(), one.hashes());
-    assert_eq!(two.end()["metrics"], one.end()["metrics"]);
+    assert_eq!(two.final_event()["metrics"], one.final_event()["metrics"]);
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use muster_tests::{Finished, Sandbox, Signal, Train, TrainCommand};
 
 const STEPS: u64 = 40;
-const DEADLINE: Duration = Duration::from_secs(900);
+const TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Returns the digits job with a model that needs few kernels.
 fn job(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
@@ -41,49 +41,49 @@ fn job(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
         )
 }
 
-fn finish(sandbox: &Sandbox, train: Train<'_>, what: &str) -> Finished {
-    let finished = train.finish_within(DEADLINE);
-    finished.check_completed(sandbox, what);
-    let all: Vec<u64> = (1..=STEPS).collect();
-    assert_eq!(finished.steps(), all, "{what}: no step is lost");
+fn finish(sandbox: &Sandbox, train: Train<'_>, label: &str) -> Finished {
+    let finished = train.finish_within(TIMEOUT);
+    finished.assert_completed(sandbox, label);
+    let expected_steps: Vec<u64> = (1..=STEPS).collect();
+    assert_eq!(finished.steps(), expected_steps, "{label}: no step is lost");
     finished
 }
 
 /// Counts the log lines in which a rank reports connected devices (once per rank and world).
-fn num_connected(folder: &Path) -> usize {
-    let mut number = 0;
+fn count_device_connections(folder: &Path) -> usize {
+    let mut count = 0;
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            number += num_connected(&path);
+            count += count_device_connections(&path);
         } else if path.extension().is_some_and(|extension| extension == "log") {
             let text = std::fs::read_to_string(path).unwrap();
-            number += text.matches("vectors go from device to device").count();
+            count += text.matches("vectors go from device to device").count();
         }
     }
-    number
+    count
 }
 
 #[test]
 fn results_are_identical_for_any_world_size_and_after_a_kill() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    let alone = finish(&sandbox, job(&sandbox, 1).start(), "one rank");
-    assert_eq!(num_connected(sandbox.path()), 0);
+    let one_rank = finish(&sandbox, job(&sandbox, 1).start(), "one rank");
+    assert_eq!(count_device_connections(sandbox.path()), 0);
 
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    let two = finish(&sandbox, job(&sandbox, 2).start(), "two ranks");
-    assert_eq!(two.hashes(), alone.hashes());
-    assert!(num_connected(sandbox.path()) >= 2);
+    let two_ranks = finish(&sandbox, job(&sandbox, 2).start(), "two ranks");
+    assert_eq!(two_ranks.hashes(), one_rank.hashes());
+    assert!(count_device_connections(sandbox.path()) >= 2);
 
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let train = job(&sandbox, 3).start();
-    train.wait_for_step(10, DEADLINE);
+    train.wait_for_step(10, TIMEOUT);
     train.kill(train.pid_of_rank(1), Signal::KILL);
     let killed = finish(&sandbox, train, "one of three killed");
-    assert_eq!(killed.hashes(), alone.hashes());
-    assert!(killed.of_kind("generation").count() > 1);
+    assert_eq!(killed.hashes(), one_rank.hashes());
+    assert!(killed.events_of_kind("generation").count() > 1);
     assert!(
-        num_connected(sandbox.path()) >= 5,
+        count_device_connections(sandbox.path()) >= 5,
         "a new world reconnects the devices"
     );
 }
@@ -92,12 +92,12 @@ fn results_are_identical_for_any_world_size_and_after_a_kill() {
 fn fast_reduction_trains_and_loses_no_step() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let train = job(&sandbox, 3).set("train.reduction=fast").start();
-    train.wait_for_step(10, DEADLINE);
+    train.wait_for_step(10, TIMEOUT);
     train.kill(train.pid_of_rank(0), Signal::KILL);
     let fast = finish(&sandbox, train, "one of three killed");
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let canonical = finish(&sandbox, job(&sandbox, 1).start(), "one rank");
-    let loss = |finished: &Finished| finished.end()["metrics"]["loss"].as_f64().unwrap();
+    let loss = |finished: &Finished| finished.final_event()["metrics"]["loss"].as_f64().unwrap();
     let (fast, canonical) = (loss(&fast), loss(&canonical));
     assert!(
         (fast - canonical).abs() < 1e-3 * canonical,
@@ -108,10 +108,10 @@ fn fast_reduction_trains_and_loses_no_step() {
 #[test]
 fn partitioned_model_matches_unpartitioned_model() {
     let runs = [("whole", 1), ("segments", 2), ("stages", 2)];
-    let [whole, segments, stages] = runs.map(|(partition, num_workers)| {
+    let [unpartitioned, segments, stages] = runs.map(|(partition, num_workers)| {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
         let job = job(&sandbox, num_workers).set(&format!("workers.partition={partition}"));
         finish(&sandbox, job.start(), partition).hashes()
     });
-    assert_eq!([segments, stages], [whole.clone(), whole]);
+    assert_eq!([segments, stages], [unpartitioned.clone(), unpartitioned]);
 }

@@ -5,27 +5,29 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use muster_tests::{Cluster, Failpoints, HeldRank, Signal, eventually, processes_of, undisturbed};
+use muster_tests::{
+    Cluster, Failpoints, HeldRank, Signal, baseline_hashes, eventually, list_processes,
+};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const STEPS: u64 = 400;
 const JOB: &str = "digits";
-const DEADLINE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The coordinator's `detect_ms`. On a busy machine a process may stall for a second or two. A
 /// healthy process sends four heartbeats per timeout.
-const DETECT: Duration = Duration::from_secs(4);
+const DETECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The length of the leader's pause. Exceeds its response timeout, which is twice `DETECT`.
-const PAUSE: Duration = Duration::from_secs(9);
+/// The length of the leader's pause. Exceeds its response timeout, which is twice `DETECT_TIMEOUT`.
+const LEADER_PAUSE: Duration = Duration::from_secs(9);
 
-/// The step after which each job is held until a process is stopped. `LAST` can hold the job until
-/// the test is done.
-const AT: u64 = 30;
-const LAST: u64 = 350;
+/// The step after which each job is held until a process is stopped. `FINAL_HOLD_STEP` can hold the
+/// job until the test is done.
+const FAULT_STEP: u64 = 30;
+const FINAL_HOLD_STEP: u64 = 350;
 
-fn steps() -> String {
+fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
@@ -36,31 +38,31 @@ struct Fixture<const N: usize> {
     daemons: [u32; N],
     /// Once this is dropped, ranks stop checking failpoints and run at full speed.
     failpoints: Failpoints,
-    /// Rank 0, held after step [`AT`].
+    /// Rank 0, held after step [`FAULT_STEP`].
     held: HeldRank,
 }
 
 /// Starts a job on workers with these names.
-fn running<const N: usize>(names: [&str; N]) -> Fixture<N> {
-    running_at_least("workers.min=1", names)
+fn start_job<const N: usize>(names: [&str; N]) -> Fixture<N> {
+    start_job_with_min("workers.min=1", names)
 }
 
-/// Like [`running`], with a `workers.min` setting.
-fn running_at_least<const N: usize>(min: &str, names: [&str; N]) -> Fixture<N> {
-    let detect_ms = DETECT.as_millis().to_string();
+/// Like [`start_job`], with a `workers.min` setting.
+fn start_job_with_min<const N: usize>(min: &str, names: [&str; N]) -> Fixture<N> {
+    let detect_ms = DETECT_TIMEOUT.as_millis().to_string();
     let settings = ["--detect-ms", &detect_ms];
     let mut cluster = Cluster::with(BINARY, &settings);
     let failpoints = Failpoints::new();
     cluster.use_failpoints(&failpoints);
     let daemons = names.map(|name| cluster.start_worker_as(name, name, &["--threads", "1"]));
     cluster.wait_for_workers(N);
-    let hold = failpoints.hold_at(0, AT);
+    let hold = failpoints.hold_at(0, FAULT_STEP);
     let max = format!("workers.max={N}");
-    cluster.submit("small.toml", &[&steps(), &max, min]);
-    let held = hold.wait("some steps", DEADLINE);
-    eventually(DEADLINE, "some steps on all workers", || {
-        let job = show(&cluster);
-        (job["step"] == AT && job["world_size"] == N).then_some(())
+    cluster.submit("small.toml", &[&steps_setting(), &max, min]);
+    let held = hold.wait("some steps", TIMEOUT);
+    eventually(TIMEOUT, "some steps on all workers", || {
+        let job = show_job(&cluster);
+        (job["step"] == FAULT_STEP && job["world_size"] == N).then_some(())
     });
     Fixture {
         cluster,
@@ -70,18 +72,18 @@ fn running_at_least<const N: usize>(min: &str, names: [&str; N]) -> Fixture<N> {
     }
 }
 
-fn show(cluster: &Cluster) -> Value {
+fn show_job(cluster: &Cluster) -> Value {
     cluster.json(&["show", JOB, "--json"])
 }
 
-fn of_kind(cluster: &Cluster, kind: &str) -> Vec<Value> {
-    cluster.events_of(JOB, kind)
+fn job_events(cluster: &Cluster, kind: &str) -> Vec<Value> {
+    cluster.events_of_kind(JOB, kind)
 }
 
 /// Returns the job's worlds, except those that only move shards away from a straggler, which can
 /// happen on a busy machine.
 fn worlds(cluster: &Cluster) -> Vec<Value> {
-    let mut worlds = of_kind(cluster, "generation");
+    let mut worlds = job_events(cluster, "generation");
     worlds.retain(|world| {
         let reason = world["reason"].as_str().unwrap();
         !reason.contains("rebalancing shards to the faster ranks")
@@ -91,20 +93,20 @@ fn worlds(cluster: &Cluster) -> Vec<Value> {
 
 /// Waits for the job to finish. Checks its hashes, and that each step was reported once, without a
 /// rollback.
-fn finish(cluster: &Cluster) {
-    let expected = undisturbed(BINARY, "small.toml", &[&steps()]);
+fn assert_finishes_cleanly(cluster: &Cluster) {
+    let expected = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
     assert_eq!(cluster.hashes(JOB), expected);
-    let steps: Vec<_> = of_kind(cluster, "step")
+    let steps: Vec<_> = job_events(cluster, "step")
         .iter()
         .filter_map(|event| event["step"].as_u64())
         .collect();
     assert_eq!(steps, (1..=STEPS).collect::<Vec<_>>());
-    assert_eq!(show(cluster)["history"], 1);
+    assert_eq!(show_job(cluster)["history"], 1);
 }
 
 /// Returns the pid of the newest rank on a worker.
-fn rank_on(cluster: &Cluster, worker: &str) -> u32 {
-    let ranks = of_kind(cluster, "rank").into_iter().rev();
+fn rank_pid(cluster: &Cluster, worker: &str) -> u32 {
+    let ranks = job_events(cluster, "rank").into_iter().rev();
     let mut pids = ranks.filter(|event| event["worker"] == worker);
     u32::try_from(pids.next().unwrap()["pid"].as_u64().unwrap()).unwrap()
 }
@@ -119,7 +121,7 @@ fn now_s() -> f64 {
 /// result is early by at most the duration of this call.
 fn last_heartbeat_s(cluster: &Cluster, worker: &str) -> f64 {
     let now_s = now_s();
-    let nodes = cluster.text(&["nodes", "--json"]);
+    let nodes = cluster.run_ok(&["nodes", "--json"]);
     let mut nodes = nodes
         .lines()
         .map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -129,42 +131,44 @@ fn last_heartbeat_s(cluster: &Cluster, worker: &str) -> f64 {
 
 #[test]
 fn frozen_machine_is_excluded_and_rejoins_when_resumed() {
-    let fixture = running(["a", "b", "c"]);
+    let fixture = start_job(["a", "b", "c"]);
     let (cluster, failpoints, [_, b, _]) = (fixture.cluster, fixture.failpoints, fixture.daemons);
-    let paused = [b, rank_on(&cluster, "b")];
-    let stopped = Instant::now();
+    let paused = [b, rank_pid(&cluster, "b")];
+    let stop_time = Instant::now();
     for pid in paused {
         cluster.sandbox.kill(pid, Signal::STOP);
     }
     let heartbeat_s = last_heartbeat_s(&cluster, "b");
     let without_b = failpoints.hold(|point| {
-        (point.generation, point.rank) == (2, 0) && point.step > AT && point.place == "reduce"
+        (point.generation, point.rank) == (2, 0)
+            && point.step > FAULT_STEP
+            && point.name == "reduce"
     });
     drop(fixture.held);
-    let mut held = Some(without_b.wait("a step without worker b", DEADLINE));
-    eventually(DEADLINE, "steps without worker b", || {
-        let job = show(&cluster);
-        (job["world_size"] == 2 && job["step"].as_u64() > Some(AT)).then_some(())
+    let mut held = Some(without_b.wait("a step without worker b", TIMEOUT));
+    eventually(TIMEOUT, "steps without worker b", || {
+        let job = show_job(&cluster);
+        (job["world_size"] == 2 && job["step"].as_u64() > Some(FAULT_STEP)).then_some(())
     });
     println!(
         "{:?} from the stop to a step without worker b",
-        stopped.elapsed()
+        stop_time.elapsed()
     );
     for pid in paused {
         // The daemon may kill its rank as soon as it learns of the new world.
         cluster.sandbox.kill_if_alive(pid, Signal::CONT);
     }
-    let is_over = |job: &Value| job["state"] == "completed";
-    failpoints.step_until("worker b to rejoin", DEADLINE, || {
+    let is_completed = |job: &Value| job["state"] == "completed";
+    failpoints.step_until("worker b to rejoin", TIMEOUT, || {
         // From here on `step_until` holds the job at each step.
         drop(held.take());
-        let job = show(&cluster);
-        assert!(!is_over(&job), "worker b rejoined too late: {job:#}");
+        let job = show_job(&cluster);
+        assert!(!is_completed(&job), "worker b rejoined too late: {job:#}");
         (job["world_size"] == 3).then_some(())
     });
     drop(failpoints);
-    finish(&cluster);
-    let lost = of_kind(&cluster, "lost");
+    assert_finishes_cleanly(&cluster);
+    let lost = job_events(&cluster, "lost");
     assert_eq!(lost.len(), 1, "{lost:#?}");
     let reason = "it stopped responding";
     assert_eq!(
@@ -174,44 +178,44 @@ fn frozen_machine_is_excluded_and_rejoins_when_resumed() {
     let silent_s = lost[0]["time"].as_f64().unwrap() - heartbeat_s;
     println!("{silent_s:.3} s from the last heartbeat to the loss");
     // Allow for millisecond rounding, and for timestamps from two clocks.
-    let least = DETECT.as_secs_f64() - 0.01;
-    assert!(silent_s > least, "lost after {silent_s} s");
-    eventually(DEADLINE, "all ranks to exit", || {
-        let processes = processes_of(&cluster.sandbox);
+    let min_silence_s = DETECT_TIMEOUT.as_secs_f64() - 0.01;
+    assert!(silent_s > min_silence_s, "lost after {silent_s} s");
+    eventually(TIMEOUT, "all ranks to exit", || {
+        let processes = list_processes(&cluster.sandbox);
         processes
             .iter()
             .all(|(_, line)| !line.ends_with(" rank"))
             .then_some(())
     });
-    let log = std::fs::read_to_string(cluster.log_of("b")).unwrap();
+    let log = std::fs::read_to_string(cluster.log_path("b")).unwrap();
     assert!(!log.contains("ERROR") && !log.contains("panicked"), "{log}");
 }
 
 #[test]
 fn long_paused_leader_declares_no_rank_lost() {
-    let fixture = running(["a", "b"]);
+    let fixture = start_job(["a", "b"]);
     let (cluster, failpoints) = (fixture.cluster, fixture.failpoints);
     let coordinator = cluster.coordinator();
-    let began = now_s();
+    let pause_start_s = now_s();
     cluster.sandbox.kill(coordinator, Signal::STOP);
     // Hold the job so that it cannot finish before the leader resumes.
-    let last = failpoints.hold_at(0, LAST);
+    let final_hold = failpoints.hold_at(0, FINAL_HOLD_STEP);
     drop(fixture.held);
     // This sleep is the leader's pause, not a wait for a condition.
-    std::thread::sleep(PAUSE);
+    std::thread::sleep(LEADER_PAUSE);
     cluster.sandbox.kill(coordinator, Signal::CONT);
-    let ended = now_s();
-    drop(last);
+    let pause_end_s = now_s();
+    drop(final_hold);
     drop(failpoints);
-    finish(&cluster);
-    assert_eq!(of_kind(&cluster, "lost").len(), 0, "no rank is lost");
+    assert_finishes_cleanly(&cluster);
+    assert_eq!(job_events(&cluster, "lost").len(), 0, "no rank is lost");
     let worlds = worlds(&cluster);
     assert_eq!(worlds.len(), 1, "{worlds:#?}");
-    let meanwhile = of_kind(&cluster, "step").into_iter().filter(|event| {
+    let steps_during_pause = job_events(&cluster, "step").into_iter().filter(|event| {
         let time = event["time"].as_f64().unwrap();
-        time > began && time < ended
+        time > pause_start_s && time < pause_end_s
     });
-    let num = meanwhile.count();
+    let num = steps_during_pause.count();
     println!("{num} steps while the leader was stopped");
     assert!(num > 20, "only {num} steps ran during the pause");
 }
@@ -219,23 +223,23 @@ fn long_paused_leader_declares_no_rank_lost() {
 /// A rank hangs while its daemon is healthy, and the job cannot continue with fewer ranks.
 #[test]
 fn hung_rank_is_killed_and_replaced() {
-    let fixture = running_at_least("workers.min=2", ["a", "b"]);
+    let fixture = start_job_with_min("workers.min=2", ["a", "b"]);
     let cluster = fixture.cluster;
-    let frozen = rank_on(&cluster, "b");
-    cluster.sandbox.kill(frozen, Signal::STOP);
+    let frozen_pid = rank_pid(&cluster, "b");
+    cluster.sandbox.kill(frozen_pid, Signal::STOP);
     drop((fixture.held, fixture.failpoints));
-    let lost = eventually(DEADLINE, "the loss", || {
-        of_kind(&cluster, "lost").first().cloned()
+    let lost = eventually(TIMEOUT, "the loss", || {
+        job_events(&cluster, "lost").first().cloned()
     });
     assert_eq!(lost["worker"], "b");
     assert!(
         lost["reason"].as_str().unwrap().contains("signal 9"),
         "{lost}"
     );
-    eventually(DEADLINE, "another rank on b", || {
-        (rank_on(&cluster, "b") != frozen).then_some(())
+    eventually(TIMEOUT, "another rank on b", || {
+        (rank_pid(&cluster, "b") != frozen_pid).then_some(())
     });
-    finish(&cluster);
+    assert_finishes_cleanly(&cluster);
 }
 
 /// The peers of a stopped rank have closed their world, and the leader is waiting for that rank's
@@ -244,13 +248,13 @@ fn hung_rank_is_killed_and_replaced() {
 #[test]
 fn leader_paused_while_waiting_for_a_rank_readmits_it() {
     for machine_first in [true, false] {
-        let fixture = running(["a", "b", "c"]);
+        let fixture = start_job(["a", "b", "c"]);
         let (cluster, [_, b, _]) = (fixture.cluster, fixture.daemons);
-        let (coordinator, rank) = (cluster.coordinator(), rank_on(&cluster, "b"));
+        let (coordinator, rank) = (cluster.coordinator(), rank_pid(&cluster, "b"));
         cluster.sandbox.kill(rank, Signal::STOP);
         drop((fixture.held, fixture.failpoints));
-        eventually(DEADLINE, "a closed world", || {
-            let job = show(&cluster);
+        eventually(TIMEOUT, "a closed world", || {
+            let job = show_job(&cluster);
             assert_eq!(job["generation"], 1, "{job:#}");
             let reason = job["reason"].as_str().unwrap();
             (reason.contains("waiting for rank") && reason.contains("to report its state"))
@@ -259,7 +263,7 @@ fn leader_paused_while_waiting_for_a_rank_readmits_it() {
         for pid in [coordinator, b] {
             cluster.sandbox.kill(pid, Signal::STOP);
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(LEADER_PAUSE);
         let mut paused = [rank, b, coordinator];
         if !machine_first {
             paused.reverse();
@@ -267,8 +271,8 @@ fn leader_paused_while_waiting_for_a_rank_readmits_it() {
         for pid in paused {
             cluster.sandbox.kill(pid, Signal::CONT);
         }
-        finish(&cluster);
-        assert_eq!(of_kind(&cluster, "lost").len(), 0, "no rank is lost");
+        assert_finishes_cleanly(&cluster);
+        assert_eq!(job_events(&cluster, "lost").len(), 0, "no rank is lost");
         let worlds = worlds(&cluster);
         let sizes: Vec<_> = worlds.iter().map(|world| &world["world_size"]).collect();
         assert_eq!(sizes, [3, 3], "{worlds:#?}");

@@ -10,13 +10,13 @@ use std::process::Command;
 use muster_tests::Sandbox;
 
 /// A minimal job file for tabular data.
-const TABLE: &str = r#"model.family = "mlp"
+const TABULAR_JOB: &str = r#"model.family = "mlp"
 data.source = "rows.csv"
 train = { global_batch_size = 8, logical_shards = 2, epochs = 3 }
 optimizer = { kind = "adamw", learning_rate = 0.01 }
 "#;
 
-const GPT: &str = r#"model = { family = "gpt", layers = 1, heads = 2, width = 16, context = 16 }
+const GPT_JOB: &str = r#"model = { family = "gpt", layers = 1, heads = 2, width = 16, context = 16 }
 data = { source = "a.txt", format = "text" }
 train = { global_batch_size = 4, logical_shards = 2, steps = 6 }
 optimizer = { kind = "adamw", learning_rate = 0.01 }
@@ -37,7 +37,7 @@ fn rows(names: [&str; 3]) -> String {
 }
 
 /// Trains `job` on a data file with this name and contents, and returns the final hashes.
-fn hashes(job: &str, name: &str, bytes: &[u8], set: &[&str]) -> [String; 3] {
+fn train_and_hash(job: &str, name: &str, bytes: &[u8], set: &[&str]) -> [String; 3] {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     fs::write(sandbox.path().join("own.toml"), job).unwrap();
     fs::write(sandbox.path().join(name), bytes).unwrap();
@@ -63,13 +63,13 @@ fn gzipped(text: &[u8]) -> Vec<u8> {
 #[test]
 fn table_gives_identical_results_in_every_file_format() {
     let clean = rows(["0", "1", "2"]);
-    let reference = hashes(TABLE, "rows.csv", clean.as_bytes(), &[]);
+    let reference = train_and_hash(TABULAR_JOB, "rows.csv", clean.as_bytes(), &[]);
     let utf16 = format!(
         "\u{feff}length\twidth\tkind\r\n{}",
         clean.replace(',', "\t").replace('\n', "\r\n")
     );
     let utf16: Vec<u8> = utf16.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for (what, bytes) in [
+    for (label, bytes) in [
         ("names, a header and decimal commas", {
             let text = rows(["oak", "ash", "elm"])
                 .replace(',', ";")
@@ -84,14 +84,19 @@ fn table_gives_identical_results_in_every_file_format() {
     ] {
         // The trace identifies samples by row, so it is identical too.
         assert_eq!(
-            hashes(TABLE, "rows.csv.gz", &bytes, &[]),
+            train_and_hash(TABULAR_JOB, "rows.csv.gz", &bytes, &[]),
             reference,
-            "{what}"
+            "{label}"
         );
     }
-    let shaped = ["data.shape=[2]", "data.num_classes=3", "data.label=last"];
+    let explicit_settings = ["data.shape=[2]", "data.num_classes=3", "data.label=last"];
     assert_eq!(
-        hashes(TABLE, "rows.csv", clean.as_bytes(), &shaped),
+        train_and_hash(
+            TABULAR_JOB,
+            "rows.csv",
+            clean.as_bytes(),
+            &explicit_settings
+        ),
         reference,
         "explicit settings, as in older job files"
     );
@@ -100,26 +105,26 @@ fn table_gives_identical_results_in_every_file_format() {
 #[test]
 fn text_and_tokens_give_identical_results_in_every_encoding() {
     let text = "Es war einmal eine süße kleine Dirne, die hatte jedermann lieb. ".repeat(12);
-    let reference = hashes(GPT, "a.txt", text.as_bytes(), &[]);
+    let reference = train_and_hash(GPT_JOB, "a.txt", text.as_bytes(), &[]);
     assert_eq!(
-        hashes(GPT, "b.txt", &gzipped(text.as_bytes()), &[]),
+        train_and_hash(GPT_JOB, "b.txt", &gzipped(text.as_bytes()), &[]),
         reference
     );
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    assert_eq!(hashes(GPT, "c.txt", &utf16, &[]), reference);
+    assert_eq!(train_and_hash(GPT_JOB, "c.txt", &utf16, &[]), reference);
 
     let tokens = ["data.format=tokens", "data.vocabulary=256"];
-    let wide: Vec<u8> = text
+    let u32_tokens: Vec<u8> = text
         .bytes()
         .flat_map(|byte| u32::from(byte).to_le_bytes())
         .collect();
-    let narrow: Vec<u8> = text
+    let u16_tokens: Vec<u8> = text
         .bytes()
         .flat_map(|byte| u16::from(byte).to_le_bytes())
         .collect();
     assert_eq!(
-        hashes(GPT, "a.tokens", &narrow, &tokens),
-        hashes(GPT, "a.bin", &wide, &tokens)
+        train_and_hash(GPT_JOB, "a.tokens", &u16_tokens, &tokens),
+        train_and_hash(GPT_JOB, "a.bin", &u32_tokens, &tokens)
     );
 }
 
@@ -137,7 +142,7 @@ fn run(mut command: Command) -> (Option<i32>, String, String) {
 #[test]
 fn detected_data_format_is_printed_before_training() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    fs::write(sandbox.path().join("own.toml"), TABLE).unwrap();
+    fs::write(sandbox.path().join("own.toml"), TABULAR_JOB).unwrap();
     let text = rows(["oak", "ash", "elm"]).replace(',', ";");
     fs::write(sandbox.path().join("rows.csv"), text).unwrap();
     let mut train = sandbox.muster();
@@ -149,31 +154,33 @@ fn detected_data_format_is_printed_before_training() {
         "--set",
         "train.global_batch_size=64",
     ]);
-    let (code, _, printed) = run(train);
-    assert_eq!(code, Some(0), "{printed}");
+    let (code, _, output_text) = run(train);
+    assert_eq!(code, Some(0), "{output_text}");
     for line in [
         "rows.csv: 30 rows, 2 features, 3 classes in column 3 (oak: 10, ash: 10, elm: 10); separated by semicolons",
         "warning: train.global_batch_size = 64 exceeds the number of training samples (24)",
     ] {
         assert!(
-            printed.lines().any(|printed| printed.starts_with(line)),
-            "{line}\n{printed}"
+            output_text
+                .lines()
+                .any(|output_text| output_text.starts_with(line)),
+            "{line}\n{output_text}"
         );
     }
     let mut data = sandbox.muster();
     data.args(["data", "rows.csv"]);
-    let (code, printed, _) = run(data);
-    assert_eq!(code, Some(0), "{printed}");
+    let (code, output_text, _) = run(data);
+    assert_eq!(code, Some(0), "{output_text}");
     assert!(
-        printed.contains("elm    10")
-            && printed.ends_with("[data]\nsource = \"rows.csv\"\nlabel = 3\n"),
-        "{printed}"
+        output_text.contains("elm    10")
+            && output_text.ends_with("[data]\nsource = \"rows.csv\"\nlabel = 3\n"),
+        "{output_text}"
     );
 }
 
 #[test]
 fn unusable_data_file_is_rejected_without_side_effects() {
-    for (bytes, words) in [
+    for (bytes, expected) in [
         (&b"PAR1\x15\x04"[..], "rows.csv: this is a Parquet file; "),
         (
             b"1,2,0\n,2,1\n3,4,0\n5,1,1\n",
@@ -185,13 +192,13 @@ fn unusable_data_file_is_rejected_without_side_effects() {
         ),
     ] {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-        fs::write(sandbox.path().join("own.toml"), TABLE).unwrap();
+        fs::write(sandbox.path().join("own.toml"), TABULAR_JOB).unwrap();
         fs::write(sandbox.path().join("rows.csv"), bytes).unwrap();
         let mut train = sandbox.muster();
         train.args(["train", "own.toml"]);
-        let (code, _, printed) = run(train);
-        assert_eq!(code, Some(2), "{printed}");
-        assert!(printed.contains(words), "{printed}");
+        let (code, _, output_text) = run(train);
+        assert_eq!(code, Some(2), "{output_text}");
+        assert!(output_text.contains(expected), "{output_text}");
         assert_eq!(fs::read_dir(sandbox.state_dir()).unwrap().count(), 0);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_tests::{Sandbox, TrainCommand};
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const STEPS: u64 = 60;
 
 fn job(sandbox: &Sandbox) -> TrainCommand<'_> {
@@ -18,12 +18,12 @@ fn job(sandbox: &Sandbox) -> TrainCommand<'_> {
 }
 
 /// Starts a fresh run, and kills all its processes after the first checkpoint, like a power cut.
-fn crash(sandbox: &Sandbox) {
+fn start_and_crash(sandbox: &Sandbox) {
     drop(
         job(sandbox)
             .arg("--fresh")
             .start_and_hold(0, 30, |train, _| {
-                train.wait_for(|event| event["event"] == "checkpoint", DEADLINE);
+                train.wait_for(|event| event["event"] == "checkpoint", TIMEOUT);
                 sandbox.kill_all();
             }),
     );
@@ -33,11 +33,11 @@ fn crash(sandbox: &Sandbox) {
 fn crashed_run_starts_over_with_same_or_different_settings() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     for settings in [&["train.steps=60"][..], &["train.seed=9"]] {
-        crash(&sandbox);
-        let again = job(&sandbox).arg("--fresh");
-        let again = settings.iter().fold(again, |job, setting| job.set(setting));
-        let finished = again.start().finish();
-        finished.check_completed(&sandbox, &format!("{settings:?}"));
+        start_and_crash(&sandbox);
+        let rerun = job(&sandbox).arg("--fresh");
+        let rerun = settings.iter().fold(rerun, |job, setting| job.set(setting));
+        let finished = rerun.start().finish();
+        finished.assert_completed(&sandbox, &format!("{settings:?}"));
         assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
         // The replaced run and its checkpoints are deleted.
         let folder = sandbox.state_dir().join("train/digits");
@@ -50,13 +50,13 @@ fn crashed_run_starts_over_with_same_or_different_settings() {
 #[test]
 fn fresh_start_ignores_unreadable_log() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    crash(&sandbox);
+    start_and_crash(&sandbox);
     let log = sandbox.state_dir().join("train/digits/coordinator/log");
     std::fs::write(log.join("watermark"), "no watermark").unwrap();
-    let refused = job(&sandbox).start().finish();
-    assert_ne!(refused.status.code(), Some(0), "the log is damaged");
+    let failed_run = job(&sandbox).start().finish();
+    assert_ne!(failed_run.status.code(), Some(0), "the log is damaged");
     let finished = job(&sandbox).arg("--fresh").start().finish();
-    finished.check_completed(&sandbox, "started over");
+    finished.assert_completed(&sandbox, "started over");
     assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
 }
 
@@ -66,16 +66,16 @@ fn rerunning_finished_job_reports_nothing_to_do() {
     job(&sandbox)
         .start()
         .finish()
-        .check_completed(&sandbox, "the first run");
-    let mut again = sandbox.muster();
-    again.args(["train", "small.toml", "--workers", "2"]);
-    again.args([
+        .assert_completed(&sandbox, "the first run");
+    let mut rerun = sandbox.muster();
+    rerun.args(["train", "small.toml", "--workers", "2"]);
+    rerun.args([
         "--set",
         "train.steps=60",
         "--set",
         "checkpoint.every_steps=10",
     ]);
-    let output = again.output().unwrap();
+    let output = rerun.output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}");
     assert!(

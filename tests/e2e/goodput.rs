@@ -8,9 +8,9 @@ use std::time::Duration;
 use muster_tests::{Cluster, Failpoints};
 use serde_json::Value;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const JOB: &str = "digits";
-const PARTS: [&str; 6] = [
+const TIME_CATEGORIES: [&str; 6] = [
     "useful_s",
     "healing_s",
     "waiting_for_world_s",
@@ -19,7 +19,7 @@ const PARTS: [&str; 6] = [
     "queued_s",
 ];
 
-fn show(cluster: &Cluster) -> Value {
+fn show_job(cluster: &Cluster) -> Value {
     cluster.json(&["show", JOB, "--json"])
 }
 
@@ -32,25 +32,31 @@ fn rank_seconds(events: &[Value]) -> f64 {
         .iter()
         .filter(|event| event["event"] == "generation")
         .collect();
-    let until = worlds.iter().skip(1).copied().chain(events.last());
+    let next_events = worlds.iter().skip(1).copied().chain(events.last());
     let queued = size(worlds[0]) * (time(worlds[0]) - time(&events[0]));
-    let spans = worlds.iter().zip(until);
+    let spans = worlds.iter().zip(next_events);
     queued
         + spans
             .map(|(world, next)| size(world) * (time(next) - time(world)))
             .sum::<f64>()
 }
 
-fn parts(time: &Value) -> f64 {
-    PARTS.iter().map(|part| time[part].as_f64().unwrap()).sum()
+fn total_seconds(time: &Value) -> f64 {
+    TIME_CATEGORIES
+        .iter()
+        .map(|category| time[category].as_f64().unwrap())
+        .sum()
 }
 
 /// Checks that two time breakdowns are equal, up to JSON rounding.
 #[track_caller]
-fn assert_same(one: &Value, other: &Value) {
-    for part in PARTS {
-        let (one, other) = (one[part].as_f64().unwrap(), other[part].as_f64().unwrap());
-        assert!((one - other).abs() < 1e-4, "{part}: {one} {other}");
+fn assert_times_equal(left: &Value, right: &Value) {
+    for category in TIME_CATEGORIES {
+        let (left, right) = (
+            left[category].as_f64().unwrap(),
+            right[category].as_f64().unwrap(),
+        );
+        assert!((left - right).abs() < 1e-4, "{category}: {left} {right}");
     }
 }
 
@@ -60,53 +66,58 @@ fn every_rank_second_is_accounted_for_after_a_failure() {
     let failpoints = Failpoints::new();
     cluster.use_failpoints(&failpoints);
     let hold = failpoints.hold_at(1, 100);
-    let set = ["workers.min=1", "workers.max=2", "train.epochs=60"];
+    let settings = ["workers.min=1", "workers.max=2", "train.epochs=60"];
     // Submit first, so that the job spends some time queued.
-    cluster.submit("small.toml", &set);
+    cluster.submit("small.toml", &settings);
     cluster.start_worker("a", 2);
-    cluster.sandbox.kill_held(hold.wait("steps", DEADLINE));
+    cluster.sandbox.kill_held(hold.wait("steps", TIMEOUT));
     // Ranks stop checking failpoints from here on, and run at full speed.
     drop(failpoints);
-    let live = show(&cluster);
-    assert!(parts(&live["rank_time"]) > 0.0, "{live:#}");
-    assert!(cluster.text(&["wait", JOB]).contains("completed"));
+    let running_job = show_job(&cluster);
+    assert!(
+        total_seconds(&running_job["rank_time"]) > 0.0,
+        "{running_job:#}"
+    );
+    assert!(cluster.run_ok(&["wait", JOB]).contains("completed"));
 
-    let text = cluster.text(&["logs", JOB, "--events"]);
+    let text = cluster.run_ok(&["logs", JOB, "--events"]);
     let events: Vec<Value> = text
         .lines()
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
     let time = &events.last().unwrap()["rank_time"];
-    let (reported, expected) = (parts(time), rank_seconds(&events));
+    let (reported, expected) = (total_seconds(time), rank_seconds(&events));
     // The tolerance allows for ranks and the leader taking timestamps in different processes.
     assert!(
         (reported - expected).abs() < 0.01 * expected,
         "{expected} rank-seconds: {time:#}"
     );
     assert!(
-        PARTS.iter().all(|part| time[part].as_f64() >= Some(0.0)),
+        TIME_CATEGORIES
+            .iter()
+            .all(|category| time[category].as_f64() >= Some(0.0)),
         "{time:#}"
     );
-    for part in [
+    for category in [
         "useful_s",
         "healing_s",
         "waiting_for_world_s",
         "queued_s",
         "data_s",
     ] {
-        assert!(time[part].as_f64() > Some(0.0), "{part}: {time:#}");
+        assert!(time[category].as_f64() > Some(0.0), "{category}: {time:#}");
     }
     let goodput = events.last().unwrap()["goodput"].as_f64().unwrap();
     assert!((goodput - time["useful_s"].as_f64().unwrap() / reported).abs() < 1e-9);
 
-    let before = show(&cluster);
-    assert_same(&before["rank_time"], time);
+    let before = show_job(&cluster);
+    assert_times_equal(&before["rank_time"], time);
     cluster.kill_coordinator();
     cluster.start_coordinator();
-    assert_same(&show(&cluster)["rank_time"], time);
-    let shown = cluster.text(&["show", JOB]);
+    assert_times_equal(&show_job(&cluster)["rank_time"], time);
+    let show_output = cluster.run_ok(&["show", JOB]);
     assert!(
-        shown.contains("rank time ") && shown.contains("recovery"),
-        "{shown}"
+        show_output.contains("rank time ") && show_output.contains("recovery"),
+        "{show_output}"
     );
 }

@@ -9,12 +9,12 @@ use muster_tests::{Cluster, eventually};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn job_end_hook_is_retried_across_coordinator_restart() {
     let folder = tempfile::tempdir().unwrap();
-    let (received, blocker) = (
+    let (hook_output, blocker) = (
         folder.path().join("received"),
         folder.path().join("blocker"),
     );
@@ -23,21 +23,21 @@ fn job_end_hook_is_retried_across_coordinator_restart() {
     let hook = format!(
         "job-ended=! test -e {} && cat >> {}",
         blocker.display(),
-        received.display()
+        hook_output.display()
     );
     let mut cluster = Cluster::with(BINARY, &["--hook", &hook]);
     cluster.start_worker("a", 1);
     cluster.wait_for_workers(1);
-    let _ = cluster.text(&["submit", "small.toml"]);
-    let _ = cluster.text(&["wait", "digits"]);
+    let _ = cluster.run_ok(&["submit", "small.toml"]);
+    let _ = cluster.run_ok(&["wait", "digits"]);
     let failed = cluster.run(&["coordinator", "test-hooks"]);
     assert_eq!(failed.status.code(), Some(1), "{failed:?}");
 
     cluster.kill_coordinator();
     cluster.start_coordinator();
     fs::remove_file(&blocker).unwrap();
-    let message = eventually(DEADLINE, "the job-ended notification", || {
-        let text = fs::read_to_string(&received).ok()?;
+    let message = eventually(TIMEOUT, "the job-ended notification", || {
+        let text = fs::read_to_string(&hook_output).ok()?;
         let mut messages = text
             .lines()
             .filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -47,7 +47,7 @@ fn job_end_hook_is_retried_across_coordinator_restart() {
     assert_eq!(message["text"], "job digits completed");
     assert!(
         cluster
-            .text(&["coordinator", "test-hooks"])
+            .run_ok(&["coordinator", "test-hooks"])
             .starts_with("ok ")
     );
 }

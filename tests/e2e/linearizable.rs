@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use model::{Answer, Job, OneJob, Op};
+use model::{Job, JobModel, Op, Response};
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::{leader, v1};
 use muster_tests::{Group, Machine, Network, Operation, Signal, eventually, linearizable};
@@ -23,11 +23,11 @@ use tonic::{Code, Request, Status};
 const NUM_CLIENTS: u64 = 5;
 const NUM_JOBS: u64 = 4;
 const MAX_WORKERS: u32 = 64;
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout for one request to one coordinator. After `OPERATION_TIMEOUT`, a client stops
 /// retrying and records the operation as unanswered.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
 const OPERATION_TIMEOUT: Duration = Duration::from_millis(2500);
 const RETRY_WAIT: Duration = Duration::from_millis(20);
 
@@ -88,14 +88,14 @@ fn submission(job: &str, max: u32) -> v1::Submit {
 }
 
 /// The operations of all clients, by job.
-type History = BTreeMap<String, Vec<Operation<Op, Answer>>>;
+type History = BTreeMap<String, Vec<Operation<Op, Response>>>;
 
 /// The state that the clients of a run share.
 struct Observations {
     start: Instant,
     history: Mutex<History>,
     num_answered: AtomicU64,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 impl Observations {
@@ -104,7 +104,7 @@ impl Observations {
             start: Instant::now(),
             history: Mutex::default(),
             num_answered: AtomicU64::new(0),
-            ended: CancellationToken::new(),
+            shutdown: CancellationToken::new(),
         })
     }
 
@@ -113,13 +113,17 @@ impl Observations {
     }
 
     /// Performs an operation and records its response.
-    async fn operate(&self, client: &mut Client, job: &str, op: Op) {
-        let called = self.now();
-        let answer = client.call(job, op).await;
-        let answer = answer.map(|answer| (self.now(), answer));
+    async fn execute_and_record(&self, client: &mut Client, job: &str, op: Op) {
+        let call_time = self.now();
+        let response = client.call(job, op).await;
+        let response = response.map(|response| (self.now(), response));
         self.num_answered
-            .fetch_add(u64::from(answer.is_some()), Ordering::Relaxed);
-        let operation = Operation { op, called, answer };
+            .fetch_add(u64::from(response.is_some()), Ordering::Relaxed);
+        let operation = Operation {
+            op,
+            call_time,
+            response,
+        };
         let mut history = self.history.lock().unwrap();
         history.entry(job.to_owned()).or_default().push(operation);
     }
@@ -127,8 +131,8 @@ impl Observations {
     /// Waits until `num` more operations have been answered.
     fn wait_for(&self, num: u64) {
         let answered = || self.num_answered.load(Ordering::Relaxed);
-        let until = answered() + num;
-        eventually(DEADLINE, "answers", || (answered() >= until).then_some(()));
+        let target = answered() + num;
+        eventually(TIMEOUT, "answers", || (answered() >= target).then_some(()));
     }
 
     /// Checks that each job's responses are linearizable. Returns the numbers of answered and
@@ -136,11 +140,12 @@ impl Observations {
     fn check(&self) -> Result<(usize, usize), String> {
         let history = self.history.lock().unwrap();
         for (job, operations) in &*history {
-            linearizable::<OneJob>(operations).map_err(|error| format!("job {job}: {error}"))?;
+            linearizable::<JobModel>(operations).map_err(|error| format!("job {job}: {error}"))?;
         }
-        let all = history.values().flatten();
-        let (answered, lost): (Vec<_>, Vec<_>) = all.partition(|one| one.answer.is_some());
-        Ok((answered.len(), lost.len()))
+        let totals = history.values().flatten();
+        let (answered, unanswered): (Vec<_>, Vec<_>) =
+            totals.partition(|operation| operation.response.is_some());
+        Ok((answered.len(), unanswered.len()))
     }
 }
 
@@ -148,57 +153,62 @@ struct Client {
     /// Connections to all members.
     members: Vec<ClientsClient<Channel>>,
     /// The index of the member to contact next.
-    at: usize,
+    member_index: usize,
     rng: Rng,
     /// Whether the client accepts stale reads from any member.
-    is_stale: bool,
+    allow_stale: bool,
     /// Whether the client tries some operations only once.
-    gives_up_early: bool,
+    may_skip_retries: bool,
 }
 
 impl Client {
     fn new(addresses: &[&str], seed: u64) -> Self {
         let connect = |address: &&str| {
             let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-            let endpoint = endpoint.connect_timeout(ANSWER_TIMEOUT);
+            let endpoint = endpoint.connect_timeout(REQUEST_TIMEOUT);
             ClientsClient::new(endpoint.connect_lazy())
         };
         Self {
             members: addresses.iter().map(connect).collect(),
-            at: 0,
+            member_index: 0,
             rng: Rng(seed),
-            is_stale: false,
-            gives_up_early: false,
+            allow_stale: false,
+            may_skip_retries: false,
         }
     }
 
     /// Tries members, with the same request id, until one responds. Returns `None` on giving up.
-    async fn call(&mut self, job: &str, op: Op) -> Option<Answer> {
+    async fn call(&mut self, job: &str, op: Op) -> Option<Response> {
         let start = Instant::now();
         let [high, low] = [0; 2].map(|_: u64| self.rng.below(u64::MAX));
         let request_id = [high.to_be_bytes(), low.to_be_bytes()].concat();
         // An unanswered single attempt may or may not have taken effect.
-        let tries_once = self.gives_up_early && self.rng.below(4) == 0;
+        let tries_once = self.may_skip_retries && self.rng.below(4) == 0;
         loop {
-            let tried = self.try_once(job, op, request_id.clone());
-            match tokio::time::timeout(ANSWER_TIMEOUT, tried).await {
-                Ok(Ok(answer)) => return Some(answer),
-                Ok(Err(status)) => match refusal(&status) {
-                    Some(answer) => return Some(answer),
+            let attempt = self.try_once(job, op, request_id.clone());
+            match tokio::time::timeout(REQUEST_TIMEOUT, attempt).await {
+                Ok(Ok(response)) => return Some(response),
+                Ok(Err(status)) => match response_for_error(&status) {
+                    Some(response) => return Some(response),
                     None => tokio::time::sleep(RETRY_WAIT).await,
                 },
                 Err(_) => {}
             }
             let num = self.members.len() as u64;
-            self.at = usize::try_from(self.rng.below(num)).unwrap();
+            self.member_index = usize::try_from(self.rng.below(num)).unwrap();
             if tries_once || start.elapsed() > OPERATION_TIMEOUT {
                 return None;
             }
         }
     }
 
-    async fn try_once(&mut self, job: &str, op: Op, request_id: Vec<u8>) -> Result<Answer, Status> {
-        let member = &mut self.members[self.at];
+    async fn try_once(
+        &mut self,
+        job: &str,
+        op: Op,
+        request_id: Vec<u8>,
+    ) -> Result<Response, Status> {
+        let member = &mut self.members[self.member_index];
         let job = job.to_owned();
         match op {
             Op::Submit { max } => {
@@ -208,8 +218,8 @@ impl Client {
                 };
                 let reply = member.submit_job(request).await?.into_inner();
                 Ok(match reply.status() {
-                    v1::SubmitStatus::Queued => Answer::Queued,
-                    v1::SubmitStatus::AlreadyRunning => Answer::AlreadyRunning,
+                    v1::SubmitStatus::Queued => Response::Queued,
+                    v1::SubmitStatus::AlreadyRunning => Response::AlreadyRunning,
                     other => panic!("{job}: {other:?}"),
                 })
             }
@@ -223,7 +233,7 @@ impl Client {
                     stop: Some(stop),
                 };
                 member.stop_job(request).await?;
-                Ok(Answer::Stopped)
+                Ok(Response::Stopped)
             }
             Op::Scale { max } => {
                 let request = v1::ScaleRequest {
@@ -231,16 +241,16 @@ impl Client {
                     scale: Some(v1::Scale { job, max }),
                 };
                 member.scale_job(request).await?;
-                Ok(Answer::Scaled)
+                Ok(Response::Scaled)
             }
             Op::Show => {
                 let mut request = Request::new(v1::ShowJobRequest { job });
-                if self.is_stale {
-                    let yes = "1".parse().unwrap();
-                    request.metadata_mut().insert(leader::STALE, yes);
+                if self.allow_stale {
+                    let enabled = "1".parse().unwrap();
+                    request.metadata_mut().insert(leader::STALE, enabled);
                 }
                 let view = member.show_job(request).await?.into_inner();
-                Ok(Answer::Is(Job {
+                Ok(Response::Status(Job {
                     history: view.history,
                     is_queued: view.state == "queued",
                     max: view.workers_max,
@@ -251,14 +261,14 @@ impl Client {
 }
 
 /// Maps an error status to a response, or to `None` if the operation's outcome is unknown.
-fn refusal(status: &Status) -> Option<Answer> {
+fn response_for_error(status: &Status) -> Option<Response> {
     match status.code() {
-        Code::NotFound => Some(Answer::Unknown),
+        Code::NotFound => Some(Response::Unknown),
         Code::FailedPrecondition if status.message().contains("no job named") => {
-            Some(Answer::Unknown)
+            Some(Response::Unknown)
         }
         Code::FailedPrecondition if status.message().contains("has already ended") => {
-            Some(Answer::HasEnded)
+            Some(Response::AlreadyFinished)
         }
         Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal => None,
         _ => panic!("{status:?}"),
@@ -270,44 +280,48 @@ fn runtime() -> tokio::runtime::Runtime {
     builder.worker_threads(2).enable_all().build().unwrap()
 }
 
-/// Runs clients while `disturb` injects faults into the group.
-fn observe(
+/// Runs clients while `inject_faults` injects faults into the group.
+fn run_clients(
     seed: u64,
     group: &mut Group,
-    disturb: impl FnOnce(&mut Group, &Observations),
+    inject_faults: impl FnOnce(&mut Group, &Observations),
 ) -> Arc<Observations> {
     let runtime = runtime();
-    let seen = Observations::new();
+    let observations = Observations::new();
     let _ = group.leader();
     let clients = (0..NUM_CLIENTS).map(|number| {
         let _context = runtime.enter();
         let ids = group.ids();
         let addresses: Vec<&str> = ids.iter().map(|id| group.address(*id)).collect();
         let mut client = Client::new(&addresses, seed * 1000 + number);
-        client.gives_up_early = true;
-        let seen = Arc::clone(&seen);
+        client.may_skip_retries = true;
+        let observations = Arc::clone(&observations);
         runtime.spawn(async move {
-            while !seen.ended.is_cancelled() {
+            while !observations.shutdown.is_cancelled() {
                 let job = format!("job-{}", client.rng.below(NUM_JOBS));
                 let op = client.rng.operation();
-                seen.operate(&mut client, &job, op).await;
+                observations.execute_and_record(&mut client, &job, op).await;
             }
         })
     });
     let clients: Vec<_> = clients.collect();
-    seen.wait_for(50);
-    disturb(group, &seen);
-    seen.wait_for(50);
-    seen.ended.cancel();
+    observations.wait_for(50);
+    inject_faults(group, &observations);
+    observations.wait_for(50);
+    observations.shutdown.cancel();
     for client in clients {
         runtime.block_on(client).unwrap();
     }
-    seen
+    observations
 }
 
 /// Injects seeded random faults into the group, waiting for some responses between faults.
-fn disturb(seed: u64, num_faults: u64, may_cut: bool) -> impl FnOnce(&mut Group, &Observations) {
-    move |group, seen| {
+fn inject_faults(
+    seed: u64,
+    num_faults: u64,
+    may_cut: bool,
+) -> impl FnOnce(&mut Group, &Observations) {
+    move |group, observations| {
         let mut rng = Rng(seed);
         for _ in 0..num_faults {
             let kind = rng.below(if may_cut { 8 } else { 5 });
@@ -319,12 +333,12 @@ fn disturb(seed: u64, num_faults: u64, may_cut: bool) -> impl FnOnce(&mut Group,
             match kind {
                 0 | 1 => {
                     group.kill(id);
-                    seen.wait_for(30);
+                    observations.wait_for(30);
                     group.start(id);
                 }
                 2 | 3 => {
                     group.signal(id, Signal::STOP);
-                    seen.wait_for(30);
+                    observations.wait_for(30);
                     group.signal(id, Signal::CONT);
                 }
                 4 => {
@@ -336,22 +350,22 @@ fn disturb(seed: u64, num_faults: u64, may_cut: bool) -> impl FnOnce(&mut Group,
                 5 | 6 => {
                     let machine = group.machine(id);
                     group.cluster.network().cut(machine);
-                    seen.wait_for(30);
+                    observations.wait_for(30);
                     group.cluster.network().reconnect(machine);
                 }
                 _ => {
                     // Partition the member from its peers, but not from clients.
-                    cut_from_the_others(group, id, Network::cut_between);
-                    seen.wait_for(30);
-                    cut_from_the_others(group, id, Network::reconnect_between);
+                    for_each_peer_link(group, id, Network::cut_between);
+                    observations.wait_for(30);
+                    for_each_peer_link(group, id, Network::reconnect_between);
                 }
             }
-            seen.wait_for(20);
+            observations.wait_for(20);
         }
     }
 }
 
-fn cut_from_the_others(group: &Group, id: u64, cut: impl Fn(&Network, Machine, Machine)) {
+fn for_each_peer_link(group: &Group, id: u64, cut: impl Fn(&Network, Machine, Machine)) {
     let others = group.ids().into_iter().filter(|other| *other != id);
     for other in others {
         let network = group.cluster.network();
@@ -360,20 +374,20 @@ fn cut_from_the_others(group: &Group, id: u64, cut: impl Fn(&Network, Machine, M
 }
 
 /// Runs one seed, and returns the numbers of answered and unanswered operations.
-fn run(seed: u64, num_faults: u64) -> (usize, usize) {
+fn run_seed(seed: u64, num_faults: u64) -> (usize, usize) {
     let mut group = Group::new(env!("CARGO_BIN_EXE_muster"), 3);
-    let seen = observe(seed, &mut group, disturb(seed, num_faults, false));
-    let checked = seen.check();
-    let (answered, lost) = checked.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-    println!("seed {seed}: {answered} operations answered, {lost} not");
+    let observations = run_clients(seed, &mut group, inject_faults(seed, num_faults, false));
+    let verdict = observations.check();
+    let (answered, unanswered) = verdict.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    println!("seed {seed}: {answered} operations answered, {unanswered} not");
     group.wait_until_applied(&[1, 2, 3]);
-    (answered, lost)
+    (answered, unanswered)
 }
 
 #[test]
 fn group_is_linearizable_when_members_are_killed_and_paused() {
     for seed in [1, 2] {
-        let (answered, _) = run(seed, 5);
+        let (answered, _) = run_seed(seed, 5);
         assert!(answered > 200, "too few answered operations: {answered}");
     }
 }
@@ -388,10 +402,10 @@ fn group_is_linearizable_under_network_partitions() {
     let seed = seeds.map_or(3, |seed| seed.parse().unwrap());
     let mut group = Group::on_machines(env!("CARGO_BIN_EXE_muster"), network, 3, &[]);
     group.start_all();
-    let seen = observe(seed, &mut group, disturb(seed, 6, true));
-    let checked = seen.check();
-    let (answered, lost) = checked.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-    println!("seed {seed}: {answered} operations answered, {lost} not");
+    let observations = run_clients(seed, &mut group, inject_faults(seed, 6, true));
+    let verdict = observations.check();
+    let (answered, unanswered) = verdict.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    println!("seed {seed}: {answered} operations answered, {unanswered} not");
     group.wait_until_applied(&[1, 2, 3]);
 }
 
@@ -405,39 +419,52 @@ fn checker_detects_stale_reads_from_partitioned_leader() {
     };
     let mut group = Group::on_machines(env!("CARGO_BIN_EXE_muster"), network, 3, &[]);
     group.start_all();
-    let old = group.leader();
+    let old_leader = group.leader();
     let runtime = runtime();
     let _context = runtime.enter();
-    let others: Vec<u64> = group.ids().into_iter().filter(|id| *id != old).collect();
+    let others: Vec<u64> = group
+        .ids()
+        .into_iter()
+        .filter(|id| *id != old_leader)
+        .collect();
     let others = others.iter().map(|id| group.address(*id));
-    let mut at_others = Client::new(&others.collect::<Vec<_>>(), 1);
-    let mut at_old = Client::new(&[group.address(old)], 2);
-    for is_stale in [false, true] {
-        let seen = Observations::new();
-        at_old.is_stale = is_stale;
-        let job = format!("stale-{is_stale}");
+    let mut majority_client = Client::new(&others.collect::<Vec<_>>(), 1);
+    let mut old_leader_client = Client::new(&[group.address(old_leader)], 2);
+    for allow_stale in [false, true] {
+        let observations = Observations::new();
+        old_leader_client.allow_stale = allow_stale;
+        let job = format!("stale-{allow_stale}");
         let operations = async {
-            seen.operate(&mut at_old, &job, Op::Show).await;
-            seen.operate(&mut at_others, &job, Op::Submit { max: 3 })
+            observations
+                .execute_and_record(&mut old_leader_client, &job, Op::Show)
                 .await;
-            seen.operate(&mut at_old, &job, Op::Show).await;
-            seen.operate(&mut at_others, &job, Op::Show).await;
+            observations
+                .execute_and_record(&mut majority_client, &job, Op::Submit { max: 3 })
+                .await;
+            observations
+                .execute_and_record(&mut old_leader_client, &job, Op::Show)
+                .await;
+            observations
+                .execute_and_record(&mut majority_client, &job, Op::Show)
+                .await;
         };
-        if !is_stale {
-            cut_from_the_others(&group, old, Network::cut_between);
-            let _ = group.leader_other_than(old);
+        if !allow_stale {
+            for_each_peer_link(&group, old_leader, Network::cut_between);
+            let _ = group.leader_other_than(old_leader);
         }
         runtime.block_on(operations);
-        let operations = seen.history.lock().unwrap()[&job].clone();
-        let answered = operations.iter().map(|one| one.answer.is_some());
+        let operations = observations.history.lock().unwrap()[&job].clone();
+        let answered = operations
+            .iter()
+            .map(|operation| operation.response.is_some());
         assert_eq!(
             answered.collect::<Vec<_>>(),
-            [is_stale, true, is_stale, true],
+            [allow_stale, true, allow_stale, true],
             "{operations:#?}"
         );
-        let checked = seen.check();
-        assert_eq!(checked.is_err(), is_stale, "{checked:?}");
-        if let Err(error) = checked {
+        let verdict = observations.check();
+        assert_eq!(verdict.is_err(), allow_stale, "{verdict:?}");
+        if let Err(error) = verdict {
             println!("{error}");
         }
     }
@@ -450,10 +477,10 @@ fn many_seeds() {
     let range = std::env::var("LINEARIZABLE_SEEDS").unwrap_or_else(|_| "10..40".to_owned());
     let num_faults = std::env::var("LINEARIZABLE_BLOWS").unwrap_or_else(|_| "20".to_owned());
     let (from, to) = range.split_once("..").unwrap();
-    let mut all = (0, 0);
+    let mut totals = (0, 0);
     for seed in from.parse().unwrap()..to.parse::<u64>().unwrap() {
-        let (answered, lost) = run(seed, num_faults.parse().unwrap());
-        all = (all.0 + answered, all.1 + lost);
+        let (answered, unanswered) = run_seed(seed, num_faults.parse().unwrap());
+        totals = (totals.0 + answered, totals.1 + unanswered);
     }
-    println!("{} operations answered, {} not", all.0, all.1);
+    println!("{} operations answered, {} not", totals.0, totals.1);
 }

@@ -13,10 +13,10 @@ use serde_json::Value;
 
 /// Returns a sandbox with `trees.csv`, in which every seventh label is wrong, and the job file that
 /// `muster init` generates for it.
-fn with_trees() -> Sandbox {
+fn trees_sandbox() -> Sandbox {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     write_trees(&sandbox, "trees.csv", &["oak", "fir", "elm"]);
-    text(&sandbox, "init trees.csv");
+    run_ok(&sandbox, "init trees.csv");
     sandbox
 }
 
@@ -62,23 +62,23 @@ fn run(sandbox: &Sandbox, line: &str, code: i32) -> [String; 2] {
 }
 
 #[track_caller]
-fn text(sandbox: &Sandbox, line: &str) -> String {
-    let [text, _] = run(sandbox, line, 0);
-    text
+fn run_ok(sandbox: &Sandbox, line: &str) -> String {
+    let [stdout, _] = run(sandbox, line, 0);
+    stdout
 }
 
 #[track_caller]
-fn json(sandbox: &Sandbox, line: &str) -> Vec<Value> {
-    text(sandbox, &format!("{line} --json"))
+fn run_json(sandbox: &Sandbox, line: &str) -> Vec<Value> {
+    run_ok(sandbox, &format!("{line} --json"))
         .lines()
         .map(|line| line.parse().unwrap())
         .collect()
 }
 
 #[track_caller]
-fn refused(sandbox: &Sandbox, line: &str, words: &str) {
+fn assert_rejected(sandbox: &Sandbox, line: &str, expected: &str) {
     let [_, error] = run(sandbox, line, 2);
-    assert!(error.contains(words), "{line}: {error}");
+    assert!(error.contains(expected), "{line}: {error}");
 }
 
 fn job<'a>(sandbox: &'a Sandbox, file: &str, num_workers: u32, settings: &str) -> TrainCommand<'a> {
@@ -90,39 +90,39 @@ fn job<'a>(sandbox: &'a Sandbox, file: &str, num_workers: u32, settings: &str) -
 #[track_caller]
 fn train(sandbox: &Sandbox, file: &str, num_workers: u32, settings: &str) -> Finished {
     let finished = job(sandbox, file, num_workers, settings).start().finish();
-    finished.check_completed(sandbox, settings);
+    finished.assert_completed(sandbox, settings);
     finished
 }
 
 /// Returns the bytes of a model's tensors whose names start with `prefix`.
 fn tensors(sandbox: &Sandbox, model: &str, prefix: &str) -> Vec<u8> {
-    text(sandbox, &format!("export {model} out.safetensors"));
+    run_ok(sandbox, &format!("export {model} out.safetensors"));
     let bytes = fs::read(sandbox.path().join("out.safetensors")).unwrap();
     let (length, rest) = bytes.split_first_chunk().unwrap();
-    let (head, values) = rest.split_at(usize::from_le_bytes(*length));
-    let head: serde_json::Map<String, Value> = serde_json::from_slice(head).unwrap();
-    let named = head.iter().filter(|(name, _)| name.starts_with(prefix));
-    let places = named.filter_map(|(_, tensor)| {
+    let (header, values) = rest.split_at(usize::from_le_bytes(*length));
+    let header: serde_json::Map<String, Value> = serde_json::from_slice(header).unwrap();
+    let matching = header.iter().filter(|(name, _)| name.starts_with(prefix));
+    let offsets = matching.filter_map(|(_, tensor)| {
         serde_json::from_value::<[usize; 2]>(tensor["data_offsets"].clone()).ok()
     });
-    let found: Vec<u8> = places
+    let tensor_bytes: Vec<u8> = offsets
         .flat_map(|[start, end]| values[start..end].to_vec())
         .collect();
-    assert!(!found.is_empty(), "{prefix}");
-    found
+    assert!(!tensor_bytes.is_empty(), "{prefix}");
+    tensor_bytes
 }
 
 #[test]
 fn init_train_and_predict_agree_with_evaluation() {
-    let sandbox = with_trees();
-    refused(&sandbox, "init trees.csv", "trees.toml already exists");
+    let sandbox = trees_sandbox();
+    assert_rejected(&sandbox, "init trees.csv", "trees.toml already exists");
     let finished = train(&sandbox, "trees.toml", 2, "");
     write(
         &sandbox,
         "new.csv",
         "soil;height\nclay;2100,5\nsand;100\nclay;\n",
     );
-    let classes = json(&sandbox, "predict trees new.csv");
+    let classes = run_json(&sandbox, "predict trees new.csv");
     assert!(
         classes
             .iter()
@@ -130,45 +130,45 @@ fn init_train_and_predict_agree_with_evaluation() {
             .eq(["elm", "oak", "fir"].iter()),
         "{classes:?}"
     );
-    let all = text(&sandbox, "predict trees.toml trees.csv --threads 1");
+    let predictions = run_ok(&sandbox, "predict trees.toml trees.csv --threads 1");
     for option in ["", "--pytorch"] {
-        text(
+        run_ok(
             &sandbox,
             &format!("export trees model.safetensors {option}"),
         );
         assert_eq!(
-            text(&sandbox, "predict model.safetensors trees.csv --threads 3"),
-            all
+            run_ok(&sandbox, "predict model.safetensors trees.csv --threads 3"),
+            predictions
         );
     }
 
-    let validation = json(&sandbox, "evaluate trees");
+    let validation = run_json(&sandbox, "evaluate trees");
     for metric in ["loss", "accuracy"] {
         assert_eq!(
             validation[0][metric],
-            finished.end()["metrics"][format!("best_{metric}")]
+            finished.final_event()["metrics"][format!("best_{metric}")]
         );
     }
     assert_eq!(
-        json(&sandbox, "evaluate model.safetensors trees.csv --held-out"),
+        run_json(&sandbox, "evaluate model.safetensors trees.csv --held-out"),
         validation
     );
-    let whole = json(&sandbox, "evaluate trees trees.csv");
+    let full_result = run_json(&sandbox, "evaluate trees trees.csv");
     assert_eq!(
-        json(&sandbox, "evaluate trees trees.csv --workers 3"),
-        whole
+        run_json(&sandbox, "evaluate trees trees.csv --workers 3"),
+        full_result
     );
     let table = fs::read_to_string(sandbox.path().join("trees.csv")).unwrap();
     let confused = table
         .lines()
-        .zip(all.lines())
+        .zip(predictions.lines())
         .filter(|(row, line)| row.ends_with("oak") && line.contains("elm"));
-    assert_eq!(whole[0]["confusion"]["oak"]["elm"], confused.count());
-    let worst = whole[0]["worst"].as_array().unwrap();
+    assert_eq!(full_result[0]["confusion"]["oak"]["elm"], confused.count());
+    let worst = full_result[0]["worst"].as_array().unwrap();
     assert!(
         worst
             .iter()
-            .filter_map(|one| one["row"].as_u64())
+            .filter_map(|entry| entry["row"].as_u64())
             .all(|row| row % 7 == 0 || row % 50 == 10)
             && worst.len() == 10,
         "{worst:?}"
@@ -185,13 +185,13 @@ fn two_key_job_prints_and_records_its_defaults() {
         "two.toml",
         "model.family = 'cnn'\ndata.source = 'dots.csv'\n",
     );
-    let [end, stderr] = run(&sandbox, "train two.toml --workers 1", 0);
+    let [stdout, stderr] = run(&sandbox, "train two.toml --workers 1", 0);
     assert!(
-        end.contains("stopped early")
+        stdout.contains("stopped early")
             && stderr.contains("global_batch_size = 32, logical_shards = 4, patience = 10"),
-        "{stderr}{end}"
+        "{stderr}{stdout}"
     );
-    let runs = json(&sandbox, "runs");
+    let runs = run_json(&sandbox, "runs");
     for (key, value) in [
         ("data.shape", "[1, 4, 4]"),
         ("train.epochs", "200"),
@@ -201,35 +201,40 @@ fn two_key_job_prints_and_records_its_defaults() {
         assert_eq!(runs[0]["settings"][key], value);
     }
     let longer = train(&sandbox, "two.toml", 1, "train.epochs=210");
-    assert_eq!(longer.end()["step"], 210);
+    assert_eq!(longer.final_event()["step"], 210);
     assert!(
-        longer.end()["metrics"]["best_loss"].as_f64().unwrap()
+        longer.final_event()["metrics"]["best_loss"]
+            .as_f64()
+            .unwrap()
             <= runs[0]["metrics"]["best_loss"].as_f64().unwrap()
     );
 }
 
 #[test]
 fn unusable_data_and_model_files_are_reported() {
-    let sandbox = with_trees();
+    let sandbox = trees_sandbox();
     train(&sandbox, "trees.toml", 1, "train.steps=3");
-    text(&sandbox, "export trees model.safetensors");
+    run_ok(&sandbox, "export trees model.safetensors");
     let bytes = fs::read(sandbox.path().join("model.safetensors")).unwrap();
     write(&sandbox, "cut.safetensors", &bytes[..bytes.len() - 1]);
-    let class = bytes.windows(3).position(|word| word == b"oak").unwrap();
-    for (file, at) in [
+    let class = bytes
+        .windows(3)
+        .position(|fragment| fragment == b"oak")
+        .unwrap();
+    for (file, offset) in [
         ("value.safetensors", bytes.len() - 4),
         ("class.safetensors", class),
     ] {
         write(
             &sandbox,
             file,
-            [&bytes[..at], &[bytes[at] ^ 1], &bytes[at + 1..]].concat(),
+            [&bytes[..offset], &[bytes[offset] ^ 1], &bytes[offset + 1..]].concat(),
         );
     }
     write(&sandbox, "other.csv", "width,soil\n1,clay\n2,sand\n");
     write(&sandbox, "short.csv", "height,soil\n1,clay\n2\n3,clay\n");
     write(&sandbox, "unseen.csv", "height,soil,species\n1,clay,yew\n");
-    for (line, words) in [
+    for (line, expected) in [
         ("predict trees other.csv", "is missing \"height\""),
         (
             "predict trees short.csv",
@@ -255,7 +260,7 @@ fn unusable_data_and_model_files_are_reported() {
         ("predict trees.csv trees", "not a safetensors file"),
         ("export trees trees.csv", "trees.csv exists"),
     ] {
-        refused(&sandbox, line, words);
+        assert_rejected(&sandbox, line, expected);
     }
     assert_eq!(
         run(&sandbox, "predict trees short.csv", 2)[0]
@@ -271,38 +276,38 @@ fn unusable_data_and_model_files_are_reported() {
 fn language_model_generates_text_beyond_its_context() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     write(&sandbox, "song.txt", "abacad.".repeat(300));
-    text(&sandbox, "init song.txt");
-    let small = "model.layers=1 model.width=32 model.context=8 optimizer.learning_rate=0.01";
+    run_ok(&sandbox, "init song.txt");
+    let small_model = "model.layers=1 model.width=32 model.context=8 optimizer.learning_rate=0.01";
     let finished = train(
         &sandbox,
         "song.toml",
         1,
-        &format!("{small} train.steps=150"),
+        &format!("{small_model} train.steps=150"),
     );
     assert_eq!(
-        text(&sandbox, "sample song --prompt abac --temperature 0 -n 24"),
+        run_ok(&sandbox, "sample song --prompt abac --temperature 0 -n 24"),
         "abacad.".repeat(4) + "\n"
     );
-    let drawn = [1, 1, 2].map(|seed| {
-        json(
+    let samples = [1, 1, 2].map(|seed| {
+        run_json(
             &sandbox,
             &format!("sample song --temperature 5 --seed {seed}"),
         )
     });
-    assert!(drawn[0] == drawn[1] && drawn[0] != drawn[2]);
+    assert!(samples[0] == samples[1] && samples[0] != samples[2]);
     assert_eq!(
-        json(&sandbox, "evaluate song")[0]["loss"],
-        finished.end()["metrics"]["best_loss"]
+        run_json(&sandbox, "evaluate song")[0]["loss"],
+        finished.final_event()["metrics"]["best_loss"]
     );
     assert_eq!(
-        json(&sandbox, "evaluate song song.txt")[0]["samples"],
+        run_json(&sandbox, "evaluate song song.txt")[0]["samples"],
         2099 / 8 * 8
     );
-    refused(&sandbox, "predict song song.txt", "use muster sample");
+    assert_rejected(&sandbox, "predict song song.txt", "use muster sample");
     write(&sandbox, "song.bin", b"a\0b\0c\0".repeat(99));
     let ids = "name=ids data.source=song.bin data.format=tokens data.token_type=u16 data.vocabulary=128 train.steps=1";
-    train(&sandbox, "song.toml", 1, &format!("{small} {ids}"));
-    refused(
+    train(&sandbox, "song.toml", 1, &format!("{small_model} {ids}"));
+    assert_rejected(
         &sandbox,
         "sample ids --prompt a\u{e9}",
         "195 at position 2, which is outside the model's vocabulary",
@@ -321,19 +326,19 @@ fn cluster_jobs_can_be_listed_used_and_fine_tuned() {
     )
     .start()
     .finish();
-    let ask = |line: &str| cluster.text(&line.split(' ').collect::<Vec<_>>());
+    let run_command = |line: &str| cluster.run_ok(&line.split(' ').collect::<Vec<_>>());
     let submit = "submit mlp.toml --set workers.max=1 --set train.steps=25";
-    ask(&format!("{submit} --set name=there --set train.seed=1,2"));
-    ask("wait there-seed-2");
+    run_command(&format!("{submit} --set name=there --set train.seed=1,2"));
+    run_command("wait there-seed-2");
     assert_eq!(
-        ask("predict there-seed-2 digits.csv.gz"),
-        ask("predict here digits.csv.gz")
+        run_command("predict there-seed-2 digits.csv.gz"),
+        run_command("predict here digits.csv.gz")
     );
-    ask(&format!(
+    run_command(&format!(
         "{submit} --set name=more --set model.from=there-seed-2"
     ));
-    ask("wait more");
-    let runs = ask("runs --sort loss");
+    run_command("wait more");
+    let runs = run_command("runs --sort loss");
     assert!(
         runs.lines().nth(1).unwrap().starts_with("more (cluster)")
             && runs.contains("here (local)")
@@ -355,7 +360,7 @@ fn recorded_version_1_model_gives_same_predictions() {
         "new.csv",
         "soil,height\nclay,2100\nsand,100\nclay,\n",
     );
-    let rows = json(&sandbox, "predict model.safetensors new.csv");
+    let rows = run_json(&sandbox, "predict model.safetensors new.csv");
     assert!(
         rows.iter()
             .map(|row| &row["class"])

@@ -7,20 +7,20 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use muster_tests::{Finished, Sandbox, TrainCommand, undisturbed};
+use muster_tests::{Finished, Sandbox, TrainCommand, baseline_hashes};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const STEPS: u64 = 120;
-const EVERY: u64 = 25;
-const DEADLINE: Duration = Duration::from_secs(60);
+const CHECKPOINT_INTERVAL: u64 = 25;
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn steps() -> String {
+fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
 /// Creates a project directory, and moves a job file and its data into it.
-fn project(sandbox: &Sandbox, name: &str) {
+fn create_project(sandbox: &Sandbox, name: &str) {
     let folder = sandbox.path().join(name);
     fs::create_dir(&folder).unwrap();
     for file in ["small.toml", "digits.csv.gz"] {
@@ -29,32 +29,32 @@ fn project(sandbox: &Sandbox, name: &str) {
 }
 
 /// Returns a project's job, with its state in `state` and its checkpoints in the project.
-fn job<'a>(sandbox: &'a Sandbox, project: &str, state: &str) -> TrainCommand<'a> {
-    let train = sandbox.train(&format!("{project}/small.toml"));
+fn job<'a>(sandbox: &'a Sandbox, project_name: &str, state: &str) -> TrainCommand<'a> {
+    let train = sandbox.train(&format!("{project_name}/small.toml"));
     train
         .workers(2)
         .arg("--state")
         .arg(&sandbox.path().join(state).display().to_string())
-        .set(&steps())
-        .set(&format!("checkpoint.every_steps={EVERY}"))
+        .set(&steps_setting())
+        .set(&format!("checkpoint.every_steps={CHECKPOINT_INTERVAL}"))
         .set("checkpoint.folder=kept")
 }
 
-/// Checks that a run started at step `from`, and that its results match an undisturbed run.
-fn check(finished: &Finished, from: u64, what: &str) {
+/// Checks that a run started at step `from_step`, and that its results match a fault-free run.
+fn assert_resumed_from(finished: &Finished, from_step: u64, label: &str) {
     let (events, stderr) = (&finished.events, &finished.stderr);
     assert_eq!(
         finished.status.code(),
         Some(0),
-        "{what}\n{events:#?}\n{stderr}"
+        "{label}\n{events:#?}\n{stderr}"
     );
     let worlds: Vec<_> = finished
-        .of_kind("generation")
+        .events_of_kind("generation")
         .filter_map(|world| world["from_step"].as_u64())
         .collect();
-    assert_eq!(worlds.first(), Some(&from), "{what}: {worlds:?}");
-    let hashes = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(finished.hashes(), hashes, "{what}");
+    assert_eq!(worlds.first(), Some(&from_step), "{label}: {worlds:?}");
+    let hashes = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
+    assert_eq!(finished.hashes(), hashes, "{label}");
 }
 
 #[test]
@@ -63,28 +63,28 @@ fn run_resumes_after_project_state_or_machine_changes() {
     let rename = |from: &str, to: &str| {
         fs::rename(sandbox.path().join(from), sandbox.path().join(to)).unwrap();
     };
-    let interrupted = |train: TrainCommand<'_>, step: u64| {
+    let run_until = |train: TrainCommand<'_>, step: u64| {
         let finished = train.start_and_interrupt(step).finish();
         assert_eq!(finished.state(), "interrupted", "{}", finished.stderr);
-        finished.end()["step"].as_u64().unwrap()
+        finished.final_event()["step"].as_u64().unwrap()
     };
-    project(&sandbox, "a");
-    let first = interrupted(job(&sandbox, "a", "one"), 30);
+    create_project(&sandbox, "a");
+    let first = run_until(job(&sandbox, "a", "one"), 30);
     rename("a", "b");
-    let second = interrupted(job(&sandbox, "b", "one"), first + 10);
+    let second = run_until(job(&sandbox, "b", "one"), first + 10);
     rename("one", "two");
-    let third = interrupted(job(&sandbox, "b", "two"), second + 10);
+    let third = run_until(job(&sandbox, "b", "two"), second + 10);
     rename("b", "c");
     // The new machine does not have the old state directory.
     let finished = job(&sandbox, "c", "three").start().finish();
-    check(&finished, third, "a new machine");
+    assert_resumed_from(&finished, third, "a new machine");
     // The run writes its own checkpoint immediately, because the other machine may delete the one
     // that it resumed from.
-    let mut written = finished.of_kind("checkpoint");
-    let own = written.find(|event| event["history"] != 0).unwrap();
-    assert_eq!(own["step"], third + 1);
+    let mut written = finished.events_of_kind("checkpoint");
+    let first_checkpoint = written.find(|event| event["history"] != 0).unwrap();
+    assert_eq!(first_checkpoint["step"], third + 1);
     let fresh = job(&sandbox, "c", "four").arg("--fresh").start().finish();
-    check(&fresh, 0, "--fresh starts over");
+    assert_resumed_from(&fresh, 0, "--fresh starts over");
     let other = job(&sandbox, "c", "five").set("train.seed=9").start();
     let other = other.finish();
     assert_eq!(
@@ -99,24 +99,28 @@ fn run_resumes_after_project_state_or_machine_changes() {
 #[test]
 fn crashed_run_resumes_immediately_with_other_folders() {
     let sandbox = Sandbox::new(BINARY);
-    let crash = |project: &str, step: u64| {
-        let train = job(&sandbox, project, "state");
-        let due = step / EVERY * EVERY;
-        let is_match = |event: &Value| event["event"] == "checkpoint" && event["step"] == due;
+    let crash = |project_name: &str, step: u64| {
+        let train = job(&sandbox, project_name, "state");
+        let checkpoint_step = step / CHECKPOINT_INTERVAL * CHECKPOINT_INTERVAL;
+        let is_match =
+            |event: &Value| event["event"] == "checkpoint" && event["step"] == checkpoint_step;
         drop(train.start_and_hold(0, step, |train, _| {
-            train.wait_for(is_match, DEADLINE);
+            train.wait_for(is_match, TIMEOUT);
             sandbox.kill_all();
         }));
     };
-    project(&sandbox, "a");
+    create_project(&sandbox, "a");
     crash("a", 30);
     fs::rename(sandbox.path().join("a"), sandbox.path().join("b")).unwrap();
     crash("b", 60);
-    let large = sandbox.path().join("large");
+    let large_disk = sandbox.path().join("large");
     let train = job(&sandbox, "b", "state");
-    let train = train.set(&format!("checkpoint.folder={}", large.display()));
-    check(&train.start().finish(), 50, "a larger disk");
-    assert!(large.is_dir(), "checkpoints are written to the new folder");
+    let train = train.set(&format!("checkpoint.folder={}", large_disk.display()));
+    assert_resumed_from(&train.start().finish(), 50, "a larger disk");
+    assert!(
+        large_disk.is_dir(),
+        "checkpoints are written to the new folder"
+    );
 }
 
 /// An unnamed job is named after its directory. After a rename, the coordinator's log has no job
@@ -124,31 +128,35 @@ fn crashed_run_resumes_immediately_with_other_folders() {
 #[test]
 fn job_named_after_its_folder_resumes_after_rename() {
     let sandbox = Sandbox::new(BINARY);
-    project(&sandbox, "a");
+    create_project(&sandbox, "a");
     let file = sandbox.path().join("a/small.toml");
     let text = fs::read_to_string(&file).unwrap();
-    let nameless = text.lines().filter(|line| !line.starts_with("name"));
-    fs::write(&file, nameless.collect::<Vec<_>>().join("\n")).unwrap();
+    let lines_without_name = text.lines().filter(|line| !line.starts_with("name"));
+    fs::write(&file, lines_without_name.collect::<Vec<_>>().join("\n")).unwrap();
     let finished = job(&sandbox, "a", "one").start_and_interrupt(30).finish();
-    let step = finished.end()["step"].as_u64().unwrap();
+    let step = finished.final_event()["step"].as_u64().unwrap();
     fs::rename(sandbox.path().join("a"), sandbox.path().join("b")).unwrap();
     let finished = job(&sandbox, "b", "one").start().finish();
-    assert_eq!(finished.end()["job"], "b");
-    check(&finished, step, "another name");
+    assert_eq!(finished.final_event()["job"], "b");
+    assert_resumed_from(&finished, step, "another name");
 }
 
 /// Checkpoints in the state directory move with it.
 #[test]
 fn run_with_checkpoints_in_state_folder_resumes_after_rename() {
     let sandbox = Sandbox::new(BINARY);
-    let at = |state: &Path| {
+    let job_with_state = |state: &Path| {
         let train = sandbox.train("small.toml").workers(2);
-        let train = train.set(&steps());
+        let train = train.set(&steps_setting());
         train.arg("--state").arg(&state.display().to_string())
     };
     let (old, new) = (sandbox.path().join("old"), sandbox.path().join("new"));
-    let finished = at(&old).start_and_interrupt(30).finish();
-    let step = finished.end()["step"].as_u64().unwrap();
+    let finished = job_with_state(&old).start_and_interrupt(30).finish();
+    let step = finished.final_event()["step"].as_u64().unwrap();
     fs::rename(&old, &new).unwrap();
-    check(&at(&new).start().finish(), step, "a renamed state folder");
+    assert_resumed_from(
+        &job_with_state(&new).start().finish(),
+        step,
+        "a renamed state folder",
+    );
 }

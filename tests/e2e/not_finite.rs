@@ -6,7 +6,7 @@
 
 use std::fs;
 
-use muster_tests::{Finished, Sandbox, TrainCommand, processes_of};
+use muster_tests::{Finished, Sandbox, TrainCommand, list_processes};
 use serde_json::Value;
 
 /// 192 of the 240 rows are training rows, which gives 6 steps per epoch.
@@ -20,10 +20,10 @@ const BAD_ROW: u64 = 100;
 fn job(sandbox: &Sandbox, num_workers: u32, steps: u64) -> TrainCommand<'_> {
     let row = |row: u64| {
         let label = row * 7 % 4;
-        let feature = |at: u64| (row * 31 + at * 17 + label * at * 5) % 16;
-        let features = (0..8).map(|at| match row {
+        let feature = |column: u64| (row * 31 + column * 17 + label * column * 5) % 16;
+        let features = (0..8).map(|column| match row {
             BAD_ROW => "5.2e39".to_owned(),
-            _ => feature(at).to_string(),
+            _ => feature(column).to_string(),
         });
         let features: Vec<String> = features.collect();
         format!("{},{label}\n", features.join(","))
@@ -44,17 +44,17 @@ fn job(sandbox: &Sandbox, num_workers: u32, steps: u64) -> TrainCommand<'_> {
 const NUM_EPOCHS: usize = 10;
 const STEPS: u64 = NUM_EPOCHS as u64 * STEPS_PER_EPOCH;
 
-fn skipping(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
+fn job_with_skipping(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
     job(sandbox, num_workers, STEPS).set("train.not_finite=skip")
 }
 
 /// Returns each skipped step with its reason.
-fn skipped(finished: &Finished) -> Vec<(u64, String)> {
-    let skipped = finished.of_kind("step").filter_map(|step| {
-        let why = step["skipped"].as_str()?;
-        Some((step["step"].as_u64()?, why.to_owned()))
+fn skipped_steps(finished: &Finished) -> Vec<(u64, String)> {
+    let skipped_steps = finished.events_of_kind("step").filter_map(|step| {
+        let reason = step["skipped"].as_str()?;
+        Some((step["step"].as_u64()?, reason.to_owned()))
     });
-    skipped.collect()
+    skipped_steps.collect()
 }
 
 #[test]
@@ -66,20 +66,20 @@ fn non_finite_gradient_fails_job_and_reports_step_shard_and_samples() {
         let (events, stderr) = (&finished.events, &finished.stderr);
         assert_eq!(finished.status.code(), Some(1), "{events:#?}\n{stderr}");
         assert_eq!(finished.state(), "failed");
-        assert_eq!(processes_of(&sandbox), [], "no processes remain");
-        assert_eq!(skipped(&finished), []);
-        let num_steps = finished.of_kind("step").count() as u64;
+        assert_eq!(list_processes(&sandbox), [], "no processes remain");
+        assert_eq!(skipped_steps(&finished), []);
+        let num_steps = finished.events_of_kind("step").count() as u64;
         assert!(
             num_steps < STEPS_PER_EPOCH,
             "the bad row is in the first epoch"
         );
-        let reason = finished.end()["reason"].as_str().unwrap();
+        let reason = finished.final_event()["reason"].as_str().unwrap();
         let (_, reason) = reason.split_once(": ").unwrap();
-        let was = format!(
+        let expected_prefix = format!(
             "step {} was not applied: the gradient of shard ",
             num_steps + 1
         );
-        assert!(reason.starts_with(&was), "{reason}");
+        assert!(reason.starts_with(&expected_prefix), "{reason}");
         assert!(reason.contains("is not finite (NaN in "), "{reason}");
         let (_, rows) = reason.split_once("its samples are rows ").unwrap();
         let (rows, _) = rows.split_once(" of the data").unwrap();
@@ -95,39 +95,42 @@ fn non_finite_gradient_fails_job_and_reports_step_shard_and_samples() {
 #[test]
 fn skipping_gives_identical_results_for_any_workers_and_kills() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    let one = skipping(&sandbox, 1).start().finish();
-    one.check_completed(&sandbox, "one worker");
-    let bad_steps = skipped(&one);
+    let baseline = job_with_skipping(&sandbox, 1).start().finish();
+    baseline.assert_completed(&sandbox, "one worker");
+    let bad_steps = skipped_steps(&baseline);
     let num_bad = bad_steps.len();
     assert_eq!(num_bad, NUM_EPOCHS, "one in each epoch: {bad_steps:#?}");
-    assert_eq!(one.end()["steps_skipped"], num_bad);
+    assert_eq!(baseline.final_event()["steps_skipped"], num_bad);
     let is_applied = |step: &Value| step["skipped"].is_null() && step["grad_norm"].is_number();
-    let num_applied = one.of_kind("step").filter(|step| is_applied(step)).count();
+    let num_applied = baseline
+        .events_of_kind("step")
+        .filter(|step| is_applied(step))
+        .count();
     assert_eq!((num_applied + num_bad) as u64, STEPS);
 
     for (num_workers, redundancy) in [(3, "full"), (3, "shadow"), (2, "none")] {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-        let train = skipping(&sandbox, num_workers);
+        let train = job_with_skipping(&sandbox, num_workers);
         let train = train.set(&format!("workers.redundancy={redundancy}"));
         let finished = train.start().finish();
-        let what = format!("{num_workers} workers, {redundancy}");
-        finished.check_completed(&sandbox, &what);
-        assert_eq!(finished.hashes(), one.hashes(), "{what}");
-        assert_eq!(skipped(&finished), bad_steps, "{what}");
+        let label = format!("{num_workers} workers, {redundancy}");
+        finished.assert_completed(&sandbox, &label);
+        assert_eq!(finished.hashes(), baseline.hashes(), "{label}");
+        assert_eq!(skipped_steps(&finished), bad_steps, "{label}");
     }
 
     // At the kill, the bad step has been computed but not yet reported to the coordinator.
     for (number, rank, redundancy) in [(3, 0, "full"), (6, 1, "shadow")] {
-        let (bad, _) = bad_steps[number];
-        let what = format!("rank {rank} is killed before step {bad}, {redundancy}");
+        let (bad_step, _) = bad_steps[number];
+        let label = format!("rank {rank} is killed before step {bad_step}, {redundancy}");
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-        let train = skipping(&sandbox, 2).set(&format!("workers.redundancy={redundancy}"));
-        let finished = train.start_and_kill(rank, bad - 1).finish();
-        finished.check_completed(&sandbox, &what);
-        assert_eq!(finished.hashes(), one.hashes(), "{what}");
-        assert_eq!(skipped(&finished), bad_steps, "{what}");
-        assert_eq!(finished.end()["steps_skipped"], num_bad, "{what}");
-        assert!(finished.of_kind("lost").count() > 0, "{what}");
+        let train = job_with_skipping(&sandbox, 2).set(&format!("workers.redundancy={redundancy}"));
+        let finished = train.start_and_kill(rank, bad_step - 1).finish();
+        finished.assert_completed(&sandbox, &label);
+        assert_eq!(finished.hashes(), baseline.hashes(), "{label}");
+        assert_eq!(skipped_steps(&finished), bad_steps, "{label}");
+        assert_eq!(finished.final_event()["steps_skipped"], num_bad, "{label}");
+        assert!(finished.events_of_kind("lost").count() > 0, "{label}");
     }
 }
 
@@ -136,23 +139,23 @@ fn failed_job_resumes_with_the_suggested_setting() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let finished = job(&sandbox, 1, 60).start().finish();
     assert_eq!(finished.state(), "failed");
-    let again = job(&sandbox, 1, 60).set("train.not_finite=stop").start();
+    let rerun = job(&sandbox, 1, 60).set("train.not_finite=stop").start();
     assert_eq!(
-        again.finish().state(),
+        rerun.finish().state(),
         "failed",
         "setting the default changes nothing"
     );
     // No learning rate fixes such a row, so the message does not suggest one.
-    let reason = finished.end()["reason"].as_str().unwrap();
-    let offered = format!("Row {BAD_ROW} contains the value ");
-    for words in [offered.as_str(), "train.not_finite = \"skip\"", "--fresh"] {
-        assert!(reason.contains(words), "no {words:?} in {reason}");
+    let reason = finished.final_event()["reason"].as_str().unwrap();
+    let hint = format!("Row {BAD_ROW} contains the value ");
+    for fragments in [hint.as_str(), "train.not_finite = \"skip\"", "--fresh"] {
+        assert!(reason.contains(fragments), "no {fragments:?} in {reason}");
     }
     assert!(!reason.contains("learning_rate"), "{reason}");
-    let skips = job(&sandbox, 1, 60).set("train.not_finite=skip");
-    let finished = skips.start().finish();
-    finished.check_completed(&sandbox, "the resumed run");
-    assert_eq!(skipped(&finished).len(), 10);
+    let resumed = job(&sandbox, 1, 60).set("train.not_finite=skip");
+    let finished = resumed.start().finish();
+    finished.assert_completed(&sandbox, "the resumed run");
+    assert_eq!(skipped_steps(&finished).len(), 10);
 }
 
 /// With this learning rate, the parameters diverge before the first checkpoint.
@@ -166,15 +169,15 @@ fn diverged_job_resumes_with_lower_learning_rate() {
     };
     let failed = job("1e6").finish();
     assert_eq!(failed.state(), "failed", "{}", failed.stderr);
-    let reason = failed.end()["reason"].as_str().unwrap();
-    for word in [
+    let reason = failed.final_event()["reason"].as_str().unwrap();
+    for fragment in [
         "lower optimizer.learning_rate",
         "train.clip_norm",
         "\"skip\"",
     ] {
-        assert!(reason.contains(word), "no {word:?} in {reason}");
+        assert!(reason.contains(fragment), "no {fragment:?} in {reason}");
     }
     job("0.01")
         .finish()
-        .check_completed(&sandbox, "a lower rate");
+        .assert_completed(&sandbox, "a lower rate");
 }

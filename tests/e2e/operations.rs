@@ -11,7 +11,7 @@ use std::time::Duration;
 use muster_tests::{Cluster, Failpoints, Network, eventually};
 use serde_json::Value;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
 /// Returns a cluster whose failure timeout tolerates process stalls on a busy machine.
@@ -19,16 +19,16 @@ fn tolerant_cluster() -> Cluster {
     Cluster::with(BINARY, &["--detect-ms", "5000"])
 }
 
-fn text(output: &Output) -> String {
-    let printed = [&output.stdout[..], &output.stderr].concat();
-    String::from_utf8(printed).unwrap()
+fn combined_output(output: &Output) -> String {
+    let output_text = [&output.stdout[..], &output.stderr].concat();
+    String::from_utf8(output_text).unwrap()
 }
 
 /// Waits for the most recently started process to exit, and returns its exit code and log.
 fn wait_for_last_exit(cluster: &mut Cluster, name: &str) -> (Option<i32>, String) {
     let last = cluster.children.last_mut().unwrap();
-    let status = eventually(DEADLINE, "the process to exit", || last.try_wait().unwrap());
-    let log = std::fs::read_to_string(cluster.log_of(name)).unwrap();
+    let status = eventually(TIMEOUT, "the process to exit", || last.try_wait().unwrap());
+    let log = std::fs::read_to_string(cluster.log_path(name)).unwrap();
     (status.code(), log)
 }
 
@@ -47,7 +47,7 @@ fn duplicate_worker_name_is_rejected_until_first_worker_is_gone() {
 
     cluster.sandbox.kill(first, muster_tests::Signal::KILL);
     cluster.start_worker_as("a", "two", &[]);
-    eventually(DEADLINE, "the second worker", || {
+    eventually(TIMEOUT, "the second worker", || {
         let node = cluster.json(&["nodes", "--json"]);
         let is_match = node["connected"] == true && node["incarnation"] != first_incarnation;
         is_match.then_some(())
@@ -82,7 +82,7 @@ fn other_local_users_are_rejected() {
         eprintln!("SKIPPED: only root may run a process as another user");
         return;
     }
-    let as_another = |cluster: &Cluster, arguments: &[&str]| {
+    let run_as_other_user = |cluster: &Cluster, arguments: &[&str]| {
         let mut command = cluster.sandbox.muster();
         // Use an unassigned user id, and directories outside the sandbox, which only its owner can
         // access.
@@ -91,31 +91,36 @@ fn other_local_users_are_rejected() {
         command.stdin(Stdio::null()).output()
     };
     let cluster = tolerant_cluster();
-    if as_another(&cluster, &["--version"]).is_err() {
+    if run_as_other_user(&cluster, &["--version"]).is_err() {
         eprintln!("SKIPPED: another user cannot run {BINARY}");
         return;
     }
     let list = |cluster: &Cluster| {
-        let output = as_another(cluster, &["ps", "--coordinator", &cluster.address]).unwrap();
-        (output.status.code(), text(&output))
+        let output =
+            run_as_other_user(cluster, &["ps", "--coordinator", &cluster.address]).unwrap();
+        (output.status.code(), combined_output(&output))
     };
-    let (code, printed) = list(&cluster);
-    assert_eq!(code, Some(2), "{printed}");
-    let why = "belongs to user root and does not serve other users";
-    assert!(printed.contains(why), "{printed}");
-    assert!(cluster.text(&["ps"]).contains("no jobs"));
+    let (code, output_text) = list(&cluster);
+    assert_eq!(code, Some(2), "{output_text}");
+    let reason = "belongs to user root and does not serve other users";
+    assert!(output_text.contains(reason), "{output_text}");
+    assert!(cluster.run_ok(&["ps"]).contains("no jobs"));
     // A worker started by that user is also rejected.
     let state = std::env::temp_dir().join(format!("muster-another-{}", std::process::id()));
     std::fs::create_dir(&state).unwrap();
     std::os::unix::fs::chown(&state, Some(54_321), Some(54_321)).unwrap();
     let (address, folder) = (cluster.address.as_str(), state.to_str().unwrap());
     let worker = ["worker", "--join", address, "--state", folder];
-    let output = as_another(&cluster, &worker).unwrap();
+    let output = run_as_other_user(&cluster, &worker).unwrap();
     std::fs::remove_dir_all(&state).unwrap();
-    assert!(text(&output).contains(why), "{}", text(&output));
+    assert!(
+        combined_output(&output).contains(reason),
+        "{}",
+        combined_output(&output)
+    );
 
-    let (code, printed) = list(&Cluster::with(BINARY, &["--open"]));
-    assert_eq!(code, Some(0), "{printed}");
+    let (code, output_text) = list(&Cluster::with(BINARY, &["--open"]));
+    assert_eq!(code, Some(0), "{output_text}");
 }
 
 fn is_root() -> bool {
@@ -128,11 +133,11 @@ fn coordinator_reports_and_survives_open_file_limit() {
     const NUM_FILES: usize = 128;
     let mut cluster = Cluster::without_processes(BINARY);
     let mut command = std::process::Command::new("sh");
-    let serve = format!(
+    let script = format!(
         "ulimit -n {NUM_FILES} && exec {BINARY} coordinator --ready-json --listen 127.0.0.1:0 --data data"
     );
     command
-        .args(["-c", &serve])
+        .args(["-c", &script])
         .current_dir(cluster.sandbox.path())
         .env("MUSTER_STATE", cluster.sandbox.state_dir())
         .stdout(Stdio::piped());
@@ -150,79 +155,94 @@ fn coordinator_reports_and_survives_open_file_limit() {
 
     let connect = |_| TcpStream::connect(&cluster.address).unwrap();
     let idle: Vec<TcpStream> = (0..NUM_FILES).map(connect).collect();
-    let printed = eventually(DEADLINE, "a refused connection", || {
-        let printed = text(&cluster.run(&["ps", "--timeout", "3"]));
-        printed.contains("only 128 files").then_some(printed)
+    let output_text = eventually(TIMEOUT, "a refused connection", || {
+        let output_text = combined_output(&cluster.run(&["ps", "--timeout", "3"]));
+        output_text
+            .contains("only 128 files")
+            .then_some(output_text)
     });
-    assert!(printed.contains("has reached its limit of "), "{printed}");
+    assert!(
+        output_text.contains("has reached its limit of "),
+        "{output_text}"
+    );
     drop(idle);
     // The existing worker is still connected, and can run a job.
     cluster.submit("mlp.toml", &["train.steps=40"]);
-    assert!(cluster.text(&["wait", "digits-mlp"]).contains("completed"));
+    assert!(
+        cluster
+            .run_ok(&["wait", "digits-mlp"])
+            .contains("completed")
+    );
 }
 
 #[test]
 fn job_logs_contain_events_and_rank_output() {
-    const PRINTED: &str = "output from the rank";
+    const RANK_OUTPUT: &str = "output from the rank";
     let failpoints = Failpoints::new();
     let mut cluster = tolerant_cluster();
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 1);
     let hold = failpoints.hold_at(0, 20);
     cluster.submit("mlp.toml", &["train.steps=40"]);
-    let held = hold.wait("the rank to finish step 20", DEADLINE);
+    let held = hold.wait("the rank to finish step 20", TIMEOUT);
     // Ranks print little, so append a line to the rank's log to simulate output.
-    let log = cluster.log_of_first_process("a");
+    let log = cluster.first_process_log("a");
     let log = std::fs::OpenOptions::new().append(true).open(log);
-    std::io::Write::write_all(&mut log.unwrap(), format!("{PRINTED}\n").as_bytes()).unwrap();
-    eventually(DEADLINE, "the rank's output", || {
-        let printed = text(&cluster.run(&["logs", "digits-mlp", "--rank", "0"]));
-        printed.contains(PRINTED).then_some(())
+    std::io::Write::write_all(&mut log.unwrap(), format!("{RANK_OUTPUT}\n").as_bytes()).unwrap();
+    eventually(TIMEOUT, "the rank's output", || {
+        let output_text = combined_output(&cluster.run(&["logs", "digits-mlp", "--rank", "0"]));
+        output_text.contains(RANK_OUTPUT).then_some(())
     });
     drop(held);
-    assert!(cluster.text(&["wait", "digits-mlp"]).contains("completed"));
-    let all = cluster.text(&["logs", "digits-mlp"]);
-    let first = all.find("job started (world 1, 1 rank)");
-    let last = all.find("digits-mlp completed at step 40");
-    assert!(first.is_some() && first < last, "{all}");
+    assert!(
+        cluster
+            .run_ok(&["wait", "digits-mlp"])
+            .contains("completed")
+    );
+    let full_log = cluster.run_ok(&["logs", "digits-mlp"]);
+    let first = full_log.find("job started (world 1, 1 rank)");
+    let last = full_log.find("digits-mlp completed at step 40");
+    assert!(first.is_some() && first < last, "{full_log}");
     // `--rank` shows only that rank's lines.
-    let rank_lines = cluster.text(&["logs", "digits-mlp", "--rank", "0"]);
-    assert!(rank_lines.contains(PRINTED), "{rank_lines}");
+    let rank_lines = cluster.run_ok(&["logs", "digits-mlp", "--rank", "0"]);
+    assert!(rank_lines.contains(RANK_OUTPUT), "{rank_lines}");
     assert!(
         rank_lines
             .lines()
             .all(|line| line.starts_with("[g1 rank 0]"))
     );
     for line in rank_lines.lines() {
-        assert!(all.contains(line), "{line}: {all}");
+        assert!(full_log.contains(line), "{line}: {full_log}");
     }
 }
 
 #[test]
 fn ps_without_address_lists_local_runs() {
     let sandbox = muster_tests::Sandbox::new(BINARY);
-    let ps = || text(&sandbox.muster().arg("ps").output().unwrap());
-    let line_of = |printed: &str| {
-        let line = printed.lines().find(|line| line.starts_with("digits-mlp"));
-        line.unwrap_or_else(|| panic!("no such run: {printed}"))
+    let ps = || combined_output(&sandbox.muster().arg("ps").output().unwrap());
+    let job_line = |output_text: &str| {
+        let line = output_text
+            .lines()
+            .find(|line| line.starts_with("digits-mlp"));
+        line.unwrap_or_else(|| panic!("no such run: {output_text}"))
             .to_owned()
     };
     let train = |steps| sandbox.train("mlp.toml").workers(1).set(steps);
     let running = train("train.steps=1000000").start();
-    running.wait_for_step(10, DEADLINE);
-    let printed = ps();
+    running.wait_for_step(10, TIMEOUT);
+    let output_text = ps();
     assert!(
-        printed.contains("using `muster train digits-mlp` at 127.0.0.1:"),
-        "{printed}"
+        output_text.contains("using `muster train digits-mlp` at 127.0.0.1:"),
+        "{output_text}"
     );
-    assert!(line_of(&printed).contains("running"), "{printed}");
+    assert!(job_line(&output_text).contains("running"), "{output_text}");
     running.interrupt();
     assert_eq!(running.finish().state(), "interrupted");
 
     // Finished runs are listed even though no coordinator is running.
     let finished = train("train.steps=40").arg("--fresh").start().finish();
     assert_eq!(finished.state(), "completed");
-    let line = line_of(&ps());
+    let line = job_line(&ps());
     assert!(
         line.contains("completed") && line.contains("40/40"),
         "{line}"

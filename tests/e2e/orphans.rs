@@ -6,21 +6,21 @@
 
 use std::time::Duration;
 
-use muster_tests::{Cluster, Failpoints, Signal, eventually, processes_of, undisturbed};
+use muster_tests::{Cluster, Failpoints, Signal, baseline_hashes, eventually, list_processes};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
-const DEADLINE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const JOB: &str = "digits";
 const STEPS: u64 = 300;
 
 /// The time in milliseconds that ranks survive without a daemon. Longer than any outage here.
-const LONG: &str = "30000";
+const LONG_ORPHAN_MS: &str = "30000";
 
-fn steps() -> String {
+fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
-/// Starts a coordinator. Use [`start`] to add workers.
+/// Starts a coordinator. Use [`start_daemon`] to add workers.
 fn cluster(failpoints: &Failpoints) -> Cluster {
     // A long timeout, so that a process that stalls on a busy machine is not declared lost.
     let mut cluster = Cluster::with(BINARY, &["--detect-ms", "10000"]);
@@ -29,13 +29,13 @@ fn cluster(failpoints: &Failpoints) -> Cluster {
 }
 
 /// Starts or restarts a worker daemon, and returns its process id.
-fn start(cluster: &mut Cluster, name: &str, orphan_ms: &str) -> u32 {
+fn start_daemon(cluster: &mut Cluster, name: &str, orphan_ms: &str) -> u32 {
     let arguments = ["--threads", "1", "--orphan-ms", orphan_ms];
     cluster.start_worker_as(name, name, &arguments)
 }
 
 /// Kills a daemon, but none of its ranks.
-fn kill(cluster: &mut Cluster, daemon: u32) {
+fn kill_daemon(cluster: &mut Cluster, daemon: u32) {
     cluster.sandbox.kill(daemon, Signal::KILL);
     let mut children = cluster.children.iter_mut();
     let child = children.find(|child| child.id() == daemon);
@@ -45,12 +45,12 @@ fn kill(cluster: &mut Cluster, daemon: u32) {
 /// Waits for both workers, and submits a two-rank job.
 fn submit(cluster: &Cluster, min: &str) {
     cluster.wait_for_workers(2);
-    cluster.submit("small.toml", &[&steps(), min, "workers.max=2"]);
+    cluster.submit("small.toml", &[&steps_setting(), min, "workers.max=2"]);
 }
 
 /// Waits until the coordinator has recorded `step`.
 fn wait_for_step(cluster: &Cluster, step: u64) {
-    eventually(DEADLINE, "a step", || {
+    eventually(TIMEOUT, "a step", || {
         let job = cluster.json(&["show", JOB, "--json"]);
         (job["step"].as_u64() >= Some(step)).then_some(())
     });
@@ -58,26 +58,26 @@ fn wait_for_step(cluster: &Cluster, step: u64) {
 
 /// Returns the process ids of all ranks.
 fn ranks(cluster: &Cluster) -> Vec<u32> {
-    let processes = processes_of(&cluster.sandbox).into_iter();
+    let processes = list_processes(&cluster.sandbox).into_iter();
     let ranks = processes.filter(|(_, line)| line.ends_with(" rank"));
     ranks.map(|(pid, _)| pid).collect()
 }
 
 /// Returns the process id of a worker's rank, from its newest `rank` event.
-fn rank_of(cluster: &Cluster, worker: &str) -> u32 {
-    let ranks = cluster.events_of(JOB, "rank").into_iter().rev();
+fn rank_pid(cluster: &Cluster, worker: &str) -> u32 {
+    let ranks = cluster.events_of_kind(JOB, "rank").into_iter().rev();
     let mut pids = ranks.filter(|event| event["worker"] == worker);
     let pid = pids.next().unwrap()["pid"].as_u64().unwrap();
     u32::try_from(pid).unwrap()
 }
 
 fn log(cluster: &Cluster, name: &str) -> String {
-    std::fs::read_to_string(cluster.log_of(name)).unwrap()
+    std::fs::read_to_string(cluster.log_path(name)).unwrap()
 }
 
-/// Waits for the job to finish, and checks that its results match an undisturbed run.
-fn finish(cluster: &Cluster) {
-    let expected = undisturbed(BINARY, "small.toml", &[&steps()]);
+/// Waits for the job to finish, and checks that its results match a fault-free run.
+fn assert_matches_baseline(cluster: &Cluster) {
+    let expected = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
     assert_eq!(cluster.hashes(JOB), expected);
 }
 
@@ -85,23 +85,23 @@ fn finish(cluster: &Cluster) {
 fn restarted_daemon_adopts_its_ranks_without_loss() {
     let failpoints = Failpoints::new();
     let mut cluster = cluster(&failpoints);
-    let daemons = ["a", "b"].map(|name| start(&mut cluster, name, LONG));
+    let daemons = ["a", "b"].map(|name| start_daemon(&mut cluster, name, LONG_ORPHAN_MS));
     let hold = failpoints.hold_at(0, 20);
     submit(&cluster, "workers.min=2");
-    let mut held = hold.wait("some steps", DEADLINE);
+    let mut held = hold.wait("some steps", TIMEOUT);
     wait_for_step(&cluster, 20);
     let processes = ranks(&cluster);
     assert_eq!(processes.len(), 2);
     // One of the two workers runs rank 0, whose step records are buffered while its daemon is down.
     for (name, daemon, step) in [("a", daemons[0], 100), ("b", daemons[1], 180)] {
-        kill(&mut cluster, daemon);
+        kill_daemon(&mut cluster, daemon);
         let hold = failpoints.hold_at(0, step);
         drop(held);
-        held = hold.wait("steps without the daemon", DEADLINE);
+        held = hold.wait("steps without the daemon", TIMEOUT);
         // Printing while the daemon is down must not crash a rank.
         assert_eq!(ranks(&cluster), processes, "without daemon {name}");
-        start(&mut cluster, name, LONG);
-        eventually(DEADLINE, "the daemon to adopt its rank", || {
+        start_daemon(&mut cluster, name, LONG_ORPHAN_MS);
+        eventually(TIMEOUT, "the daemon to adopt its rank", || {
             let log = log(&cluster, name);
             log.contains("adopting 1 rank still running").then_some(())
         });
@@ -110,18 +110,18 @@ fn restarted_daemon_adopts_its_ranks_without_loss() {
     }
     drop(held);
     drop(failpoints);
-    finish(&cluster);
-    assert_eq!(cluster.events_of(JOB, "generation").len(), 1);
-    assert_eq!(cluster.events_of(JOB, "lost").len(), 0);
-    let steps = cluster.events_of(JOB, "step").into_iter();
+    assert_matches_baseline(&cluster);
+    assert_eq!(cluster.events_of_kind(JOB, "generation").len(), 1);
+    assert_eq!(cluster.events_of_kind(JOB, "lost").len(), 0);
+    let steps = cluster.events_of_kind(JOB, "step").into_iter();
     let steps: Vec<_> = steps.filter_map(|event| event["step"].as_u64()).collect();
-    let all: Vec<_> = (1..=STEPS).collect();
-    assert_eq!(steps, all, "each step is reported once");
-    eventually(DEADLINE, "the ranks to exit", || {
+    let expected_steps: Vec<_> = (1..=STEPS).collect();
+    assert_eq!(steps, expected_steps, "each step is reported once");
+    eventually(TIMEOUT, "the ranks to exit", || {
         ranks(&cluster).is_empty().then_some(())
     });
     let roster = cluster.sandbox.state_dir().join("a/ranks");
-    eventually(DEADLINE, "an empty roster", || {
+    eventually(TIMEOUT, "an empty roster", || {
         (std::fs::read_dir(&roster).unwrap().count() == 0).then_some(())
     });
 }
@@ -130,51 +130,51 @@ fn restarted_daemon_adopts_its_ranks_without_loss() {
 fn restarted_daemon_detects_rank_killed_during_outage() {
     let failpoints = Failpoints::new();
     let mut cluster = cluster(&failpoints);
-    let [daemon, _] = ["a", "b"].map(|name| start(&mut cluster, name, LONG));
+    let [daemon, _] = ["a", "b"].map(|name| start_daemon(&mut cluster, name, LONG_ORPHAN_MS));
     let hold = failpoints.hold_at(0, 20);
     submit(&cluster, "workers.min=2");
-    let held = hold.wait("some steps", DEADLINE);
+    let held = hold.wait("some steps", TIMEOUT);
     wait_for_step(&cluster, 20);
-    let rank = rank_of(&cluster, "a");
-    kill(&mut cluster, daemon);
+    let rank = rank_pid(&cluster, "a");
+    kill_daemon(&mut cluster, daemon);
     cluster.sandbox.kill(rank, Signal::KILL);
     drop(held);
-    start(&mut cluster, "a", LONG);
-    finish(&cluster);
-    assert!(cluster.events_of(JOB, "generation").len() >= 2);
-    assert_ne!(rank_of(&cluster, "a"), rank);
+    start_daemon(&mut cluster, "a", LONG_ORPHAN_MS);
+    assert_matches_baseline(&cluster);
+    assert!(cluster.events_of_kind(JOB, "generation").len() >= 2);
+    assert_ne!(rank_pid(&cluster, "a"), rank);
 }
 
 #[test]
 fn orphaned_ranks_time_out_and_job_continues_without_them() {
     let failpoints = Failpoints::new();
     let mut cluster = cluster(&failpoints);
-    let [daemon, _] = ["a", "b"].map(|name| start(&mut cluster, name, "300"));
+    let [daemon, _] = ["a", "b"].map(|name| start_daemon(&mut cluster, name, "300"));
     // Only a two-rank world has a rank 1. Holding it keeps the job running until the orphan exits.
     let hold =
-        failpoints.hold(|point| point.rank == 1 && point.step >= 20 && point.place == "reduce");
+        failpoints.hold(|point| point.rank == 1 && point.step >= 20 && point.name == "reduce");
     submit(&cluster, "workers.min=1");
-    let held = hold.wait("some steps with two ranks", DEADLINE);
+    let held = hold.wait("some steps with two ranks", TIMEOUT);
     wait_for_step(&cluster, 20);
-    let rank = rank_of(&cluster, "a");
-    kill(&mut cluster, daemon);
-    eventually(DEADLINE, "the orphan to exit", || {
+    let rank = rank_pid(&cluster, "a");
+    kill_daemon(&mut cluster, daemon);
+    eventually(TIMEOUT, "the orphan to exit", || {
         (!ranks(&cluster).contains(&rank)).then_some(())
     });
     drop(held);
-    finish(&cluster);
-    let last = cluster.events_of(JOB, "generation").pop().unwrap();
+    assert_matches_baseline(&cluster);
+    let last = cluster.events_of_kind(JOB, "generation").pop().unwrap();
     assert_eq!(last["world_size"], 1, "{last:#}");
 }
 
 #[test]
 fn second_daemon_cannot_use_the_same_state_folder() {
     let mut cluster = cluster(&Failpoints::new());
-    let first = start(&mut cluster, "a", LONG);
-    eventually(DEADLINE, "the first daemon", || {
+    let first = start_daemon(&mut cluster, "a", LONG_ORPHAN_MS);
+    eventually(TIMEOUT, "the first daemon", || {
         log(&cluster, "a").contains("worker a offers").then_some(())
     });
-    start(&mut cluster, "a", LONG);
+    start_daemon(&mut cluster, "a", LONG_ORPHAN_MS);
     let second = cluster.children.last_mut().unwrap();
     assert_eq!(second.wait().unwrap().code(), Some(2));
     let expected = format!("in use by another worker (pid {first})");

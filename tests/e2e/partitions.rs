@@ -7,22 +7,23 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use muster_tests::{Cluster, Failpoints, Network, eventually, processes_of, undisturbed};
+use muster_tests::{Cluster, Failpoints, Network, baseline_hashes, eventually, list_processes};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const JOB: &str = "digits";
 const STEPS: u64 = 300;
-const DEADLINE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The partitioned coordinator's `detect_ms`, longer than most process stalls on a busy machine.
-const DETECT: Duration = Duration::from_secs(5);
+const DETECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The step after which the network is partitioned. `LAST` holds the job until the test is done.
-const CUT: u64 = 40;
-const LAST: u64 = 250;
+/// The step after which the network is partitioned. `FINAL_HOLD_STEP` holds the job until the test
+/// is done.
+const PARTITION_STEP: u64 = 40;
+const FINAL_HOLD_STEP: u64 = 250;
 
-fn steps() -> String {
+fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
@@ -52,8 +53,8 @@ impl Fixture {
     fn new(network: Network, workers: &[&str], coordinator: &[&str]) -> Self {
         let names = [&["coordinator"], workers].concat();
         let mut cluster = Cluster::on_machines(BINARY, network, &names);
-        let failpoints = Failpoints::at(Network::HOST);
-        let (name, value) = failpoints.variable();
+        let failpoints = Failpoints::bind(Network::HOST);
+        let (name, value) = failpoints.env_var();
         cluster.environment = vec![(name.to_owned(), value)];
         cluster.start_coordinator_with(coordinator);
         for worker in workers {
@@ -68,32 +69,37 @@ impl Fixture {
 
     fn submit(&self, min: u32, max: u32) {
         let (min, max) = (format!("workers.min={min}"), format!("workers.max={max}"));
-        let sets = [&steps()[..], &min, &max, "checkpoint.every_steps=50"];
-        let sets = [&sets[..], &self.settings].concat();
-        self.cluster.submit("small.toml", &sets);
+        let overrides = [
+            &steps_setting()[..],
+            &min,
+            &max,
+            "checkpoint.every_steps=50",
+        ];
+        let overrides = [&overrides[..], &self.settings].concat();
+        self.cluster.submit("small.toml", &overrides);
     }
 
     fn show(&self) -> Value {
         self.cluster.json(&["show", JOB, "--json"])
     }
 
-    fn of_kind(&self, kind: &str) -> Vec<Value> {
-        self.cluster.events_of(JOB, kind)
+    fn events_of_kind(&self, kind: &str) -> Vec<Value> {
+        self.cluster.events_of_kind(JOB, kind)
     }
 
     /// Returns the steps reported for a history.
     fn steps(&self, history: u64) -> Vec<u64> {
-        let mut events = self.of_kind("step");
+        let mut events = self.events_of_kind("step");
         events.retain(|event| event["history"] == history);
         let steps = events.iter().filter_map(|event| event["step"].as_u64());
         steps.collect()
     }
 
     /// Returns the number of steps that a process has applied, based on its failpoints.
-    fn updated(&self, process: u64) -> u64 {
-        let passed = self.failpoints.passed().into_iter();
-        let updated = passed.filter(|point| point.process == process && point.place == "updated");
-        updated.map(|point| point.step + 1).max().unwrap_or(0)
+    fn num_applied_steps(&self, process: u64) -> u64 {
+        let points = self.failpoints.reached_points().into_iter();
+        let updates = points.filter(|point| point.process == process && point.name == "updated");
+        updates.map(|point| point.step + 1).max().unwrap_or(0)
     }
 
     fn newest_checkpoint(&self) -> Option<Checkpoint> {
@@ -113,17 +119,17 @@ impl Fixture {
     }
 
     fn pids_of(&self, processes: [u64; 2]) -> Vec<u32> {
-        let passed = self.failpoints.passed().into_iter();
-        let matching = passed.filter(|point| processes.contains(&point.process));
+        let points = self.failpoints.reached_points().into_iter();
+        let matching = points.filter(|point| processes.contains(&point.process));
         matching.map(|point| point.pid).collect()
     }
 
     fn finish(&self) {
-        let steps = steps();
+        let steps = steps_setting();
         let settings = [&[&steps[..]][..], &self.settings].concat();
-        let expected = undisturbed(BINARY, "small.toml", &settings);
+        let expected = baseline_hashes(BINARY, "small.toml", &settings);
         assert_eq!(self.cluster.hashes(JOB), expected);
-        let ledger = self.cluster.text(&["ledger", JOB, "--verify"]);
+        let ledger = self.cluster.run_ok(&["ledger", JOB, "--verify"]);
         assert!(
             ledger.contains(&format!("verified up to step {STEPS}")),
             "{ledger}"
@@ -137,67 +143,77 @@ fn ranks_continue_while_partitioned_from_coordinator_and_report_later() {
     let Some(network) = Network::enter(name) else {
         return;
     };
-    let detect_ms = DETECT.as_millis().to_string();
+    let detect_ms = DETECT_TIMEOUT.as_millis().to_string();
     let mut fixture = Fixture::new(network, &["a", "b"], &["--detect-ms", &detect_ms]);
     // One shard per rank, so that no shard moves while a rank is held.
     fixture.settings = vec!["train.logical_shards=2", "workers.max=2"];
-    let [held, last] = [CUT, LAST].map(|step| fixture.failpoints.hold_at(0, step));
+    let [held, final_hold] =
+        [PARTITION_STEP, FINAL_HOLD_STEP].map(|step| fixture.failpoints.hold_at(0, step));
     fixture.submit(2, 2);
-    let held = held.wait("a running job", DEADLINE);
+    let held = held.wait("a running job", TIMEOUT);
     let coordinator = fixture.cluster.machine("coordinator");
     fixture.cluster.network().cut(coordinator);
-    let (cut, at) = (Instant::now(), fixture.updated(1));
+    let (cut_time, step_at_cut) = (Instant::now(), fixture.num_applied_steps(1));
     drop(held);
     // Wait longer than the failure timeout, to show that silence alone does not evict ranks.
-    eventually(DEADLINE, "steps without a coordinator", || {
-        (fixture.updated(1) >= at + 50 && cut.elapsed() > 3 * DETECT).then_some(())
+    eventually(TIMEOUT, "steps without a coordinator", || {
+        (fixture.num_applied_steps(1) >= step_at_cut + 50
+            && cut_time.elapsed() > 3 * DETECT_TIMEOUT)
+            .then_some(())
     });
-    let meanwhile = fixture.updated(1) - at;
-    println!("{meanwhile} steps in {:?}", cut.elapsed());
+    let steps_during_cut = fixture.num_applied_steps(1) - step_at_cut;
+    println!("{steps_during_cut} steps in {:?}", cut_time.elapsed());
     fixture.cluster.network().reconnect(coordinator);
-    drop(last);
+    drop(final_hold);
     fixture.finish();
-    assert_eq!(fixture.of_kind("generation").len(), 1, "one world");
-    assert_eq!(fixture.of_kind("lost").len(), 0);
+    assert_eq!(fixture.events_of_kind("generation").len(), 1, "one world");
+    assert_eq!(fixture.events_of_kind("lost").len(), 0);
     assert_eq!(fixture.steps(1), (1..=STEPS).collect::<Vec<_>>());
 }
 
 /// Cuts links between the three machines of a world, which can all still reach the coordinator.
 /// Returns the two workers that the job continues with.
-fn survivors_of_three(network: Network, cuts: &[(&str, &str)]) -> BTreeSet<String> {
+fn survivors_after_cuts(network: Network, cuts: &[(&str, &str)]) -> BTreeSet<String> {
     let fixture = Fixture::new(network, &["a", "b", "c"], &[]);
     fixture.cluster.wait_for_workers(3);
     // All ranks must be at the same step, because a rank that is ahead of all others is never
     // excluded. Only a three-rank world has a rank 2.
     let held = fixture
         .failpoints
-        .hold(|point| point.rank == 2 && point.step >= CUT && point.place == "reduce");
+        .hold(|point| point.rank == 2 && point.step >= PARTITION_STEP && point.name == "reduce");
     fixture.submit(1, 3);
-    let held = held.wait("a world of three", DEADLINE);
-    let at = held.point.clone();
+    let held = held.wait("a world of three", TIMEOUT);
+    let held_point = held.point.clone();
     for rank in 0..3 {
         fixture
             .failpoints
-            .wait_for("all ranks to reach the same step", DEADLINE, |point| {
-                let is_there = (point.generation, point.step) == (at.generation, at.step);
-                is_there && point.rank == rank && point.place == "reduce"
+            .wait_for("all ranks to reach the same step", TIMEOUT, |point| {
+                let is_same_step =
+                    (point.generation, point.step) == (held_point.generation, held_point.step);
+                is_same_step && point.rank == rank && point.name == "reduce"
             });
     }
-    for (one, other) in cuts {
-        let (one, other) = (fixture.cluster.machine(one), fixture.cluster.machine(other));
-        fixture.cluster.network().cut_between(one, other);
+    for (source, other) in cuts {
+        let (source, other) = (
+            fixture.cluster.machine(source),
+            fixture.cluster.machine(other),
+        );
+        fixture.cluster.network().cut_between(source, other);
     }
-    let (cut, mut held) = (Instant::now(), Some(held));
-    let what = "steps without one of the ranks";
-    let job = fixture.failpoints.step_until(what, DEADLINE, || {
+    let (cut_time, mut held) = (Instant::now(), Some(held));
+    let label = "steps without one of the ranks";
+    let job = fixture.failpoints.step_until(label, TIMEOUT, || {
         drop(held.take());
         let job = fixture.show();
-        (job["world_size"] == 2 && job["step"].as_u64() > Some(at.step)).then_some(job)
+        (job["world_size"] == 2 && job["step"].as_u64() > Some(held_point.step)).then_some(job)
     });
-    println!("{:?} from the cut to a step with two ranks", cut.elapsed());
+    println!(
+        "{:?} from the cut to a step with two ranks",
+        cut_time.elapsed()
+    );
     fixture.finish();
     // Attempts to readmit the excluded worker back off, which limits the number of worlds.
-    let worlds = fixture.of_kind("generation");
+    let worlds = fixture.events_of_kind("generation");
     assert!(worlds.len() < 20, "{worlds:#?}");
     assert_eq!(fixture.show()["history"], 1, "no rollback");
     assert_eq!(fixture.steps(1), (1..=STEPS).collect::<Vec<_>>());
@@ -212,8 +228,8 @@ fn one_of_two_mutually_unreachable_ranks_is_excluded() {
     let Some(network) = Network::enter(name) else {
         return;
     };
-    let left = survivors_of_three(network, &[("b", "c")]);
-    assert!(left.contains("a"), "{left:?}: a reaches both");
+    let survivors = survivors_after_cuts(network, &[("b", "c")]);
+    assert!(survivors.contains("a"), "{survivors:?}: a reaches both");
 }
 
 #[test]
@@ -223,8 +239,8 @@ fn rank_unreachable_from_both_peers_is_excluded() {
         return;
     };
     // Isolate the lowest rank, because the tie-break between two ranks excludes the higher one.
-    let left = survivors_of_three(network, &[("a", "b"), ("a", "c")]);
-    assert_eq!(left, ["b", "c"].map(str::to_owned).into());
+    let survivors = survivors_after_cuts(network, &[("a", "b"), ("a", "c")]);
+    assert_eq!(survivors, ["b", "c"].map(str::to_owned).into());
 }
 
 #[test]
@@ -235,57 +251,60 @@ fn checkpoint_from_abandoned_world_is_rejected() {
     };
     let fixture = Fixture::new(network, &["a", "b", "c"], &["--fallback-after-ms", "2000"]);
     fixture.cluster.wait_for_workers(3);
-    let _ = fixture.cluster.text(&["drain", "c"]);
+    let _ = fixture.cluster.run_ok(&["drain", "c"]);
     let writer = fixture
         .failpoints
-        .hold(|point| (point.process, point.step) == (1, 200) && point.place == "write params");
+        .hold(|point| (point.process, point.step) == (1, 200) && point.name == "write params");
     let next = fixture
         .failpoints
-        .hold(|point| point.process > 2 && point.step == 120 && point.place == "reduce");
+        .hold(|point| point.process > 2 && point.step == 120 && point.name == "reduce");
     let rank = fixture
         .failpoints
-        .hold(|point| point.step == 60 && point.place == "reduce");
+        .hold(|point| point.step == 60 && point.name == "reduce");
     fixture.submit(1, 2);
-    let rank = rank.wait("a step after the first checkpoint", DEADLINE);
-    let first = eventually(DEADLINE, "a checkpoint", || fixture.newest_checkpoint());
-    let away = ["a", "b"].map(|name| fixture.cluster.machine(name));
+    let rank = rank.wait("a step after the first checkpoint", TIMEOUT);
+    let first = eventually(TIMEOUT, "a checkpoint", || fixture.newest_checkpoint());
+    let isolated = ["a", "b"].map(|name| fixture.cluster.machine(name));
     let coordinator = fixture.cluster.machine("coordinator");
-    for machine in away {
+    for machine in isolated {
         fixture.cluster.network().cut_between(coordinator, machine);
     }
     drop(rank);
-    let _ = fixture.cluster.text(&["drain", "c", "--undo"]);
+    let _ = fixture.cluster.run_ok(&["drain", "c", "--undo"]);
     // The old world is writing a checkpoint for a step that the new world has not reached.
     let (writer, next) = (
-        writer.wait("the old world's checkpoint", DEADLINE),
-        next.wait("a step of the new world", DEADLINE),
+        writer.wait("the old world's checkpoint", TIMEOUT),
+        next.wait("a step of the new world", TIMEOUT),
     );
     let job = fixture.show();
     assert_eq!(job["history"], 2, "{job:#}");
-    let committed = eventually(DEADLINE, "a checkpoint of the new world", || {
+    let committed = eventually(TIMEOUT, "a checkpoint of the new world", || {
         fixture
             .newest_checkpoint()
             .filter(|newest| newest.step == 100)
     });
     assert!(committed.step > first.step && committed.history == 2);
     drop(writer);
-    for (process, place) in [(1, "written params"), (2, "written optimizer")] {
+    for (process, point_name) in [(1, "written params"), (2, "written optimizer")] {
         fixture
             .failpoints
-            .wait_for("the rest of a checkpoint", DEADLINE, move |point| {
-                (point.process, point.step) == (process, 200) && point.place == place
+            .wait_for("the rest of a checkpoint", TIMEOUT, move |point| {
+                (point.process, point.step) == (process, 200) && point.name == point_name
             });
     }
-    let old = fixture.pids_of([1, 2]);
-    for machine in away {
+    let old_pids = fixture.pids_of([1, 2]);
+    for machine in isolated {
         fixture
             .cluster
             .network()
             .reconnect_between(coordinator, machine);
     }
-    eventually(DEADLINE, "the old world's ranks to exit", || {
-        let left = processes_of(&fixture.cluster.sandbox);
-        left.iter().all(|(pid, _)| !old.contains(pid)).then_some(())
+    eventually(TIMEOUT, "the old world's ranks to exit", || {
+        let survivors = list_processes(&fixture.cluster.sandbox);
+        survivors
+            .iter()
+            .all(|(pid, _)| !old_pids.contains(pid))
+            .then_some(())
     });
     assert_eq!(
         fixture.newest_checkpoint().as_ref(),
@@ -298,6 +317,6 @@ fn checkpoint_from_abandoned_world_is_rejected() {
     // history.
     let newest = fixture.newest_checkpoint().unwrap();
     assert_eq!((newest.history, newest.step), (2, STEPS));
-    let from = first.step + 1;
-    assert_eq!(fixture.steps(2), (from..=STEPS).collect::<Vec<_>>());
+    let from_step = first.step + 1;
+    assert_eq!(fixture.steps(2), (from_step..=STEPS).collect::<Vec<_>>());
 }

@@ -7,33 +7,33 @@ use std::time::Duration;
 
 use muster_tests::{Failpoints, Point, Sandbox, Signal};
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn repeated_crashes_at_one_step_fail_job_and_report_samples() {
-    let is_match = |point: &Point| point.step == 1 && point.place == "reduce";
+    let is_match = |point: &Point| point.step == 1 && point.name == "reduce";
     let (sandbox, failpoints) = (
         Sandbox::new(env!("CARGO_BIN_EXE_muster")),
         Failpoints::new(),
     );
-    let mut next = failpoints.hold(is_match);
+    let mut hold = failpoints.hold(is_match);
     let train = sandbox.train("job.toml").workers(1).set("train.steps=100");
     let train = train.use_failpoints(&failpoints).start();
     for generation in 1..=5 {
-        let held = next.wait("the second step", DEADLINE);
+        let held = hold.wait("the second step", TIMEOUT);
         assert_eq!(held.point.generation, generation);
         // A step's event shows that the coordinator knows that the step was applied.
         let is_first = |event: &serde_json::Value| {
             event["event"] == "step" && event["generation"] == generation
         };
-        assert_eq!(train.wait_for(is_first, DEADLINE)["step"], 1);
-        next = failpoints.hold(is_match);
+        assert_eq!(train.wait_for(is_first, TIMEOUT)["step"], 1);
+        hold = failpoints.hold(is_match);
         sandbox.kill_held(held);
     }
     let finished = train.finish();
     assert_eq!(finished.state(), "failed");
-    let reason = finished.end()["reason"].as_str().unwrap();
-    for part in [
+    let reason = finished.final_event()["reason"].as_str().unwrap();
+    for fragment in [
         "5 consecutive attempts lost a rank that was assigned shard 0..8 of step 1",
         "(shard 0 starts with rows ",
         "shard 3 starts with rows ",
@@ -41,7 +41,10 @@ fn repeated_crashes_at_one_step_fail_job_and_report_samples() {
         "last log lines: ",
         "ranks crashed while this shard was assigned to them",
     ] {
-        assert!(reason.contains(part), "{part:?} is not in {reason:?}");
+        assert!(
+            reason.contains(fragment),
+            "{fragment:?} is not in {reason:?}"
+        );
     }
 }
 
@@ -50,41 +53,49 @@ fn repeated_crashes_at_one_step_fail_job_and_report_samples() {
 #[test]
 fn shard_that_crashes_every_rank_is_reported_with_its_samples() {
     const STEP: u64 = 5;
-    let is_match = |point: &Point| point.step == STEP && point.place == "compute 5";
+    let is_match = |point: &Point| point.step == STEP && point.name == "compute 5";
     let (sandbox, failpoints) = (
         Sandbox::new(env!("CARGO_BIN_EXE_muster")),
         Failpoints::new(),
     );
     let train = sandbox.train("job.toml").workers(3).arg("--threads");
     let train = train.arg("1").use_failpoints(&failpoints).start();
-    let mut next = failpoints.hold(is_match);
-    let mut dead = Vec::new();
+    let mut hold = failpoints.hold(is_match);
+    let mut victims = Vec::new();
     for _ in 0..5 {
-        let held = next.wait("the rank that computes the shard", DEADLINE);
-        if dead.is_empty() {
+        let held = hold.wait("the rank that computes the shard", TIMEOUT);
+        if victims.is_empty() {
             // Wait until the other ranks finish their shards, because unfinished ones would also be
             // redistributed.
             for rank in [0, 2] {
-                failpoints.wait_for("the other ranks", DEADLINE, |point| {
-                    (point.rank, point.step) == (rank, STEP) && point.place == "reduce"
+                failpoints.wait_for("the other ranks", TIMEOUT, |point| {
+                    (point.rank, point.step) == (rank, STEP) && point.name == "reduce"
                 });
             }
         }
-        next = failpoints.hold(is_match);
+        hold = failpoints.hold(is_match);
         train.kill(held.point.pid, Signal::KILL);
-        dead.push(held.point.clone());
+        victims.push(held.point.clone());
     }
     let finished = train.finish();
-    assert_eq!(finished.state(), "failed", "{dead:#?}");
-    let reason = finished.end()["reason"].as_str().unwrap();
-    for part in [
+    assert_eq!(finished.state(), "failed", "{victims:#?}");
+    let reason = finished.final_event()["reason"].as_str().unwrap();
+    for fragment in [
         "5 consecutive attempts lost a rank that was assigned shard 5 of step 5 (shard 5 starts with rows ",
         "last log lines: ",
         "ranks crashed while this shard was assigned to them step=5 shard=5 rows=[",
     ] {
-        assert!(reason.contains(part), "{part:?} is not in {reason:?}");
+        assert!(
+            reason.contains(fragment),
+            "{fragment:?} is not in {reason:?}"
+        );
     }
-    let failure = |worker| format!("rank {} on worker-{worker} failed (signal 9", dead[4].rank);
+    let failure = |worker| {
+        format!(
+            "rank {} on worker-{worker} failed (signal 9",
+            victims[4].rank
+        )
+    };
     assert!(
         (0..3).any(|worker| reason.contains(&failure(worker))),
         "{reason}"
@@ -94,17 +105,17 @@ fn shard_that_crashes_every_rank_is_reported_with_its_samples() {
         let (rows, _) = rest.split_once(before).unwrap();
         rows.split(", ").map(|row| row.parse().unwrap()).collect()
     };
-    let named = rows("starts with rows ", " of the data");
-    assert_eq!(named, rows("rows=[", "]"), "{reason}");
+    let reported_rows = rows("starts with rows ", " of the data");
+    assert_eq!(reported_rows, rows("rows=[", "]"), "{reason}");
     // The example has 1797 images, a fifth of which form the validation set.
     assert!(
-        named.len() == 4 && named.iter().all(|row| *row < 1797),
+        reported_rows.len() == 4 && reported_rows.iter().all(|row| *row < 1797),
         "{reason}"
     );
-    let ranks: Vec<u64> = dead.iter().map(|point| point.rank).collect();
-    assert_eq!(ranks[..2], [1, 0], "{dead:#?}");
-    let mut processes: Vec<u64> = dead.iter().map(|point| point.process).collect();
+    let ranks: Vec<u64> = victims.iter().map(|point| point.rank).collect();
+    assert_eq!(ranks[..2], [1, 0], "{victims:#?}");
+    let mut processes: Vec<u64> = victims.iter().map(|point| point.process).collect();
     processes.sort_unstable();
     processes.dedup();
-    assert_eq!(processes.len(), 5, "{dead:#?}");
+    assert_eq!(processes.len(), 5, "{victims:#?}");
 }

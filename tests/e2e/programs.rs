@@ -7,14 +7,14 @@ use std::fs;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use muster_tests::{Sandbox, Signal, eventually, processes_of};
+use muster_tests::{Sandbox, Signal, eventually, list_processes};
 use serde_json::Value;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A script that writes its pid to a file named after its attempt and rank, then waits for a file
 /// named `go`.
-const WAITS: &str = "echo $$ > pid-$TORCHELASTIC_RESTART_COUNT-$RANK; until [ -e go ]; do sleep 0.02; done; echo done";
+const WAIT_SCRIPT: &str = "echo $$ > pid-$TORCHELASTIC_RESTART_COUNT-$RANK; until [ -e go ]; do sleep 0.02; done; echo done";
 
 fn sandbox() -> Sandbox {
     Sandbox::new(env!("CARGO_BIN_EXE_muster"))
@@ -31,12 +31,15 @@ fn run(sandbox: &Sandbox, options: &[&str], script: &str) -> Command {
 
 /// Checks the exit code and that no process remains. Returns the sorted stdout lines, and stderr.
 #[track_caller]
-fn ended(sandbox: &Sandbox, output: &Output, code: i32) -> (Vec<String>, String) {
+fn assert_exited(sandbox: &Sandbox, output: &Output, code: i32) -> (Vec<String>, String) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(code), "{stdout}\n{stderr}");
-    let left = processes_of(sandbox);
-    assert!(left.is_empty(), "processes still running: {left:?}");
+    let remaining = list_processes(sandbox);
+    assert!(
+        remaining.is_empty(),
+        "processes still running: {remaining:?}"
+    );
     let mut lines: Vec<String> = stdout.lines().map(str::to_owned).collect();
     lines.sort();
     (lines, stderr)
@@ -51,14 +54,14 @@ fn finished_event(sandbox: &Sandbox) -> Value {
 }
 
 /// Waits until a rank's program runs in this world, and returns its process id.
-fn pid_of(sandbox: &Sandbox, world: u32, rank: u32) -> u32 {
+fn wait_for_pid(sandbox: &Sandbox, world: u32, rank: u32) -> u32 {
     let file = sandbox.path().join(format!("pid-{}-{rank}", world - 1));
-    eventually(DEADLINE, "the program's pid file", || {
+    eventually(TIMEOUT, "the program's pid file", || {
         fs::read_to_string(&file).ok()?.trim().parse().ok()
     })
 }
 
-fn go(sandbox: &Sandbox) {
+fn release_ranks(sandbox: &Sandbox) {
     fs::write(sandbox.path().join("go"), "").unwrap();
 }
 
@@ -67,17 +70,17 @@ fn ranks_get_their_environment_and_output_is_prefixed() {
     let sandbox = sandbox();
     let script = "echo $RANK of $WORLD_SIZE, $LOCAL_RANK here, \"$OMP_NUM_THREADS\"; test -n \"$MASTER_PORT\"";
     let output = run(&sandbox, &["--nproc", "3", "--threads", "2"], script).output();
-    let (lines, _) = ended(&sandbox, &output.unwrap(), 0);
+    let (lines, _) = assert_exited(&sandbox, &output.unwrap(), 0);
     let expected = [0, 1, 2].map(|rank| format!("[{rank}] {rank} of 3, {rank} here, 2"));
     assert_eq!(lines, expected);
     let output = run(&sandbox, &["--nproc", "3", "--ranks", "1"], "echo $RANK").output();
-    assert_eq!(ended(&sandbox, &output.unwrap(), 0).0, ["[1] 1"]);
+    assert_eq!(assert_exited(&sandbox, &output.unwrap(), 0).0, ["[1] 1"]);
 }
 
 #[test]
 fn same_program_name_in_two_folders_gives_two_jobs() {
     let sandbox = sandbox();
-    for (folder, remark) in [
+    for (folder, notice) in [
         ("a", ""),
         ("b", "true-b: the name includes this directory"),
         ("a", ""),
@@ -89,11 +92,11 @@ fn same_program_name_in_two_folders_gives_two_jobs() {
             .current_dir(&folder)
             .args(["run", "--", "true"])
             .output();
-        let (_, stderr) = ended(&sandbox, &output.unwrap(), 0);
-        assert!(stderr.starts_with(remark), "{stderr}");
+        let (_, stderr) = assert_exited(&sandbox, &output.unwrap(), 0);
+        assert!(stderr.starts_with(notice), "{stderr}");
         assert_eq!(
             stderr.contains("has the shorter name"),
-            !remark.is_empty(),
+            !notice.is_empty(),
             "{stderr}"
         );
     }
@@ -103,25 +106,29 @@ fn same_program_name_in_two_folders_gives_two_jobs() {
 fn killing_one_rank_restarts_all_and_cleans_up_old_processes() {
     let sandbox = sandbox();
     // A child in a separate process group must not escape the cleanup.
-    let script = format!("setsid sleep 1000 & {WAITS}");
+    let script = format!("setsid sleep 1000 & {WAIT_SCRIPT}");
     let child = run(&sandbox, &["--nproc", "2"], &script).spawn().unwrap();
-    let (first, other) = (pid_of(&sandbox, 1, 0), pid_of(&sandbox, 1, 1));
+    let (first, other) = (wait_for_pid(&sandbox, 1, 0), wait_for_pid(&sandbox, 1, 1));
     sandbox.kill(first, Signal::KILL);
-    pid_of(&sandbox, 2, 0);
-    pid_of(&sandbox, 2, 1);
-    assert!(processes_of(&sandbox).iter().all(|(pid, _)| *pid != other));
-    go(&sandbox);
-    let (lines, stderr) = ended(&sandbox, &child.wait_with_output().unwrap(), 0);
+    wait_for_pid(&sandbox, 2, 0);
+    wait_for_pid(&sandbox, 2, 1);
+    assert!(
+        list_processes(&sandbox)
+            .iter()
+            .all(|(pid, _)| *pid != other)
+    );
+    release_ranks(&sandbox);
+    let (lines, stderr) = assert_exited(&sandbox, &child.wait_with_output().unwrap(), 0);
     assert_eq!(lines, ["[0] done", "[1] done"]);
     assert!(
         stderr.contains("its program was killed by signal 9"),
         "{stderr}"
     );
     // The job recovered, so its last event reports no failure.
-    let end = finished_event(&sandbox);
-    assert_eq!(end["state"], "completed", "{end}");
+    let final_event = finished_event(&sandbox);
+    assert_eq!(final_event["state"], "completed", "{final_event}");
     for field in ["failed_rank", "exit_code"] {
-        assert!(end.get(field).is_none(), "{end}");
+        assert!(final_event.get(field).is_none(), "{final_event}");
     }
 }
 
@@ -130,41 +137,41 @@ fn program_that_fails_immediately_is_not_restarted() {
     let sandbox = sandbox();
     let script = "echo $TORCHELASTIC_RESTART_COUNT; echo no such column >&2; exit 3";
     let output = run(&sandbox, &[], script).output().unwrap();
-    let (lines, stderr) = ended(&sandbox, &output, 3);
+    let (lines, stderr) = assert_exited(&sandbox, &output, 3);
     assert_eq!(lines, ["0", "no such column"]);
     assert!(
         stderr.contains("exited with code 3: no such column"),
         "{stderr}"
     );
-    let end = finished_event(&sandbox);
-    assert_eq!(end["state"], "failed", "{end}");
-    assert_eq!(end["failed_rank"], 0, "{end}");
-    assert_eq!(end["exit_code"], 3, "{end}");
+    let final_event = finished_event(&sandbox);
+    assert_eq!(final_event["state"], "failed", "{final_event}");
+    assert_eq!(final_event["failed_rank"], 0, "{final_event}");
+    assert_eq!(final_event["exit_code"], 3, "{final_event}");
 }
 
 #[test]
 fn no_process_outlives_a_killed_run() {
     let sandbox = sandbox();
-    let script = format!("sleep 1000 & {WAITS}");
+    let script = format!("sleep 1000 & {WAIT_SCRIPT}");
     let mut child: Child = run(&sandbox, &["--nproc", "2"], &script).spawn().unwrap();
-    pid_of(&sandbox, 1, 0);
-    pid_of(&sandbox, 1, 1);
+    wait_for_pid(&sandbox, 1, 0);
+    wait_for_pid(&sandbox, 1, 1);
     child.kill().unwrap();
     child.wait().unwrap();
-    eventually(DEADLINE, "all processes to exit", || {
-        processes_of(&sandbox).is_empty().then_some(())
+    eventually(TIMEOUT, "all processes to exit", || {
+        list_processes(&sandbox).is_empty().then_some(())
     });
 }
 
 #[test]
 fn interrupted_program_can_exit_gracefully() {
     let sandbox = sandbox();
-    let script = format!("trap 'echo saving; exit 0' INT; {WAITS}");
+    let script = format!("trap 'echo saving; exit 0' INT; {WAIT_SCRIPT}");
     let child = run(&sandbox, &["--nproc", "2"], &script).spawn().unwrap();
-    pid_of(&sandbox, 1, 0);
-    pid_of(&sandbox, 1, 1);
+    wait_for_pid(&sandbox, 1, 0);
+    wait_for_pid(&sandbox, 1, 1);
     sandbox.kill(child.id(), Signal::INT);
-    let (mut lines, _) = ended(&sandbox, &child.wait_with_output().unwrap(), 130);
+    let (mut lines, _) = assert_exited(&sandbox, &child.wait_with_output().unwrap(), 130);
     // The shell may print its own message about the signal.
     lines.retain(|line| line.ends_with("saving"));
     assert_eq!(lines, ["[0] saving", "[1] saving"]);
@@ -173,15 +180,15 @@ fn interrupted_program_can_exit_gracefully() {
 #[test]
 fn invalid_program_is_rejected_before_anything_starts() {
     let sandbox = sandbox();
-    let refused = |command: &[&str]| {
+    let rejection_message = |command: &[&str]| {
         let output = sandbox.muster().arg("run").arg("--").args(command).output();
-        ended(&sandbox, &output.unwrap(), 2).1
+        assert_exited(&sandbox, &output.unwrap(), 2).1
     };
-    assert!(refused(&["no-such-program"]).contains("no-such-program: program not found"));
-    assert!(refused(&["digits.csv.gz"]).contains("write ./digits.csv.gz"));
+    assert!(rejection_message(&["no-such-program"]).contains("no-such-program: program not found"));
+    assert!(rejection_message(&["digits.csv.gz"]).contains("write ./digits.csv.gz"));
     let job = sandbox.path().join("program.toml");
     fs::write(&job, "program = { command = [\"sh\"], thread = 1 }").unwrap();
     let output = sandbox.muster().args(["train", "program.toml"]).output();
-    let (_, stderr) = ended(&sandbox, &output.unwrap(), 2);
+    let (_, stderr) = assert_exited(&sandbox, &output.unwrap(), 2);
     assert!(stderr.contains("did you mean"), "{stderr}");
 }

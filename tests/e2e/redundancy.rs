@@ -6,37 +6,38 @@
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, Failpoints, Finished, Sandbox, Signal, Train, TrainCommand, eventually, undisturbed,
+    Cluster, Failpoints, Finished, Sandbox, Signal, Train, TrainCommand, baseline_hashes,
+    eventually,
 };
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const STEPS: u64 = 120;
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn job<'a>(sandbox: &'a Sandbox, redundancy: &str, num_workers: u32) -> TrainCommand<'a> {
     sandbox
         .train("small.toml")
         .workers(num_workers)
-        .set(&steps())
+        .set(&steps_setting())
         .set(&format!("workers.redundancy={redundancy}"))
         .set("checkpoint.every_steps=25")
 }
 
-fn steps() -> String {
+fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
 /// Checks that a run's results match those of a single rank that holds all the state.
-fn check(sandbox: &Sandbox, finished: &Finished, what: &str) {
-    finished.check_completed(sandbox, what);
-    let hashes = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(finished.hashes(), hashes, "{what}");
+fn assert_matches_baseline(sandbox: &Sandbox, finished: &Finished, label: &str) {
+    finished.assert_completed(sandbox, label);
+    let hashes = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
+    assert_eq!(finished.hashes(), hashes, "{label}");
 }
 
 /// Waits until a checkpoint is committed, so that the job can roll back to it.
 fn wait_for_checkpoint(train: &Train<'_>) {
-    train.wait_for(|event| event["event"] == "checkpoint", DEADLINE);
+    train.wait_for(|event| event["event"] == "checkpoint", TIMEOUT);
 }
 
 /// `determinism.rs` covers the case in which every rank holds all the state.
@@ -52,8 +53,8 @@ fn results_are_identical_for_any_redundancy_and_world_size() {
             let sandbox = Sandbox::new(BINARY);
             let job = job(&sandbox, redundancy, num_workers);
             let job = job.set(&format!("workers.partition={partition}"));
-            let what = format!("{redundancy}, {partition}, {num_workers} ranks");
-            check(&sandbox, &job.start().finish(), &what);
+            let label = format!("{redundancy}, {partition}, {num_workers} ranks");
+            assert_matches_baseline(&sandbox, &job.start().finish(), &label);
         }
     }
 }
@@ -62,26 +63,36 @@ fn results_are_identical_for_any_redundancy_and_world_size() {
 #[test]
 fn checkpoint_of_any_partition_loads_into_any_other() {
     let sandbox = Sandbox::new(BINARY);
-    let part = |redundancy: &str, partition: &str, num_workers| {
+    let partitioned_job = |redundancy: &str, partition: &str, num_workers| {
         let job = job(&sandbox, redundancy, num_workers);
         job.set(&format!("workers.partition={partition}"))
     };
-    part("shadow", "stages", 2).start_and_interrupt(20).finish();
-    part("none", "segments", 4).start_and_interrupt(35).finish();
-    part("full", "whole", 1).start_and_interrupt(45).finish();
-    part("shadow", "auto", 3).start_and_interrupt(70).finish();
-    part("shadow", "whole", 4).start_and_interrupt(95).finish();
-    let finished = part("shadow", "segments", 2).start().finish();
-    check(&sandbox, &finished, "six partitions");
-    let world = finished.of_kind("generation").next().unwrap();
+    partitioned_job("shadow", "stages", 2)
+        .start_and_interrupt(20)
+        .finish();
+    partitioned_job("none", "segments", 4)
+        .start_and_interrupt(35)
+        .finish();
+    partitioned_job("full", "whole", 1)
+        .start_and_interrupt(45)
+        .finish();
+    partitioned_job("shadow", "auto", 3)
+        .start_and_interrupt(70)
+        .finish();
+    partitioned_job("shadow", "whole", 4)
+        .start_and_interrupt(95)
+        .finish();
+    let finished = partitioned_job("shadow", "segments", 2).start().finish();
+    assert_matches_baseline(&sandbox, &finished, "six partitions");
+    let world = finished.events_of_kind("generation").next().unwrap();
     assert!(world["from_step"].as_u64() >= Some(95), "{world}");
 }
 
-fn check_no_step_is_lost(finished: &Finished, what: &str) {
+fn assert_no_step_lost(finished: &Finished, label: &str) {
     let events = &finished.events;
-    assert_eq!(finished.histories().len(), 1, "{what}: {events:#?}");
-    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{what}");
-    assert_eq!(finished.end()["steps_run"], STEPS, "{what}");
+    assert_eq!(finished.histories().len(), 1, "{label}: {events:#?}");
+    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
+    assert_eq!(finished.final_event()["steps_run"], STEPS, "{label}");
 }
 
 #[test]
@@ -90,27 +101,27 @@ fn with_shadows_killed_rank_loses_no_step() {
         let sandbox = Sandbox::new(BINARY);
         let train = job(&sandbox, "shadow", 3).start_and_kill(rank, step);
         let finished = train.finish();
-        let what = format!("rank {rank} at step {step}");
-        check(&sandbox, &finished, &what);
-        check_no_step_is_lost(&finished, &what);
+        let label = format!("rank {rank} at step {step}");
+        assert_matches_baseline(&sandbox, &finished, &label);
+        assert_no_step_lost(&finished, &label);
     }
 }
 
 /// Kills two of four ranks in the first world. Both are stopped before either is killed, so that
 /// neither can report the other's failure.
-fn two_killed_at_once(sandbox: &Sandbox, ranks: [u64; 2], step: u64) -> Finished {
+fn kill_two_ranks(sandbox: &Sandbox, ranks: [u64; 2], step: u64) -> Finished {
     let failpoints = Failpoints::new();
     let holds = ranks.map(|rank| failpoints.hold_at(rank, step));
     let train = job(sandbox, "shadow", 4)
         .use_failpoints(&failpoints)
         .start();
-    let held = holds.map(|hold| hold.wait("the step", DEADLINE));
+    let held = holds.map(|hold| hold.wait("the step", TIMEOUT));
     wait_for_checkpoint(&train);
-    for one in &held {
-        train.kill(one.point.pid, Signal::STOP);
+    for held_rank in &held {
+        train.kill(held_rank.point.pid, Signal::STOP);
     }
-    for one in held {
-        sandbox.kill_held(one);
+    for held_rank in held {
+        sandbox.kill_held(held_rank);
     }
     train.finish()
 }
@@ -121,22 +132,22 @@ fn two_killed_at_once(sandbox: &Sandbox, ranks: [u64; 2], step: u64) -> Finished
 fn with_shadows_double_failure_loses_no_step_if_each_segment_survives() {
     for (ranks, step) in [([0, 2], 30), ([2, 1], 98)] {
         let sandbox = Sandbox::new(BINARY);
-        let finished = two_killed_at_once(&sandbox, ranks, step);
-        let what = format!("ranks {ranks:?} at step {step}");
-        check(&sandbox, &finished, &what);
-        check_no_step_is_lost(&finished, &what);
-        assert_eq!(finished.of_kind("lost").count(), 2, "{what}");
+        let finished = kill_two_ranks(&sandbox, ranks, step);
+        let label = format!("ranks {ranks:?} at step {step}");
+        assert_matches_baseline(&sandbox, &finished, &label);
+        assert_no_step_lost(&finished, &label);
+        assert_eq!(finished.events_of_kind("lost").count(), 2, "{label}");
     }
 }
 
 #[test]
 fn with_shadows_double_failure_rolls_back_if_a_segment_is_lost() {
     let sandbox = Sandbox::new(BINARY);
-    let finished = two_killed_at_once(&sandbox, [0, 1], 40);
-    check(&sandbox, &finished, "ranks 0 and 1");
+    let finished = kill_two_ranks(&sandbox, [0, 1], 40);
+    assert_matches_baseline(&sandbox, &finished, "ranks 0 and 1");
     let events = &finished.events;
     assert_eq!(finished.histories(), [1, 2], "{events:#?}");
-    let mut worlds = finished.of_kind("generation");
+    let mut worlds = finished.events_of_kind("generation");
     let rollback = worlds.find(|world| world["history"] == 2).unwrap();
     assert_eq!(rollback["from_step"], 25, "{events:#?}");
     let reason = rollback["reason"].as_str().unwrap();
@@ -153,20 +164,20 @@ fn with_shadows_last_surviving_rank_has_all_state() {
         .use_failpoints(&failpoints)
         .start();
     for (hold, step) in holds.into_iter().zip([20, 40]) {
-        let held = hold.wait("the last rank", DEADLINE);
+        let held = hold.wait("the last rank", TIMEOUT);
         let generation = held.point.generation;
         // By this step, the eventual survivor has received all its segments for this world.
-        failpoints.wait_for("the first rank", DEADLINE, |point| {
+        failpoints.wait_for("the first rank", TIMEOUT, |point| {
             (point.generation, point.rank, point.step) == (generation, 0, step)
-                && point.place == "reduce"
+                && point.name == "reduce"
         });
         sandbox.kill_held(held);
     }
     let finished = train.finish();
-    let what = "one rank after another";
-    check(&sandbox, &finished, what);
-    check_no_step_is_lost(&finished, what);
-    assert_eq!(finished.of_kind("lost").count(), 2, "{what}");
+    let label = "one rank after another";
+    assert_matches_baseline(&sandbox, &finished, label);
+    assert_no_step_lost(&finished, label);
+    assert_eq!(finished.events_of_kind("lost").count(), 2, "{label}");
 }
 
 #[test]
@@ -177,10 +188,10 @@ fn without_redundancy_failure_rolls_back_with_identical_results() {
         train.kill(rank.pid, Signal::KILL);
     });
     let finished = train.finish();
-    check(&sandbox, &finished, "rank 0 at step 40");
+    assert_matches_baseline(&sandbox, &finished, "rank 0 at step 40");
     let events = &finished.events;
     assert_eq!(finished.histories().len(), 2, "{events:#?}");
-    let mut worlds = finished.of_kind("generation");
+    let mut worlds = finished.events_of_kind("generation");
     let has_reason = |world: &Value| {
         let reason = world["reason"].as_str().unwrap_or_default();
         reason.contains("of the optimizer state was lost; falling back to step 25")
@@ -195,14 +206,14 @@ fn redundancy_can_change_on_resume() {
         let sandbox = Sandbox::new(BINARY);
         drop(job(&sandbox, first, 2).start_and_hold(0, 60, |train, _| {
             let is_match = |event: &Value| event["event"] == "checkpoint" && event["step"] == 50;
-            train.wait_for(is_match, DEADLINE);
+            train.wait_for(is_match, TIMEOUT);
             sandbox.kill_all();
         }));
         let finished = job(&sandbox, second, 2).start().finish();
-        check(&sandbox, &finished, &format!("{first}, then {second}"));
-        let mut worlds = finished.of_kind("generation");
-        let from = worlds.next().and_then(|event| event["from_step"].as_u64());
-        assert_eq!(from, Some(50), "{first}, then {second}");
+        assert_matches_baseline(&sandbox, &finished, &format!("{first}, then {second}"));
+        let mut worlds = finished.events_of_kind("generation");
+        let from_step = worlds.next().and_then(|event| event["from_step"].as_u64());
+        assert_eq!(from_step, Some(50), "{first}, then {second}");
     }
 }
 
@@ -216,16 +227,16 @@ fn without_redundancy_ranks_hand_over_segments_before_leaving() {
     for name in ["a", "b", "c"] {
         cluster.start_worker(name, 1);
     }
-    let set = [
+    let settings = [
         "workers.max=3",
         "train.epochs=100000",
         "workers.redundancy='none'",
     ];
-    cluster.submit("small.toml", &set);
-    let show = || cluster.json(&["show", JOB, "--json"]);
+    cluster.submit("small.toml", &settings);
+    let show_job = || cluster.json(&["show", JOB, "--json"]);
     let wait_for_size = |size: u64| {
-        eventually(DEADLINE, "a world of another size", || {
-            let job = show();
+        eventually(TIMEOUT, "a world of another size", || {
+            let job = show_job();
             (job["step"].as_u64() > Some(5) && job["world_size"] == size).then_some(job)
         })
     };
@@ -236,7 +247,7 @@ fn without_redundancy_ranks_hand_over_segments_before_leaving() {
         wait_for_size(size);
     }
     for name in ["a", "b"] {
-        let text = cluster.text(&["drain", name, "--wait"]);
+        let text = cluster.run_ok(&["drain", name, "--wait"]);
         assert!(
             text.ends_with(&format!("worker {name} is drained\n")),
             "{text}"

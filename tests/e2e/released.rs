@@ -18,12 +18,13 @@ use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
-/// The directory that appears in the recorded data's absolute paths. `PARENT` is its parent.
-const FOLDER: &str = "/var/tmp/muster-released";
-const PARENT: &str = "/var/tmp";
+/// The directory that appears in the recorded data's absolute paths. `RECORDED_PARENT_DIR` is its
+/// parent.
+const RECORDED_DIR: &str = "/var/tmp/muster-released";
+const RECORDED_PARENT_DIR: &str = "/var/tmp";
 
 /// The address of the recorded coordinator.
-const ADDRESS: &str = "127.0.0.1:4611";
+const RECORDED_ADDRESS: &str = "127.0.0.1:4611";
 
 const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
 
@@ -46,7 +47,7 @@ fn recorded_json(release: &str, file: &str) -> Value {
 
 fn strings(array: &Value) -> impl Iterator<Item = &str> {
     let array = array.as_array().unwrap().iter();
-    array.map(|one| one.as_str().unwrap())
+    array.map(|element| element.as_str().unwrap())
 }
 
 #[test]
@@ -60,11 +61,13 @@ fn every_command_and_flag_is_still_accepted() {
                 muster.args(command.split_whitespace());
                 // `--help` keeps the command from running.
                 let output = muster.args([flag, "--help"]).output().unwrap();
-                let printed = [output.stdout, output.stderr].concat();
-                let printed = String::from_utf8(printed).unwrap();
-                let refusals = ["unexpected argument", "unrecognized subcommand"];
-                let is_refused = refusals.iter().any(|words| printed.contains(words));
-                assert!(!is_refused, "muster {command} {flag}: {printed}");
+                let output_text = [output.stdout, output.stderr].concat();
+                let output_text = String::from_utf8(output_text).unwrap();
+                let error_messages = ["unexpected argument", "unrecognized subcommand"];
+                let is_refused = error_messages
+                    .iter()
+                    .any(|fragments| output_text.contains(fragments));
+                assert!(!is_refused, "muster {command} {flag}: {output_text}");
             }
         }
     }
@@ -93,13 +96,13 @@ fn keys(reference: &str) -> BTreeSet<String> {
 fn every_key_of_a_job_file_is_still_known() {
     let sandbox = Sandbox::new(BINARY);
     let output = sandbox.muster().arg("job-reference").output().unwrap();
-    let known = keys(&String::from_utf8(output.stdout).unwrap());
+    let current_keys = keys(&String::from_utf8(output.stdout).unwrap());
     for recording in recordings() {
         let reference = fs::read_to_string(recording.join("job-reference.toml")).unwrap();
         let recorded = keys(&reference);
         assert!(recorded.contains("train.seed"), "{recorded:?}");
-        let gone: Vec<_> = recorded.difference(&known).collect();
-        assert!(gone.is_empty(), "{}: {gone:?}", recording.display());
+        let missing: Vec<_> = recorded.difference(&current_keys).collect();
+        assert!(missing.is_empty(), "{}: {missing:?}", recording.display());
     }
 }
 
@@ -111,55 +114,58 @@ fn every_recorded_key_of_a_program_job_is_known() {
         .args(["job-reference", "--program"])
         .output()
         .unwrap();
-    let known = keys(&String::from_utf8(output.stdout).unwrap());
+    let current_keys = keys(&String::from_utf8(output.stdout).unwrap());
     let reference = fs::read_to_string(format!("{RECORDINGS}/3d7cfbf/program-reference.toml"));
     let recorded = keys(&reference.unwrap());
     assert!(recorded.contains("program.command"), "{recorded:?}");
-    assert!(recorded.is_subset(&known), "{recorded:?}, {known:?}");
+    assert!(
+        recorded.is_subset(&current_keys),
+        "{recorded:?}, {current_keys:?}"
+    );
 }
 
 /// A recording, unpacked at its original path. Dropping it removes the data.
-struct Unpacked {
+struct UnpackedRecording {
     /// Keeps two tests from using the directory at once. The lock is on the parent directory,
     /// because a lock file would never be cleaned up.
     _lock: File,
 }
 
-impl Unpacked {
+impl UnpackedRecording {
     fn new(release: &str) -> Self {
-        let lock = File::open(PARENT).unwrap();
+        let lock = File::open(RECORDED_PARENT_DIR).unwrap();
         lock.lock().unwrap();
         // A killed test may have left the directory in place.
-        if Path::new(FOLDER).exists() {
-            fs::remove_dir_all(FOLDER).unwrap();
+        if Path::new(RECORDED_DIR).exists() {
+            fs::remove_dir_all(RECORDED_DIR).unwrap();
         }
         let unpacked = Self { _lock: lock };
-        let packed = File::open(format!("{RECORDINGS}/{release}/state.tar.gz")).unwrap();
+        let archive = File::open(format!("{RECORDINGS}/{release}/state.tar.gz")).unwrap();
         let mut tar = Command::new("tar")
-            .args(["-C", PARENT, "-xof", "-"])
+            .args(["-C", RECORDED_PARENT_DIR, "-xof", "-"])
             .stdin(Stdio::piped())
             .spawn()
             .unwrap();
         let mut input = tar.stdin.take().unwrap();
-        io::copy(&mut GzDecoder::new(packed), &mut input).unwrap();
+        io::copy(&mut GzDecoder::new(archive), &mut input).unwrap();
         drop(input);
         assert!(tar.wait().unwrap().success());
         unpacked
     }
 }
 
-impl Drop for Unpacked {
+impl Drop for UnpackedRecording {
     fn drop(&mut self) {
         // If this fails, the next test that needs the directory reports it.
-        let _ = fs::remove_dir_all(FOLDER);
+        let _ = fs::remove_dir_all(RECORDED_DIR);
     }
 }
 
 /// Checks that the run has events of this kind, with every recorded field.
-fn check_fields(finished: &Finished, kind: &str, fields: &Value) {
-    let events: Vec<&Value> = finished.of_kind(kind).collect();
+fn assert_has_fields(finished: &Finished, kind: &str, fields: &Value) {
+    let events: Vec<&Value> = finished.events_of_kind(kind).collect();
     for field in strings(fields) {
-        let has_it = events.iter().any(|event| event.get(field).is_some());
-        assert!(has_it, "no {field} in {kind}: {events:#?}");
+        let has_field = events.iter().any(|event| event.get(field).is_some());
+        assert!(has_field, "no {field} in {kind}: {events:#?}");
     }
 }

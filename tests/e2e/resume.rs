@@ -7,34 +7,37 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, Failpoints, Finished, Sandbox, Signal, TrainCommand, eventually, processes_of,
+    Cluster, Failpoints, Finished, Sandbox, Signal, TrainCommand, eventually, list_processes,
 };
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const STEPS: u64 = 120;
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-const CHECKPOINTS: &str = "checkpoint.every_steps=25";
+const CHECKPOINT_SETTING: &str = "checkpoint.every_steps=25";
 
 fn job(sandbox: &Sandbox) -> TrainCommand<'_> {
-    sandbox.train("small.toml").set(&steps()).set(CHECKPOINTS)
+    sandbox
+        .train("small.toml")
+        .set(&steps_setting())
+        .set(CHECKPOINT_SETTING)
 }
 
-fn steps() -> String {
+fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
-fn undisturbed() -> [String; 3] {
-    muster_tests::undisturbed(BINARY, "small.toml", &[&steps()])
+fn expected_hashes() -> [String; 3] {
+    muster_tests::baseline_hashes(BINARY, "small.toml", &[&steps_setting()])
 }
 
 /// Runs the job, and interrupts it at `step` once the preceding checkpoint is committed.
-fn interrupted(sandbox: &Sandbox, workers: u32, step: u64) -> Finished {
+fn run_and_interrupt(sandbox: &Sandbox, workers: u32, step: u64) -> Finished {
     let train = job(sandbox).workers(workers);
     let train = train.start_and_stop(step, |train| {
         if step >= 50 {
-            train.wait_for(is_checkpoint_from(50), DEADLINE);
+            train.wait_for(is_checkpoint_from(50), TIMEOUT);
         }
         train.interrupt();
     });
@@ -47,13 +50,13 @@ fn interrupted(sandbox: &Sandbox, workers: u32, step: u64) -> Finished {
         finished.stderr
     );
     assert_eq!(finished.state(), "interrupted");
-    assert_eq!(processes_of(sandbox), [], "no processes remain");
+    assert_eq!(list_processes(sandbox), [], "no processes remain");
     finished
 }
 
-fn from_step(finished: &Finished) -> u64 {
+fn first_world_step(finished: &Finished) -> u64 {
     finished
-        .of_kind("generation")
+        .events_of_kind("generation")
         .next()
         .and_then(|event| event["from_step"].as_u64())
         .unwrap()
@@ -85,10 +88,10 @@ fn checkpoint_files(sandbox: &Sandbox) -> Vec<PathBuf> {
 #[test]
 fn interrupted_job_checkpoints_and_resumes_with_other_workers() {
     let sandbox = Sandbox::new(BINARY);
-    let first = interrupted(&sandbox, 2, 60);
-    let step = first.end()["step"].as_u64().unwrap();
+    let first = run_and_interrupt(&sandbox, 2, 60);
+    let step = first.final_event()["step"].as_u64().unwrap();
     let checkpoints: Vec<_> = first
-        .of_kind("checkpoint")
+        .events_of_kind("checkpoint")
         .map(|event| event["step"].as_u64().unwrap())
         .collect();
     assert_eq!(
@@ -97,23 +100,23 @@ fn interrupted_job_checkpoints_and_resumes_with_other_workers() {
         "the last step is in a checkpoint"
     );
     // Resume twice, each time with a different number of workers.
-    let second = interrupted(&sandbox, 3, step + 30);
-    assert_eq!(from_step(&second), step, "no step is run again");
+    let second = run_and_interrupt(&sandbox, 3, step + 30);
+    assert_eq!(first_world_step(&second), step, "no step is run again");
     let last = job(&sandbox).workers(1).start().finish();
     assert_eq!(last.status.code(), Some(0), "{}", last.stderr);
-    assert_eq!(last.hashes(), undisturbed());
+    assert_eq!(last.hashes(), expected_hashes());
 
-    let again = job(&sandbox).workers(2).start().finish();
-    assert_eq!(again.status.code(), Some(0), "{}", again.stderr);
+    let rerun = job(&sandbox).workers(2).start().finish();
+    assert_eq!(rerun.status.code(), Some(0), "{}", rerun.stderr);
     assert_eq!(
-        again.of_kind("step").count(),
+        rerun.events_of_kind("step").count(),
         0,
         "a finished job runs no step"
     );
-    assert_eq!(again.hashes(), last.hashes());
+    assert_eq!(rerun.hashes(), last.hashes());
 
     let fresh = job(&sandbox).workers(2).arg("--fresh").start().finish();
-    assert_eq!(fresh.of_kind("step").count() as u64, STEPS);
+    assert_eq!(fresh.events_of_kind("step").count() as u64, STEPS);
     assert_eq!(fresh.hashes(), last.hashes());
 }
 
@@ -122,23 +125,23 @@ fn second_stop_request_exits_without_losing_committed_steps() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let hold = failpoints.hold_at(0, 30);
     let train = job(&sandbox).workers(2).use_failpoints(&failpoints).start();
-    let held = hold.wait("a step after the first checkpoint", DEADLINE);
-    train.wait_for(is_checkpoint_from(25), DEADLINE);
+    let held = hold.wait("a step after the first checkpoint", TIMEOUT);
+    train.wait_for(is_checkpoint_from(25), TIMEOUT);
     // While a rank is held, the job can neither stop at a step boundary nor complete.
     train.kill(train.pid(), Signal::HUP);
-    failpoints.wait_for("rank 0 to receive the stop request", DEADLINE, |point| {
-        point.rank == 0 && point.place == "told to stop"
+    failpoints.wait_for("rank 0 to receive the stop request", TIMEOUT, |point| {
+        point.rank == 0 && point.name == "told to stop"
     });
     train.interrupt();
     let finished = train.finish();
     drop(held);
     assert_eq!(finished.status.code(), Some(130), "{}", finished.stderr);
-    eventually(DEADLINE, "all processes to exit", || {
-        processes_of(&sandbox).is_empty().then_some(())
+    eventually(TIMEOUT, "all processes to exit", || {
+        list_processes(&sandbox).is_empty().then_some(())
     });
     let last = job(&sandbox).workers(2).start().finish();
-    assert!(from_step(&last) >= 25);
-    assert_eq!(last.hashes(), undisturbed());
+    assert!(first_world_step(&last) >= 25);
+    assert_eq!(last.hashes(), expected_hashes());
 }
 
 /// Simulates a power failure after which one machine does not come back.
@@ -153,11 +156,16 @@ fn cluster_job_resumes_with_fewer_workers_after_all_processes_are_killed() {
     }
     cluster.wait_for_workers(3);
     let hold = failpoints.hold_at(0, 60);
-    let sets = [&steps()[..], CHECKPOINTS, "workers.min=2", "workers.max=3"];
-    cluster.submit("small.toml", &sets);
-    let held = hold.wait("a step after two checkpoints", DEADLINE);
-    eventually(DEADLINE, "the second checkpoint", || {
-        let committed = cluster.events_of(JOB, "checkpoint");
+    let overrides = [
+        &steps_setting()[..],
+        CHECKPOINT_SETTING,
+        "workers.min=2",
+        "workers.max=3",
+    ];
+    cluster.submit("small.toml", &overrides);
+    let held = hold.wait("a step after two checkpoints", TIMEOUT);
+    eventually(TIMEOUT, "the second checkpoint", || {
+        let committed = cluster.events_of_kind(JOB, "checkpoint");
         committed.iter().any(is_checkpoint_from(50)).then_some(())
     });
     cluster.sandbox.kill_all();
@@ -166,8 +174,8 @@ fn cluster_job_resumes_with_fewer_workers_after_all_processes_are_killed() {
     for name in ["a", "b"] {
         cluster.start_worker(name, 1);
     }
-    assert_eq!(cluster.hashes(JOB), undisturbed());
-    let worlds = cluster.events_of(JOB, "generation");
+    assert_eq!(cluster.hashes(JOB), expected_hashes());
+    let worlds = cluster.events_of_kind(JOB, "generation");
     let next = worlds.iter().find(|world| world["history"] == 2).unwrap();
     assert_eq!(
         next["from_step"], 50,
@@ -182,14 +190,14 @@ fn killed_run_resumes_with_fewer_workers() {
     let sandbox = Sandbox::new(BINARY);
     let train = job(&sandbox).workers(3);
     drop(train.start_and_hold(0, 60, |train, _| {
-        train.wait_for(is_checkpoint_from(50), DEADLINE);
+        train.wait_for(is_checkpoint_from(50), TIMEOUT);
         sandbox.kill_all();
     }));
     let last = job(&sandbox).workers(2).start().finish();
     assert_eq!(last.status.code(), Some(0), "{}", last.stderr);
-    assert_eq!(last.hashes(), undisturbed());
+    assert_eq!(last.hashes(), expected_hashes());
     assert_eq!(
-        from_step(&last),
+        first_world_step(&last),
         50,
         "resumes from the committed checkpoint"
     );
@@ -198,63 +206,65 @@ fn killed_run_resumes_with_fewer_workers() {
 #[test]
 fn different_job_with_same_name_is_rejected_with_the_difference() {
     let sandbox = Sandbox::new(BINARY);
-    interrupted(&sandbox, 1, 10);
+    run_and_interrupt(&sandbox, 1, 10);
     let other = job(&sandbox).set("train.seed=5").start().finish();
     assert_eq!(other.status.code(), Some(2), "{}", other.stderr);
-    for word in ["train.seed", "--fresh"] {
-        assert!(other.stderr.contains(word), "{}", other.stderr);
+    for fragment in ["train.seed", "--fresh"] {
+        assert!(other.stderr.contains(fragment), "{}", other.stderr);
     }
 }
 
 #[test]
 fn corrupt_checkpoint_is_reported_and_previous_one_is_used() {
-    let expected = undisturbed();
+    let expected = expected_hashes();
     let truncate = |path: &PathBuf| {
         let bytes = fs::read(path).unwrap();
         fs::write(path, &bytes[..bytes.len() / 2]).unwrap();
     };
-    let alter = |path: &PathBuf| {
+    let flip_bit = |path: &PathBuf| {
         let mut bytes = fs::read(path).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         fs::write(path, bytes).unwrap();
     };
     let remove = |path: &PathBuf| fs::remove_file(path).unwrap();
-    let damages = [
+    let corruptions = [
         ("truncated", truncate as fn(&PathBuf)),
-        ("altered", alter),
+        ("altered", flip_bit),
         ("gone", remove),
     ];
-    for (what, damage) in damages {
+    for (label, corrupt) in corruptions {
         let sandbox = Sandbox::new(BINARY);
-        let step = interrupted(&sandbox, 2, 60).end()["step"].as_u64().unwrap();
+        let step = run_and_interrupt(&sandbox, 2, 60).final_event()["step"]
+            .as_u64()
+            .unwrap();
         let newest = checkpoint_files(&sandbox)
             .into_iter()
             .rfind(|path| path.display().to_string().contains("params"));
         let newest = newest.unwrap();
-        damage(&newest);
+        corrupt(&newest);
         let finished = job(&sandbox).workers(2).start().finish();
         assert_eq!(
             finished.status.code(),
             Some(0),
-            "{what}\n{:#?}\n{}",
+            "{label}\n{:#?}\n{}",
             finished.events,
             finished.stderr
         );
-        let damaged: Vec<_> = finished.of_kind("damaged").collect();
-        assert_eq!(damaged.len(), 1, "{what}: {damaged:#?}");
-        assert_eq!(damaged[0]["step"].as_u64(), Some(step), "{what}");
+        let damaged: Vec<_> = finished.events_of_kind("damaged").collect();
+        assert_eq!(damaged.len(), 1, "{label}: {damaged:#?}");
+        assert_eq!(damaged[0]["step"].as_u64(), Some(step), "{label}");
         let reason = damaged[0]["reason"].as_str().unwrap();
         assert!(
             reason.contains(newest.file_name().unwrap().to_str().unwrap()),
-            "{what}: {reason}"
+            "{label}: {reason}"
         );
         let worlds: Vec<_> = finished
-            .of_kind("generation")
+            .events_of_kind("generation")
             .filter_map(|event| event["from_step"].as_u64())
             .collect();
-        assert!(worlds[1] < step && worlds[1] > 0, "{what}: {worlds:?}");
-        assert_eq!(finished.hashes(), expected, "{what}");
+        assert!(worlds[1] < step && worlds[1] > 0, "{label}: {worlds:?}");
+        assert_eq!(finished.hashes(), expected, "{label}");
     }
 }
 
@@ -266,7 +276,7 @@ fn old_checkpoints_are_deleted() {
     let finished = job.set("checkpoint.keep=2").start().finish();
     // Eight checkpoints are due. Some are skipped if the coordinator responds slowly: at most
     // `keep + 1` may await a commit, and the final one is never skipped.
-    let num_checkpoints = finished.of_kind("checkpoint").count();
+    let num_checkpoints = finished.events_of_kind("checkpoint").count();
     assert!((4..=8).contains(&num_checkpoints), "{num_checkpoints}");
     let names: Vec<_> = checkpoint_files(&sandbox);
     assert_eq!(names.len(), 4, "{names:#?}");

@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use muster_tests::{Cluster, Finished, Sandbox, eventually};
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the starting step and the reason of a run's first world.
-fn begins(finished: &Finished) -> (u64, String) {
-    let world = finished.of_kind("generation").next().unwrap();
+fn first_world(finished: &Finished) -> (u64, String) {
+    let world = finished.events_of_kind("generation").next().unwrap();
     let reason = world["reason"].as_str().unwrap().to_owned();
     (world["from_step"].as_u64().unwrap(), reason)
 }
 
 #[test]
 fn finished_run_extends_with_new_settings_identically_on_any_workers() {
-    let first = ["train.steps=40", "checkpoint.every_steps=25"];
-    let then = [
+    let initial_settings = ["train.steps=40", "checkpoint.every_steps=25"];
+    let changed_settings = [
         "train.steps=70",
         "optimizer.learning_rate=0.0005",
         "train.clip_norm=1.0",
@@ -32,15 +32,15 @@ fn finished_run_extends_with_new_settings_identically_on_any_workers() {
             train = train.set(setting);
         }
         let finished = train.start().finish();
-        finished.check_completed(sandbox, &format!("{settings:?}"));
+        finished.assert_completed(sandbox, &format!("{settings:?}"));
         finished
     };
     let mut hashes = Vec::new();
-    for (before, after) in [(2, 1), (1, 3)] {
+    for (workers_before, workers_after) in [(2, 1), (1, 3)] {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-        run(&sandbox, before, &first);
-        let finished = run(&sandbox, after, &then);
-        let (step, reason) = begins(&finished);
+        run(&sandbox, workers_before, &initial_settings);
+        let finished = run(&sandbox, workers_after, &changed_settings);
+        let (step, reason) = first_world(&finished);
         assert_eq!(step, 40, "no step is run again");
         for change in [
             "train.steps was 40 and is 70 now",
@@ -50,17 +50,19 @@ fn finished_run_extends_with_new_settings_identically_on_any_workers() {
         ] {
             assert!(reason.contains(change), "no {change:?} in {reason:?}");
         }
-        let mut rates = finished.of_kind("step").map(|step| &step["learning_rate"]);
+        let mut rates = finished
+            .events_of_kind("step")
+            .map(|step| &step["learning_rate"]);
         assert!(rates.all(|rate| *rate == 0.0005));
-        assert_eq!(finished.end()["step"], 70);
+        assert_eq!(finished.final_event()["step"], 70);
         hashes.push(finished.hashes());
         // These steps have already run, so the new learning rate has no effect.
-        let again = run(
+        let rerun = run(
             &sandbox,
             1,
             &["train.steps=40", "optimizer.learning_rate=0.5"],
         );
-        assert_eq!(again.steps(), [0; 0], "no step was left to run");
+        assert_eq!(rerun.steps(), [0; 0], "no step was left to run");
     }
     assert_eq!(hashes[0], hashes[1]);
 }
@@ -75,42 +77,42 @@ fn ledger_records_changes_and_verifies_steps_before_and_after() {
         "workers.max=2",
         "checkpoint.every_steps=20",
     ];
-    let submit = |more: &[&str]| {
+    let submit = |extra_settings: &[&str]| {
         let mut command = cluster.sandbox.muster();
         command.args(["submit", "mlp.toml", "--coordinator", &cluster.address]);
-        for setting in settings.iter().chain(more) {
+        for setting in settings.iter().chain(extra_settings) {
             command.args(["--set", setting]);
         }
         command.output().unwrap()
     };
     assert!(submit(&["train.epochs=100000"]).status.success());
-    eventually(DEADLINE, "a checkpoint", || {
+    eventually(TIMEOUT, "a checkpoint", || {
         let view = cluster.json(&["show", job, "--json"]);
         (!view["checkpoints"].as_array().unwrap().is_empty()).then_some(())
     });
     // While the job runs, a different learning rate is rejected, not silently ignored.
-    let other = ["train.epochs=100000", "optimizer.learning_rate=0.0001"];
-    let refused = submit(&other);
-    let stderr = String::from_utf8(refused.stderr).unwrap();
-    assert!(!refused.status.success(), "{stderr}");
-    for words in [
+    let new_settings = ["train.epochs=100000", "optimizer.learning_rate=0.0001"];
+    let rejection = submit(&new_settings);
+    let stderr = String::from_utf8(rejection.stderr).unwrap();
+    assert!(!rejection.status.success(), "{stderr}");
+    for fragments in [
         "learning_rate changed from 0.006 to 0.0001",
         "muster cancel digits-mlp",
     ] {
-        assert!(stderr.contains(words), "{stderr}");
+        assert!(stderr.contains(fragments), "{stderr}");
     }
-    let _ = cluster.text(&["cancel", job]);
+    let _ = cluster.run_ok(&["cancel", job]);
     let _ = cluster.run(&["wait", job]);
     let step = cluster.json(&["show", job, "--json"])["step"].as_u64();
     let epochs = format!("train.epochs={}", step.unwrap() / 20 + 2);
-    assert!(submit(&[&epochs, other[1]]).status.success());
-    assert!(cluster.text(&["wait", job]).contains("completed"));
-    let ledger = cluster.text(&["ledger", job, "--verify"]);
-    for words in [
+    assert!(submit(&[&epochs, new_settings[1]]).status.success());
+    assert!(cluster.run_ok(&["wait", job]).contains("completed"));
+    let ledger = cluster.run_ok(&["ledger", job, "--verify"]);
+    for fragments in [
         "optimizer.learning_rate was ",
         "and is 0.0001 now",
         "verified up to step",
     ] {
-        assert!(ledger.contains(words), "no {words:?} in {ledger}");
+        assert!(ledger.contains(fragments), "no {fragments:?} in {ledger}");
     }
 }

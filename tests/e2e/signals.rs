@@ -10,25 +10,25 @@
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, Failpoints, Finished, Sandbox, Signal, TrainCommand, eventually, processes_of,
-    undisturbed,
+    Cluster, Failpoints, Finished, Sandbox, Signal, TrainCommand, baseline_hashes, eventually,
+    list_processes,
 };
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
-const DEADLINE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The exit code of an interrupted run.
-const INTERRUPTED: Option<i32> = Some(130);
+const INTERRUPTED_EXIT_CODE: Option<i32> = Some(130);
 
 /// Disables periodic checkpoints, which could hide a step lost to a signal.
 const NO_CHECKPOINTS: &str = "checkpoint.every_steps=1000000";
 
 fn job(sandbox: &Sandbox, steps: u64) -> TrainCommand<'_> {
-    job_of(sandbox, "small.toml", steps)
+    job_from_file(sandbox, "small.toml", steps)
 }
 
-fn job_of<'a>(sandbox: &'a Sandbox, file: &str, steps: u64) -> TrainCommand<'a> {
+fn job_from_file<'a>(sandbox: &'a Sandbox, file: &str, steps: u64) -> TrainCommand<'a> {
     sandbox
         .train(file)
         .workers(2)
@@ -38,57 +38,60 @@ fn job_of<'a>(sandbox: &'a Sandbox, file: &str, steps: u64) -> TrainCommand<'a> 
 
 /// Checks that a run was interrupted after checkpointing its last step, and returns that step.
 #[track_caller]
-fn check_interrupted(sandbox: &Sandbox, finished: &Finished, what: &str) -> u64 {
+fn assert_interrupted(sandbox: &Sandbox, finished: &Finished, label: &str) -> u64 {
     let Finished { events, stderr, .. } = finished;
     let code = finished.status.code();
-    assert_eq!(code, INTERRUPTED, "{what}\n{events:#?}\n{stderr}");
-    assert_eq!(finished.state(), "interrupted", "{what}");
-    let step = finished.end()["step"].as_u64().unwrap();
+    assert_eq!(
+        code, INTERRUPTED_EXIT_CODE,
+        "{label}\n{events:#?}\n{stderr}"
+    );
+    assert_eq!(finished.state(), "interrupted", "{label}");
+    let step = finished.final_event()["step"].as_u64().unwrap();
     let reported = finished.steps().last().copied();
     assert!(
         reported.is_none_or(|reported| reported == step),
-        "{what}: {reported:?}, {step}"
+        "{label}: {reported:?}, {step}"
     );
-    let checkpoint = finished.of_kind("checkpoint").last();
+    let checkpoint = finished.events_of_kind("checkpoint").last();
     let checkpoint = checkpoint.and_then(|event| event["step"].as_u64());
     // If this run made no progress, the previous run's checkpoint is still current.
     let is_present = checkpoint == Some(step) || reported.is_none();
-    assert!(is_present, "{what}: {checkpoint:?} of {step}\n{events:#?}");
-    assert_eq!(processes_of(sandbox), [], "{what}: no processes remain");
+    assert!(is_present, "{label}: {checkpoint:?} of {step}\n{events:#?}");
+    assert_eq!(list_processes(sandbox), [], "{label}: no processes remain");
     step
 }
 
 /// Repeatedly sends SIGTERM to all processes of a job after a random number of events, and resumes
-/// it. Checks that every step runs exactly once, and that the results match an undisturbed run.
+/// it. Checks that every step runs exactly once, and that the results match a fault-free run.
 fn terminate_all_repeatedly(num_stops: u64) {
     const MAX_EVENTS: u64 = 60;
     // This job has slow steps, so few of them run between an event and the signal.
-    const FILE: &str = "job.toml";
+    const JOB_FILE: &str = "job.toml";
     let steps = MAX_EVENTS * (num_stops + 1);
     let sandbox = Sandbox::new(BINARY);
-    let (mut reported, mut state) = (Vec::new(), num_stops);
+    let (mut reported, mut rng_state) = (Vec::new(), num_stops);
     for number in 0..num_stops {
         // A linear congruential generator (Knuth, MMIX).
-        state = state
+        rng_state = rng_state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        let num_events = usize::try_from(1 + (state >> 33) % MAX_EVENTS).unwrap();
-        let what = format!("stop {number} after {num_events} events");
-        let train = job_of(&sandbox, FILE, steps).start();
-        train.wait_for_events(num_events, DEADLINE);
+        let num_events = usize::try_from(1 + (rng_state >> 33) % MAX_EVENTS).unwrap();
+        let label = format!("stop {number} after {num_events} events");
+        let train = job_from_file(&sandbox, JOB_FILE, steps).start();
+        train.wait_for_events(num_events, TIMEOUT);
         sandbox.signal_all(Signal::TERM);
         let finished = train.finish();
-        let step = check_interrupted(&sandbox, &finished, &what);
+        let step = assert_interrupted(&sandbox, &finished, &label);
         reported.extend(finished.steps());
-        let all: Vec<u64> = (1..=step).collect();
-        assert_eq!(reported, all, "{what}: each step once");
-        println!("{what}: at step {step}");
+        let expected_steps: Vec<u64> = (1..=step).collect();
+        assert_eq!(reported, expected_steps, "{label}: each step once");
+        println!("{label}: at step {step}");
     }
-    let last = job_of(&sandbox, FILE, steps).start().finish();
-    last.check_completed(&sandbox, "the last run");
+    let last = job_from_file(&sandbox, JOB_FILE, steps).start().finish();
+    last.assert_completed(&sandbox, "the last run");
     reported.extend(last.steps());
     assert_eq!(reported, (1..=steps).collect::<Vec<_>>());
-    let expected = undisturbed(BINARY, FILE, &[&format!("train.steps={steps}")]);
+    let expected = baseline_hashes(BINARY, JOB_FILE, &[&format!("train.steps={steps}")]);
     assert_eq!(last.hashes(), expected);
 }
 
@@ -118,20 +121,20 @@ fn every_stop_signal_checkpoints_the_current_step() {
         (Signal::USR2, "SIGUSR2"),
         (Signal::TERM, "SIGTERM"),
     ];
-    let mut at = 0;
+    let mut start_step = 0;
     for (signal, name) in signals {
-        let train = job(&sandbox, STEPS).start_and_stop(at + 20, |train| {
+        let train = job(&sandbox, STEPS).start_and_stop(start_step + 20, |train| {
             sandbox.signal_all(signal);
             if signal == Signal::TERM {
                 train.kill(train.pid(), signal);
             }
         });
-        let step = check_interrupted(&sandbox, &train.finish(), name);
+        let step = assert_interrupted(&sandbox, &train.finish(), name);
         assert!(
-            step >= at + 20,
-            "{name}: stopped at {step} after starting at {at}"
+            step >= start_step + 20,
+            "{name}: stopped at {step} after starting at {start_step}"
         );
-        at = step;
+        start_step = step;
     }
 }
 
@@ -139,10 +142,10 @@ fn every_stop_signal_checkpoints_the_current_step() {
 fn run_started_with_sighup_ignored_continues() {
     const STEPS: u64 = 60;
     let sandbox = Sandbox::new(BINARY);
-    let train = job(&sandbox, STEPS).ignoring("HUP");
+    let train = job(&sandbox, STEPS).ignore_signal("HUP");
     let train = train.start_and_hold(0, 20, |_, _| sandbox.signal_all(Signal::HUP));
     let finished = train.finish();
-    finished.check_completed(&sandbox, "with SIGHUP ignored");
+    finished.assert_completed(&sandbox, "with SIGHUP ignored");
     assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
 }
 
@@ -174,25 +177,27 @@ fn terminate_daemons(with_coordinator: bool) {
     let steps = format!("train.steps={STEPS}");
     let settings = [&steps[..], NO_CHECKPOINTS, "workers.min=2", "workers.max=2"];
     cluster.submit("small.toml", &settings);
-    let held = hold.wait("rank 0 to finish step 40", DEADLINE);
-    let stays = (!with_coordinator).then(|| cluster.coordinator());
-    for (pid, _) in processes_of(&cluster.sandbox) {
-        if stays != Some(pid) {
+    let held = hold.wait("rank 0 to finish step 40", TIMEOUT);
+    let surviving_pid = (!with_coordinator).then(|| cluster.coordinator());
+    for (pid, _) in list_processes(&cluster.sandbox) {
+        if surviving_pid != Some(pid) {
             cluster.sandbox.kill_if_alive(pid, Signal::TERM);
         }
     }
     drop(held);
-    eventually(DEADLINE, "the daemons to exit", || {
-        let processes = processes_of(&cluster.sandbox);
-        let mut left = processes.iter().map(|(pid, _)| *pid);
-        left.all(|pid| stays == Some(pid)).then_some(())
+    eventually(TIMEOUT, "the daemons to exit", || {
+        let processes = list_processes(&cluster.sandbox);
+        let mut remaining = processes.iter().map(|(pid, _)| *pid);
+        remaining
+            .all(|pid| surviving_pid == Some(pid))
+            .then_some(())
     });
     if with_coordinator {
         cluster.start_coordinator();
     }
     cluster.start_worker("a", 1);
     cluster.start_worker("b", 1);
-    assert!(cluster.text(&["wait", "digits"]).contains("completed"));
+    assert!(cluster.run_ok(&["wait", "digits"]).contains("completed"));
     let (steps, worlds) = steps_and_worlds(&cluster, "digits");
     assert_eq!(steps, (1..=STEPS).collect::<Vec<_>>(), "{worlds:#?}");
 }
@@ -218,20 +223,20 @@ fn terminated_worker_hands_over_its_work() {
     let worker = cluster.start_worker("a", 1);
     cluster.start_worker("b", 1);
     cluster.wait_for_workers(2);
-    let begun = failpoints.hold_at(0, 20);
+    let hold = failpoints.hold_at(0, 20);
     let steps = format!("train.steps={STEPS}");
     cluster.submit("small.toml", &[&steps, "workers.min=1", "workers.max=2"]);
-    let mut held = Some(begun.wait("some steps", DEADLINE));
+    let mut held = Some(hold.wait("some steps", TIMEOUT));
     cluster.sandbox.kill(worker, Signal::TERM);
     // A rank leaves after one second of steps. Keep the job running until then.
-    failpoints.step_until("the worker to exit", DEADLINE, || {
+    failpoints.step_until("the worker to exit", TIMEOUT, || {
         // From here on `step_until` holds the job at each step.
         drop(held.take());
-        let processes = processes_of(&cluster.sandbox);
+        let processes = list_processes(&cluster.sandbox);
         let is_present = processes.iter().any(|(pid, _)| *pid == worker);
         (!is_present).then_some(())
     });
-    assert!(cluster.text(&["wait", "digits"]).contains("completed"));
+    assert!(cluster.run_ok(&["wait", "digits"]).contains("completed"));
     let (steps, worlds) = steps_and_worlds(&cluster, "digits");
     assert_eq!(steps, (1..=STEPS).collect::<Vec<_>>(), "{worlds:#?}");
     let is_first = |world: &Value| world["history"] == worlds[0]["history"];

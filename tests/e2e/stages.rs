@@ -6,15 +6,15 @@ use std::fs;
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, ControlGroup, Finished, Sandbox, Signal, TrainCommand, eventually, hashes_of,
-    undisturbed,
+    Cluster, ControlGroup, Finished, Sandbox, Signal, TrainCommand, baseline_hashes, eventually,
+    parse_hashes,
 };
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
-const DEADLINE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const JOB: &str = "digits";
-const GPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/gpt2/job.toml");
+const GPT_JOB: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/gpt2/job.toml");
 
 fn train(sandbox: &Sandbox, job: &str, num_ranks: u32, settings: &str) -> Finished {
     let train = sandbox.train(job).workers(num_ranks).arg("--fresh");
@@ -29,10 +29,10 @@ fn train(sandbox: &Sandbox, job: &str, num_ranks: u32, settings: &str) -> Finish
 #[test]
 fn gpt_results_are_identical_for_any_partition() {
     let sandbox = Sandbox::new(BINARY);
-    let small = "model.width=64 model.context=16 model.dropout=0.1 data.holdout=0.02 train.global_batch_size=7 \
+    let small_model = "model.width=64 model.context=16 model.dropout=0.1 data.holdout=0.02 train.global_batch_size=7 \
                  train.logical_shards=7 train.steps=4 schedule.warmup_steps=1";
-    let whole = train(&sandbox, GPT, 1, small);
-    for (num_ranks, how, name) in [
+    let unpartitioned = train(&sandbox, GPT_JOB, 1, small_model);
+    for (num_ranks, partition, name) in [
         (2, "stages", "2 stages"),
         (5, "stages workers.stages=2", "2 pipelines of 2 or 3 stages"),
         (
@@ -43,36 +43,43 @@ fn gpt_results_are_identical_for_any_partition() {
         (3, "stages workers.stages=1", "1 stage"),
         (3, "segments", "segments"),
     ] {
-        let cut = train(
+        let partitioned = train(
             &sandbox,
-            GPT,
+            GPT_JOB,
             num_ranks,
-            &format!("{small} workers.partition={how}"),
+            &format!("{small_model} workers.partition={partition}"),
         );
-        cut.check_completed(&sandbox, name);
-        assert_eq!(cut.of_kind("partition").next().unwrap()["name"], name);
-        assert_eq!(cut.hashes(), whole.hashes(), "{name}");
-        assert_eq!(cut.end()["metrics"], whole.end()["metrics"], "{name}");
+        partitioned.assert_completed(&sandbox, name);
+        assert_eq!(
+            partitioned.events_of_kind("partition").next().unwrap()["name"],
+            name
+        );
+        assert_eq!(partitioned.hashes(), unpartitioned.hashes(), "{name}");
+        assert_eq!(
+            partitioned.final_event()["metrics"],
+            unpartitioned.final_event()["metrics"],
+            "{name}"
+        );
         let curves = |run: &Finished| -> Vec<_> {
-            run.of_kind("step")
+            run.events_of_kind("step")
                 .map(|step| [step["loss"].clone(), step["grad_norm"].clone()])
                 .collect()
         };
-        assert_eq!(curves(&cut), curves(&whole), "{name}");
+        assert_eq!(curves(&partitioned), curves(&unpartitioned), "{name}");
     }
 }
 
 #[test]
 fn nan_gradient_is_reported_the_same_with_and_without_stages() {
     let sandbox = Sandbox::new(BINARY);
-    let [whole, staged] = ["whole", "stages"].map(|partition| {
+    let [unpartitioned, pipelined] = ["whole", "stages"].map(|partition| {
         let settings = format!(
             "optimizer.learning_rate=1e6 model.hidden=[16,16] workers.partition={partition}"
         );
         let finished = train(&sandbox, "small.toml", 2, &settings);
         assert_eq!(finished.state(), "failed");
         // Either rank may report first, so strip the prefix that names it.
-        finished.end()["reason"]
+        finished.final_event()["reason"]
             .as_str()
             .unwrap()
             .split_once(": ")
@@ -80,17 +87,17 @@ fn nan_gradient_is_reported_the_same_with_and_without_stages() {
             .1
             .to_owned()
     });
-    assert_eq!(staged, whole);
+    assert_eq!(pipelined, unpartitioned);
 }
 
-fn wait_for(cluster: &Cluster, what: &str, predicate: impl Fn(&Value) -> bool) -> Value {
-    eventually(DEADLINE, what, || {
+fn wait_for(cluster: &Cluster, label: &str, predicate: impl Fn(&Value) -> bool) -> Value {
+    eventually(TIMEOUT, label, || {
         Some(cluster.json(&["show", JOB, "--json"])).filter(&predicate)
     })
 }
 
 /// Waits until a world with `size` ranks has run some steps.
-fn wait_for_steps_of(cluster: &Cluster, size: usize) -> Value {
+fn wait_for_world_steps(cluster: &Cluster, size: usize) -> Value {
     wait_for(cluster, "steps of a world", |job| {
         let first = job["worlds"]
             .as_array()
@@ -122,14 +129,17 @@ fn scaled_world_is_repartitioned() {
                 .status
                 .success()
         );
-        assert_eq!(wait_for_steps_of(&cluster, size)["partition"]["name"], name);
+        assert_eq!(
+            wait_for_world_steps(&cluster, size)["partition"]["name"],
+            name
+        );
     }
-    let shown = cluster.text(&["show", JOB]);
+    let show_output = cluster.run_ok(&["show", JOB]);
     assert!(
-        shown.contains(
+        show_output.contains(
             "partition: 2 pipelines of 2 stages (the only layout that the job allows: about "
         ),
-        "{shown}"
+        "{show_output}"
     );
     assert!(cluster.run(&["cancel", JOB]).status.success());
     let job = wait_for(&cluster, "the job to be cancelled", |job| {
@@ -138,14 +148,14 @@ fn scaled_world_is_repartitioned() {
     assert_eq!(job["history"], 1);
     let steps = format!("train.steps={}", job["step"]);
     assert_eq!(
-        hashes_of(&cluster.events_of(JOB, "finished")[0]),
-        undisturbed(BINARY, "small.toml", &[model[0], model[1], &steps])
+        parse_hashes(&cluster.events_of_kind(JOB, "finished")[0]),
+        baseline_hashes(BINARY, "small.toml", &[model[0], model[1], &steps])
     );
     assert!(cluster.run(&["ledger", JOB, "--verify"]).status.success());
 }
 
 /// 39 MB of parameters. With shadows, the model fits on three ranks of 245 MB, but not on two.
-const LARGE: [&str; 5] = [
+const LARGE_MODEL: [&str; 5] = [
     "model.hidden=[800,800,800,800,800,800,800,800,800,800,800,800,800,800,800,800]",
     "train.global_batch_size=4",
     "train.logical_shards=4",
@@ -154,7 +164,7 @@ const LARGE: [&str; 5] = [
 ];
 
 /// Kills a rank and drains its worker, so that no process can replace it.
-fn lose_first_rank(cluster: &Cluster, job: &Value) {
+fn remove_first_rank(cluster: &Cluster, job: &Value) {
     let rank = &job["ranks"][0];
     assert!(
         cluster
@@ -175,7 +185,7 @@ fn too_few_ranks_for_the_model_keep_their_state_and_wait() {
     let mut cluster = Cluster::with(BINARY, &["--detect-ms", "10000"]);
     let start = |cluster: &mut Cluster, number: usize| {
         let pid = cluster.start_worker(&format!("w{number}"), 1);
-        fs::write(groups[number].members(), pid.to_string()).unwrap();
+        fs::write(groups[number].procs_file(), pid.to_string()).unwrap();
     };
     let is_waiting = |job: &Value| {
         job["reason"].as_str().unwrap().contains(
@@ -186,12 +196,12 @@ fn too_few_ranks_for_the_model_keep_their_state_and_wait() {
     start(&mut cluster, 0);
     start(&mut cluster, 1);
     cluster.wait_for_workers(2);
-    cluster.submit("small.toml", &LARGE);
+    cluster.submit("small.toml", &LARGE_MODEL);
     wait_for(&cluster, "the job to wait for a third rank", is_waiting);
     start(&mut cluster, 2);
-    let job = wait_for_steps_of(&cluster, 3);
+    let job = wait_for_world_steps(&cluster, 3);
 
-    lose_first_rank(&cluster, &job);
+    remove_first_rank(&cluster, &job);
     wait_for(
         &cluster,
         "the job to wait for a third rank again",
@@ -201,19 +211,19 @@ fn too_few_ranks_for_the_model_keep_their_state_and_wait() {
     wait_for(&cluster, "the next world", |next| {
         next["generation"] != job["generation"]
     });
-    let job = wait_for_steps_of(&cluster, 3);
+    let job = wait_for_world_steps(&cluster, 3);
 
     // The remaining ranks can still write a checkpoint.
-    lose_first_rank(&cluster, &job);
+    remove_first_rank(&cluster, &job);
     let waiting = wait_for(&cluster, "the job to wait once more", is_waiting);
     assert!(cluster.run(&["cancel", JOB]).status.success());
-    let end = wait_for(&cluster, "the end", |job| job["state"] == "cancelled");
-    assert_eq!(end["history"], 1);
-    let lost = cluster.events_of(JOB, "lost");
+    let cancelled_job = wait_for(&cluster, "the end", |job| job["state"] == "cancelled");
+    assert_eq!(cancelled_job["history"], 1);
+    let lost = cluster.events_of_kind(JOB, "lost");
     assert_eq!(lost.len(), 2, "no rank ran out of memory: {lost:#?}");
     assert!(
-        end["checkpoints"][0]["step"].as_u64() >= waiting["step"].as_u64(),
-        "{end:#}"
+        cancelled_job["checkpoints"][0]["step"].as_u64() >= waiting["step"].as_u64(),
+        "{cancelled_job:#}"
     );
 }
 
@@ -230,7 +240,7 @@ fn checkpoint_with_missing_segment_is_reported_and_previous_one_is_used() {
             .set("workers.partition=stages")
     };
     let first = job().start_and_interrupt(15).finish();
-    let last = first.of_kind("checkpoint").last().unwrap();
+    let last = first.events_of_kind("checkpoint").last().unwrap();
     let name = format!("step-{:08}-segment.07-", last["step"].as_u64().unwrap());
     let mut files = fs::read_dir(last["path"].as_str().unwrap())
         .unwrap()
@@ -243,19 +253,22 @@ fn checkpoint_with_missing_segment_is_reported_and_previous_one_is_used() {
     )
     .unwrap();
     let second = job().start().finish();
-    let damaged = second.of_kind("damaged").next().unwrap();
+    let damaged = second.events_of_kind("damaged").next().unwrap();
     assert!(
         damaged["reason"].as_str().unwrap().contains(&name),
         "{damaged}"
     );
-    assert_eq!(second.hashes(), undisturbed(BINARY, "small.toml", &[steps]));
+    assert_eq!(
+        second.hashes(),
+        baseline_hashes(BINARY, "small.toml", &[steps])
+    );
 }
 
 #[test]
 fn plan_shows_placement_or_what_would_fit() {
     let sandbox = Sandbox::new(BINARY);
     let plan = |options: &str| {
-        let large = LARGE.iter().flat_map(|set| ["--set", set]);
+        let large = LARGE_MODEL.iter().flat_map(|setting| ["--set", setting]);
         let output = sandbox
             .muster()
             .args(["plan", "small.toml"])
@@ -268,7 +281,7 @@ fn plan_shows_placement_or_what_would_fit() {
             String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
         )
     };
-    for (options, code, words) in [
+    for (options, code, expected) in [
         (
             "--workers 2 --memory 4GB --link 1Mbit --set workers.redundancy=none",
             0,
@@ -302,19 +315,19 @@ fn plan_shows_placement_or_what_would_fit() {
             "the 17 sections",
         ),
     ] {
-        let (found, printed) = plan(options);
+        let (exit_code, output_text) = plan(options);
         assert!(
-            found == code && printed.contains(words),
-            "{options}: {found}: {printed}"
+            exit_code == code && output_text.contains(expected),
+            "{options}: {exit_code}: {output_text}"
         );
     }
     // Planning for 77 GB of state must not allocate it.
-    let huge =
+    let huge_model =
         "--set model.layers=32 --set model.width=4096 --workers 4 --memory 128GB --gpu-memory 80GB";
     let output = sandbox
         .muster()
-        .args(["plan", GPT])
-        .args(huge.split(' '))
+        .args(["plan", GPT_JOB])
+        .args(huge_model.split(' '))
         .output()
         .unwrap();
     assert!(

@@ -6,20 +6,20 @@
 
 use std::time::Duration;
 
-use muster_tests::{Cluster, Failpoints, Signal, eventually, undisturbed};
+use muster_tests::{Cluster, Failpoints, Signal, baseline_hashes, eventually};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const JOB: &str = "digits";
-const STEPS: &str = "train.steps=400";
+const STEPS_SETTING: &str = "train.steps=400";
 
-fn show(cluster: &Cluster) -> Value {
+fn show_job(cluster: &Cluster) -> Value {
     cluster.json(&["show", JOB, "--json"])
 }
 
 /// Starts these workers, waits until all are connected, and submits the job.
-fn running(workers: &[&str], max: u32, spares: u32, failpoints: &Failpoints) -> Cluster {
+fn start_job(workers: &[&str], max: u32, spares: u32, failpoints: &Failpoints) -> Cluster {
     // A long timeout, so that a process that stalls on a busy machine is not declared lost, which
     // would create an extra world.
     let long_timeout = ["--detect-ms", "10000"];
@@ -33,28 +33,31 @@ fn running(workers: &[&str], max: u32, spares: u32, failpoints: &Failpoints) -> 
         format!("workers.max={max}"),
         format!("workers.spares={spares}"),
     );
-    cluster.submit("small.toml", &[STEPS, "workers.min=1", &max, &spares]);
+    cluster.submit(
+        "small.toml",
+        &[STEPS_SETTING, "workers.min=1", &max, &spares],
+    );
     cluster
 }
 
-/// Lets the job finish, and checks that its results match an undisturbed run.
-fn finish(cluster: &Cluster, failpoints: Failpoints) {
+/// Lets the job finish, and checks that its results match a fault-free run.
+fn assert_matches_baseline(cluster: &Cluster, failpoints: Failpoints) {
     // Ranks stop checking failpoints from here on.
     drop(failpoints);
-    let expected = undisturbed(BINARY, "small.toml", &[STEPS]);
+    let expected = baseline_hashes(BINARY, "small.toml", &[STEPS_SETTING]);
     assert_eq!(cluster.hashes(JOB), expected);
-    assert_eq!(show(cluster)["history"], 1);
+    assert_eq!(show_job(cluster)["history"], 1);
 }
 
 /// Returns the job's status if one of its standbys is following and can reach every rank.
-fn with_a_follower(cluster: &Cluster) -> Option<Value> {
-    let job = show(cluster);
+fn job_if_standby_ready(cluster: &Cluster) -> Option<Value> {
+    let job = show_job(cluster);
     let mut standbys = job["standbys"].as_array().unwrap().iter();
-    let follows = |standby: &Value| standby["state"] == "follows" && standby["reason"] == "";
-    standbys.any(follows).then_some(job)
+    let is_following = |standby: &Value| standby["state"] == "follows" && standby["reason"] == "";
+    standbys.any(is_following).then_some(job)
 }
 
-fn workers_of(job: &Value) -> Vec<&str> {
+fn worker_names(job: &Value) -> Vec<&str> {
     let ranks = job["ranks"].as_array().unwrap().iter();
     ranks.map(|rank| rank["worker"].as_str().unwrap()).collect()
 }
@@ -62,10 +65,10 @@ fn workers_of(job: &Value) -> Vec<&str> {
 #[test]
 fn spare_replaces_failed_rank_in_one_new_world() {
     let failpoints = Failpoints::new();
-    let cluster = running(&["a", "b", "c"], 2, 1, &failpoints);
-    let job = failpoints.step_until("a standby that follows", DEADLINE, || {
-        let job = with_a_follower(&cluster)?;
-        assert!(cluster.text(&["show", JOB]).contains("follows"));
+    let cluster = start_job(&["a", "b", "c"], 2, 1, &failpoints);
+    let job = failpoints.step_until("a standby that follows", TIMEOUT, || {
+        let job = job_if_standby_ready(&cluster)?;
+        assert!(cluster.run_ok(&["show", JOB]).contains("follows"));
         // The failpoint holds the job at a step during the kill.
         let pid = job["ranks"][0]["pid"].as_u64().unwrap();
         let pid = u32::try_from(pid).unwrap();
@@ -74,11 +77,11 @@ fn spare_replaces_failed_rank_in_one_new_world() {
     });
     assert_eq!(job["generation"], 1, "{job:#}");
     let spare = &job["standbys"][0];
-    let (ranks, spare_worker) = (workers_of(&job), spare["worker"].as_str().unwrap());
+    let (ranks, spare_worker) = (worker_names(&job), spare["worker"].as_str().unwrap());
     assert_eq!(ranks.len(), 2, "{job:#}");
     assert_eq!(spare["reason"], "", "the spare reaches every rank");
-    let job = eventually(DEADLINE, "another world", || {
-        let job = show(&cluster);
+    let job = eventually(TIMEOUT, "another world", || {
+        let job = show_job(&cluster);
         (job["generation"] != 1).then_some(job)
     });
     let second = job["worlds"][1].clone();
@@ -90,9 +93,9 @@ fn spare_replaces_failed_rank_in_one_new_world() {
         "{reason}"
     );
     // The failed rank's worker starts the next spare, which must not create another world.
-    failpoints.step_until("the next spare", DEADLINE, || with_a_follower(&cluster));
-    finish(&cluster, failpoints);
-    let job = show(&cluster);
+    failpoints.step_until("the next spare", TIMEOUT, || job_if_standby_ready(&cluster));
+    assert_matches_baseline(&cluster, failpoints);
+    let job = show_job(&cluster);
     assert_eq!(job["worlds"].as_array().unwrap().len(), 2, "{job:#}");
 }
 
@@ -100,13 +103,13 @@ fn spare_replaces_failed_rank_in_one_new_world() {
 fn worker_joins_mid_epoch_at_a_step_boundary() {
     let failpoints = Failpoints::new();
     let hold = failpoints.hold_at(0, 30);
-    let mut cluster = running(&["a"], 3, 0, &failpoints);
-    let mut held = Some(hold.wait("some steps", DEADLINE));
+    let mut cluster = start_job(&["a"], 3, 0, &failpoints);
+    let mut held = Some(hold.wait("some steps", TIMEOUT));
     cluster.start_worker("b", 2);
-    let job = failpoints.step_until("three ranks", DEADLINE, || {
+    let job = failpoints.step_until("three ranks", TIMEOUT, || {
         // From here on `step_until` holds the job at each step.
         drop(held.take());
-        let job = show(&cluster);
+        let job = show_job(&cluster);
         (job["world_size"] == 3).then_some(job)
     });
     let worlds = job["worlds"].as_array().unwrap().clone();
@@ -117,5 +120,5 @@ fn worker_joins_mid_epoch_at_a_step_boundary() {
         assert!(joins.iter().any(|join| reason.contains(join)), "{reason}");
         assert!(world["first_step"].as_u64() > Some(20), "{job:#}");
     }
-    finish(&cluster, failpoints);
+    assert_matches_baseline(&cluster, failpoints);
 }

@@ -8,14 +8,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use muster_tests::{Failpoints, Sandbox, Signal, undisturbed};
+use muster_tests::{Failpoints, Sandbox, Signal, baseline_hashes};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
-const STEPS: &str = "train.steps=120";
-const DEADLINE: Duration = Duration::from_secs(60);
+const STEPS_SETTING: &str = "train.steps=120";
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the Slurm variables for a task, with a job id that is unique to this test process.
-fn variables(task: u32, num_tasks: u32) -> Vec<(&'static str, String)> {
+fn slurm_env(task: u32, num_tasks: u32) -> Vec<(&'static str, String)> {
     vec![
         ("SLURM_STEP_NUM_TASKS", num_tasks.to_string()),
         ("SLURM_PROCID", task.to_string()),
@@ -28,10 +28,10 @@ fn variables(task: u32, num_tasks: u32) -> Vec<(&'static str, String)> {
     ]
 }
 
-fn task(sandbox: &Sandbox, task: u32, num_tasks: u32, set: &str) -> Command {
+fn task(sandbox: &Sandbox, task: u32, num_tasks: u32, setting: &str) -> Command {
     let mut command = sandbox.muster();
-    command.args(["train", "small.toml", "--set", set]);
-    command.envs(variables(task, num_tasks));
+    command.args(["train", "small.toml", "--set", setting]);
+    command.envs(slurm_env(task, num_tasks));
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
@@ -39,30 +39,30 @@ fn task(sandbox: &Sandbox, task: u32, num_tasks: u32, set: &str) -> Command {
 #[test]
 fn slurm_tasks_form_one_run_that_survives_a_task_failure() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    let mut first = sandbox.train("small.toml").set(STEPS);
-    for (name, value) in variables(0, 3) {
+    let mut first = sandbox.train("small.toml").set(STEPS_SETTING);
+    for (name, value) in slurm_env(0, 3) {
         first = first.env(name, &value);
     }
     let hold = failpoints.hold_at(0, 30);
     let train = first.use_failpoints(&failpoints).start();
-    let (name, value) = failpoints.variable();
+    let (name, value) = failpoints.env_var();
     let mut others = [1, 2].map(|number| {
-        let mut command = task(&sandbox, number, 3, STEPS);
+        let mut command = task(&sandbox, number, 3, STEPS_SETTING);
         command.env(name, &value).spawn().unwrap()
     });
-    let held = hold.wait("a step on all machines", DEADLINE);
-    let world = train.wait_for(|event| event["event"] == "generation", DEADLINE);
+    let held = hold.wait("a step on all machines", TIMEOUT);
+    let world = train.wait_for(|event| event["event"] == "generation", TIMEOUT);
     assert_eq!(world["world_size"], 3, "{world}");
     sandbox.kill(others[0].id(), Signal::KILL);
     drop(held);
     let finished = train.finish();
     assert!(!others[0].wait().unwrap().success());
     assert!(others[1].wait().unwrap().success());
-    finished.check_completed(&sandbox, "three tasks");
+    finished.assert_completed(&sandbox, "three tasks");
     assert_eq!(finished.histories(), [1], "no step was lost");
     assert_eq!(
         finished.hashes(),
-        undisturbed(BINARY, "small.toml", &[STEPS])
+        baseline_hashes(BINARY, "small.toml", &[STEPS_SETTING])
     );
 }
 
@@ -100,7 +100,7 @@ fn listed_hosts_join_over_ssh() {
         .set("train.steps=25")
         .start()
         .finish();
-    let [here, spread] = ["", "--workers 3 --hosts a,b"].map(|options| {
+    let [local, distributed] = ["", "--workers 3 --hosts a,b"].map(|options| {
         let mut command = sandbox.muster();
         command
             .args(["evaluate", "mlp.toml", "--json"])
@@ -108,8 +108,8 @@ fn listed_hosts_join_over_ssh() {
         command.env("PATH", &path).output().unwrap()
     });
     assert!(
-        spread.status.success() && spread.stdout == here.stdout,
-        "{spread:?}"
+        distributed.status.success() && distributed.stdout == local.stdout,
+        "{distributed:?}"
     );
 }
 
@@ -117,12 +117,12 @@ fn listed_hosts_join_over_ssh() {
 fn job_file_error_stops_every_task() {
     let sandbox = Sandbox::new(BINARY);
     let tasks = [0, 1].map(|number| task(&sandbox, number, 2, "train.stepz=1").spawn().unwrap());
-    let ended = tasks.map(|task| task.wait_with_output().unwrap());
+    let outputs = tasks.map(|task| task.wait_with_output().unwrap());
     assert_eq!(
-        ended.each_ref().map(|task| task.status.code()),
+        outputs.each_ref().map(|task| task.status.code()),
         [Some(2); 2]
     );
-    let stderr = ended.map(|task| String::from_utf8(task.stderr).unwrap());
+    let stderr = outputs.map(|task| String::from_utf8(task.stderr).unwrap());
     assert!(
         stderr[0].contains("did you mean \"steps\""),
         "{}",

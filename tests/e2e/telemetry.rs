@@ -33,14 +33,14 @@ fn serve(stream: TcpStream, requests: &Sender<(String, Vec<u8>)>) -> Option<()> 
         let mut body = vec![0; length];
         reader.read_exact(&mut body).ok()?;
         requests.send((path?, body)).ok()?;
-        let answer =
+        let response =
             "HTTP/1.1 200 OK\r\nContent-Type: application/x-protobuf\r\nContent-Length: 0\r\n\r\n";
-        reader.get_mut().write_all(answer.as_bytes()).ok()?;
+        reader.get_mut().write_all(response.as_bytes()).ok()?;
     }
 }
 
 /// Starts a collector. Returns its URL and a channel with the path and body of each request.
-fn collector() -> (String, Receiver<(String, Vec<u8>)>) {
+fn start_collector() -> (String, Receiver<(String, Vec<u8>)>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let (sender, requests) = channel();
@@ -55,7 +55,7 @@ fn collector() -> (String, Receiver<(String, Vec<u8>)>) {
 
 #[test]
 fn coordinator_workers_and_ranks_export_traces() {
-    let (address, requests) = collector();
+    let (address, requests) = start_collector();
     let sandbox = Sandbox::new(BINARY);
     let mut muster = sandbox.muster();
     muster.args(["train", "small.toml", "--workers", "2"]);
@@ -65,21 +65,24 @@ fn coordinator_workers_and_ranks_export_traces() {
     assert!(output.status.success(), "{output:?}");
 
     let requests: Vec<(String, Vec<u8>)> = requests.try_iter().collect();
-    let has = |path: &str, texts: &[&str]| {
-        requests.iter().any(|(of, body)| {
+    let has_request = |path: &str, texts: &[&str]| {
+        requests.iter().any(|(request_path, body)| {
             let body = String::from_utf8_lossy(body);
-            of == path && texts.iter().all(|text| body.contains(text))
+            request_path == path && texts.iter().all(|text| body.contains(text))
         })
     };
-    assert!(has(
+    assert!(has_request(
         "/v1/traces",
         &["muster-coordinator", "job digits", "world 1"]
     ));
-    assert!(has("/v1/traces", &["muster-worker", "process 1"]));
-    assert!(has(
+    assert!(has_request("/v1/traces", &["muster-worker", "process 1"]));
+    assert!(has_request(
         "/v1/traces",
         &["muster-rank", "prepare", "step 1", "reduce"]
     ));
-    assert!(has("/v1/logs", &["muster-coordinator", "job digits"]));
+    assert!(has_request(
+        "/v1/logs",
+        &["muster-coordinator", "job digits"]
+    ));
     assert!(!requests.iter().any(|(path, _)| path == "/v1/metrics"));
 }

@@ -10,7 +10,7 @@ use muster_tests::{Sandbox, eventually};
 use crate::up::Up;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A tmux terminal. Dropping it kills its tmux server.
 struct Terminal(String);
@@ -27,8 +27,8 @@ impl Terminal {
     }
 
     /// Waits until the screen contains `text`, and returns the screen.
-    fn shows(&self, text: &str) -> String {
-        eventually(DEADLINE, text, || {
+    fn wait_for_text(&self, text: &str) -> String {
+        eventually(TIMEOUT, text, || {
             let screen = self.tmux(&["capture-pane", "-p"]);
             screen.contains(text).then_some(screen)
         })
@@ -48,13 +48,13 @@ fn top_shows_cluster_and_job() {
         return;
     }
     let sandbox = Sandbox::new(BINARY);
-    let up = Up::start_by(sandbox.muster(), &sandbox, &[]);
-    let _ = up.text(&["submit", "small.toml"]);
-    let _ = up.text(&["wait", "digits"]);
+    let up = Up::start_with_command(sandbox.muster(), &sandbox, &[]);
+    let _ = up.run_ok(&["submit", "small.toml"]);
+    let _ = up.run_ok(&["wait", "digits"]);
     let terminal = Terminal(format!("muster-{}", std::process::id()));
     let top = format!("{BINARY} top --coordinator {}", up.addresses);
     terminal.tmux(&["new-session", "-d", "-x", "80", "-y", "24", &top]);
-    let screen = terminal.shows("completed");
+    let screen = terminal.wait_for_text("completed");
     let lines: Vec<&str> = screen.lines().collect();
     assert!(
         lines[0].starts_with("muster  0 running  0 queued  devices 0/"),
@@ -74,12 +74,12 @@ fn top_shows_cluster_and_job() {
         "{screen}"
     );
     terminal.tmux(&["send-keys", "Enter"]);
-    let job = terminal.shows("Esc back");
+    let job = terminal.wait_for_text("Esc back");
     assert!(
         job.contains("samples/s") && job.contains("completed"),
         "{job}"
     );
     terminal.tmux(&["send-keys", "Escape"]);
-    terminal.shows("Enter open");
+    terminal.wait_for_text("Enter open");
     up.interrupt();
 }

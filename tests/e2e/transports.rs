@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use muster_tests::{Failpoints, Sandbox, Signal, undisturbed};
+use muster_tests::{Failpoints, Sandbox, Signal, baseline_hashes};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
@@ -18,24 +18,24 @@ const SETTINGS: [&str; 3] = [
 
 #[test]
 fn every_transport_gives_identical_results_despite_rank_failure() {
-    let expected = undisturbed(BINARY, "mlp.toml", &SETTINGS);
-    for (shared, overlap, is_ahead) in [
+    let expected = baseline_hashes(BINARY, "mlp.toml", &SETTINGS);
+    for (shared_memory, overlap, is_overlapped) in [
         ("", "", false),
         ("", "on", true),
         ("off", "", true),
         ("off", "off", false),
     ] {
-        let what = format!("shared memory {shared:?}, overlap {overlap:?}");
+        let label = format!("shared memory {shared_memory:?}, overlap {overlap:?}");
         let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
         let hold = failpoints
-            .hold(|point| (point.rank, point.step) == (1, 3) && point.place.starts_with("sent 3 "));
+            .hold(|point| (point.rank, point.step) == (1, 3) && point.name.starts_with("sent 3 "));
         let train = SETTINGS
             .iter()
-            .fold(sandbox.train("mlp.toml").workers(3), |train, set| {
-                train.set(set)
+            .fold(sandbox.train("mlp.toml").workers(3), |train, setting| {
+                train.set(setting)
             });
         let train = train
-            .env("MUSTER_SHARED_MEMORY", shared)
+            .env("MUSTER_SHARED_MEMORY", shared_memory)
             .env("MUSTER_OVERLAP", overlap);
         let train = train
             .env("MUSTER_STREAMS", "3")
@@ -46,20 +46,20 @@ fn every_transport_gives_identical_results_despite_rank_failure() {
         let maps = std::fs::read_to_string(format!("/proc/{}/maps", held.point.pid)).unwrap();
         assert_eq!(
             maps.matches("memfd:muster-link").count(),
-            if shared == "off" { 0 } else { 2 },
-            "{what}"
+            if shared_memory == "off" { 0 } else { 2 },
+            "{label}"
         );
         assert!(!maps.contains("/dev/shm"), "{maps}");
         let has_computed = failpoints
-            .passed()
+            .reached_points()
             .iter()
-            .any(|point| (point.rank, point.step, &*point.place) == (1, 3, "reduce"));
-        assert_eq!(has_computed, !is_ahead, "{what}");
+            .any(|point| (point.rank, point.step, &*point.name) == (1, 3, "reduce"));
+        assert_eq!(has_computed, !is_overlapped, "{label}");
 
         sandbox.kill(held.point.pid, Signal::KILL);
         let finished = train.finish();
-        assert_eq!(finished.hashes(), expected, "{what}");
-        assert_eq!(finished.of_kind("step").count(), 8, "{what}");
+        assert_eq!(finished.hashes(), expected, "{label}");
+        assert_eq!(finished.events_of_kind("step").count(), 8, "{label}");
     }
 }
 
@@ -73,10 +73,12 @@ fn invalid_transport_variable_is_reported() {
             .env(name, "of")
             .start()
             .finish();
-        let printed = format!("{:?} {}", finished.events, finished.stderr);
+        let output_text = format!("{:?} {}", finished.events, finished.stderr);
         assert!(
-            !finished.status.success() && printed.contains(name) && printed.contains("set it to"),
-            "{printed}"
+            !finished.status.success()
+                && output_text.contains(name)
+                && output_text.contains("set it to"),
+            "{output_text}"
         );
     }
 }

@@ -16,7 +16,7 @@ use muster_tests::{Sandbox, eventually};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TUTORIAL: &str = include_str!("../../docs/tutorial.md");
-const DEADLINE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The tutorial's coordinator address. The test uses a free port instead.
 const ADDRESS: &str = "127.0.0.1:4600";
@@ -29,7 +29,7 @@ struct Step {
     is_polled: bool,
 }
 
-fn steps() -> Vec<Step> {
+fn parse_steps() -> Vec<Step> {
     let parts: Vec<&str> = TUTORIAL.split("```").collect();
     let mut steps: Vec<Step> = Vec::new();
     for [prose, block] in parts.as_chunks().0 {
@@ -49,25 +49,25 @@ fn steps() -> Vec<Step> {
 
 /// Compares two lines word by word. A word with a digit matches any other such word, except for
 /// the number of ranks in "2 of 1-4". A final "..." matches the rest of the line.
-fn line_matches(expected: &str, found: &str) -> bool {
-    let has_digit = |word: &str| word.contains(|one: char| one.is_ascii_digit());
+fn line_matches(expected: &str, actual: &str) -> bool {
+    let has_digit = |word: &str| word.contains(|character: char| character.is_ascii_digit());
     let expected: Vec<&str> = expected.split_whitespace().collect();
-    let mut found = found.split_whitespace();
+    let mut actual = actual.split_whitespace();
     for (index, word) in expected.iter().enumerate() {
         let may_vary = has_digit(word) && expected.get(index + 1) != Some(&"of");
-        match found.next() {
+        match actual.next() {
             _ if *word == "..." => return true,
             Some(other) if other == *word || may_vary && has_digit(other) => {}
             _ => return false,
         }
     }
-    found.next().is_none()
+    actual.next().is_none()
 }
 
 fn output_matches(expected: &str, output: &str) -> bool {
     let mut output = output.lines();
     let mut expected = expected.lines().filter(|line| *line != "...");
-    expected.all(|line| output.any(|found| line_matches(line, found)))
+    expected.all(|line| output.any(|actual| line_matches(line, actual)))
 }
 
 /// Starts a script in the sandbox, with its output in `log`.
@@ -98,17 +98,17 @@ fn tutorial_commands_print_what_the_page_shows() {
     let sandbox = Sandbox::new(BINARY);
     let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples");
     symlink(examples, sandbox.path().join("examples")).unwrap();
-    let (mut address, mut outputs, mut running) = (ADDRESS.to_owned(), Vec::new(), Vec::new());
-    for (index, step) in steps().iter().enumerate() {
+    let (mut address, mut outputs, mut background) = (ADDRESS.to_owned(), Vec::new(), Vec::new());
+    for (index, step) in parse_steps().iter().enumerate() {
         let script = step
             .script
             .replace("--port 4600", "--port 0")
             .replace(ADDRESS, &address);
         let log = sandbox.path().join(format!("step-{index}.log"));
         if step.is_background {
-            running.push(start(&sandbox, &script, &log));
+            background.push(start(&sandbox, &script, &log));
         }
-        let output = eventually(DEADLINE, &format!("the output of {step:#?}"), || {
+        let output = eventually(TIMEOUT, &format!("the output of {step:#?}"), || {
             if !step.is_background {
                 start(&sandbox, &script, &log).wait().unwrap();
             }
@@ -132,7 +132,7 @@ fn tutorial_commands_print_what_the_page_shows() {
     assert_eq!(hashes(0), hashes(1), "one rank and four ranks");
     assert!(sandbox.path().join("digits.safetensors").is_file());
     sandbox.kill_all();
-    for mut child in running {
+    for mut child in background {
         child.wait().unwrap();
     }
 }

@@ -8,27 +8,27 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
 use muster_tests::{
-    Failpoints, Sandbox, Signal, eventually, hashes_of, leader_of, processes_of, status_of,
-    undisturbed,
+    Failpoints, Sandbox, Signal, baseline_hashes, eventually, find_leader, group_status,
+    list_processes, parse_hashes,
 };
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
-const DEADLINE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The number of times that the leader is killed.
 const NUM_KILLS: u64 = 3;
 
 const STEPS: u64 = 400;
 
-fn steps() -> String {
+fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
 /// Reads the coordinators' addresses from a worker's command line.
-fn addresses_of(sandbox: &Sandbox) -> String {
-    eventually(DEADLINE, "a worker", || {
-        let mut processes = processes_of(sandbox).into_iter();
+fn coordinator_addresses(sandbox: &Sandbox) -> String {
+    eventually(TIMEOUT, "a worker", || {
+        let mut processes = list_processes(sandbox).into_iter();
         let (_, line) = processes.find(|(_, line)| line.contains(" worker "))?;
         let (_, rest) = line.split_once("--join ")?;
         rest.split(' ').next().map(str::to_owned)
@@ -39,17 +39,17 @@ fn addresses_of(sandbox: &Sandbox) -> String {
 fn repeated_leader_kills_keep_one_world_and_identical_results() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let hold = failpoints.hold_at(0, 10);
-    let train = sandbox.train("small.toml").workers(2).set(&steps());
+    let train = sandbox.train("small.toml").workers(2).set(&steps_setting());
     let train = train.arg("--coordinators").arg("3");
     let train = train.use_failpoints(&failpoints).start();
-    let mut held = hold.wait("some steps", DEADLINE);
-    let addresses = addresses_of(&sandbox);
+    let mut held = hold.wait("some steps", TIMEOUT);
+    let addresses = coordinator_addresses(&sandbox);
     assert_eq!(addresses.split(',').count(), 3, "{addresses}");
     let mut killed = Vec::new();
     for number in 1..=NUM_KILLS {
-        let (id, pid) = eventually(DEADLINE, "a leader", || {
-            let status = status_of(&mut sandbox.muster(), &addresses)?;
-            let leader = leader_of(&status)?;
+        let (id, pid) = eventually(TIMEOUT, "a leader", || {
+            let status = group_status(&mut sandbox.muster(), &addresses)?;
+            let leader = find_leader(&status)?;
             Some((leader["id"].as_u64()?, leader["pid"].as_u64()?))
         });
         killed.push(id);
@@ -57,20 +57,20 @@ fn repeated_leader_kills_keep_one_world_and_identical_results() {
         let step = number * STEPS / 5;
         let hold = failpoints.hold_at(0, step);
         drop(held);
-        held = hold.wait("steps after the kill", DEADLINE);
+        held = hold.wait("steps after the kill", TIMEOUT);
         // The new leader records these steps.
-        train.wait_for_step(step, DEADLINE);
+        train.wait_for_step(step, TIMEOUT);
     }
     drop(held);
     let finished = train.finish();
     assert_eq!(finished.status.code(), Some(0), "{}", finished.stderr);
     assert_eq!(finished.state(), "completed");
-    let worlds: Vec<&Value> = finished.of_kind("generation").collect();
+    let worlds: Vec<&Value> = finished.events_of_kind("generation").collect();
     assert_eq!(worlds.len(), 1, "killed {killed:?}: {worlds:#?}");
     assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
-    let expected = undisturbed(BINARY, "small.toml", &[&steps()]);
+    let expected = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
     assert_eq!(finished.hashes(), expected, "killed {killed:?}");
-    assert_eq!(processes_of(&sandbox), [], "no processes remain");
+    assert_eq!(list_processes(&sandbox), [], "no processes remain");
 }
 
 /// A running `muster up --json`.
@@ -83,11 +83,15 @@ pub(crate) struct Up<'a> {
 
 impl<'a> Up<'a> {
     fn start(sandbox: &'a Sandbox, arguments: &[&str]) -> Self {
-        Self::start_by(sandbox.muster(), sandbox, arguments)
+        Self::start_with_command(sandbox.muster(), sandbox, arguments)
     }
 
     /// Starts `muster up` from `command`, which may set extra environment variables.
-    pub(crate) fn start_by(mut command: Command, sandbox: &'a Sandbox, arguments: &[&str]) -> Self {
+    pub(crate) fn start_with_command(
+        mut command: Command,
+        sandbox: &'a Sandbox,
+        arguments: &[&str],
+    ) -> Self {
         let log = std::fs::File::create(sandbox.path().join("up.log")).unwrap();
         command
             .args(["up", "--json", "--workers", "2", "--port", "0"])
@@ -124,7 +128,7 @@ impl<'a> Up<'a> {
     }
 
     #[track_caller]
-    pub(crate) fn text(&self, arguments: &[&str]) -> String {
+    pub(crate) fn run_ok(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{arguments:?}: {stderr}");
@@ -132,18 +136,18 @@ impl<'a> Up<'a> {
     }
 
     pub(crate) fn show(&self, job: &str) -> Value {
-        serde_json::from_str(&self.text(&["show", job, "--json"])).unwrap()
+        serde_json::from_str(&self.run_ok(&["show", job, "--json"])).unwrap()
     }
 
     /// Stops the cluster with SIGINT, like Ctrl-C.
     #[track_caller]
     pub(crate) fn interrupt(self) {
-        self.interrupt_and(|has_ended| eventually(DEADLINE, "the command to exit", has_ended));
+        self.interrupt_with(|poll_exit| eventually(TIMEOUT, "the command to exit", poll_exit));
     }
 
     /// Like `interrupt`, but `wait` polls the given closure until it returns the exit status.
     #[track_caller]
-    fn interrupt_and(
+    fn interrupt_with(
         mut self,
         wait: impl FnOnce(&mut dyn FnMut() -> Option<ExitStatus>) -> ExitStatus,
     ) {
@@ -151,7 +155,7 @@ impl<'a> Up<'a> {
         let status = wait(&mut || self.child.try_wait().unwrap());
         let log = std::fs::read_to_string(self.sandbox.path().join("up.log")).unwrap();
         assert_eq!(status.code(), Some(0), "{log}");
-        assert_eq!(processes_of(self.sandbox), [], "no processes remain");
+        assert_eq!(list_processes(self.sandbox), [], "no processes remain");
     }
 }
 
@@ -166,16 +170,16 @@ impl Drop for Up<'_> {
 #[test]
 fn local_cluster_reports_its_processes_and_restarts_with_its_jobs_on_new_ports() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    let (name, value) = failpoints.variable();
+    let (name, value) = failpoints.env_var();
     let mut muster = sandbox.muster();
     muster.env(name, value);
-    let up = Up::start_by(muster, &sandbox, &["--coordinators", "3"]);
+    let up = Up::start_with_command(muster, &sandbox, &["--coordinators", "3"]);
     let ready = &up.ready;
     assert_eq!(ready["event"], "ready", "{ready:#}");
-    let is_process = |one: &Value| {
-        let pid = one["pid"].as_u64().unwrap();
-        let mut processes = processes_of(&sandbox).into_iter();
-        processes.any(|(known, _)| u64::from(known) == pid)
+    let is_process = |entry: &Value| {
+        let pid = entry["pid"].as_u64().unwrap();
+        let mut processes = list_processes(&sandbox).into_iter();
+        processes.any(|(live_pid, _)| u64::from(live_pid) == pid)
     };
     let coordinators = ready["coordinators"].as_array().unwrap();
     let ids: Vec<&Value> = coordinators.iter().map(|member| &member["id"]).collect();
@@ -188,59 +192,62 @@ fn local_cluster_reports_its_processes_and_restarts_with_its_jobs_on_new_ports()
         "{ready:#}"
     );
 
-    let small = ["--set", "train.epochs=2"];
-    let _ = up.text(&[&["submit", "mlp.toml"], &small[..]].concat());
-    assert!(up.text(&["wait", "digits-mlp"]).contains("completed"));
-    let done = up.show("digits-mlp");
-    let long = [
+    let short_job = ["--set", "train.epochs=2"];
+    let _ = up.run_ok(&[&["submit", "mlp.toml"], &short_job[..]].concat());
+    assert!(up.run_ok(&["wait", "digits-mlp"]).contains("completed"));
+    let finished_job = up.show("digits-mlp");
+    let long_job = [
         "--set",
-        &steps(),
+        &steps_setting(),
         "--set",
         "checkpoint.every_steps=50",
         "--set",
         "workers.max=2",
     ];
     let hold = failpoints.hold_at(0, 60);
-    let _ = up.text(&[&["submit", "small.toml"], &long[..]].concat());
-    let mut held = Some(hold.wait("a step after the first checkpoint", DEADLINE));
-    eventually(DEADLINE, "a checkpoint", || {
+    let _ = up.run_ok(&[&["submit", "small.toml"], &long_job[..]].concat());
+    let mut held = Some(hold.wait("a step after the first checkpoint", TIMEOUT));
+    eventually(TIMEOUT, "a checkpoint", || {
         let job = up.show("digits");
         (!job["checkpoints"].as_array()?.is_empty()).then_some(())
     });
-    let before = up.addresses.clone();
-    up.interrupt_and(|has_ended| {
-        failpoints.step_until("the command to exit", DEADLINE, || {
+    let old_addresses = up.addresses.clone();
+    up.interrupt_with(|poll_exit| {
+        failpoints.step_until("the command to exit", TIMEOUT, || {
             // From here on `step_until` holds the job at each step, so that it cannot finish before
             // the cluster stops.
             drop(held.take());
-            has_ended()
+            poll_exit()
         })
     });
 
     // Without `--coordinators`, the previous number is used.
     let up = Up::start(&sandbox, &[]);
     assert_eq!(up.ready["coordinators"].as_array().unwrap().len(), 3);
-    let known: Vec<&str> = before.split(',').collect();
-    let is_new = |address: &str| !known.contains(&address);
+    let old_list: Vec<&str> = old_addresses.split(',').collect();
+    let is_new = |address: &str| !old_list.contains(&address);
     assert!(
         up.addresses.split(',').any(is_new),
-        "{before} {}",
+        "{old_addresses} {}",
         up.addresses
     );
-    let again = up.show("digits-mlp");
-    assert_eq!(again, done, "the finished job is unchanged");
-    assert!(up.text(&["wait", "digits"]).contains("completed"));
+    let job_after_restart = up.show("digits-mlp");
+    assert_eq!(
+        job_after_restart, finished_job,
+        "the finished job is unchanged"
+    );
+    assert!(up.run_ok(&["wait", "digits"]).contains("completed"));
     let worlds = up.show("digits")["worlds"].clone();
     assert!(worlds.as_array().unwrap().len() > 1, "{worlds:#}");
-    let events = up.text(&["logs", "digits", "--events"]);
-    let end: Value = serde_json::from_str(events.lines().last().unwrap()).unwrap();
-    let expected = undisturbed(BINARY, "small.toml", &[&steps()]);
-    assert_eq!(hashes_of(&end), expected);
+    let events = up.run_ok(&["logs", "digits", "--events"]);
+    let final_event: Value = serde_json::from_str(events.lines().last().unwrap()).unwrap();
+    let expected = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
+    assert_eq!(parse_hashes(&final_event), expected);
     // The group's membership has the new addresses.
-    let status = status_of(&mut sandbox.muster(), &up.addresses).unwrap();
+    let status = group_status(&mut sandbox.muster(), &up.addresses).unwrap();
     let members = status["members"].as_array().unwrap().iter();
     let addresses: Vec<&str> = members
-        .map(|one| one["address"].as_str().unwrap())
+        .map(|entry| entry["address"].as_str().unwrap())
         .collect();
     assert_eq!(addresses.join(","), up.addresses);
     up.interrupt();
@@ -250,20 +257,20 @@ fn local_cluster_reports_its_processes_and_restarts_with_its_jobs_on_new_ports()
 fn second_instance_and_changed_coordinator_count_are_rejected() {
     let sandbox = Sandbox::new(BINARY);
     let up = Up::start(&sandbox, &["--coordinators", "3"]);
-    let refused = |arguments: &[&str]| {
+    let rejection_message = |arguments: &[&str]| {
         let output = sandbox.muster().arg("up").args(arguments).output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(2), "{stderr}");
         stderr
     };
-    let second = refused(&[]);
+    let second = rejection_message(&[]);
     assert!(second.contains("in use by another command"), "{second}");
     up.interrupt();
     for number in ["1", "5"] {
-        let other = refused(&["--coordinators", number]);
+        let other = rejection_message(&["--coordinators", number]);
         assert!(other.contains("pass --coordinators 3"), "{other}");
     }
-    let even = refused(&["--coordinators", "2"]);
+    let even = rejection_message(&["--coordinators", "2"]);
     assert!(even.contains("1, 3 or 5"), "{even}");
-    assert_eq!(processes_of(&sandbox), []);
+    assert_eq!(list_processes(&sandbox), []);
 }

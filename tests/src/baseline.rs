@@ -10,7 +10,7 @@ use crate::sandbox::{Sandbox, job_files};
 
 /// The cache directory, next to the binary. Stale entries are small, and `cargo clean` removes
 /// them.
-const FOLDER: &str = "undisturbed";
+const CACHE_DIR: &str = "undisturbed";
 
 /// Returns the final hashes of the parameters, optimizer state and samples for a fault-free run of
 /// a sandbox job with these `key=value` settings. Omit settings that do not affect the results, so
@@ -20,36 +20,38 @@ const FOLDER: &str = "undisturbed";
 /// Panics if the job does not complete.
 #[must_use]
 #[track_caller]
-pub fn undisturbed(binary: &str, job: &str, settings: &[&str]) -> [String; 3] {
-    let folder = Path::new(binary).with_file_name(FOLDER);
+pub fn baseline_hashes(binary: &str, job: &str, settings: &[&str]) -> [String; 3] {
+    let folder = Path::new(binary).with_file_name(CACHE_DIR);
     fs::create_dir_all(&folder).expect("create the baseline directory");
-    let file = folder.join(name_of(binary, job, settings));
+    let file = folder.join(cache_key(binary, job, settings));
     // If another test is computing this baseline, wait for it. The lock is released on return.
     let lock = File::create(file.with_extension("lock")).expect("create a baseline's lock file");
     lock.lock().expect("lock a baseline");
-    let found = fs::read_to_string(&file).unwrap_or_default();
-    let found: Vec<String> = found.lines().map(str::to_owned).collect();
-    if let Ok(hashes) = found.try_into() {
+    let cached = fs::read_to_string(&file).unwrap_or_default();
+    let cached: Vec<String> = cached.lines().map(str::to_owned).collect();
+    if let Ok(hashes) = cached.try_into() {
         return hashes;
     }
     let sandbox = Sandbox::new(binary);
     let train = sandbox.train(job).workers(1);
-    let train = settings.iter().fold(train, |train, set| train.set(set));
+    let train = settings
+        .iter()
+        .fold(train, |train, setting| train.set(setting));
     let finished = train.start().finish();
-    finished.check_completed(&sandbox, "an undisturbed run");
+    finished.assert_completed(&sandbox, "an undisturbed run");
     let hashes = finished.hashes();
     // The rename makes the write atomic.
-    let new = file.with_extension("new");
-    fs::write(&new, hashes.join("\n")).expect("write a baseline");
-    fs::rename(&new, &file).expect("rename a baseline");
+    let temp_file = file.with_extension("new");
+    fs::write(&temp_file, hashes.join("\n")).expect("write a baseline");
+    fs::rename(&temp_file, &file).expect("rename a baseline");
     hashes
 }
 
 /// Returns a cache key that covers everything that affects the results.
-fn name_of(binary: &str, job: &str, settings: &[&str]) -> String {
+fn cache_key(binary: &str, job: &str, settings: &[&str]) -> String {
     // Each test process uses only one binary.
-    static BINARY: OnceLock<blake3::Hash> = OnceLock::new();
-    let binary = BINARY.get_or_init(|| {
+    static BINARY_HASH: OnceLock<blake3::Hash> = OnceLock::new();
+    let binary = BINARY_HASH.get_or_init(|| {
         let file = File::open(binary).expect("open the binary");
         let mut hasher = blake3::Hasher::new();
         hasher.update_reader(file).expect("read the binary");

@@ -17,12 +17,12 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::failpoints::Failpoints;
-use crate::finished::hashes_of;
+use crate::finished::parse_hashes;
 use crate::network::{Machine, Network};
 use crate::sandbox::Sandbox;
 use crate::wait::eventually;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const COORDINATOR: &str = "coordinator";
 
@@ -90,7 +90,7 @@ impl Cluster {
     pub fn on_machines(binary: &str, mut network: Network, names: &[&str]) -> Self {
         let by_name: BTreeMap<String, Machine> = names
             .iter()
-            .map(|name| ((*name).to_owned(), network.join()))
+            .map(|name| ((*name).to_owned(), network.add_machine()))
             .collect();
         let address = format!("{}:0", by_name[names[0]].ip());
         let mut cluster = Self::without_processes(binary);
@@ -101,15 +101,15 @@ impl Cluster {
 
     /// Enables these failpoints for the ranks of workers that are started later.
     pub fn use_failpoints(&mut self, failpoints: &Failpoints) {
-        let (name, value) = failpoints.variable();
+        let (name, value) = failpoints.env_var();
         self.environment.push((name.to_owned(), value));
     }
 
     /// Waits until `num` workers are connected, so that a job's first world can include them all.
     #[track_caller]
     pub fn wait_for_workers(&self, num: usize) {
-        eventually(DEADLINE, "the workers", || {
-            let nodes = self.text(&["nodes", "--json"]);
+        eventually(TIMEOUT, "the workers", || {
+            let nodes = self.run_ok(&["nodes", "--json"]);
             (nodes.matches("\"connected\":true").count() == num).then_some(())
         });
     }
@@ -137,18 +137,18 @@ impl Cluster {
         let log = OpenOptions::new()
             .create(true)
             .append(true)
-            .open(self.log_of(name))
+            .open(self.log_path(name))
             .unwrap();
-        let there = self.machines.as_ref().and_then(|machines| {
+        let wrapped = self.machines.as_ref().and_then(|machines| {
             let machine = machines.by_name.get(name)?;
-            Some(machines.network.on(*machine, command))
+            Some(machines.network.command_on(*machine, command))
         });
-        let child = match there {
+        let child = match wrapped {
             // `Command` does not expose its stdio settings, so they cannot be copied.
-            Some(mut there) if name.starts_with(COORDINATOR) => {
-                there.stdout(Stdio::piped()).stderr(log).spawn()
+            Some(mut wrapped) if name.starts_with(COORDINATOR) => {
+                wrapped.stdout(Stdio::piped()).stderr(log).spawn()
             }
-            Some(mut there) => there.stdout(Stdio::null()).stderr(log).spawn(),
+            Some(mut wrapped) => wrapped.stdout(Stdio::null()).stderr(log).spawn(),
             None => command.stderr(log).spawn(),
         };
         self.children.push(child.unwrap());
@@ -157,15 +157,15 @@ impl Cluster {
 
     /// Returns the path of the file that holds a process's stderr.
     #[must_use]
-    pub fn log_of(&self, name: &str) -> PathBuf {
+    pub fn log_path(&self, name: &str) -> PathBuf {
         self.sandbox.path().join(format!("{name}.log"))
     }
 
     /// Waits until the first process of a job on a worker has a log, and returns its path.
     #[must_use]
     #[track_caller]
-    pub fn log_of_first_process(&self, worker: &str) -> PathBuf {
-        eventually(DEADLINE, "a rank's log", || {
+    pub fn first_process_log(&self, worker: &str) -> PathBuf {
+        eventually(TIMEOUT, "a rank's log", || {
             let mut folders = vec![self.sandbox.state_dir().join(worker)];
             while let Some(folder) = folders.pop() {
                 for entry in std::fs::read_dir(&folder).ok()?.flatten() {
@@ -183,8 +183,8 @@ impl Cluster {
 
     /// Waits until a process has logged `num` refused connections, each with `message`.
     pub fn wait_for_refusals(&self, name: &str, message: &str, num: usize) {
-        eventually(DEADLINE, "the refused connections", || {
-            let log = std::fs::read_to_string(self.log_of(name)).unwrap();
+        eventually(TIMEOUT, "the refused connections", || {
+            let log = std::fs::read_to_string(self.log_path(name)).unwrap();
             (log.matches(message).count() == num).then_some(())
         });
     }
@@ -213,7 +213,7 @@ impl Cluster {
             .arg(data)
             .args(&self.settings)
             .args(arguments);
-        let (pid, address) = self.serve(COORDINATOR, &mut command);
+        let (pid, address) = self.spawn_coordinator(COORDINATOR, &mut command);
         self.address = address;
         pid
     }
@@ -224,7 +224,7 @@ impl Cluster {
     /// # Panics
     /// Panics if the coordinator does not become ready.
     #[track_caller]
-    pub(crate) fn serve(&mut self, name: &str, command: &mut Command) -> (u32, String) {
+    pub(crate) fn spawn_coordinator(&mut self, name: &str, command: &mut Command) -> (u32, String) {
         let child = self.spawn(name, command.stdout(Stdio::piped()));
         let pid = child.id();
         let mut line = String::new();
@@ -232,7 +232,7 @@ impl Cluster {
             .read_line(&mut line)
             .unwrap();
         let ready: Value = serde_json::from_str(&line).unwrap_or_else(|error| {
-            let log = std::fs::read_to_string(self.log_of(name)).unwrap_or_default();
+            let log = std::fs::read_to_string(self.log_path(name)).unwrap_or_default();
             panic!("{name} did not become ready: {line:?} ({error})\n{log}")
         });
         (pid, ready["addr"].as_str().unwrap().to_owned())
@@ -303,7 +303,7 @@ impl Cluster {
     /// Runs a command that must succeed, and returns its stdout.
     #[must_use]
     #[track_caller]
-    pub fn text(&self, arguments: &[&str]) -> String {
+    pub fn run_ok(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         assert!(
             output.status.success(),
@@ -345,7 +345,7 @@ impl Cluster {
     #[must_use]
     #[track_caller]
     pub fn events(&self, job: &str) -> Vec<Value> {
-        let text = self.text(&["logs", job, "--events"]);
+        let text = self.run_ok(&["logs", job, "--events"]);
         let lines = text.lines();
         lines
             .map(|line| serde_json::from_str(line).unwrap())
@@ -355,7 +355,7 @@ impl Cluster {
     /// Returns a job's events of one kind so far.
     #[must_use]
     #[track_caller]
-    pub fn events_of(&self, job: &str, kind: &str) -> Vec<Value> {
+    pub fn events_of_kind(&self, job: &str, kind: &str) -> Vec<Value> {
         let mut events = self.events(job);
         events.retain(|event| event["event"] == kind);
         events
@@ -365,16 +365,16 @@ impl Cluster {
     #[must_use]
     #[track_caller]
     pub fn hashes(&self, job: &str) -> [String; 3] {
-        let end = self.text(&["wait", job]);
-        assert!(end.contains("completed"), "{end}");
-        hashes_of(&self.events_of(job, "finished").pop().unwrap())
+        let output = self.run_ok(&["wait", job]);
+        assert!(output.contains("completed"), "{output}");
+        parse_hashes(&self.events_of_kind(job, "finished").pop().unwrap())
     }
 
     /// Runs a command that must succeed, and parses its stdout as one JSON value.
     #[must_use]
     #[track_caller]
     pub fn json(&self, arguments: &[&str]) -> Value {
-        serde_json::from_str(&self.text(arguments)).unwrap()
+        serde_json::from_str(&self.run_ok(arguments)).unwrap()
     }
 }
 

@@ -18,32 +18,32 @@ impl ControlGroup {
     /// permitted.
     #[must_use]
     pub fn new(limit_bytes: u64) -> Option<Self> {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
         let name = format!(
             "muster-test-{}-{}",
             std::process::id(),
-            NEXT.fetch_add(1, Ordering::Relaxed)
+            NEXT_ID.fetch_add(1, Ordering::Relaxed)
         );
         // With cgroup v1, nest under this process's group, so that its limit also applies. Version
         // 2 does not allow that under a group that has processes.
         let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let own = groups
+        let parent = groups
             .lines()
             .find_map(|line| Some(line.split_once(":memory:")?.1))
             .unwrap_or_default();
-        let places = [
+        let candidates = [
             (
-                format!("/sys/fs/cgroup/memory{own}/{name}"),
+                format!("/sys/fs/cgroup/memory{parent}/{name}"),
                 "memory.limit_in_bytes",
             ),
             (format!("/sys/fs/cgroup/{name}"), "memory.max"),
         ];
-        let group = places.into_iter().find_map(|(folder, limit)| {
+        let group = candidates.into_iter().find_map(|(folder, limit_file)| {
             fs::create_dir(&folder).ok()?;
             let group = Self {
                 folder: folder.into(),
             };
-            let file = group.folder.join(limit);
+            let file = group.folder.join(limit_file);
             // If the limit cannot be set, `drop` removes the directory.
             let is_bounded = file.exists() && fs::write(file, limit_bytes.to_string()).is_ok();
             is_bounded.then_some(group)
@@ -56,7 +56,7 @@ impl ControlGroup {
 
     /// Returns the path of `cgroup.procs`. Write a process id to it to add that process.
     #[must_use]
-    pub fn members(&self) -> PathBuf {
+    pub fn procs_file(&self) -> PathBuf {
         self.folder.join("cgroup.procs")
     }
 }

@@ -1,5 +1,5 @@
 //! Pauses ranks at known points. This is the test side of `worker/rank/src/failpoints.rs`: a rank
-//! started with [`Failpoints::variable`] reports each failpoint and waits for permission to
+//! started with [`Failpoints::env_var`] reports each failpoint and waits for permission to
 //! continue.
 
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -26,7 +26,7 @@ pub struct Point {
     /// The operating system's process id.
     pub pid: u32,
     /// The failpoint's name in the rank's code, such as `reduce`.
-    pub place: String,
+    pub name: String,
 }
 
 type Condition = Box<dyn Fn(&Point) -> bool + Send>;
@@ -37,7 +37,7 @@ struct Inner {
     armed: Vec<(u64, Condition)>,
     num_failpoints: u64,
     held: Vec<(u64, HeldRank)>,
-    passed: Vec<Point>,
+    reached: Vec<Point>,
 }
 
 #[derive(Default)]
@@ -74,7 +74,7 @@ impl Drop for Release {
 /// An armed failpoint, which holds the first matching rank. Dropping it disarms it.
 pub struct Failpoint<'a> {
     failpoints: &'a Failpoints,
-    number: u64,
+    id: u64,
 }
 
 impl std::fmt::Debug for Failpoints {
@@ -95,20 +95,20 @@ impl Shared {
     }
 
     /// Records a point, and holds the rank if an armed failpoint matches. Otherwise releases it.
-    fn arrive(&self, point: Point, release: Release) {
+    fn on_point_reached(&self, point: Point, release: Release) {
         let mut inner = self.lock();
-        inner.passed.push(point.clone());
-        if let Some(at) = inner
+        inner.reached.push(point.clone());
+        if let Some(index) = inner
             .armed
             .iter()
             .position(|(_, predicate)| predicate(&point))
         {
-            let (number, _) = inner.armed.remove(at);
+            let (id, _) = inner.armed.remove(index);
             let held = HeldRank {
                 point,
                 _release: release,
             };
-            inner.held.push((number, held));
+            inner.held.push((id, held));
         }
         drop(inner);
         self.changed.notify_all();
@@ -118,8 +118,8 @@ impl Shared {
     #[track_caller]
     fn wait<T>(
         &self,
-        what: &str,
-        deadline: Duration,
+        description: &str,
+        timeout: Duration,
         mut poll: impl FnMut(&mut Inner) -> Option<T>,
     ) -> T {
         let start = Instant::now();
@@ -128,43 +128,43 @@ impl Shared {
             if let Some(found) = poll(&mut inner) {
                 return found;
             }
-            let left = deadline.saturating_sub(start.elapsed());
-            if left.is_zero() {
-                let last = inner.passed.iter().rev().take(24).collect::<Vec<_>>();
+            let remaining = timeout.saturating_sub(start.elapsed());
+            if remaining.is_zero() {
+                let last = inner.reached.iter().rev().take(24).collect::<Vec<_>>();
                 panic!(
-                    "timed out after {deadline:?} waiting for {what}; the last points: {last:#?}"
+                    "timed out after {timeout:?} waiting for {description}; the last points: {last:#?}"
                 );
             }
-            let waited = self.changed.wait_timeout(inner, left);
+            let waited = self.changed.wait_timeout(inner, remaining);
             inner = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 }
 
 /// Receives the points that one thread of a rank reaches, until the thread exits or is killed.
-fn listen(shared: &Weak<Shared>, stream: TcpStream) {
+fn serve_connection(shared: &Weak<Shared>, stream: TcpStream) {
     // Otherwise each of the thousands of closed connections stays in TIME_WAIT for a minute.
     let _ = set_socket_linger(&stream, Some(Duration::ZERO));
     let stream = Arc::new(stream);
     for line in BufReader::new(&*stream).lines() {
-        let point = line.ok().and_then(|line| parse(&line));
+        let point = line.ok().and_then(|line| parse_point(&line));
         let (Some(point), Some(shared)) = (point, shared.upgrade()) else {
             return;
         };
-        shared.arrive(point, Release(Arc::clone(&stream)));
+        shared.on_point_reached(point, Release(Arc::clone(&stream)));
     }
 }
 
-fn parse(line: &str) -> Option<Point> {
-    let mut words = line.splitn(6, '\t');
-    let mut number = || words.next()?.parse::<u64>().ok();
+fn parse_point(line: &str) -> Option<Point> {
+    let mut fields = line.splitn(6, '\t');
+    let mut next_number = || fields.next()?.parse::<u64>().ok();
     Some(Point {
-        process: number()?,
-        rank: number()?,
-        generation: number()?,
-        step: number()?,
-        pid: u32::try_from(number()?).ok()?,
-        place: words.next()?.to_owned(),
+        process: next_number()?,
+        rank: next_number()?,
+        generation: next_number()?,
+        step: next_number()?,
+        pid: u32::try_from(next_number()?).ok()?,
+        name: fields.next()?.to_owned(),
     })
 }
 
@@ -175,7 +175,7 @@ impl Failpoints {
     /// Panics if no port is free.
     #[must_use]
     pub fn new() -> Self {
-        Self::at("127.0.0.1")
+        Self::bind("127.0.0.1")
     }
 
     /// Like [`new`](Self::new), but listens on an address that other machines can reach.
@@ -183,7 +183,7 @@ impl Failpoints {
     /// # Panics
     /// Panics if the address does not belong to this machine.
     #[must_use]
-    pub fn at(ip: &str) -> Self {
+    pub fn bind(ip: &str) -> Self {
         let listener = TcpListener::bind((ip, 0)).expect("bind a port");
         let address = listener.local_addr().expect("the listener is bound");
         let shared = Arc::new(Shared::default());
@@ -195,7 +195,7 @@ impl Failpoints {
                 && weak.strong_count() > 0
             {
                 let shared = Weak::clone(&weak);
-                thread::spawn(move || listen(&shared, stream));
+                thread::spawn(move || serve_connection(&shared, stream));
             }
         });
         Self { address, shared }
@@ -203,7 +203,7 @@ impl Failpoints {
 
     /// Returns the environment variable that points ranks to this server.
     #[must_use]
-    pub fn variable(&self) -> (&'static str, String) {
+    pub fn env_var(&self) -> (&'static str, String) {
         ("MUSTER_RANK_HALT", self.address.to_string())
     }
 
@@ -212,36 +212,36 @@ impl Failpoints {
     pub fn hold(&self, predicate: impl Fn(&Point) -> bool + Send + 'static) -> Failpoint<'_> {
         let mut inner = self.shared.lock();
         inner.num_failpoints += 1;
-        let number = inner.num_failpoints;
-        inner.armed.push((number, Box::new(predicate)));
+        let id = inner.num_failpoints;
+        inner.armed.push((id, Box::new(predicate)));
         let failpoints = self;
-        Failpoint { failpoints, number }
+        Failpoint { failpoints, id }
     }
 
     /// Holds the first process with this rank once it has applied `step` steps and computed its
     /// contributions to the next. Its world cannot advance while it is held.
     #[must_use]
     pub fn hold_at(&self, rank: u64, step: u64) -> Failpoint<'_> {
-        self.hold(move |point| (point.rank, point.step) == (rank, step) && point.place == "reduce")
+        self.hold(move |point| (point.rank, point.step) == (rank, step) && point.name == "reduce")
     }
 
     /// Calls `poll` until it returns `Some`. The job advances one step between calls, however long
     /// they take, so it cannot finish before the awaited condition holds.
     ///
     /// # Panics
-    /// Panics if the deadline passes. The message includes `what`.
+    /// Panics if the timeout expires. The message includes `description`.
     #[track_caller]
     pub fn step_until<T>(
         &self,
-        what: &str,
-        deadline: Duration,
+        description: &str,
+        timeout: Duration,
         mut poll: impl FnMut() -> Option<T>,
     ) -> T {
-        let next = || self.hold(|point| point.rank == 0 && point.place == "reduce");
+        let next = || self.hold(|point| point.rank == 0 && point.name == "reduce");
         let (mut hold, mut held) = (next(), None);
-        eventually(deadline, what, || {
+        eventually(timeout, description, || {
             // No rank reaches a step while a new world is forming.
-            if let Some(rank) = hold.held() {
+            if let Some(rank) = hold.try_take() {
                 held = Some(rank);
             }
             let found = poll();
@@ -256,18 +256,23 @@ impl Failpoints {
     /// Waits until a rank has reached a point that `predicate` accepts, including before this call.
     ///
     /// # Panics
-    /// Panics if the deadline passes. The message includes `what`.
+    /// Panics if the timeout expires. The message includes `description`.
     #[track_caller]
-    pub fn wait_for(&self, what: &str, deadline: Duration, predicate: impl Fn(&Point) -> bool) {
-        self.shared.wait(what, deadline, |inner| {
-            inner.passed.iter().any(&predicate).then_some(())
+    pub fn wait_for(
+        &self,
+        description: &str,
+        timeout: Duration,
+        predicate: impl Fn(&Point) -> bool,
+    ) {
+        self.shared.wait(description, timeout, |inner| {
+            inner.reached.iter().any(&predicate).then_some(())
         });
     }
 
     /// Returns the points that ranks have reached, in the order received.
     #[must_use]
-    pub fn passed(&self) -> Vec<Point> {
-        self.shared.lock().passed.clone()
+    pub fn reached_points(&self) -> Vec<Point> {
+        self.shared.lock().reached.clone()
     }
 }
 
@@ -280,29 +285,29 @@ impl Default for Failpoints {
 impl Drop for Failpoint<'_> {
     fn drop(&mut self) {
         let mut inner = self.failpoints.shared.lock();
-        inner.armed.retain(|(number, _)| *number != self.number);
-        inner.held.retain(|(number, _)| *number != self.number);
+        inner.armed.retain(|(id, _)| *id != self.id);
+        inner.held.retain(|(id, _)| *id != self.id);
     }
 }
 
 impl Failpoint<'_> {
     /// Returns the held rank, if one has arrived.
-    fn held(&self) -> Option<HeldRank> {
+    fn try_take(&self) -> Option<HeldRank> {
         let mut inner = self.failpoints.shared.lock();
-        let at = inner.held.iter().position(|(of, _)| *of == self.number)?;
-        Some(inner.held.remove(at).1)
+        let index = inner.held.iter().position(|(id, _)| *id == self.id)?;
+        Some(inner.held.remove(index).1)
     }
 
     /// Waits until a rank is held.
     ///
     /// # Panics
-    /// Panics if no rank arrives before the deadline. The message includes `what`.
+    /// Panics if no rank arrives before the timeout. The message includes `description`.
     #[must_use]
     #[track_caller]
-    pub fn wait(self, what: &str, deadline: Duration) -> HeldRank {
-        self.failpoints.shared.wait(what, deadline, |inner| {
-            let at = inner.held.iter().position(|(of, _)| *of == self.number)?;
-            Some(inner.held.remove(at).1)
+    pub fn wait(self, description: &str, timeout: Duration) -> HeldRank {
+        self.failpoints.shared.wait(description, timeout, |inner| {
+            let index = inner.held.iter().position(|(id, _)| *id == self.id)?;
+            Some(inner.held.remove(index).1)
         })
     }
 }

@@ -4,7 +4,7 @@ use std::process::ExitStatus;
 
 use serde_json::Value;
 
-use crate::sandbox::{Sandbox, processes_of};
+use crate::sandbox::{Sandbox, list_processes};
 
 /// The exit status of a `muster train --json`, and everything that it printed.
 #[derive(Debug)]
@@ -22,12 +22,15 @@ impl Finished {
     ///
     /// # Panics
     /// Panics if either check fails, with the run's output or the remaining processes.
-    pub fn check_completed(&self, sandbox: &Sandbox, what: &str) {
+    pub fn assert_completed(&self, sandbox: &Sandbox, description: &str) {
         let Self { events, stderr, .. } = self;
         let code = self.status.code();
-        assert_eq!(code, Some(0), "{what}\n{events:#?}\n{stderr}");
-        let left = processes_of(sandbox);
-        assert!(left.is_empty(), "{what}: processes still running: {left:?}");
+        assert_eq!(code, Some(0), "{description}\n{events:#?}\n{stderr}");
+        let remaining = list_processes(sandbox);
+        assert!(
+            remaining.is_empty(),
+            "{description}: processes still running: {remaining:?}"
+        );
     }
 
     /// Returns the `finished` event.
@@ -35,46 +38,47 @@ impl Finished {
     /// # Panics
     /// Panics with the run's output if there is no such event.
     #[must_use]
-    pub fn end(&self) -> &Value {
-        let end = self
+    pub fn final_event(&self) -> &Value {
+        let final_event = self
             .events
             .iter()
             .rev()
             .find(|event| event["event"] == "finished");
-        end.unwrap_or_else(|| panic!("no `finished` event: {:#?}\n{}", self.events, self.stderr))
+        final_event
+            .unwrap_or_else(|| panic!("no `finished` event: {:#?}\n{}", self.events, self.stderr))
     }
 
     /// Returns the job's final state, such as `completed`.
     ///
     /// # Panics
-    /// As for [`end`](Self::end).
+    /// As for [`final_event`](Self::final_event).
     #[must_use]
     pub fn state(&self) -> &str {
-        self.end()["state"].as_str().unwrap_or_default()
+        self.final_event()["state"].as_str().unwrap_or_default()
     }
 
     /// Returns the hashes of the parameters, the optimizer state and the samples read. They must be
     /// equal for any two runs of a job.
     ///
     /// # Panics
-    /// As for [`end`](Self::end).
+    /// As for [`final_event`](Self::final_event).
     #[must_use]
     #[track_caller]
     pub fn hashes(&self) -> [String; 3] {
-        hashes_of(self.end())
+        parse_hashes(self.final_event())
     }
 
     /// Returns the step numbers of the `step` events, in order.
     #[must_use]
     pub fn steps(&self) -> Vec<u64> {
-        let steps = self.of_kind("step");
+        let steps = self.events_of_kind("step");
         steps.filter_map(|event| event["step"].as_u64()).collect()
     }
 
     /// Returns the distinct histories of the run's worlds, in order.
     #[must_use]
     pub fn histories(&self) -> Vec<u64> {
-        let worlds = self.of_kind("generation");
+        let worlds = self.events_of_kind("generation");
         let mut histories: Vec<u64> = worlds
             .filter_map(|world| world["history"].as_u64())
             .collect();
@@ -83,7 +87,7 @@ impl Finished {
     }
 
     /// Returns the events of one kind.
-    pub fn of_kind<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+    pub fn events_of_kind<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a Value> {
         self.events
             .iter()
             .filter(move |event| event["event"] == kind)
@@ -96,10 +100,10 @@ impl Finished {
 /// Panics if a hash is missing.
 #[must_use]
 #[track_caller]
-pub fn hashes_of(end: &Value) -> [String; 3] {
+pub fn parse_hashes(final_event: &Value) -> [String; 3] {
     ["arena_hash", "optimizer_hash", "trace"].map(|name| {
-        let hash = end[name].as_str().unwrap_or_default();
-        assert_eq!(hash.len(), 64, "{name}: {end:#}");
+        let hash = final_event[name].as_str().unwrap_or_default();
+        assert_eq!(hash.len(), 64, "{name}: {final_event:#}");
         hash.to_owned()
     })
 }

@@ -20,13 +20,13 @@ use crate::network::{Machine, Network};
 use crate::wait::eventually;
 
 /// The timeout for members to elect a leader, catch up or exit.
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The first port of a group, below the ephemeral port range.
 const FIRST_PORT: u16 = 4600;
 
 /// Maximum number of attempts for an operation that an election can disrupt.
-const ATTEMPTS: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 
 /// The number of groups that this process has created.
 static NUM_GROUPS: AtomicU16 = AtomicU16::new(0);
@@ -52,45 +52,45 @@ struct Member {
 
 /// Returns listen addresses for a group. The loopback IP is unique to this process, so a restarted
 /// member finds its port free.
-fn own_addresses(number: u64) -> Vec<String> {
+fn unique_addresses(size: u64) -> Vec<String> {
     let [_, a, b, c] = std::process::id().to_be_bytes();
     let group = NUM_GROUPS.fetch_add(1, Ordering::Relaxed);
     let first = u64::from(FIRST_PORT + 10 * group);
-    let ports = first..first + number;
+    let ports = first..first + size;
     ports
         .map(|port| format!("127.{}.{b}.{c}:{port}", 64 | a & 63))
         .collect()
 }
 
 impl Group {
-    /// Starts a group of `number` members, and waits until all are ready.
+    /// Starts a group of `size` members, and waits until all are ready.
     #[must_use]
-    pub fn new(binary: &str, number: u64) -> Self {
-        let mut group = Self::addressed(binary, number);
+    pub fn new(binary: &str, size: u64) -> Self {
+        let mut group = Self::without_processes(binary, size);
         group.start_all();
         group
     }
 
     /// Creates a group without starting its members.
     #[must_use]
-    pub fn addressed(binary: &str, number: u64) -> Self {
-        Self::at(Cluster::without_processes(binary), own_addresses(number))
+    pub fn without_processes(binary: &str, size: u64) -> Self {
+        Self::from_addresses(Cluster::without_processes(binary), unique_addresses(size))
     }
 
     /// Creates a group without starting its members. Each member (`coordinator-1` and so on) and
     /// each of these workers gets its own machine.
     #[must_use]
-    pub fn on_machines(binary: &str, network: Network, number: u64, workers: &[&str]) -> Self {
-        let members: Vec<String> = (1..=number).map(name_of).collect();
+    pub fn on_machines(binary: &str, network: Network, size: u64, workers: &[&str]) -> Self {
+        let members: Vec<String> = (1..=size).map(member_name).collect();
         let members = members.iter().map(String::as_str);
         let names: Vec<&str> = members.chain(workers.iter().copied()).collect();
         let cluster = Cluster::on_machines(binary, network, &names);
-        let ips = (1..=number).map(|id| cluster.machine(&name_of(id)).ip());
+        let ips = (1..=size).map(|id| cluster.machine(&member_name(id)).ip());
         let addresses = ips.map(|ip| format!("{ip}:{FIRST_PORT}")).collect();
-        Self::at(cluster, addresses)
+        Self::from_addresses(cluster, addresses)
     }
 
-    fn at(cluster: Cluster, addresses: Vec<String>) -> Self {
+    fn from_addresses(cluster: Cluster, addresses: Vec<String>) -> Self {
         let peers: Vec<String> = (1u64..)
             .zip(&addresses)
             .map(|(id, address)| format!("{id}={address}"))
@@ -116,8 +116,8 @@ impl Group {
     /// Updates the member addresses that later workers and commands receive.
     fn update_addresses(&mut self) {
         let members = self.members.values();
-        let all: Vec<&str> = members.map(|member| member.address.as_str()).collect();
-        self.cluster.address = all.join(",");
+        let addresses: Vec<&str> = members.map(|member| member.address.as_str()).collect();
+        self.cluster.address = addresses.join(",");
     }
 
     /// Returns the ids of all members, including those that are not running.
@@ -135,13 +135,13 @@ impl Group {
     /// Returns a member's data directory.
     #[must_use]
     pub fn data(&self, id: u64) -> PathBuf {
-        self.cluster.sandbox.path().join(name_of(id))
+        self.cluster.sandbox.path().join(member_name(id))
     }
 
     /// Returns a member's machine.
     #[must_use]
     pub fn machine(&self, id: u64) -> Machine {
-        self.cluster.machine(&name_of(id))
+        self.cluster.machine(&member_name(id))
     }
 
     /// Returns the command that starts a member.
@@ -185,13 +185,14 @@ impl Group {
     pub fn start(&mut self, id: u64) {
         let mut command = self.command(id);
         let child = self.cluster.children.len();
-        self.cluster.serve(&name_of(id), &mut command);
+        self.cluster
+            .spawn_coordinator(&member_name(id), &mut command);
         self.members.get_mut(&id).unwrap().child = Some(child);
     }
 
     /// Registers a member that was added to the group under this id and will use `--join`. Does not
     /// start it.
-    pub fn expect(&mut self, id: u64, address: &str) {
+    pub fn register_joiner(&mut self, id: u64, address: &str) {
         let join = vec!["--join".to_owned(), self.cluster.address.clone()];
         let member = Member {
             address: address.to_owned(),
@@ -205,7 +206,7 @@ impl Group {
     /// Returns an address that no member uses.
     #[must_use]
     pub fn free_address(&self) -> String {
-        own_addresses(1).remove(0)
+        unique_addresses(1).remove(0)
     }
 
     /// Returns the process id of a started member.
@@ -234,36 +235,36 @@ impl Group {
     pub fn wait_for_exit(&mut self, id: u64) -> ExitStatus {
         let child = self.members.get_mut(&id).unwrap().child.take();
         let child = &mut self.cluster.children[child.expect("the member was started")];
-        eventually(DEADLINE, "a member to exit", || child.try_wait().unwrap())
+        eventually(TIMEOUT, "a member to exit", || child.try_wait().unwrap())
     }
 
     /// Runs a command on a member's machine, with only that member's address.
     #[must_use]
-    pub fn at_member(&self, id: u64, arguments: &[&str]) -> Output {
-        self.at_member_within(id, 30, arguments)
+    pub fn run_on_member(&self, id: u64, arguments: &[&str]) -> Output {
+        self.run_on_member_with_timeout(id, 30, arguments)
     }
 
-    /// Like [`at_member`](Self::at_member), for a command that the member must reject. Retries if
-    /// the command gets no response within `timeout_s`, because that is not a rejection.
+    /// Like [`run_on_member`](Self::run_on_member), for a command that the member must reject.
+    /// Retries if the command gets no response within `timeout_s`, because that is not a rejection.
     #[must_use]
-    pub fn refused_at(&self, id: u64, timeout_s: u32, arguments: &[&str]) -> Output {
-        for _ in 1..ATTEMPTS {
-            let output = self.at_member_within(id, timeout_s, arguments);
+    pub fn run_expecting_rejection(&self, id: u64, timeout_s: u32, arguments: &[&str]) -> Output {
+        for _ in 1..MAX_ATTEMPTS {
+            let output = self.run_on_member_with_timeout(id, timeout_s, arguments);
             if !String::from_utf8_lossy(&output.stderr).contains("request timed out") {
                 return output;
             }
         }
-        self.at_member_within(id, timeout_s, arguments)
+        self.run_on_member_with_timeout(id, timeout_s, arguments)
     }
 
-    fn at_member_within(&self, id: u64, timeout_s: u32, arguments: &[&str]) -> Output {
+    fn run_on_member_with_timeout(&self, id: u64, timeout_s: u32, arguments: &[&str]) -> Output {
         let timeout_s = timeout_s.to_string();
         let mut command = self.cluster.sandbox.muster();
         command
             .args(arguments)
             .args(["--timeout", &timeout_s, "--coordinator", self.address(id)]);
         if let Some(machines) = &self.cluster.machines {
-            command = machines.network.on(self.machine(id), &command);
+            command = machines.network.command_on(self.machine(id), &command);
         }
         command.output().unwrap()
     }
@@ -272,7 +273,7 @@ impl Group {
     #[must_use]
     pub fn status(&self) -> Option<Value> {
         let mut command = self.cluster.sandbox.muster();
-        status_of(&mut command, &self.cluster.address)
+        group_status(&mut command, &self.cluster.address)
     }
 
     /// Waits until a member reports itself as the leader, and returns its id.
@@ -286,27 +287,27 @@ impl Group {
     #[must_use]
     #[track_caller]
     pub fn leader_other_than(&self, other: u64) -> u64 {
-        eventually(DEADLINE, "a leader", || {
-            let leader = leader_of(&self.status()?)?["id"].as_u64()?;
+        eventually(TIMEOUT, "a leader", || {
+            let leader = find_leader(&self.status()?)?["id"].as_u64()?;
             (leader != other).then_some(leader)
         })
     }
 
-    /// Calls `act` with the leader's id, and returns that id and the result. `act` must not cause
-    /// an election. On a busy machine, a leader that stalls for half a second loses leadership. The
-    /// result is then inconclusive, so `act` is retried.
+    /// Calls `action` with the leader's id, and returns that id and the result. `action` must not
+    /// cause an election. On a busy machine, a leader that stalls for half a second loses
+    /// leadership. The result is then inconclusive, so `action` is retried.
     ///
     /// # Panics
     /// Panics if an election happens during every attempt.
     #[track_caller]
-    pub fn under_one_leader<T>(&self, mut act: impl FnMut(u64) -> T) -> (u64, T) {
+    pub fn with_stable_leader<T>(&self, mut action: impl FnMut(u64) -> T) -> (u64, T) {
         let mut elections = Vec::new();
-        while elections.len() < ATTEMPTS {
+        while elections.len() < MAX_ATTEMPTS {
             let before = self.leader_and_term();
-            let done = act(before.0);
+            let result = action(before.0);
             let after = self.leader_and_term();
             if after == before {
-                return (after.0, done);
+                return (after.0, result);
             }
             elections.push((before, after));
         }
@@ -316,9 +317,9 @@ impl Group {
     /// Returns the leader's id and term.
     #[track_caller]
     fn leader_and_term(&self) -> (u64, u64) {
-        eventually(DEADLINE, "a leader and its term", || {
+        eventually(TIMEOUT, "a leader and its term", || {
             let status = self.status()?;
-            let leader = leader_of(&status)?["id"].as_u64()?;
+            let leader = find_leader(&status)?["id"].as_u64()?;
             Some((leader, status["term"].as_u64()?))
         })
     }
@@ -327,42 +328,44 @@ impl Group {
     #[track_caller]
     pub fn wait_until_applied(&self, ids: &[u64]) {
         eventually(
-            DEADLINE,
+            TIMEOUT,
             "the members to apply all committed entries",
             || {
                 let status = self.status()?;
                 let members = status["members"].as_array()?.iter();
-                let asked =
-                    members.filter(|one| one["id"].as_u64().is_some_and(|id| ids.contains(&id)));
-                let applied: Vec<Option<u64>> = asked.map(|one| one["applied"].as_u64()).collect();
+                let selected = members
+                    .filter(|member| member["id"].as_u64().is_some_and(|id| ids.contains(&id)));
+                let applied: Vec<Option<u64>> =
+                    selected.map(|member| member["applied"].as_u64()).collect();
                 let committed = status["committed"].as_u64();
-                let is_all = |applied: &Option<u64>| applied.is_some() && *applied == committed;
-                (applied.len() == ids.len() && applied.iter().all(is_all)).then_some(())
+                let is_caught_up =
+                    |applied: &Option<u64>| applied.is_some() && *applied == committed;
+                (applied.len() == ids.len() && applied.iter().all(is_caught_up)).then_some(())
             },
         );
     }
 }
 
 /// Returns the name of a member's process, log and directory.
-fn name_of(id: u64) -> String {
+fn member_name(id: u64) -> String {
     format!("coordinator-{id}")
 }
 
 /// Returns the output of `muster coordinator status --json` for the group at these addresses, or
 /// `None` if no member responds.
 #[must_use]
-pub fn status_of(muster: &mut Command, addresses: &str) -> Option<Value> {
+pub fn group_status(muster: &mut Command, addresses: &str) -> Option<Value> {
     let arguments = ["coordinator", "status", "--json", "--timeout", "6"];
     let output = muster.args(arguments).args(["--coordinator", addresses]);
     let output = output.output().unwrap();
     // Exit code 3 means that some member did not respond.
-    let is_there = matches!(output.status.code(), Some(0 | 3));
-    is_there.then(|| serde_json::from_slice(&output.stdout).unwrap())
+    let has_status = matches!(output.status.code(), Some(0 | 3));
+    has_status.then(|| serde_json::from_slice(&output.stdout).unwrap())
 }
 
 /// Returns the leader in a status: the member that the group follows, if it also reports that role.
 #[must_use]
-pub fn leader_of(status: &Value) -> Option<&Value> {
+pub fn find_leader(status: &Value) -> Option<&Value> {
     let leader = status["leader"].as_u64()?;
     let mut members = status["members"].as_array()?.iter();
     members.find(|member| member["id"] == leader && member["role"] == "leader")

@@ -8,7 +8,7 @@
 //! 5. [`Failpoints`]: pauses ranks at known points.
 //! 6. [`Network`]: simulated machines in network namespaces, with links that can be cut.
 //! 7. [`linearizable`]: checks a history of client operations for linearizability.
-//! 8. [`undisturbed`]: the hashes of a fault-free run, to compare against.
+//! 8. [`baseline_hashes`]: the hashes of a fault-free run, to compare against.
 //! 9. [`eventually`]: waits for a condition instead of a fixed time.
 //!
 //! Helpers panic on failure, like assertions, and print the program's output.
@@ -25,15 +25,15 @@ mod sandbox;
 mod train;
 mod wait;
 
-pub use baseline::undisturbed;
+pub use baseline::baseline_hashes;
 pub use cluster::{Cluster, Machines};
 pub use control_group::ControlGroup;
 pub use failpoints::{Failpoint, Failpoints, HeldRank, Point};
-pub use finished::{Finished, hashes_of};
-pub use group::{Group, leader_of, status_of};
+pub use finished::{Finished, parse_hashes};
+pub use group::{Group, find_leader, group_status};
 pub use linear::{Model, Operation, linearizable};
 pub use network::{Machine, Network};
 pub use rustix::process::Signal;
-pub use sandbox::{Sandbox, processes_of};
+pub use sandbox::{Sandbox, list_processes};
 pub use train::{Train, TrainCommand};
 pub use wait::eventually;

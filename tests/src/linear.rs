@@ -14,13 +14,13 @@ pub trait Model {
     /// An operation, with its arguments.
     type Op: Debug;
     /// An operation's result.
-    type Answer: Debug + PartialEq;
+    type Response: Debug + PartialEq;
 
     /// Returns the initial state.
-    fn first() -> Self::State;
+    fn initial_state() -> Self::State;
 
     /// Returns the state after an operation, and the operation's result.
-    fn apply(state: &Self::State, op: &Self::Op) -> (Self::State, Self::Answer);
+    fn apply(state: &Self::State, op: &Self::Op) -> (Self::State, Self::Response);
 
     /// Whether this operation never changes the state.
     fn is_read_only(op: &Self::Op) -> bool;
@@ -28,14 +28,14 @@ pub trait Model {
 
 /// One client operation and its result. All clients use the same clock.
 #[derive(Clone, Debug)]
-pub struct Operation<Op, Answer> {
+pub struct Operation<Op, Response> {
     /// The operation.
     pub op: Op,
     /// The time of the call.
-    pub called: u64,
+    pub call_time: u64,
     /// The time and value of the response. If `None`, the operation may have taken effect at any
     /// time after the call, or never.
-    pub answer: Option<(u64, Answer)>,
+    pub response: Option<(u64, Response)>,
 }
 
 /// Checks that these operations have a valid order in which each takes effect between its call and
@@ -44,84 +44,86 @@ pub struct Operation<Op, Answer> {
 /// # Errors
 /// Returns an error with the longest valid order found if no order includes all answered
 /// operations.
-pub fn linearizable<M: Model>(operations: &[Operation<M::Op, M::Answer>]) -> Result<(), String> {
+pub fn linearizable<M: Model>(operations: &[Operation<M::Op, M::Response>]) -> Result<(), String> {
     Search::<M>::new(operations).run()
 }
 
 /// An operation that has been placed in the order.
-struct Placed<M: Model> {
+struct LinearizedOp<M: Model> {
     /// The index of its call event.
     event: usize,
     before: M::State,
     /// Whether this is a read of the current state. Placing it later would allow no further orders.
-    is_certain: bool,
+    is_forced: bool,
 }
 
 struct Search<'a, M: Model> {
-    operations: &'a [Operation<M::Op, M::Answer>],
+    operations: &'a [Operation<M::Op, M::Response>],
     /// Calls and returns in time order, as the operation's index and whether the event is its
     /// return.
     events: Vec<(usize, bool)>,
     /// For each operation, whether it has been placed.
-    done: Vec<bool>,
+    is_placed: Vec<bool>,
     /// The number of answered operations that have not been placed.
-    num_open: usize,
+    num_pending: usize,
     state: M::State,
-    order: Vec<Placed<M>>,
+    order: Vec<LinearizedOp<M>>,
     /// The visited search states: the set of placed operations and the resulting model state.
-    tried: HashSet<(Vec<bool>, M::State)>,
-    longest: Vec<usize>,
+    visited: HashSet<(Vec<bool>, M::State)>,
+    longest_order: Vec<usize>,
 }
 
 impl<'a, M: Model> Search<'a, M> {
-    fn new(operations: &'a [Operation<M::Op, M::Answer>]) -> Self {
+    fn new(operations: &'a [Operation<M::Op, M::Response>]) -> Self {
         let mut events = Vec::new();
-        for (number, operation) in operations.iter().enumerate() {
+        for (index, operation) in operations.iter().enumerate() {
             // Calls sort before returns with the same timestamp, so such operations count as
             // concurrent.
-            events.push((operation.called, false, number));
-            if let Some((returned, _)) = &operation.answer {
-                events.push((*returned, true, number));
+            events.push((operation.call_time, false, index));
+            if let Some((return_time, _)) = &operation.response {
+                events.push((*return_time, true, index));
             }
         }
         events.sort_unstable();
         let events = events.into_iter();
-        let answered = operations.iter().filter(|one| one.answer.is_some());
+        let completed_ops = operations
+            .iter()
+            .filter(|operation| operation.response.is_some());
         Self {
             operations,
             events: events
-                .map(|(_, returns, number)| (number, returns))
+                .map(|(_, is_return, index)| (index, is_return))
                 .collect(),
-            done: vec![false; operations.len()],
-            num_open: answered.count(),
-            state: M::first(),
+            is_placed: vec![false; operations.len()],
+            num_pending: completed_ops.count(),
+            state: M::initial_state(),
             order: Vec::new(),
-            tried: HashSet::new(),
-            longest: Vec::new(),
+            visited: HashSet::new(),
+            longest_order: Vec::new(),
         }
     }
 
     fn run(mut self) -> Result<(), String> {
-        let mut at = 0;
-        while self.num_open > 0 {
-            let Some((number, returns)) = self.events.get(at).copied() else {
+        let mut cursor = 0;
+        while self.num_pending > 0 {
+            let Some((index, is_return)) = self.events.get(cursor).copied() else {
                 // The search reaches an answered operation's return event before it runs out of
                 // events.
                 unreachable!("an unplaced answered operation has a later return event");
             };
-            if self.done[number] {
-                at += 1;
-            } else if returns {
+            if self.is_placed[index] {
+                cursor += 1;
+            } else if is_return {
                 // This operation had to be placed before its return, so an earlier choice was
                 // wrong.
-                let Some(event) = self.undo() else {
+                let Some(event) = self.backtrack() else {
                     return Err(self.explain());
                 };
-                at = event + 1;
-            } else if self.place(at) {
-                at = 0;
+                cursor = event + 1;
+            } else if self.try_place(cursor) {
+                cursor = 0;
             } else {
-                at += 1;
+                cursor += 1;
             }
         }
         Ok(())
@@ -129,64 +131,66 @@ impl<'a, M: Model> Search<'a, M> {
 
     /// Appends the operation with this call event to the order, unless its response contradicts the
     /// model or the resulting search state was already visited.
-    fn place(&mut self, event: usize) -> bool {
-        let (number, _) = self.events[event];
-        let operation = &self.operations[number];
-        let (after, answer) = M::apply(&self.state, &operation.op);
-        let seen = operation.answer.as_ref().map(|(_, seen)| seen);
-        if seen.is_some_and(|seen| *seen != answer) {
+    fn try_place(&mut self, event: usize) -> bool {
+        let (index, _) = self.events[event];
+        let operation = &self.operations[index];
+        let (after, response) = M::apply(&self.state, &operation.op);
+        let observed = operation.response.as_ref().map(|(_, observed)| observed);
+        if observed.is_some_and(|observed| *observed != response) {
             return false;
         }
         // An unanswered operation that changes nothing does not need to be placed here.
-        if seen.is_none() && after == self.state {
+        if observed.is_none() && after == self.state {
             return false;
         }
-        let is_certain = M::is_read_only(&operation.op);
-        self.done[number] = true;
-        if !is_certain && !self.tried.insert((self.done.clone(), after.clone())) {
-            self.done[number] = false;
+        let is_forced = M::is_read_only(&operation.op);
+        self.is_placed[index] = true;
+        if !is_forced && !self.visited.insert((self.is_placed.clone(), after.clone())) {
+            self.is_placed[index] = false;
             return false;
         }
-        self.num_open -= usize::from(seen.is_some());
-        self.order.push(Placed {
+        self.num_pending -= usize::from(observed.is_some());
+        self.order.push(LinearizedOp {
             event,
             before: std::mem::replace(&mut self.state, after),
-            is_certain,
+            is_forced,
         });
-        if self.order.len() > self.longest.len() {
+        if self.order.len() > self.longest_order.len() {
             let order = self.order.iter();
-            self.longest = order.map(|one| self.events[one.event].0).collect();
+            self.longest_order = order
+                .map(|operation| self.events[operation.event].0)
+                .collect();
         }
         true
     }
 
     /// Backtracks over the last choice, and returns its call event so that the search can resume
     /// after it. Returns `None` if no choice is left.
-    fn undo(&mut self) -> Option<usize> {
+    fn backtrack(&mut self) -> Option<usize> {
         loop {
             let last = self.order.pop()?;
-            let (number, _) = self.events[last.event];
-            self.done[number] = false;
-            self.num_open += usize::from(self.operations[number].answer.is_some());
+            let (index, _) = self.events[last.event];
+            self.is_placed[index] = false;
+            self.num_pending += usize::from(self.operations[index].response.is_some());
             self.state = last.before;
-            if !last.is_certain {
+            if !last.is_forced {
                 return Some(last.event);
             }
         }
     }
 
     fn explain(&self) -> String {
-        let mut state = M::first();
+        let mut state = M::initial_state();
         let mut lines = vec!["longest valid order:".to_owned()];
-        for number in &self.longest {
-            let one = &self.operations[*number];
-            state = M::apply(&state, &one.op).0;
-            lines.push(format!("  {one:?}\n    -> {state:?}"));
+        for index in &self.longest_order {
+            let operation = &self.operations[*index];
+            state = M::apply(&state, &operation.op).0;
+            lines.push(format!("  {operation:?}\n    -> {state:?}"));
         }
         lines.push("could not be placed after it:".to_owned());
         let others = self.operations.iter().enumerate();
-        let others = others.filter(|(number, _)| !self.longest.contains(number));
-        lines.extend(others.map(|(_, one)| format!("  {one:?}")));
+        let others = others.filter(|(index, _)| !self.longest_order.contains(index));
+        lines.extend(others.map(|(_, operation)| format!("  {operation:?}")));
         lines.join("\n")
     }
 }
@@ -208,9 +212,9 @@ mod tests {
     impl Model for Counter {
         type State = u64;
         type Op = Op;
-        type Answer = u64;
+        type Response = u64;
 
-        fn first() -> u64 {
+        fn initial_state() -> u64 {
             0
         }
 
@@ -227,19 +231,19 @@ mod tests {
         }
     }
 
-    fn answered(op: Op, called: u64, returned: u64, answer: u64) -> Operation<Op, u64> {
+    fn completed_op(op: Op, call_time: u64, return_time: u64, response: u64) -> Operation<Op, u64> {
         Operation {
             op,
-            called,
-            answer: Some((returned, answer)),
+            call_time,
+            response: Some((return_time, response)),
         }
     }
 
-    fn unanswered(op: Op, called: u64) -> Operation<Op, u64> {
+    fn pending_op(op: Op, call_time: u64) -> Operation<Op, u64> {
         Operation {
             op,
-            called,
-            answer: None,
+            call_time,
+            response: None,
         }
     }
 
@@ -250,9 +254,9 @@ mod tests {
     #[test]
     fn sequential_operations_are_linearizable() {
         let operations = [
-            answered(Op::Read, 0, 1, 0),
-            answered(Op::Add(5), 2, 3, 0),
-            answered(Op::Read, 4, 5, 5),
+            completed_op(Op::Read, 0, 1, 0),
+            completed_op(Op::Add(5), 2, 3, 0),
+            completed_op(Op::Read, 4, 5, 5),
         ];
         assert!(is_linearizable(&operations));
         assert!(is_linearizable(&[]));
@@ -260,7 +264,10 @@ mod tests {
 
     #[test]
     fn stale_read_is_rejected() {
-        let operations = [answered(Op::Add(5), 0, 1, 0), answered(Op::Read, 2, 3, 0)];
+        let operations = [
+            completed_op(Op::Add(5), 0, 1, 0),
+            completed_op(Op::Read, 2, 3, 0),
+        ];
         let error = linearizable::<Counter>(&operations).unwrap_err();
         let (found, left) = error.split_once("could not be placed").unwrap();
         assert!(found.contains("Add(5)") && left.contains("Read"), "{error}");
@@ -268,9 +275,9 @@ mod tests {
 
     #[test]
     fn non_monotonic_reads_are_rejected_though_each_alone_is_valid() {
-        let add = answered(Op::Add(5), 0, 9, 0);
-        let new = answered(Op::Read, 1, 2, 5);
-        let old = answered(Op::Read, 3, 4, 0);
+        let add = completed_op(Op::Add(5), 0, 9, 0);
+        let new = completed_op(Op::Read, 1, 2, 5);
+        let old = completed_op(Op::Read, 3, 4, 0);
         assert!(is_linearizable(&[add.clone(), new.clone()]));
         assert!(is_linearizable(&[add.clone(), old.clone()]));
         assert!(!is_linearizable(&[add, new, old]));
@@ -279,40 +286,43 @@ mod tests {
     #[test]
     fn lost_write_is_rejected() {
         let operations = [
-            answered(Op::Add(5), 0, 1, 0),
-            answered(Op::Add(2), 2, 3, 0),
-            answered(Op::Read, 4, 5, 2),
+            completed_op(Op::Add(5), 0, 1, 0),
+            completed_op(Op::Add(2), 2, 3, 0),
+            completed_op(Op::Read, 4, 5, 2),
         ];
         assert!(!is_linearizable(&operations));
     }
 
     #[test]
     fn write_applied_twice_is_rejected() {
-        let operations = [answered(Op::Add(5), 0, 1, 0), answered(Op::Read, 2, 3, 10)];
+        let operations = [
+            completed_op(Op::Add(5), 0, 1, 0),
+            completed_op(Op::Read, 2, 3, 10),
+        ];
         assert!(!is_linearizable(&operations));
-        let unsure = [unanswered(Op::Add(5), 0), answered(Op::Read, 2, 3, 10)];
-        assert!(!is_linearizable(&unsure));
+        let with_pending = [pending_op(Op::Add(5), 0), completed_op(Op::Read, 2, 3, 10)];
+        assert!(!is_linearizable(&with_pending));
     }
 
     #[test]
     fn concurrent_operations_may_apply_in_any_order() {
-        let first = answered(Op::Add(1), 0, 9, 0);
-        let second = answered(Op::Add(2), 1, 8, 0);
-        for seen in [0, 1, 2, 3] {
-            let read = answered(Op::Read, 2, 7, seen);
+        let first = completed_op(Op::Add(1), 0, 9, 0);
+        let second = completed_op(Op::Add(2), 1, 8, 0);
+        for observed in [0, 1, 2, 3] {
+            let read = completed_op(Op::Read, 2, 7, observed);
             assert!(is_linearizable(&[first.clone(), second.clone(), read]));
         }
-        let read = answered(Op::Read, 2, 7, 4);
+        let read = completed_op(Op::Read, 2, 7, 4);
         assert!(!is_linearizable(&[first, second, read]));
     }
 
     #[test]
     fn redundant_write_may_take_effect_later() {
         let operations = [
-            answered(Op::Set(5), 0, 1, 0),
-            answered(Op::Set(5), 2, 9, 0),
-            answered(Op::Set(7), 3, 4, 0),
-            answered(Op::Read, 5, 6, 5),
+            completed_op(Op::Set(5), 0, 1, 0),
+            completed_op(Op::Set(5), 2, 9, 0),
+            completed_op(Op::Set(7), 3, 4, 0),
+            completed_op(Op::Read, 5, 6, 5),
         ];
         assert!(is_linearizable(&operations));
         let [first, _, third, last] = operations;
@@ -321,32 +331,38 @@ mod tests {
 
     #[test]
     fn unanswered_operation_may_apply_late_or_never_but_not_before_its_call() {
-        let lost = unanswered(Op::Add(5), 2);
-        let before = answered(Op::Read, 0, 1, 0);
-        let much_later = [answered(Op::Read, 10, 11, 0), answered(Op::Read, 12, 13, 5)];
+        let pending = pending_op(Op::Add(5), 2);
+        let before = completed_op(Op::Read, 0, 1, 0);
+        let late_reads = [
+            completed_op(Op::Read, 10, 11, 0),
+            completed_op(Op::Read, 12, 13, 5),
+        ];
         assert!(is_linearizable(
-            &[&[lost.clone(), before], &much_later[..]].concat()
+            &[&[pending.clone(), before], &late_reads[..]].concat()
         ));
         assert!(is_linearizable(&[
-            lost.clone(),
-            answered(Op::Read, 10, 11, 0)
+            pending.clone(),
+            completed_op(Op::Read, 10, 11, 0)
         ]));
         assert!(!is_linearizable(&[
-            lost.clone(),
-            answered(Op::Read, 0, 1, 5)
+            pending.clone(),
+            completed_op(Op::Read, 0, 1, 5)
         ]));
-        let taken_back = [answered(Op::Read, 10, 11, 5), answered(Op::Read, 12, 13, 0)];
-        assert!(!is_linearizable(&[&[lost], &taken_back[..]].concat()));
+        let reverted = [
+            completed_op(Op::Read, 10, 11, 5),
+            completed_op(Op::Read, 12, 13, 0),
+        ];
+        assert!(!is_linearizable(&[&[pending], &reverted[..]].concat()));
     }
 
     /// Many concurrent unanswered operations have too many orders for an exhaustive search.
     #[test]
     fn many_concurrent_operations_are_checked_quickly() {
-        let lost = (0..12).map(|at| unanswered(Op::Add(1), at));
-        let reads = (0..40).map(|at| answered(Op::Read, 100 + at, 200 + at, 12));
-        let mut operations: Vec<_> = lost.chain(reads).collect();
+        let pending = (0..12).map(|time| pending_op(Op::Add(1), time));
+        let reads = (0..40).map(|time| completed_op(Op::Read, 100 + time, 200 + time, 12));
+        let mut operations: Vec<_> = pending.chain(reads).collect();
         assert!(is_linearizable(&operations));
-        operations.push(answered(Op::Read, 300, 301, 13));
+        operations.push(completed_op(Op::Read, 300, 301, 13));
         assert!(!is_linearizable(&operations));
     }
 }

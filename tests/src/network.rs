@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 
 /// The environment variable that marks a test process as running inside its namespaces.
-const INSIDE: &str = "MUSTER_TESTS_INSIDE";
+const IN_NAMESPACE_ENV_VAR: &str = "MUSTER_TESTS_INSIDE";
 
 /// A bridge in this process's namespace, and the machines connected to it.
 #[derive(Debug)]
@@ -29,12 +29,12 @@ impl Network {
     /// Panics if the test fails in the child process.
     #[must_use]
     pub fn enter(test: &str) -> Option<Self> {
-        if std::env::var_os(INSIDE).is_some() {
-            return Some(Self::inside());
+        if std::env::var_os(IN_NAMESPACE_ENV_VAR).is_some() {
+            return Some(Self::create_bridge());
         }
-        if let Err(why) = can_enter() {
+        if let Err(reason) = probe_namespace_support() {
             // The test runner shows this only if output capture is disabled.
-            eprintln!("{test}: SKIPPED, network namespaces are unavailable: {why}");
+            eprintln!("{test}: SKIPPED, network namespaces are unavailable: {reason}");
             return None;
         }
         let program = std::env::current_exe().expect("find the test executable");
@@ -43,7 +43,7 @@ impl Network {
             .arg(program)
             // Filter by the test's name without its module path. The name must be unique.
             .args([test, "--nocapture"])
-            .env(INSIDE, "1");
+            .env(IN_NAMESPACE_ENV_VAR, "1");
         let output = command.output().expect("run unshare");
         let decode = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (stdout, stderr) = (decode(&output.stdout), decode(&output.stderr));
@@ -57,7 +57,7 @@ impl Network {
         None
     }
 
-    fn inside() -> Self {
+    fn create_bridge() -> Self {
         ip("link set lo up");
         ip("link add br0 type bridge");
         ip(&format!("addr add {}/24 dev br0", Self::HOST));
@@ -75,7 +75,7 @@ impl Network {
     ///
     /// # Panics
     /// Panics if the namespace or its link cannot be created.
-    pub fn join(&mut self) -> Machine {
+    pub fn add_machine(&mut self) -> Machine {
         // `cat` exits when its stdin closes, so the machine does not outlive this process.
         let mut child = Command::new("unshare")
             .args(["--net", "sh", "-c", "echo ready; exec cat"])
@@ -97,30 +97,30 @@ impl Network {
         ));
         ip(&format!("link set {port} master br0"));
         ip(&format!("link set {port} up"));
-        self.ip_at(machine, "link set lo up");
-        self.ip_at(machine, &format!("addr add {address}/24 dev eth0"));
-        self.ip_at(machine, "link set eth0 up");
+        self.run_ip_on(machine, "link set lo up");
+        self.run_ip_on(machine, &format!("addr add {address}/24 dev eth0"));
+        self.run_ip_on(machine, "link set eth0 up");
         machine
     }
 
     /// Wraps `command` so that it runs on a machine.
     #[must_use]
-    pub fn on(&self, machine: Machine, command: &Command) -> Command {
-        let mut there = Command::new("nsenter");
-        there
+    pub fn command_on(&self, machine: Machine, command: &Command) -> Command {
+        let mut wrapped = Command::new("nsenter");
+        wrapped
             .arg(self.namespace(machine))
             .arg(command.get_program())
             .args(command.get_args());
         for (name, value) in command.get_envs() {
             match value {
-                Some(value) => there.env(name, value),
-                None => there.env_remove(name),
+                Some(value) => wrapped.env(name, value),
+                None => wrapped.env_remove(name),
             };
         }
         if let Some(folder) = command.get_current_dir() {
-            there.current_dir(folder);
+            wrapped.current_dir(folder);
         }
-        there
+        wrapped
     }
 
     /// Starts dropping all packets to and from a machine.
@@ -134,25 +134,25 @@ impl Network {
     }
 
     /// Starts dropping all packets between two machines.
-    pub fn cut_between(&self, one: Machine, other: Machine) {
-        self.ip_at(one, &format!("route add blackhole {}/32", other.ip()));
-        self.ip_at(other, &format!("route add blackhole {}/32", one.ip()));
+    pub fn cut_between(&self, first: Machine, second: Machine) {
+        self.run_ip_on(first, &format!("route add blackhole {}/32", second.ip()));
+        self.run_ip_on(second, &format!("route add blackhole {}/32", first.ip()));
     }
 
     /// Reverts a [`cut_between`](Self::cut_between).
-    pub fn reconnect_between(&self, one: Machine, other: Machine) {
-        self.ip_at(one, &format!("route del blackhole {}/32", other.ip()));
-        self.ip_at(other, &format!("route del blackhole {}/32", one.ip()));
+    pub fn reconnect_between(&self, first: Machine, second: Machine) {
+        self.run_ip_on(first, &format!("route del blackhole {}/32", second.ip()));
+        self.run_ip_on(second, &format!("route del blackhole {}/32", first.ip()));
     }
 
     fn namespace(&self, machine: Machine) -> String {
         format!("--net=/proc/{}/ns/net", self.machines[machine.0 - 1].id())
     }
 
-    fn ip_at(&self, machine: Machine, arguments: &str) {
+    fn run_ip_on(&self, machine: Machine, arguments: &str) {
         let mut command = Command::new("nsenter");
         command.arg(self.namespace(machine)).arg("ip");
-        succeed(command.args(arguments.split(' ')));
+        run_checked(command.args(arguments.split(' ')));
     }
 }
 
@@ -186,7 +186,7 @@ fn unshare() -> Command {
 }
 
 /// Checks that the user can create namespaces, bridges and veth pairs.
-fn can_enter() -> Result<(), String> {
+fn probe_namespace_support() -> Result<(), String> {
     let script = "ip link add br0 type bridge && ip link add probe0 type veth peer name probe1 && \
                   unshare --net nsenter --net=/proc/self/ns/net true";
     let output = unshare()
@@ -201,11 +201,11 @@ fn can_enter() -> Result<(), String> {
 }
 
 fn ip(arguments: &str) {
-    succeed(Command::new("ip").args(arguments.split(' ')));
+    run_checked(Command::new("ip").args(arguments.split(' ')));
 }
 
 #[track_caller]
-fn succeed(command: &mut Command) {
+fn run_checked(command: &mut Command) {
     let output = command.output().expect("run a network command");
     assert!(output.status.success(), "{command:?}: {output:?}");
 }

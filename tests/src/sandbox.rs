@@ -13,7 +13,7 @@ use crate::train::TrainCommand;
 use crate::wait::eventually;
 
 /// The environment variable that sets the state directory and marks a sandbox's processes.
-const STATE: &str = "MUSTER_STATE";
+const STATE_ENV_VAR: &str = "MUSTER_STATE";
 
 /// A temporary directory with a state directory and copies of `examples/digits` and `tests/jobs`.
 /// Dropping it kills its processes.
@@ -68,7 +68,7 @@ impl Sandbox {
             }
         }
         command
-            .env(STATE, self.state_dir())
+            .env(STATE_ENV_VAR, self.state_dir())
             .current_dir(self.path());
         command
     }
@@ -86,13 +86,13 @@ impl Sandbox {
     /// process.
     #[track_caller]
     pub fn kill(&self, pid: u32, signal: Signal) {
-        let known = processes_of(self);
+        let processes = list_processes(self);
         assert!(
-            known.iter().any(|(known, _)| *known == pid),
-            "process {pid} does not belong to the sandbox: {known:?}"
+            processes.iter().any(|(live_pid, _)| *live_pid == pid),
+            "process {pid} does not belong to the sandbox: {processes:?}"
         );
         // The process may have exited since the check.
-        let _ = send(pid, signal);
+        let _ = send_signal(pid, signal);
     }
 
     /// Kills a held rank before releasing it, and returns the point at which it was held.
@@ -102,23 +102,26 @@ impl Sandbox {
     #[track_caller]
     pub fn kill_held(&self, held: HeldRank) -> Point {
         self.kill(held.point.pid, Signal::KILL);
-        let at = held.point.clone();
+        let point = held.point.clone();
         drop(held);
-        at
+        point
     }
 
     /// Sends a signal to a process unless it has exited, in which case its pid may have been
     /// reused.
     pub fn kill_if_alive(&self, pid: u32, signal: Signal) {
-        if processes_of(self).iter().any(|(known, _)| *known == pid) {
-            let _ = send(pid, signal);
+        if list_processes(self)
+            .iter()
+            .any(|(live_pid, _)| *live_pid == pid)
+        {
+            let _ = send_signal(pid, signal);
         }
     }
 
     /// Sends a signal to every process of this sandbox, as service managers and batch systems do.
     pub fn signal_all(&self, signal: Signal) {
-        for (pid, _) in processes_of(self) {
-            let _ = send(pid, signal);
+        for (pid, _) in list_processes(self) {
+            let _ = send_signal(pid, signal);
         }
     }
 
@@ -132,11 +135,11 @@ impl Sandbox {
             Duration::from_secs(10),
             "all processes of the sandbox to exit",
             || {
-                let left = processes_of(self);
-                for (pid, _) in &left {
-                    let _ = send(*pid, Signal::KILL);
+                let remaining = list_processes(self);
+                for (pid, _) in &remaining {
+                    let _ = send_signal(*pid, Signal::KILL);
                 }
-                left.is_empty().then_some(())
+                remaining.is_empty().then_some(())
             },
         );
     }
@@ -161,7 +164,7 @@ pub(crate) fn job_files() -> Vec<PathBuf> {
     files
 }
 
-fn send(pid: u32, signal: Signal) -> Option<()> {
+fn send_signal(pid: u32, signal: Signal) -> Option<()> {
     let pid = Pid::from_raw(i32::try_from(pid).ok()?)?;
     kill_process(pid, signal).ok()
 }
@@ -172,11 +175,11 @@ fn send(pid: u32, signal: Signal) -> Option<()> {
 /// # Panics
 /// Panics if `/proc` cannot be read.
 #[must_use]
-pub fn processes_of(sandbox: &Sandbox) -> Vec<(u32, String)> {
+pub fn list_processes(sandbox: &Sandbox) -> Vec<(u32, String)> {
     use std::os::unix::ffi::OsStrExt;
-    let mut mark = format!("{STATE}=").into_bytes();
-    mark.extend_from_slice(sandbox.state_dir().as_os_str().as_bytes());
-    let mut found = Vec::new();
+    let mut marker = format!("{STATE_ENV_VAR}=").into_bytes();
+    marker.extend_from_slice(sandbox.state_dir().as_os_str().as_bytes());
+    let mut processes = Vec::new();
     for entry in std::fs::read_dir("/proc").expect("list /proc") {
         // Skip processes that exit during the scan.
         let Ok(entry) = entry else { continue };
@@ -192,7 +195,7 @@ pub fn processes_of(sandbox: &Sandbox) -> Vec<(u32, String)> {
         };
         if !environ
             .split(|byte| *byte == 0)
-            .any(|variable| variable == mark)
+            .any(|variable| variable == marker)
         {
             continue;
         }
@@ -202,11 +205,11 @@ pub fn processes_of(sandbox: &Sandbox) -> Vec<(u32, String)> {
         let words = command
             .split(|byte| *byte == 0)
             .map(String::from_utf8_lossy);
-        found.push((
+        processes.push((
             pid,
             words.collect::<Vec<_>>().join(" ").trim_end().to_owned(),
         ));
     }
-    found.sort_unstable();
-    found
+    processes.sort_unstable();
+    processes
 }

@@ -12,21 +12,21 @@ use serde_json::Value;
 use crate::Signal;
 use crate::failpoints::{Failpoints, Point};
 use crate::finished::Finished;
-use crate::sandbox::{Sandbox, processes_of};
+use crate::sandbox::{Sandbox, list_processes};
 use crate::wait::eventually;
 
 /// The timeout of [`Train::finish`].
-const FINISH: Duration = Duration::from_secs(120);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The timeout for a rank to reach the point at which a test holds it.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The default failure detection timeout. A machine that is busy with other tests can stall a
 /// process for a second, which must not count as a failure.
-const DETECT: Duration = Duration::from_secs(10);
+const DEFAULT_DETECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that the output pipes may stay open after the root process exits.
-const OUTPUT: Duration = Duration::from_secs(20);
+const PIPE_CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A builder for `muster train <job> --json`.
 #[derive(Debug)]
@@ -43,13 +43,13 @@ impl<'a> TrainCommand<'a> {
         Self {
             sandbox,
             command,
-            detect: DETECT,
+            detect: DEFAULT_DETECT_TIMEOUT,
         }
     }
 
     /// Sets `--detect-ms`, the time after which an unresponsive rank is declared lost.
     #[must_use]
-    pub fn detect(mut self, detect: Duration) -> Self {
+    pub fn detect_timeout(mut self, detect: Duration) -> Self {
         self.detect = detect;
         self
     }
@@ -82,7 +82,7 @@ impl<'a> TrainCommand<'a> {
 
     /// Starts the program with a signal ignored, such as `HUP`, as `nohup` does.
     #[must_use]
-    pub fn ignoring(mut self, signal: &str) -> Self {
+    pub fn ignore_signal(mut self, signal: &str) -> Self {
         let mut shell = Command::new("sh");
         let script = format!("trap '' {signal}; exec \"$0\" \"$@\"");
         shell.arg("-c").arg(script);
@@ -102,12 +102,12 @@ impl<'a> TrainCommand<'a> {
     /// Enables these failpoints for the run's ranks.
     #[must_use]
     pub fn use_failpoints(self, failpoints: &Failpoints) -> Self {
-        let (name, value) = failpoints.variable();
+        let (name, value) = failpoints.env_var();
         self.env(name, &value)
     }
 
     /// Starts the program, holds `rank` once it has applied `step` steps and computed its
-    /// contributions to the next, and calls `meanwhile`. Waiting for an event would be imprecise,
+    /// contributions to the next, and calls `while_held`. Waiting for an event would be imprecise,
     /// because events can lag many steps.
     ///
     /// # Panics
@@ -118,13 +118,13 @@ impl<'a> TrainCommand<'a> {
         self,
         rank: u64,
         step: u64,
-        meanwhile: impl FnOnce(&Train<'a>, &Point),
+        while_held: impl FnOnce(&Train<'a>, &Point),
     ) -> Train<'a> {
         let failpoints = Failpoints::new();
         let hold = failpoints.hold_at(rank, step);
         let train = self.use_failpoints(&failpoints).start();
         let held = hold.wait(&format!("rank {rank} to finish step {step}"), HOLD_TIMEOUT);
-        meanwhile(&train, &held.point);
+        while_held(&train, &held.point);
         train
     }
 
@@ -165,7 +165,7 @@ impl<'a> TrainCommand<'a> {
         failpoints.wait_for(
             "rank 0 to receive the stop request",
             HOLD_TIMEOUT,
-            |point| point.rank == 0 && point.place == "told to stop",
+            |point| point.rank == 0 && point.name == "told to stop",
         );
         drop(held);
         train
@@ -196,11 +196,11 @@ impl<'a> TrainCommand<'a> {
             child.stdout.take().expect("stdout is piped"),
             child.stderr.take().expect("stderr is piped"),
         );
-        let (to_events, to_stderr) = (Arc::clone(&output), Arc::clone(&output));
+        let (stdout_sink, stderr_sink) = (Arc::clone(&output), Arc::clone(&output));
         // The readers exit when the pipes close. They are not joined, because a stray process may
         // keep a pipe open.
-        thread::spawn(move || to_events.read_events(stdout));
-        thread::spawn(move || to_stderr.read_stderr(stderr));
+        thread::spawn(move || stdout_sink.read_events(stdout));
+        thread::spawn(move || stderr_sink.read_stderr(stderr));
         Train {
             sandbox: self.sandbox,
             child,
@@ -223,8 +223,8 @@ struct Inner {
     /// The first line of stdout that is not valid JSON, if any.
     malformed: Option<String>,
     stderr: String,
-    events_ended: bool,
-    stderr_ended: bool,
+    stdout_closed: bool,
+    stderr_closed: bool,
 }
 
 impl Output {
@@ -232,33 +232,33 @@ impl Output {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut Inner)) {
-        change(&mut self.lock());
+    fn update(&self, update: impl FnOnce(&mut Inner)) {
+        update(&mut self.lock());
         self.changed.notify_all();
     }
 
     fn read_events(&self, stdout: impl Read) {
         for line in BufReader::new(stdout).split(b'\n').map_while(Result::ok) {
-            self.change(|printed| match serde_json::from_slice(&line) {
-                Ok(event) => printed.events.push(event),
+            self.update(|captured| match serde_json::from_slice(&line) {
+                Ok(event) => captured.events.push(event),
                 Err(_) => drop(
-                    printed
+                    captured
                         .malformed
                         .get_or_insert(String::from_utf8_lossy(&line).into_owned()),
                 ),
             });
         }
-        self.change(|printed| printed.events_ended = true);
+        self.update(|captured| captured.stdout_closed = true);
     }
 
     fn read_stderr(&self, stderr: impl Read) {
         for line in BufReader::new(stderr).split(b'\n').map_while(Result::ok) {
-            self.change(|printed| {
-                printed.stderr += &String::from_utf8_lossy(&line);
-                printed.stderr.push('\n');
+            self.update(|captured| {
+                captured.stderr += &String::from_utf8_lossy(&line);
+                captured.stderr.push('\n');
             });
         }
-        self.change(|printed| printed.stderr_ended = true);
+        self.update(|captured| captured.stderr_closed = true);
     }
 }
 
@@ -288,41 +288,41 @@ impl Train<'_> {
     /// Waits for the first event since the start of the run that `predicate` accepts.
     ///
     /// # Panics
-    /// Panics with the program's output if no event matches before the deadline or the end of the
+    /// Panics with the program's output if no event matches before the timeout or the end of the
     /// output.
     #[track_caller]
-    pub fn wait_for(&self, predicate: impl Fn(&Value) -> bool, deadline: Duration) -> Value {
+    pub fn wait_for(&self, predicate: impl Fn(&Value) -> bool, timeout: Duration) -> Value {
         let find = |events: &[Value]| events.iter().find(|event| predicate(event)).cloned();
-        self.wait(find, deadline)
+        self.wait(find, timeout)
     }
 
     #[track_caller]
-    fn wait<T>(&self, find: impl Fn(&[Value]) -> Option<T>, deadline: Duration) -> T {
+    fn wait<T>(&self, find: impl Fn(&[Value]) -> Option<T>, timeout: Duration) -> T {
         let start = Instant::now();
-        let mut printed = self.output.lock();
+        let mut captured = self.output.lock();
         loop {
-            if let Some(found) = find(&printed.events) {
+            if let Some(found) = find(&captured.events) {
                 return found;
             }
-            if let Some(line) = &printed.malformed {
+            if let Some(line) = &captured.malformed {
                 panic!(
                     "an output line is not valid JSON: {line:?}\n{}",
-                    format_output(&printed)
+                    format_output(&captured)
                 );
             }
             assert!(
-                !printed.events_ended,
+                !captured.stdout_closed,
                 "the output ended before the expected event\n{}",
-                format_output(&printed)
+                format_output(&captured)
             );
-            let left = deadline.saturating_sub(start.elapsed());
+            let remaining = timeout.saturating_sub(start.elapsed());
             assert!(
-                !left.is_zero(),
-                "the expected event did not arrive within {deadline:?}\n{}",
-                format_output(&printed)
+                !remaining.is_zero(),
+                "the expected event did not arrive within {timeout:?}\n{}",
+                format_output(&captured)
             );
-            let waited = self.output.changed.wait_timeout(printed, left);
-            printed = waited.unwrap_or_else(PoisonError::into_inner).0;
+            let waited = self.output.changed.wait_timeout(captured, remaining);
+            captured = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
@@ -331,8 +331,8 @@ impl Train<'_> {
     /// # Panics
     /// As for [`wait_for`](Self::wait_for).
     #[track_caller]
-    pub fn wait_for_events(&self, num: usize, deadline: Duration) {
-        self.wait(|events| (events.len() >= num).then_some(()), deadline);
+    pub fn wait_for_events(&self, num: usize, timeout: Duration) {
+        self.wait(|events| (events.len() >= num).then_some(()), timeout);
     }
 
     /// Waits for the event of this step, or of a later one.
@@ -340,10 +340,10 @@ impl Train<'_> {
     /// # Panics
     /// As for [`wait_for`](Self::wait_for).
     #[track_caller]
-    pub fn wait_for_step(&self, step: u64, deadline: Duration) {
+    pub fn wait_for_step(&self, step: u64, timeout: Duration) {
         self.wait_for(
             |event| event["event"] == "step" && event["step"].as_u64() >= Some(step),
-            deadline,
+            timeout,
         );
     }
 
@@ -355,8 +355,8 @@ impl Train<'_> {
     #[track_caller]
     pub fn pid_of_rank(&self, rank: u64) -> u32 {
         let events = self.events();
-        let of_rank = |event: &&Value| event["event"] == "rank" && event["rank"] == rank;
-        let newest = events.iter().rev().find(of_rank);
+        let is_rank_event = |event: &&Value| event["event"] == "rank" && event["rank"] == rank;
+        let newest = events.iter().rev().find(is_rank_event);
         let pid = newest.and_then(|event| event["pid"].as_u64());
         let pid = pid.and_then(|pid| u32::try_from(pid).ok());
         pid.unwrap_or_else(|| panic!("no process of rank {rank}: {events:#?}"))
@@ -381,13 +381,13 @@ impl Train<'_> {
     }
 
     /// Waits up to two minutes for the program to exit. Processes that outlive it are not killed,
-    /// so that [`processes_of`] can find them.
+    /// so that [`list_processes`] can find them.
     ///
     /// # Panics
     /// Panics on timeout, or if an output line is not valid JSON.
     #[track_caller]
     pub fn finish(self) -> Finished {
-        self.finish_within(FINISH)
+        self.finish_within(FINISH_TIMEOUT)
     }
 
     /// Like [`finish`](Train::finish), with a custom timeout.
@@ -395,42 +395,42 @@ impl Train<'_> {
     /// # Panics
     /// Panics on timeout, or if an output line is not valid JSON.
     #[track_caller]
-    pub fn finish_within(mut self, deadline: Duration) -> Finished {
+    pub fn finish_within(mut self, timeout: Duration) -> Finished {
         let start = Instant::now();
         let status = loop {
             match self.child.try_wait().expect("wait for the program") {
                 Some(status) => break status,
-                None if start.elapsed() < deadline => thread::sleep(Duration::from_millis(10)),
+                None if start.elapsed() < timeout => thread::sleep(Duration::from_millis(10)),
                 None => panic!(
-                    "the program is still running after {deadline:?}\n{}",
+                    "the program is still running after {timeout:?}\n{}",
                     format_output(&self.output.lock())
                 ),
             }
         };
-        let what = "the output pipes to close after the program exited";
+        let description = "the output pipes to close after the program exited";
         eventually(
-            OUTPUT,
+            PIPE_CLOSE_TIMEOUT,
             &format!(
-                "{what}; processes that may hold them: {:?}",
-                processes_of(self.sandbox)
+                "{description}; processes that may hold them: {:?}",
+                list_processes(self.sandbox)
             ),
             || {
-                let printed = self.output.lock();
-                (printed.events_ended && printed.stderr_ended).then_some(())
+                let captured = self.output.lock();
+                (captured.stdout_closed && captured.stderr_closed).then_some(())
             },
         );
         self.is_finished = true;
-        let printed = self.output.lock();
+        let captured = self.output.lock();
         assert!(
-            printed.malformed.is_none(),
+            captured.malformed.is_none(),
             "an output line is not valid JSON: {:?}\n{}",
-            printed.malformed,
-            format_output(&printed)
+            captured.malformed,
+            format_output(&captured)
         );
         Finished {
             status,
-            events: printed.events.clone(),
-            stderr: printed.stderr.clone(),
+            events: captured.events.clone(),
+            stderr: captured.stderr.clone(),
         }
     }
 }
@@ -446,11 +446,14 @@ impl Drop for Train<'_> {
 }
 
 /// Formats the program's output for a failure message.
-fn format_output(printed: &Inner) -> String {
-    let events: String = printed
+fn format_output(captured: &Inner) -> String {
+    let events: String = captured
         .events
         .iter()
         .map(|event| format!("{event}\n"))
         .collect();
-    format!("-- events:\n{events}-- standard error:\n{}", printed.stderr)
+    format!(
+        "-- events:\n{events}-- standard error:\n{}",
+        captured.stderr
+    )
 }

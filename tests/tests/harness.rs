@@ -6,10 +6,10 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use muster_tests::{Sandbox, Signal, eventually, processes_of};
+use muster_tests::{Sandbox, Signal, eventually, list_processes};
 use serde_json::{Value, json};
 
-const LONG: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn sandbox(script: &str) -> Sandbox {
     let sandbox = Sandbox::new("/bin/sh");
@@ -17,8 +17,8 @@ fn sandbox(script: &str) -> Sandbox {
     sandbox
 }
 
-fn panic_of(act: impl FnOnce()) -> String {
-    let panic = catch_unwind(AssertUnwindSafe(act)).unwrap_err();
+fn panic_message(action: impl FnOnce()) -> String {
+    let panic = catch_unwind(AssertUnwindSafe(action)).unwrap_err();
     *panic.downcast::<String>().unwrap()
 }
 
@@ -35,7 +35,7 @@ fn events_stderr_and_exit_status_are_captured() {
         .workers(2)
         .set("train.steps=5")
         .start();
-    let event = train.wait_for(|event| event["state"].is_string(), LONG);
+    let event = train.wait_for(|event| event["state"].is_string(), TIMEOUT);
     assert_eq!(event["state"], json!(sandbox.state_dir()));
     assert_eq!(
         event["folder"],
@@ -65,32 +65,35 @@ fn dropping_a_run_kills_its_orphans_but_not_other_sandboxes() {
     // The middle shell exits, which orphans the innermost one.
     let script = r#"sh -c 'sh -c "echo {\\\"orphan\\\":\$\$}; exec sleep 1000" & exit'
         exec sleep 1000"#;
-    let (mine, other) = (sandbox(script), sandbox(script));
-    let others = other.train("job.toml").start();
-    others.wait_for(|event| event["orphan"].is_u64(), LONG);
-    let train = mine.train("job.toml").start();
-    let orphan = train.wait_for(|event| event["orphan"].is_u64(), LONG)["orphan"]
+    let (first_sandbox, second_sandbox) = (sandbox(script), sandbox(script));
+    let second_run = second_sandbox.train("job.toml").start();
+    second_run.wait_for(|event| event["orphan"].is_u64(), TIMEOUT);
+    let train = first_sandbox.train("job.toml").start();
+    let orphan = train.wait_for(|event| event["orphan"].is_u64(), TIMEOUT)["orphan"]
         .as_u64()
         .unwrap();
-    let both = eventually(LONG, "the root and the orphan", || {
-        let found = processes_of(&mine);
-        let sleep = found
+    let processes = eventually(TIMEOUT, "the root and the orphan", || {
+        let found = list_processes(&first_sandbox);
+        let num_sleeping = found
             .iter()
             .filter(|(_, command)| command == "sleep 1000")
             .count();
-        (found.len() == 2 && sleep == 2).then_some(found)
+        (found.len() == 2 && num_sleeping == 2).then_some(found)
     });
     assert!(
-        both.iter().any(|(pid, _)| u64::from(*pid) == orphan),
-        "{both:?}"
+        processes.iter().any(|(pid, _)| u64::from(*pid) == orphan),
+        "{processes:?}"
     );
-    assert!(both.iter().any(|(pid, _)| *pid == train.pid()), "{both:?}");
-    eventually(LONG, "the other root and its orphan", || {
-        (processes_of(&other).len() == 2).then_some(())
+    assert!(
+        processes.iter().any(|(pid, _)| *pid == train.pid()),
+        "{processes:?}"
+    );
+    eventually(TIMEOUT, "the other root and its orphan", || {
+        (list_processes(&second_sandbox).len() == 2).then_some(())
     });
     drop(train);
-    assert_eq!(processes_of(&mine), []);
-    assert_eq!(processes_of(&other).len(), 2);
+    assert_eq!(list_processes(&first_sandbox), []);
+    assert_eq!(list_processes(&second_sandbox).len(), 2);
 }
 
 #[test]
@@ -101,7 +104,7 @@ fn interrupt_reaches_the_root_process() {
         wait"#,
     );
     let train = sandbox.train("job.toml").start();
-    train.wait_for(|event| event["event"] == "ready", LONG);
+    train.wait_for(|event| event["event"] == "ready", TIMEOUT);
     train.interrupt();
     let finished = train.finish();
     assert_eq!(finished.status.code(), Some(130));
@@ -116,8 +119,8 @@ fn failed_wait_includes_all_output() {
     let sandbox = sandbox(r#"echo '{"event":"only"}'; echo 'why it ended' >&2"#);
     let train = sandbox.train("job.toml").start();
     // Each pipe has its own reader thread, so the message is complete only once both have finished.
-    let text = eventually(LONG, "a message with both stdout and stderr", || {
-        let text = panic_of(|| drop(train.wait_for(|_| false, LONG)));
+    let text = eventually(TIMEOUT, "a message with both stdout and stderr", || {
+        let text = panic_message(|| drop(train.wait_for(|_| false, TIMEOUT)));
         text.contains("why it ended").then_some(text)
     });
     assert!(
@@ -131,7 +134,7 @@ fn failed_wait_includes_all_output() {
 fn non_json_line_fails_the_run() {
     let sandbox = sandbox("echo 'hello, people'");
     let train = sandbox.train("job.toml").start();
-    let text = panic_of(|| drop(train.finish()));
+    let text = panic_message(|| drop(train.finish()));
     assert!(text.contains("hello, people"), "{text}");
 }
 
@@ -139,15 +142,15 @@ fn non_json_line_fails_the_run() {
 fn run_that_times_out_fails_and_is_killed() {
     let sandbox = sandbox("echo '{}'; exec sleep 1000");
     let train = sandbox.train("job.toml").start();
-    train.wait_for(Value::is_object, LONG);
-    let text = panic_of(|| drop(train.finish_within(Duration::ZERO)));
+    train.wait_for(Value::is_object, TIMEOUT);
+    let text = panic_message(|| drop(train.finish_within(Duration::ZERO)));
     assert!(text.starts_with("the program is still running"), "{text}");
-    assert_eq!(processes_of(&sandbox), []);
+    assert_eq!(list_processes(&sandbox), []);
 }
 
 #[test]
 fn process_outside_the_sandbox_is_never_signalled() {
     let sandbox = Sandbox::new("/bin/sh");
-    let text = panic_of(|| sandbox.kill(std::process::id(), Signal::KILL));
+    let text = panic_message(|| sandbox.kill(std::process::id(), Signal::KILL));
     assert!(text.contains("does not belong to the sandbox"), "{text}");
 }

@@ -17,7 +17,7 @@ const MARKERS: [&str; 4] = [
 ];
 
 /// Prefixes of machine-specific paths. They are allowed in the middle of a longer path.
-const FOLDERS: [&str; 2] = [concat!("/wo", "rk/"), concat!("/ro", "ot/")];
+const MACHINE_PATH_PREFIXES: [&str; 2] = [concat!("/wo", "rk/"), concat!("/ro", "ot/")];
 
 const EXTENSIONS: [&str; 14] = [
     "rs", "md", "toml", "proto", "sh", "txt", "html", "css", "js", "py", "yml", "yaml", "json",
@@ -73,32 +73,34 @@ fn text_files() -> Vec<(PathBuf, String)> {
 
 /// Whether `line` contains a path that starts with `folder`.
 fn has_path(line: &str, folder: &str) -> bool {
-    line.match_indices(folder).any(|(at, _)| {
-        let before = line[..at].chars().next_back();
+    line.match_indices(folder).any(|(offset, _)| {
+        let before = line[..offset].chars().next_back();
         !before.is_some_and(|before| before.is_alphanumeric() || "./-_~$}>".contains(before))
     })
 }
 
 #[test]
 fn no_file_contains_work_markers_or_machine_paths() {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for (path, text) in text_files() {
         for (line, number) in text.lines().zip(1..) {
             let words = MARKERS.iter().filter(|word| line.contains(**word));
-            let folders = FOLDERS.iter().filter(|folder| has_path(line, folder));
-            found.extend(
+            let folders = MACHINE_PATH_PREFIXES
+                .iter()
+                .filter(|folder| has_path(line, folder));
+            violations.extend(
                 words
                     .chain(folders)
                     .map(|word| format!("{}:{number}: {word}", path.display())),
             );
         }
     }
-    assert!(found.is_empty(), "\n{}", found.join("\n"));
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[test]
 fn every_rust_file_has_a_header_and_fits_the_line_limit() {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for (path, text) in text_files() {
         let is_generated = text
             .lines()
@@ -108,22 +110,22 @@ fn every_rust_file_has_a_header_and_fits_the_line_limit() {
             continue;
         }
         if !text.starts_with("//!") {
-            found.push(format!("{} does not open with `//!`", path.display()));
+            violations.push(format!("{} does not open with `//!`", path.display()));
         }
         let num_lines = text.lines().count();
         if num_lines > MAX_LINES {
-            found.push(format!(
+            violations.push(format!(
                 "{} has {num_lines} lines; split it by responsibility",
                 path.display()
             ));
         }
     }
-    assert!(found.is_empty(), "\n{}", found.join("\n"));
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[test]
 fn machine_path_is_distinguished_from_part_of_a_longer_path() {
-    let folder = FOLDERS[0];
+    let folder = MACHINE_PATH_PREFIXES[0];
     for text in [
         format!("{folder}x"),
         format!("in `{folder}`"),

@@ -10,7 +10,7 @@ use crate::run::median;
 
 const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
 
-const ROUND: Duration = Duration::from_secs(3);
+const ROUND_DURATION: Duration = Duration::from_secs(3);
 
 /// The results of one system at one concurrency level.
 #[derive(Default)]
@@ -19,8 +19,8 @@ struct Rounds {
 }
 
 impl Rounds {
-    fn median(&self, of: impl Fn(&Round) -> f64) -> f64 {
-        median(self.rounds.iter().map(of))
+    fn median(&self, metric: impl Fn(&Round) -> f64) -> f64 {
+        median(self.rounds.iter().map(metric))
     }
 }
 
@@ -30,26 +30,27 @@ pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, Stri
     if let Some(etcd) = etcd() {
         groups.push(Group::start(System::Etcd, &etcd, 3).await?);
     }
-    let mut lines = head(groups.len() > 1);
+    let mut lines = header(groups.len() > 1);
     let mut num_failed = 0;
     for in_flight in IN_FLIGHT {
-        let mut all: Vec<Rounds> = groups.iter().map(|_| Rounds::default()).collect();
+        let mut results: Vec<Rounds> = groups.iter().map(|_| Rounds::default()).collect();
         for number in 0..num_rounds {
-            for (group, measured) in groups.iter().zip(&mut all) {
+            for (group, result) in groups.iter().zip(&mut results) {
                 let call = |mut client: Client| async move { client.command(random_id()).await };
-                let round = load::run_against_leader(group, in_flight, ROUND, call).await?;
+                let round =
+                    load::run_against_leader(group, in_flight, ROUND_DURATION, call).await?;
                 eprintln!(
                     "{in_flight} in flight, round {} of {num_rounds}: {} {:.0}/s",
                     number + 1,
                     group.system.name(),
                     round.per_s
                 );
-                measured.rounds.push(round);
+                result.rounds.push(round);
             }
         }
-        let rounds = all.iter().flat_map(|measured| &measured.rounds);
+        let rounds = results.iter().flat_map(|result| &result.rounds);
         num_failed += rounds.map(|round| round.num_failed).sum::<usize>();
-        lines.push(row(in_flight, &all));
+        lines.push(row(in_flight, &results));
     }
     lines.push(String::new());
     lines.push(format!(
@@ -60,37 +61,37 @@ pub(crate) async fn run(muster: &Path, num_rounds: usize) -> Result<String, Stri
          request id ({} bytes; the log entry also stores the resolved job) and is answered \
          with ALREADY_RUNNING. An etcd command puts 256 bytes to one key. {num_failed} \
          rounds were repeated because a request failed. {}.",
-        ROUND.as_secs(),
+        ROUND_DURATION.as_secs(),
         system::submission_bytes(),
         load::machine()
     ));
     Ok(lines.join("\n"))
 }
 
-fn head(has_etcd: bool) -> Vec<String> {
-    let (mut head, mut line) = (
+fn header(has_etcd: bool) -> Vec<String> {
+    let (mut header, mut separator) = (
         "| in flight | Muster /s | p50 | p99 | CPU time |".to_owned(),
         "|---|---|---|---|---|".to_owned(),
     );
     if has_etcd {
-        head += " etcd /s | p50 | p99 | CPU time | Muster / etcd |";
-        line += "---|---|---|---|---|";
+        header += " etcd /s | p50 | p99 | CPU time | Muster / etcd |";
+        separator += "---|---|---|---|---|";
     }
-    vec![head, line]
+    vec![header, separator]
 }
 
-fn row(in_flight: usize, all: &[Rounds]) -> String {
+fn row(in_flight: usize, results: &[Rounds]) -> String {
     let mut row = format!("| {in_flight} |");
-    for measured in all {
+    for result in results {
         row += &format!(
             " {:.0} | {:.2} ms | {:.2} ms | {:.0} us |",
-            measured.median(|round| round.per_s),
-            measured.median(|round| round.percentile(50)),
-            measured.median(|round| round.percentile(99)),
-            measured.median(|round| round.cpu_us),
+            result.median(|round| round.per_s),
+            result.median(|round| round.percentile(50)),
+            result.median(|round| round.percentile(99)),
+            result.median(|round| round.cpu_us),
         );
     }
-    if let [muster, etcd] = all {
+    if let [muster, etcd] = results {
         let pairs = muster.rounds.iter().zip(&etcd.rounds);
         let ratios = pairs.map(|(muster, etcd)| muster.per_s / etcd.per_s);
         row += &format!(" **{:.2}** |", median(ratios));

@@ -13,7 +13,7 @@ use super::system::{Client, System, etcd, random_id};
 use crate::run::{Rng, median};
 
 /// The interval between new requests, which are sent whether or not earlier ones were answered.
-const REQUEST_EVERY: Duration = Duration::from_millis(20);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The delay before a retry, as in the CLI client.
 const RETRY_WAIT: Duration = Duration::from_millis(100);
@@ -31,33 +31,33 @@ pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, Strin
     if let Some(etcd) = etcd() {
         groups.push(Group::start(System::Etcd, &etcd, 3).await?);
     }
-    let mut gaps: Vec<Vec<f64>> = groups.iter().map(|_| Vec::new()).collect();
+    let mut downtimes: Vec<Vec<f64>> = groups.iter().map(|_| Vec::new()).collect();
     let mut rng = Rng(1);
     for number in 0..num_kills {
-        for (group, gaps) in groups.iter_mut().zip(&mut gaps) {
+        for (group, downtimes) in groups.iter_mut().zip(&mut downtimes) {
             let settle_time = SETTLE_TIME + Duration::from_secs_f64(rng.uniform());
-            let gap = kill(group, settle_time).await?;
+            let downtime = kill_leader(group, settle_time).await?;
             eprintln!(
                 "kill {} of {num_kills}: {} {:.0} ms",
                 number + 1,
                 group.system.name(),
-                gap
+                downtime
             );
-            gaps.push(gap);
+            downtimes.push(downtime);
         }
     }
     let mut lines = vec![
         "| leader killed | median | worst | median relative to etcd |".to_owned(),
         "|---|---|---|---|".to_owned(),
     ];
-    let median_of = |gaps: &Vec<f64>| median(gaps.iter().copied());
-    for (group, system_gaps) in groups.iter().zip(&gaps) {
-        let worst = system_gaps.iter().copied().fold(0.0, f64::max);
-        let ratio = match &gaps[..] {
-            [_, etcd] => format!("**{:.2}**", median_of(system_gaps) / median_of(etcd)),
+    let median_of = |downtimes: &Vec<f64>| median(downtimes.iter().copied());
+    for (group, system_downtimes) in groups.iter().zip(&downtimes) {
+        let worst = system_downtimes.iter().copied().fold(0.0, f64::max);
+        let ratio = match &downtimes[..] {
+            [_, etcd] => format!("**{:.2}**", median_of(system_downtimes) / median_of(etcd)),
             _ => String::new(),
         };
-        let (name, median) = (group.system.name(), median_of(system_gaps));
+        let (name, median) = (group.system.name(), median_of(system_downtimes));
         lines.push(format!(
             "| {name} | {median:.0} ms | {worst:.0} ms | {ratio} |"
         ));
@@ -68,7 +68,7 @@ pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, Strin
          acknowledgement of a request sent after it. A request is sent every {} ms and \
          retried as in the CLI: immediately if redirected to the leader, otherwise at the \
          next member after {} ms. Both systems use their default settings. {}.",
-        REQUEST_EVERY.as_millis(),
+        REQUEST_INTERVAL.as_millis(),
         RETRY_WAIT.as_millis(),
         load::machine()
     ));
@@ -76,42 +76,42 @@ pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, Strin
 }
 
 /// Kills the leader of a healthy group and restarts it. Returns the downtime in milliseconds.
-async fn kill(group: &mut Group, settle_time: Duration) -> Result<f64, String> {
+async fn kill_leader(group: &mut Group, settle_time: Duration) -> Result<f64, String> {
     let leader = group.wait_until_healthy().await?;
     let caller = Caller::new(group)?;
-    let (acknowledged, mut acknowledgements) = tokio::sync::mpsc::unbounded_channel();
+    let (ack_sender, mut acknowledgements) = tokio::sync::mpsc::unbounded_channel();
     let stream = tokio::spawn(async move {
-        let mut ticks = tokio::time::interval(REQUEST_EVERY);
+        let mut ticks = tokio::time::interval(REQUEST_INTERVAL);
         loop {
             ticks.tick().await;
-            let (caller, acknowledged) = (caller.clone(), acknowledged.clone());
+            let (caller, ack_sender) = (caller.clone(), ack_sender.clone());
             tokio::spawn(async move {
-                let began = Instant::now();
+                let sent_at = Instant::now();
                 if caller.send_with_retries().await {
                     // The receiver is dropped when the measurement ends.
-                    let _ = acknowledged.send((began, Instant::now()));
+                    let _ = ack_sender.send((sent_at, Instant::now()));
                 }
             });
         }
     });
     tokio::time::sleep(settle_time).await;
     group.kill(leader);
-    let killed = Instant::now();
-    let gap = loop {
+    let killed_at = Instant::now();
+    let downtime = loop {
         let next = tokio::time::timeout(TIMEOUT, acknowledgements.recv()).await;
-        let Ok(Some((began, at))) = next else {
+        let Ok(Some((sent_at, acked_at))) = next else {
             break Err(format!(
                 "no request was acknowledged for {} s",
                 TIMEOUT.as_secs()
             ));
         };
-        if began > killed {
-            break Ok(1000.0 * at.duration_since(killed).as_secs_f64());
+        if sent_at > killed_at {
+            break Ok(1000.0 * acked_at.duration_since(killed_at).as_secs_f64());
         }
     };
     stream.abort();
     group.start_member(leader)?;
-    gap
+    downtime
 }
 
 /// A client that fails over between members, as the CLI client does.
@@ -132,7 +132,11 @@ struct Connection {
 impl Connection {
     fn client(&mut self, system: System) -> Result<Client, Status> {
         let address = self.route.current();
-        if let Some((_, client)) = self.open.as_ref().filter(|(to, _)| to == address) {
+        if let Some((_, client)) = self
+            .open
+            .as_ref()
+            .filter(|(open_address, _)| open_address == address)
+        {
             return Ok(client.clone());
         }
         let endpoint = self.route.endpoint().map_err(Status::unavailable)?;
@@ -163,8 +167,8 @@ impl Caller {
         let mut connection = lock().clone();
         let mut timeout = leader::ATTEMPT_TIMEOUT;
         while start.elapsed() < TIMEOUT {
-            let answer = async { connection.client(self.system)?.command(id).await };
-            let status = match tokio::time::timeout(timeout, answer).await {
+            let request = async { connection.client(self.system)?.command(id).await };
+            let status = match tokio::time::timeout(timeout, request).await {
                 Ok(Ok(())) => {
                     connection.route.answered();
                     *lock() = connection;

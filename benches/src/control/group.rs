@@ -53,25 +53,25 @@ impl Drop for Process {
 impl Group {
     /// Starts a group of `size` members and waits until all follow the same leader.
     pub(crate) async fn start(system: System, program: &Path, size: usize) -> Result<Self, String> {
-        static GROUP: AtomicU32 = AtomicU32::new(0);
-        let number = GROUP.fetch_add(1, Ordering::Relaxed);
+        static NEXT_GROUP_ID: AtomicU32 = AtomicU32::new(0);
+        let number = NEXT_GROUP_ID.fetch_add(1, Ordering::Relaxed);
         let name = format!("muster-bench-{}-group-{number}", std::process::id());
         let folder = std::env::temp_dir().join(name);
         std::fs::create_dir_all(&folder)
             .map_err(|error| format!("{}: {error}", folder.display()))?;
         let addresses = free_addresses(2 * size).map_err(|error| error.to_string())?;
         let (clients, peers) = addresses.split_at(size);
-        let members = (0..size).map(|at| {
-            let data = folder.join(at.to_string());
+        let members = (0..size).map(|index| {
+            let data = folder.join(index.to_string());
             Member {
                 program: program.to_owned(),
                 arguments: match system {
-                    System::Muster => muster_arguments(at, &data, clients, &peers[at]),
-                    System::Etcd => etcd_arguments(at, &data, clients, peers),
+                    System::Muster => muster_arguments(index, &data, clients, &peers[index]),
+                    System::Etcd => etcd_arguments(index, &data, clients, peers),
                 },
-                log: folder.join(format!("{at}.log")),
-                address: clients[at].clone(),
-                dashboard: peers[at].clone(),
+                log: folder.join(format!("{index}.log")),
+                address: clients[index].clone(),
+                dashboard: peers[index].clone(),
                 process: None,
             }
         });
@@ -81,8 +81,8 @@ impl Group {
             folder,
             members,
         };
-        for at in 0..size {
-            group.start_member(at)?;
+        for index in 0..size {
+            group.start_member(index)?;
         }
         group.wait_until_healthy().await?;
         Ok(group)
@@ -93,37 +93,38 @@ impl Group {
         addresses.collect()
     }
 
-    pub(crate) fn address(&self, at: usize) -> &str {
-        &self.members[at].address
+    pub(crate) fn address(&self, index: usize) -> &str {
+        &self.members[index].address
     }
 
-    pub(crate) fn dashboard(&self, at: usize) -> &str {
-        &self.members[at].dashboard
+    pub(crate) fn dashboard(&self, index: usize) -> &str {
+        &self.members[index].dashboard
     }
 
     /// Returns the process ids of the running members.
     pub(crate) fn pids(&self) -> Vec<u32> {
         (0..self.members.len())
-            .filter_map(|at| self.pid(at))
+            .filter_map(|index| self.pid(index))
             .collect()
     }
 
-    pub(crate) fn pid(&self, at: usize) -> Option<u32> {
-        let process = self.members[at].process.as_ref();
+    pub(crate) fn pid(&self, index: usize) -> Option<u32> {
+        let process = self.members[index].process.as_ref();
         process.map(|process| process.0.id())
     }
 
     /// Kills a member with SIGKILL and waits for it to exit.
-    pub(crate) fn kill(&mut self, at: usize) {
-        self.members[at].process = None;
+    pub(crate) fn kill(&mut self, index: usize) {
+        self.members[index].process = None;
     }
 
     /// Starts a member, reusing any data that it has on disk.
-    pub(crate) fn start_member(&mut self, at: usize) -> Result<(), String> {
-        let member = &mut self.members[at];
-        let failed = |error: std::io::Error| format!("{}: {error}", member.program.display());
+    pub(crate) fn start_member(&mut self, index: usize) -> Result<(), String> {
+        let member = &mut self.members[index];
+        let describe_error =
+            |error: std::io::Error| format!("{}: {error}", member.program.display());
         let log = File::options().create(true).append(true).open(&member.log);
-        let log = log.map_err(failed)?;
+        let log = log.map_err(describe_error)?;
         let child = Command::new(&member.program)
             .args(&member.arguments)
             // A coordinator exits when its standard input closes, so it cannot outlive this
@@ -132,28 +133,28 @@ impl Group {
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
-            .map_err(failed)?;
+            .map_err(describe_error)?;
         member.process = Some(Process(child));
         Ok(())
     }
 
     /// Returns a client of a member. The connection opens on first use.
-    pub(crate) fn client(&self, at: usize) -> Result<Client, String> {
-        let endpoint = address::endpoint_of_several(self.address(at))?;
+    pub(crate) fn client(&self, index: usize) -> Result<Client, String> {
+        let endpoint = address::endpoint_of_several(self.address(index))?;
         Ok(Client::new(self.system, endpoint.connect_lazy()))
     }
 
     /// Returns the status of each member, or `None` for a member that does not respond.
     async fn statuses(&self) -> Vec<Option<MemberStatus>> {
         let mut statuses = Vec::new();
-        for at in 0..self.members.len() {
-            statuses.push(self.status(at).await);
+        for index in 0..self.members.len() {
+            statuses.push(self.status(index).await);
         }
         statuses
     }
 
-    pub(crate) async fn status(&self, at: usize) -> Option<MemberStatus> {
-        let mut client = self.client(at).ok()?;
+    pub(crate) async fn status(&self, index: usize) -> Option<MemberStatus> {
+        let mut client = self.client(index).ok()?;
         let status = tokio::time::timeout(STATUS_TIMEOUT, client.status()).await;
         status.ok()?.ok()
     }
@@ -162,18 +163,18 @@ impl Group {
     /// had applied when the wait began. Returns the leader's index.
     pub(crate) async fn wait_until_healthy(&self) -> Result<usize, String> {
         let start = Instant::now();
-        let mut wanted = None;
+        let mut target_index = None;
         while start.elapsed() < START_TIMEOUT {
             let statuses: Vec<MemberStatus> = self.statuses().await.into_iter().flatten().collect();
-            let leader = statuses.first().map_or(0, |one| one.leader);
-            let applied = statuses.iter().map(|one| one.applied);
-            let wanted = *wanted.get_or_insert(applied.max().unwrap_or_default());
+            let leader = statuses.first().map_or(0, |status| status.leader);
+            let applied = statuses.iter().map(|status| status.applied);
+            let target_index = *target_index.get_or_insert(applied.max().unwrap_or_default());
             let all_agree = statuses
                 .iter()
-                .all(|one| one.leader == leader && one.applied >= wanted);
+                .all(|status| status.leader == leader && status.applied >= target_index);
             if leader != 0 && statuses.len() == self.members.len() && all_agree {
-                let at = statuses.iter().position(|one| one.id == leader);
-                return at.ok_or_else(|| "the leader is not a member of the group".to_owned());
+                let index = statuses.iter().position(|status| status.id == leader);
+                return index.ok_or_else(|| "the leader is not a member of the group".to_owned());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -195,7 +196,7 @@ impl Drop for Group {
     }
 }
 
-fn muster_arguments(at: usize, data: &Path, clients: &[String], dashboard: &str) -> Vec<String> {
+fn muster_arguments(index: usize, data: &Path, clients: &[String], dashboard: &str) -> Vec<String> {
     let data = data.display().to_string();
     let mut arguments = vec![
         "coordinator",
@@ -203,35 +204,35 @@ fn muster_arguments(at: usize, data: &Path, clients: &[String], dashboard: &str)
         "--data",
         &data,
         "--listen",
-        &clients[at],
+        &clients[index],
         "--dashboard",
         dashboard,
     ];
     let peers = clients.iter().enumerate();
     let peers: Vec<String> = peers
-        .map(|(at, address)| format!("{}={address}", at + 1))
+        .map(|(index, address)| format!("{}={address}", index + 1))
         .collect();
-    let (id, peers) = ((at + 1).to_string(), peers.join(","));
+    let (id, peers) = ((index + 1).to_string(), peers.join(","));
     if clients.len() > 1 {
         arguments.extend(["--id", &id, "--peers", &peers]);
     }
     arguments.into_iter().map(str::to_owned).collect()
 }
 
-fn etcd_arguments(at: usize, data: &Path, clients: &[String], peers: &[String]) -> Vec<String> {
+fn etcd_arguments(index: usize, data: &Path, clients: &[String], peers: &[String]) -> Vec<String> {
     let url = |address: &String| format!("http://{address}");
-    let all = peers.iter().enumerate();
-    let all: Vec<String> = all
-        .map(|(at, peer)| format!("m{at}={}", url(peer)))
+    let initial_cluster = peers.iter().enumerate();
+    let initial_cluster: Vec<String> = initial_cluster
+        .map(|(index, peer)| format!("m{index}={}", url(peer)))
         .collect();
     let pairs = [
-        ("--name", format!("m{at}")),
+        ("--name", format!("m{index}")),
         ("--data-dir", data.display().to_string()),
-        ("--listen-client-urls", url(&clients[at])),
-        ("--advertise-client-urls", url(&clients[at])),
-        ("--listen-peer-urls", url(&peers[at])),
-        ("--initial-advertise-peer-urls", url(&peers[at])),
-        ("--initial-cluster", all.join(",")),
+        ("--listen-client-urls", url(&clients[index])),
+        ("--advertise-client-urls", url(&clients[index])),
+        ("--listen-peer-urls", url(&peers[index])),
+        ("--initial-advertise-peer-urls", url(&peers[index])),
+        ("--initial-cluster", initial_cluster.join(",")),
         ("--log-level", "error".to_owned()),
     ];
     let pairs = pairs.into_iter();
@@ -241,12 +242,12 @@ fn etcd_arguments(at: usize, data: &Path, clients: &[String], peers: &[String]) 
 }
 
 /// Returns loopback addresses whose ports are currently free.
-fn free_addresses(number: usize) -> std::io::Result<Vec<String>> {
+fn free_addresses(count: usize) -> std::io::Result<Vec<String>> {
     // Keep all listeners open until the end, so that no port is returned twice.
-    let listeners = (0..number).map(|_| TcpListener::bind(("127.0.0.1", 0)));
+    let listeners = (0..count).map(|_| TcpListener::bind(("127.0.0.1", 0)));
     let listeners = listeners.collect::<std::io::Result<Vec<_>>>()?;
     let addresses = listeners
         .iter()
-        .map(|one| Ok(one.local_addr()?.to_string()));
+        .map(|listener| Ok(listener.local_addr()?.to_string()));
     addresses.collect()
 }

@@ -24,9 +24,9 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Measures a coordinator with `num_jobs` finished jobs and returns the table.
 pub(crate) async fn run(muster: &Path, num_jobs: usize) -> Result<String, String> {
     let mut group = Group::start(System::Muster, muster, 1).await?;
-    let began = Instant::now();
+    let setup_start = Instant::now();
     submit_and_cancel_jobs(&group, 0, num_jobs).await?;
-    let setup_s = began.elapsed().as_secs_f64();
+    let setup_s = setup_start.elapsed().as_secs_f64();
     let before_mb = load::resident_mb(group.pid(0).ok_or("the coordinator is not running")?)?;
     let mut lines = vec![
         "| restart | snapshot | entries after snapshot | startup time | memory |".to_owned(),
@@ -87,8 +87,8 @@ pub(super) async fn submit_and_cancel_jobs(
         }));
     }
     for caller in callers {
-        let ended = caller.await.map_err(|error| error.to_string())?;
-        ended.map_err(|status| format!("cannot submit and cancel a job: {status}"))?;
+        let result = caller.await.map_err(|error| error.to_string())?;
+        result.map_err(|status| format!("cannot submit and cancel a job: {status}"))?;
     }
     Ok(())
 }
@@ -102,21 +102,21 @@ async fn wait_until_compacted(group: &Group) -> Result<(), String> {
         let num_after_snapshot = reply.last_index.saturating_sub(reply.snapshot_index);
         Ok(num_after_snapshot <= MAX_ENTRIES_AFTER_SNAPSHOT)
     };
-    until("the coordinator did not take a snapshot", is_compacted).await
+    wait_until("the coordinator did not take a snapshot", is_compacted).await
 }
 
 /// Waits until a single-member group has a leader again. Returns the seconds since `start`.
 async fn wait_until_leader(group: &Group, start: Instant) -> Result<f64, String> {
-    let leads = async || {
+    let is_leader = async || {
         let status = group.status(0).await;
         Ok(status.is_some_and(|status| status.leader == status.id))
     };
-    until("the coordinator did not become the leader", leads).await?;
+    wait_until("the coordinator did not become the leader", is_leader).await?;
     Ok(start.elapsed().as_secs_f64())
 }
 
 /// Waits until `condition` returns true. On timeout, the error message starts with `failure`.
-async fn until(
+async fn wait_until(
     failure: &str,
     condition: impl AsyncFn() -> Result<bool, String>,
 ) -> Result<(), String> {

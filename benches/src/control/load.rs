@@ -15,7 +15,7 @@ use super::system::{Client, System};
 const MAX_CONNECTIONS: usize = 8;
 
 /// The number of times a failed round is retried before the benchmark fails.
-const MAX_FAILED: usize = 5;
+const MAX_RETRIES: usize = 5;
 
 /// The result of a round.
 #[derive(Debug, Default)]
@@ -31,18 +31,18 @@ pub(crate) struct Round {
 
 impl Round {
     pub(crate) fn percentile(&self, percent: usize) -> f64 {
-        let at = self.latencies_ms.len() * percent / 100;
-        let at = at.min(self.latencies_ms.len().saturating_sub(1));
-        self.latencies_ms.get(at).copied().unwrap_or(f64::NAN)
+        let index = self.latencies_ms.len() * percent / 100;
+        let index = index.min(self.latencies_ms.len().saturating_sub(1));
+        self.latencies_ms.get(index).copied().unwrap_or(f64::NAN)
     }
 }
 
 /// Sends requests to the leader for one round. Restarts the round if a request fails.
-pub(crate) async fn run_against_leader<Answer: Future<Output = Result<(), Status>> + Send>(
+pub(crate) async fn run_against_leader<Reply: Future<Output = Result<(), Status>> + Send>(
     group: &Group,
     in_flight: usize,
     duration: Duration,
-    call: impl Fn(Client) -> Answer + Copy + Send + 'static,
+    call: impl Fn(Client) -> Reply + Copy + Send + 'static,
 ) -> Result<Round, String> {
     let mut num_failed = 0;
     loop {
@@ -61,7 +61,7 @@ pub(crate) async fn run_against_leader<Answer: Future<Output = Result<(), Status
                     ..round
                 });
             }
-            Err(reason) if num_failed < MAX_FAILED => {
+            Err(reason) if num_failed < MAX_RETRIES => {
                 eprintln!("retrying the round: {}: {reason}", group.system.name());
                 num_failed += 1;
             }
@@ -73,24 +73,24 @@ pub(crate) async fn run_against_leader<Answer: Future<Output = Result<(), Status
 /// Opens connections to one member.
 pub(crate) async fn connect(
     system: System,
-    to: &str,
+    target: &str,
     in_flight: usize,
 ) -> Result<Vec<Client>, String> {
     let mut clients = Vec::new();
     for _ in 0..in_flight.clamp(1, MAX_CONNECTIONS) {
-        let channel = address::endpoint(to)?.connect().await;
-        let channel = channel.map_err(|error| format!("{to}: {error}"))?;
+        let channel = address::endpoint(target)?.connect().await;
+        let channel = channel.map_err(|error| format!("{target}: {error}"))?;
         clients.push(Client::new(system, channel));
     }
     Ok(clients)
 }
 
 /// Keeps `in_flight` requests in flight for `duration`. A failed request ends the round.
-async fn run<Answer: Future<Output = Result<(), Status>> + Send>(
+async fn run<Reply: Future<Output = Result<(), Status>> + Send>(
     clients: &[Client],
     in_flight: usize,
     duration: Duration,
-    call: impl Fn(Client) -> Answer + Copy + Send + 'static,
+    call: impl Fn(Client) -> Reply + Copy + Send + 'static,
 ) -> Result<Round, String> {
     let start = Instant::now();
     // If one caller fails, dropping the set cancels the others.
@@ -100,17 +100,17 @@ async fn run<Answer: Future<Output = Result<(), Status>> + Send>(
         callers.spawn(async move {
             let mut latencies = Vec::new();
             while start.elapsed() < duration {
-                let began = Instant::now();
+                let sent_at = Instant::now();
                 call(client.clone()).await?;
-                latencies.push(1000.0 * began.elapsed().as_secs_f64());
+                latencies.push(1000.0 * sent_at.elapsed().as_secs_f64());
             }
             Ok::<_, Status>(latencies)
         });
     }
     let mut round = Round::default();
-    while let Some(called) = callers.join_next().await {
-        let called = called.map_err(|error| error.to_string())?;
-        let latencies = called.map_err(|status| format!("a request failed: {status}"))?;
+    while let Some(result) = callers.join_next().await {
+        let result = result.map_err(|error| error.to_string())?;
+        let latencies = result.map_err(|status| format!("a request failed: {status}"))?;
         round.latencies_ms.extend(latencies);
     }
     round.per_s = round.latencies_ms.len() as f64 / start.elapsed().as_secs_f64();
@@ -120,13 +120,13 @@ async fn run<Answer: Future<Output = Result<(), Status>> + Send>(
 
 /// Returns the total CPU time that these processes have used since they started.
 pub(crate) fn cpu(pids: &[u32]) -> Duration {
-    let ticks: u64 = pids.iter().filter_map(|pid| ticks_of(*pid)).sum();
+    let ticks: u64 = pids.iter().filter_map(|pid| cpu_ticks(*pid)).sum();
     // Linux reports times to user space in ticks of 10 ms (`USER_HZ`).
     Duration::from_millis(10 * ticks)
 }
 
 /// Returns the user and system CPU time of a process in ticks, from `/proc/PID/stat`.
-fn ticks_of(pid: u32) -> Option<u64> {
+fn cpu_ticks(pid: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The process name is in parentheses and may contain spaces.
     let (_, rest) = stat.rsplit_once(") ")?;
@@ -149,7 +149,7 @@ pub(crate) fn resident_mb(pid: u32) -> Result<f64, String> {
 /// Describes this machine and its load, for the caption of a table.
 pub(crate) fn machine() -> String {
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let minute = load.split(' ').next().unwrap_or("?").to_owned();
+    let one_minute_load = load.split(' ').next().unwrap_or("?").to_owned();
     let num_cpus = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
-    format!("{num_cpus} CPUs, load average {minute} at the end")
+    format!("{num_cpus} CPUs, load average {one_minute_load} at the end")
 }

@@ -35,27 +35,27 @@ pub(crate) async fn run(muster: &Path, num_jobs: usize) -> Result<String, String
     // Let the members finish processing the jobs.
     tokio::time::sleep(2 * MEASUREMENT_TIME).await;
     for num_dashboards in NUM_DASHBOARDS {
-        let (mut dashboards, received) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
+        let (mut dashboards, bytes_received) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
         for _ in 0..num_dashboards {
             dashboards.spawn(read(
                 group.dashboard(leader).to_owned(),
-                Arc::clone(&received),
+                Arc::clone(&bytes_received),
             ));
         }
         // Skip the initial messages, which are larger than later updates.
         tokio::time::sleep(MEASUREMENT_TIME / 5).await;
         let (before, started_at) = (load::cpu(&group.pids()), Instant::now());
-        let received_before = received.load(Ordering::Relaxed);
+        let received_before = bytes_received.load(Ordering::Relaxed);
         tokio::time::sleep(MEASUREMENT_TIME).await;
         let seconds = started_at.elapsed().as_secs_f64();
         let cores = load::cpu(&group.pids())
             .saturating_sub(before)
             .as_secs_f64()
             / seconds;
-        let bytes = (received.load(Ordering::Relaxed) - received_before) as f64;
-        let each = bytes / seconds / num_dashboards.max(1) as f64 / 1e3;
+        let bytes = (bytes_received.load(Ordering::Relaxed) - received_before) as f64;
+        let kb_per_s = bytes / seconds / num_dashboards.max(1) as f64 / 1e3;
         lines.push(format!(
-            "| {num_dashboards} | **{cores:.2} cores** | {each:.0} kB/s |"
+            "| {num_dashboards} | **{cores:.2} cores** | {kb_per_s:.0} kB/s |"
         ));
     }
     lines.push(String::new());
@@ -70,7 +70,7 @@ pub(crate) async fn run(muster: &Path, num_jobs: usize) -> Result<String, String
 }
 
 /// Opens a dashboard's update stream and counts the bytes received.
-async fn read(address: String, received: Arc<AtomicU64>) -> std::io::Result<()> {
+async fn read(address: String, bytes_received: Arc<AtomicU64>) -> std::io::Result<()> {
     let mut stream = TcpStream::connect(&address).await?;
     let request = format!("GET /api/updates HTTP/1.1\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
@@ -80,6 +80,6 @@ async fn read(address: String, received: Arc<AtomicU64>) -> std::io::Result<()> 
         if read == 0 {
             return Ok(());
         }
-        received.fetch_add(read as u64, Ordering::Relaxed);
+        bytes_received.fetch_add(read as u64, Ordering::Relaxed);
     }
 }

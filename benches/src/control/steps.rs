@@ -25,7 +25,8 @@ const RETRY_WAIT: Duration = Duration::from_millis(100);
 
 const NUM_WORKERS: usize = 2;
 
-/// Steps to run per kill. At a few milliseconds each, they outlast the failover and [`SETTLE_TIME`].
+/// Steps to run per kill. At a few milliseconds each, they outlast the failover and
+/// [`SETTLE_TIME`].
 const STEPS_PER_KILL: usize = 1500;
 
 /// A cluster started by `muster up`. Its processes are killed on drop.
@@ -90,15 +91,15 @@ pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, Strin
 async fn train(muster: &Path, steps: usize, num_kills: usize) -> Result<Outcome, String> {
     let up = Up::start(muster)?;
     let job = format!("{}/../examples/digits/job.toml", env!("CARGO_MANIFEST_DIR"));
-    let submitted = Command::new(muster)
+    let exit_status = Command::new(muster)
         .args(["submit", &job, "--coordinator", &up.addresses.join(",")])
         .args(["--set", &format!("train.steps={steps}")])
         .args(["--set", &format!("workers.min={NUM_WORKERS}")])
         .stdout(Stdio::null())
         .status();
-    let submitted = submitted.map_err(|error| error.to_string())?;
-    if !submitted.success() {
-        return Err(format!("`muster submit` failed with {submitted}"));
+    let exit_status = exit_status.map_err(|error| error.to_string())?;
+    if !exit_status.success() {
+        return Err(format!("`muster submit` failed with {exit_status}"));
     }
     let mut route = Route::new(up.addresses.clone())?;
     let mut job = FollowedJob::new(num_kills);
@@ -112,8 +113,8 @@ async fn train(muster: &Path, steps: usize, num_kills: usize) -> Result<Outcome,
     }
     match job.kills_left {
         0 => outcome(&job.events, steps as u64, num_kills),
-        left => Err(format!(
-            "the job finished with {left} of {num_kills} kills remaining"
+        remaining => Err(format!(
+            "the job finished with {remaining} of {num_kills} kills remaining"
         )),
     }
 }
@@ -156,10 +157,10 @@ impl FollowedJob {
                 .map_err(|error| Status::data_loss(error.to_string()))?;
             self.is_finished = event["event"] == "finished";
             if event["event"] == "step" && self.kills_left > 0 {
-                let at = *self
+                let kill_time = *self
                     .next_kill
                     .get_or_insert_with(|| Instant::now() + SETTLE_TIME);
-                if Instant::now() >= at && up.kill_leader().await {
+                if Instant::now() >= kill_time && up.kill_leader().await {
                     self.kills_left -= 1;
                     self.next_kill = None;
                 }
@@ -176,12 +177,12 @@ impl FollowedJob {
 
 fn outcome(events: &[Value], steps: u64, num_kills: usize) -> Result<Outcome, String> {
     let mut times = Vec::new();
-    let mut seen = vec![0u64; usize::try_from(steps).unwrap_or_default() + 1];
+    let mut step_counts = vec![0u64; usize::try_from(steps).unwrap_or_default() + 1];
     for event in events.iter().filter(|event| event["event"] == "step") {
         times.push(1000.0 * number(event, "time")?);
         let step = event["step"].as_u64().unwrap_or_default();
         let step = usize::try_from(step).unwrap_or_default();
-        *seen
+        *step_counts
             .get_mut(step)
             .ok_or("a step number exceeds the job's step count")? += 1;
     }
@@ -189,8 +190,12 @@ fn outcome(events: &[Value], steps: u64, num_kills: usize) -> Result<Outcome, St
     let worlds = events.iter().filter(|event| event["event"] == "generation");
     Ok(Outcome {
         num_steps: times.len(),
-        num_lost: seen.iter().skip(1).filter(|times| **times == 0).count() as u64,
-        num_duplicated: seen.iter().filter(|times| **times > 1).count() as u64,
+        num_lost: step_counts
+            .iter()
+            .skip(1)
+            .filter(|count| **count == 0)
+            .count() as u64,
+        num_duplicated: step_counts.iter().filter(|count| **count > 1).count() as u64,
         num_worlds: worlds.count(),
         step_ms: median(gaps()),
         longest_ms: gaps().fold(0.0, f64::max),
@@ -237,7 +242,7 @@ impl Up {
         let addresses = members
             .ok_or("`muster up` reported no coordinators")?
             .iter();
-        let addresses = addresses.filter_map(|one| one["addr"].as_str());
+        let addresses = addresses.filter_map(|member| member["addr"].as_str());
         up.addresses = addresses.map(str::to_owned).collect();
         // No more output is expected, but drain the pipe so that the process can never block on it.
         std::thread::spawn(move || stdout.read_to_end(&mut Vec::new()));

@@ -175,7 +175,7 @@ pub(crate) fn submission(name: &str) -> v1::Submit {
 }
 
 /// Returns a job that needs exactly `ranks` workers.
-pub(crate) fn submission_of_ranks(name: &str, ranks: usize) -> v1::Submit {
+pub(crate) fn submission_with_ranks(name: &str, ranks: usize) -> v1::Submit {
     let shards = format!("global_batch_size = {ranks}\nlogical_shards = {ranks}");
     let workers = format!("\n[workers]\nmin = {ranks}\nmax = {ranks}\n");
     submission_with(name, &shards, &workers)
@@ -204,10 +204,10 @@ pub(crate) fn submission_bytes() -> usize {
 
 /// Returns a new random request id.
 pub(crate) fn random_id() -> [u8; 16] {
-    let draw = || RandomState::new().build_hasher().finish().to_le_bytes();
+    let random_bytes = || RandomState::new().build_hasher().finish().to_le_bytes();
     let mut id = [0; 16];
-    id[..8].copy_from_slice(&draw());
-    id[8..].copy_from_slice(&draw());
+    id[..8].copy_from_slice(&random_bytes());
+    id[8..].copy_from_slice(&random_bytes());
     id
 }
 

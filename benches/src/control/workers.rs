@@ -20,12 +20,12 @@ use v1::to_worker::Message as To;
 
 use super::group::Group;
 use super::load;
-use super::system::{System, random_id, submission_of_ranks};
+use super::system::{System, random_id, submission_with_ranks};
 
 /// Stays below the server's limit of 200 streams per connection.
 const STREAMS_PER_CONNECTION: usize = 160;
 
-const HEARTBEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The measurement time for the idle leader.
 const MEASUREMENT_TIME: Duration = Duration::from_secs(20);
@@ -38,47 +38,47 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The backoff before a worker tries the next coordinator doubles from `MIN_WAIT` to `MAX_WAIT`, as
-/// in the real worker daemon.
-const MIN_WAIT: Duration = Duration::from_millis(100);
-const MAX_WAIT: Duration = Duration::from_secs(2);
+/// The backoff before a worker tries the next coordinator doubles from `MIN_BACKOFF` to
+/// `MAX_BACKOFF`, as in the real worker daemon.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Counters shared by all workers.
 #[derive(Debug, Default)]
 struct Counters {
     /// The number of workers that received a `Welcome` on their current stream.
-    welcomed: AtomicUsize,
+    num_welcomed: AtomicUsize,
     /// The number of workers that received their assignment.
-    assigned: AtomicUsize,
+    num_assigned: AtomicUsize,
     /// The arrival time of the first assignment.
     first_assigned: OnceLock<Instant>,
     assigned_bytes: AtomicUsize,
     /// The number of streams that closed.
-    ended: AtomicUsize,
+    num_closed: AtomicUsize,
 }
 
 /// Measures a group with `num_workers` workers and returns the table.
 pub(crate) async fn run(muster: &Path, num_workers: usize) -> Result<String, String> {
     let group = Group::start(System::Muster, muster, 3).await?;
     let counters = Arc::new(Counters::default());
-    let (end, ends) = watch::channel(());
+    let (shutdown_sender, shutdown) = watch::channel(());
 
-    let began = Instant::now();
-    connect(&group, num_workers, &counters, &ends).await?;
-    let welcomed_s = began.elapsed().as_secs_f64();
+    let connect_start = Instant::now();
+    connect(&group, num_workers, &counters, &shutdown).await?;
+    let welcomed_s = connect_start.elapsed().as_secs_f64();
     eprintln!("{num_workers} workers connected after {welcomed_s:.1} s");
     let leader = wait_until_registered(&group, num_workers).await?;
     let pid = group.pid(leader).ok_or("the leader is not running")?;
-    let registered_s = began.elapsed().as_secs_f64();
+    let registered_s = connect_start.elapsed().as_secs_f64();
     eprintln!("all workers registered after {registered_s:.1} s");
 
-    let (before, own_before) = (load::cpu(&[pid]), load::cpu(&[std::process::id()]));
-    let started = Instant::now();
+    let (before, bench_cpu_before) = (load::cpu(&[pid]), load::cpu(&[std::process::id()]));
+    let idle_start = Instant::now();
     tokio::time::sleep(MEASUREMENT_TIME).await;
-    let lasted_s = started.elapsed().as_secs_f64();
-    let cores = load::cpu(&[pid]).saturating_sub(before).as_secs_f64() / lasted_s;
-    let own = load::cpu(&[std::process::id()]).saturating_sub(own_before);
-    let own_cores = own.as_secs_f64() / lasted_s;
+    let elapsed_s = idle_start.elapsed().as_secs_f64();
+    let cores = load::cpu(&[pid]).saturating_sub(before).as_secs_f64() / elapsed_s;
+    let bench_cpu = load::cpu(&[std::process::id()]).saturating_sub(bench_cpu_before);
+    let bench_cores = bench_cpu.as_secs_f64() / elapsed_s;
     let megabytes = load::resident_mb(pid)?;
     eprintln!("the leader uses {cores:.2} cores");
     let assignment_times = submit(&group, leader, num_workers, &counters).await?;
@@ -86,9 +86,9 @@ pub(crate) async fn run(muster: &Path, num_workers: usize) -> Result<String, Str
     tokio::time::sleep(MEASUREMENT_TIME / 4).await;
     let busy = load::cpu(&[pid]).saturating_sub(busy_before).as_secs_f64();
     let busy_cores = busy / busy_started.elapsed().as_secs_f64();
-    drop(end);
-    let num_lost = counters.ended.load(Ordering::Relaxed);
-    let num_assigned = counters.assigned.load(Ordering::Relaxed);
+    drop(shutdown_sender);
+    let num_lost = counters.num_closed.load(Ordering::Relaxed);
+    let num_assigned = counters.num_assigned.load(Ordering::Relaxed);
     let assigned_mb = counters.assigned_bytes.load(Ordering::Relaxed) as f64 / 1e6;
     let format_time = |after: Option<f64>| match after {
         Some(seconds) => format!("{seconds:.3} s"),
@@ -111,7 +111,7 @@ pub(crate) async fn run(muster: &Path, num_workers: usize) -> Result<String, Str
         format!(
             "One control stream per worker over {} connections, each with one heartbeat per \
              second, measured for {} s. {num_lost} streams reconnected because the leader \
-             changed. The simulated workers used {own_cores:.2} cores on the same machine. \
+             changed. The simulated workers used {bench_cores:.2} cores on the same machine. \
              Assignment times run from the submission of a job with {num_workers} ranks, and \
              include planning and the commit ({num_assigned} assignments arrived, \
              {assigned_mb:.0} MB). {}.",
@@ -128,10 +128,10 @@ pub(super) async fn keep_connected(
     group: &Group,
     num_workers: usize,
 ) -> Result<watch::Sender<()>, String> {
-    let (end, ends) = watch::channel(());
-    connect(group, num_workers, &Arc::default(), &ends).await?;
+    let (shutdown_sender, shutdown) = watch::channel(());
+    connect(group, num_workers, &Arc::default(), &shutdown).await?;
     wait_until_registered(group, num_workers).await?;
-    Ok(end)
+    Ok(shutdown_sender)
 }
 
 /// Opens all streams and waits until each worker has received a `Welcome` from the leader.
@@ -139,7 +139,7 @@ async fn connect(
     group: &Group,
     num_workers: usize,
     counters: &Arc<Counters>,
-    ends: &watch::Receiver<()>,
+    shutdown: &watch::Receiver<()>,
 ) -> Result<(), String> {
     let mut channels = Vec::new();
     for _ in 0..num_workers.div_ceil(STREAMS_PER_CONNECTION) {
@@ -154,36 +154,40 @@ async fn connect(
             is_assigned: AtomicBool::new(false),
         };
         let route = Route::new(group.addresses())?;
-        let mut ends = ends.clone();
+        let mut shutdown = shutdown.clone();
         tokio::spawn(async move {
             tokio::select! {
                 () = worker.run_with_reconnects(route) => {}
-                _ = ends.changed() => {}
+                _ = shutdown.changed() => {}
             }
         });
         let can_open_next =
-            || number < MAX_OPENING_STREAMS + counters.welcomed.load(Ordering::Relaxed);
-        until(start, "connected", can_open_next).await?;
+            || number < MAX_OPENING_STREAMS + counters.num_welcomed.load(Ordering::Relaxed);
+        wait_until(start, "connected", can_open_next).await?;
     }
-    let are_welcomed = || counters.welcomed.load(Ordering::Relaxed) >= num_workers;
-    until(start, "connected", are_welcomed).await
+    let are_welcomed = || counters.num_welcomed.load(Ordering::Relaxed) >= num_workers;
+    wait_until(start, "connected", are_welcomed).await
 }
 
 /// Returns a channel to each member, keyed by address. Each connects on first use.
 fn channels_to(group: &Group) -> Result<BTreeMap<String, Channel>, String> {
     let addresses = group.addresses().into_iter();
-    let connect = |to: String| {
-        let channel = address::endpoint_of_several(&to)?.connect_lazy();
-        Ok((to, channel))
+    let connect = |target: String| {
+        let channel = address::endpoint_of_several(&target)?.connect_lazy();
+        Ok((target, channel))
     };
     addresses.map(connect).collect()
 }
 
-async fn until(start: Instant, what: &str, condition: impl Fn() -> bool) -> Result<(), String> {
+async fn wait_until(
+    start: Instant,
+    description: &str,
+    condition: impl Fn() -> bool,
+) -> Result<(), String> {
     while !condition() {
         if start.elapsed() > TIMEOUT {
             return Err(format!(
-                "not all workers were {what} within {} s",
+                "not all workers were {description} within {} s",
                 TIMEOUT.as_secs()
             ));
         }
@@ -228,15 +232,15 @@ async fn submit(
 ) -> Result<AssignmentTimes, String> {
     let mut client = group.client(leader)?;
     let start = Instant::now();
-    let submission = submission_of_ranks("many", num_workers);
-    let submitted = client.submit(random_id(), submission).await;
-    submitted.map_err(|status| status.to_string())?;
-    let all_assigned = || counters.assigned.load(Ordering::Relaxed) >= num_workers;
-    let waited = until(start, "assigned a rank", all_assigned).await;
+    let submission = submission_with_ranks("many", num_workers);
+    let reply = client.submit(random_id(), submission).await;
+    reply.map_err(|status| status.to_string())?;
+    let all_assigned = || counters.num_assigned.load(Ordering::Relaxed) >= num_workers;
+    let wait_result = wait_until(start, "assigned a rank", all_assigned).await;
     let first = counters.first_assigned.get();
     Ok(AssignmentTimes {
-        first_s: first.map(|at| at.duration_since(start).as_secs_f64()),
-        all_s: waited.is_ok().then(|| start.elapsed().as_secs_f64()),
+        first_s: first.map(|time| time.duration_since(start).as_secs_f64()),
+        all_s: wait_result.is_ok().then(|| start.elapsed().as_secs_f64()),
     })
 }
 
@@ -252,28 +256,28 @@ struct Worker {
 impl Worker {
     /// Connects to the leader, and reconnects whenever the stream closes.
     async fn run_with_reconnects(self, mut route: Route) {
-        let mut wait = MIN_WAIT;
+        let mut backoff = MIN_BACKOFF;
         loop {
-            let began = Instant::now();
+            let connect_start = Instant::now();
             let mut is_welcome = false;
-            let ended = match self.channels.get(route.current()) {
+            let result = match self.channels.get(route.current()) {
                 Some(channel) => self.run_stream(channel.clone(), &mut is_welcome).await,
                 None => Err(Status::unavailable(
                     "the leader is not a member of the group",
                 )),
             };
             if is_welcome {
-                self.counters.welcomed.fetch_sub(1, Ordering::Relaxed);
-                self.counters.ended.fetch_add(1, Ordering::Relaxed);
-                wait = MIN_WAIT;
-                if began.elapsed() > MIN_WAIT {
+                self.counters.num_welcomed.fetch_sub(1, Ordering::Relaxed);
+                self.counters.num_closed.fetch_add(1, Ordering::Relaxed);
+                backoff = MIN_BACKOFF;
+                if connect_start.elapsed() > MIN_BACKOFF {
                     route.answered();
                 }
             }
-            let Err(status) = ended else { return };
+            let Err(status) = result else { return };
             if route.record_error(&status) == Next::AfterAWait {
-                tokio::time::sleep(wait).await;
-                wait = (wait * 2).min(MAX_WAIT);
+                tokio::time::sleep(backoff).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         }
     }
@@ -305,7 +309,7 @@ impl Worker {
             .control(ReceiverStream::new(receiver))
             .await?
             .into_inner();
-        let mut ticks = tokio::time::interval(HEARTBEAT);
+        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
             let order = tokio::select! {
                 _ = ticks.tick() => {
@@ -321,11 +325,11 @@ impl Worker {
                 }
                 order = orders.message() => order?,
             };
-            let ended = || Status::unavailable("the stream closed");
-            match order.ok_or_else(ended)?.message {
+            let closed_error = || Status::unavailable("the stream closed");
+            match order.ok_or_else(closed_error)?.message {
                 Some(To::Welcome(_)) => {
                     *is_welcome = true;
-                    self.counters.welcomed.fetch_add(1, Ordering::Relaxed);
+                    self.counters.num_welcomed.fetch_add(1, Ordering::Relaxed);
                 }
                 Some(To::Assignment(assignment)) => {
                     let num_bytes = prost::Message::encoded_len(&assignment);
@@ -334,7 +338,7 @@ impl Worker {
                         .fetch_add(num_bytes, Ordering::Relaxed);
                     self.counters.first_assigned.get_or_init(Instant::now);
                     if !self.is_assigned.swap(true, Ordering::Relaxed) {
-                        self.counters.assigned.fetch_add(1, Ordering::Relaxed);
+                        self.counters.num_assigned.fetch_add(1, Ordering::Relaxed);
                     }
                 }
                 Some(To::Refused(refused)) => return Err(Status::aborted(refused.reason)),
@@ -344,10 +348,10 @@ impl Worker {
     }
 }
 
-async fn send_message(to: &mpsc::Sender<v1::FromWorker>, message: From) -> Result<(), Status> {
+async fn send_message(sender: &mpsc::Sender<v1::FromWorker>, message: From) -> Result<(), Status> {
     let message = v1::FromWorker {
         message: Some(message),
     };
-    let ended = |_| Status::unavailable("the stream closed");
-    to.send(message).await.map_err(ended)
+    let closed_error = |_| Status::unavailable("the stream closed");
+    sender.send(message).await.map_err(closed_error)
 }

@@ -11,7 +11,9 @@ use muster_cluster::tree::Run;
 use muster_cluster::{Generation, History, RankId, Step};
 use muster_collective::{Group, Membership, Operation, Revoker, Subtree, tcp};
 
-use super::{FOLDER, error_string, format_comparison, format_median_ms, numbers, run_and_parse};
+use super::{
+    PEERS_DIR, error_string, format_comparison, format_median_ms, parse_numbers, run_and_parse,
+};
 
 /// The internal subcommand that makes this binary run as one of the ranks.
 pub(crate) const RANK: &str = "reducing-rank";
@@ -26,14 +28,14 @@ const SIZES: [(usize, u32); 5] = [
 ];
 /// The name of each transport in this benchmark and in Open MPI.
 const TRANSPORTS: [(&str, &str); 2] = [("tcp", "tcp,self"), ("shared", "vader,self")];
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(num_rounds: usize) -> Result<String, String> {
     let folder = tempfile::tempdir().map_err(error_string)?;
     let program = folder.path().join("all_reduce");
     let has_mpi = run_and_parse(
         Command::new("mpicc")
-            .args(["-O2", &format!("{FOLDER}/all_reduce.c"), "-o"])
+            .args(["-O2", &format!("{PEERS_DIR}/all_reduce.c"), "-o"])
             .arg(&program),
     )
     .is_ok();
@@ -51,12 +53,12 @@ pub(super) fn run(num_rounds: usize) -> Result<String, String> {
                 }
             }
         }
-        for (at, (kib, _)) in SIZES.iter().enumerate() {
+        for (index, (kib, _)) in SIZES.iter().enumerate() {
             table += &format!("\n| {size} | {kib} |");
             for sides in &transports {
                 let [ours, theirs] = sides
                     .each_ref()
-                    .map(|side| side.iter().map(|round| round[at]).collect::<Vec<_>>());
+                    .map(|side| side.iter().map(|round| round[index]).collect::<Vec<_>>());
                 table += &format!(
                     " {} | {} |",
                     format_median_ms(&ours),
@@ -104,12 +106,12 @@ fn time_muster(size: u32, transport: &str) -> Result<Vec<f64>, String> {
             .write_all(addresses.as_bytes())
             .map_err(error_string)?;
     }
-    let ends: Vec<_> = ranks
+    let outputs: Vec<_> = ranks
         .into_iter()
         .map(|child| child.wait_with_output().map_err(error_string))
         .collect::<Result<_, _>>()?;
-    match ends.iter().all(|end| end.status.success()) {
-        true => numbers(&String::from_utf8_lossy(&ends[0].stdout)),
+    match outputs.iter().all(|output| output.status.success()) {
+        true => parse_numbers(&String::from_utf8_lossy(&outputs[0].stdout)),
         false => Err("a rank failed".to_owned()),
     }
 }
@@ -143,18 +145,23 @@ pub(crate) fn rank(arguments: &[&str]) -> Result<String, String> {
         world,
         &peers,
         tcp::Token([0; 16]),
-        DEADLINE,
+        TIMEOUT,
         &Revoker::default(),
-        DEADLINE,
+        TIMEOUT,
     );
     let mut group = group.map_err(error_string)?;
     SIZES
         .iter()
-        .map(|(kib, times)| Ok(format!("{} ", timed(&mut group, kib * 256, *times)?)))
+        .map(|(kib, times)| {
+            Ok(format!(
+                "{} ",
+                time_all_reduce(&mut group, kib * 256, *times)?
+            ))
+        })
         .collect()
 }
 
-fn timed(group: &mut Group, num_elements: usize, times: u32) -> Result<f64, String> {
+fn time_all_reduce(group: &mut Group, num_elements: usize, times: u32) -> Result<f64, String> {
     let Membership { rank, size, .. } = group.world();
     let operation = Operation {
         step: Step(0),
@@ -173,7 +180,7 @@ fn timed(group: &mut Group, num_elements: usize, times: u32) -> Result<f64, Stri
         let started_at = Instant::now();
         for _ in 0..times {
             let sum = group
-                .all_reduce(operation.clone(), DEADLINE)
+                .all_reduce(operation.clone(), TIMEOUT)
                 .map_err(error_string)?
                 .vector;
             if [sum[0], sum[num_elements - 1]] != [size as f32; 2] {

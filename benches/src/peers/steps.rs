@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use super::{FOLDER, error_string, format_comparison, format_median_ms, run_and_parse};
+use super::{PEERS_DIR, error_string, format_comparison, format_median_ms, run_and_parse};
 use crate::run::{Rng, Run, median, number};
 
 /// The number of warm-up steps that are ignored in each run.
@@ -48,7 +48,7 @@ pub(super) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
             );
             let arguments: Vec<String> = settings
                 .split(' ')
-                .map(|one| format!("--set={one}"))
+                .map(|setting| format!("--set={setting}"))
                 .chain([format!("--workers={ranks}")])
                 .collect();
             let (mut ours, mut theirs) = (Vec::new(), Vec::new());
@@ -64,7 +64,7 @@ pub(super) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
                     let sizes = [ranks, batch, steps].map(|size| size.to_string());
                     let times = run_and_parse(
                         python()
-                            .arg(format!("{FOLDER}/torch_steps.py"))
+                            .arg(format!("{PEERS_DIR}/torch_steps.py"))
                             .arg(family)
                             .args(sizes),
                     )?;

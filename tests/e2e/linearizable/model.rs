@@ -22,29 +22,29 @@ pub(crate) enum Op {
 
 /// The response to an operation.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     Queued,
     AlreadyRunning,
     Stopped,
-    HasEnded,
+    AlreadyFinished,
     Scaled,
     Unknown,
-    Is(Job),
+    Status(Job),
 }
 
 /// The [`Model`] of one job.
-pub(crate) struct OneJob;
+pub(crate) struct JobModel;
 
-impl Model for OneJob {
+impl Model for JobModel {
     type State = Option<Job>;
     type Op = Op;
-    type Answer = Answer;
+    type Response = Response;
 
-    fn first() -> Option<Job> {
+    fn initial_state() -> Option<Job> {
         None
     }
 
-    fn apply(state: &Option<Job>, op: &Op) -> (Option<Job>, Answer) {
+    fn apply(state: &Option<Job>, op: &Op) -> (Option<Job>, Response) {
         match (*state, *op) {
             (None, Op::Submit { max }) => {
                 let job = Job {
@@ -52,11 +52,11 @@ impl Model for OneJob {
                     is_queued: true,
                     max,
                 };
-                (Some(job), Answer::Queued)
+                (Some(job), Response::Queued)
             }
-            (None, _) => (None, Answer::Unknown),
+            (None, _) => (None, Response::Unknown),
             (Some(job), Op::Submit { max }) if job.is_queued => {
-                (Some(Job { max, ..job }), Answer::AlreadyRunning)
+                (Some(Job { max, ..job }), Response::AlreadyRunning)
             }
             (Some(job), Op::Submit { max }) => {
                 let job = Job {
@@ -64,18 +64,18 @@ impl Model for OneJob {
                     is_queued: true,
                     max,
                 };
-                (Some(job), Answer::Queued)
+                (Some(job), Response::Queued)
             }
             (Some(job), Op::Cancel) if job.is_queued => {
                 let stopped = Job {
                     is_queued: false,
                     ..job
                 };
-                (Some(stopped), Answer::Stopped)
+                (Some(stopped), Response::Stopped)
             }
-            (Some(job), Op::Cancel) => (Some(job), Answer::HasEnded),
-            (Some(job), Op::Scale { max }) => (Some(Job { max, ..job }), Answer::Scaled),
-            (Some(job), Op::Show) => (Some(job), Answer::Is(job)),
+            (Some(job), Op::Cancel) => (Some(job), Response::AlreadyFinished),
+            (Some(job), Op::Scale { max }) => (Some(Job { max, ..job }), Response::Scaled),
+            (Some(job), Op::Show) => (Some(job), Response::Status(job)),
         }
     }
 
@@ -86,31 +86,31 @@ impl Model for OneJob {
 
 #[test]
 fn model_detects_lost_and_duplicated_operations() {
-    let answered = |op, called, answer| Operation {
+    let answered = |op, call_time, response| Operation {
         op,
-        called,
-        answer: Some((called + 1, answer)),
+        call_time,
+        response: Some((call_time + 1, response)),
     };
-    let is = |history, is_queued, max| {
-        Answer::Is(Job {
+    let status = |history, is_queued, max| {
+        Response::Status(Job {
             history,
             is_queued,
             max,
         })
     };
     let before = [
-        answered(Op::Submit { max: 2 }, 0, Answer::Queued),
-        answered(Op::Cancel, 2, Answer::Stopped),
+        answered(Op::Submit { max: 2 }, 0, Response::Queued),
+        answered(Op::Cancel, 2, Response::Stopped),
     ];
-    let judge = |read: Answer| {
+    let is_linearizable = |read: Response| {
         let read = answered(Op::Show, 4, read);
-        linearizable::<OneJob>(&[&before[..], &[read]].concat()).is_ok()
+        linearizable::<JobModel>(&[&before[..], &[read]].concat()).is_ok()
     };
-    assert!(judge(is(1, false, 2)));
-    assert!(!judge(is(1, true, 2)), "a lost cancellation");
+    assert!(is_linearizable(status(1, false, 2)));
+    assert!(!is_linearizable(status(1, true, 2)), "a lost cancellation");
     assert!(
-        !judge(is(2, true, 2)),
+        !is_linearizable(status(2, true, 2)),
         "a submission that was applied twice"
     );
-    assert!(!judge(Answer::Unknown), "a lost job");
+    assert!(!is_linearizable(Response::Unknown), "a lost job");
 }

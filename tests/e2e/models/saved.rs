@@ -1,31 +1,33 @@
 //! Fine-tuning: jobs that start from a saved model.
 
-use super::{json, refused, run, tensors, text, train, with_trees, write, write_trees};
+use super::{
+    assert_rejected, run, run_json, run_ok, tensors, train, trees_sandbox, write, write_trees,
+};
 
 #[test]
 fn job_starts_from_job_or_file_and_frozen_layers_are_unchanged() {
-    let sandbox = with_trees();
+    let sandbox = trees_sandbox();
     train(
         &sandbox,
         "trees.toml",
         1,
         "model.hidden=[16,16] train.steps=60 optimizer.learning_rate=0.02",
     );
-    text(&sandbox, "export trees theirs.safetensors --pytorch");
+    run_ok(&sandbox, "export trees theirs.safetensors --pytorch");
     write(
         &sandbox,
         "more.toml",
         "model.from = 'trees'\ndata.source = 'trees.csv'\ntrain.steps = 5\n",
     );
-    let whole = train(&sandbox, "more.toml", 1, "name=a model.freeze=fc1");
-    let staged = train(
+    let full_result = train(&sandbox, "more.toml", 1, "name=a model.freeze=fc1");
+    let pipelined = train(
         &sandbox,
         "more.toml",
         3,
         "name=b model.freeze=fc1 model.from=theirs.safetensors workers.partition=stages",
     );
-    assert_eq!(whole.hashes(), staged.hashes());
-    assert!(json(&sandbox, "evaluate a")[0]["accuracy"].as_f64() > Some(0.75));
+    assert_eq!(full_result.hashes(), pipelined.hashes());
+    assert!(run_json(&sandbox, "evaluate a")[0]["accuracy"].as_f64() > Some(0.75));
     assert!(tensors(&sandbox, "a", "fc2") != tensors(&sandbox, "trees", "fc2"));
     for kind in ["adam", "adamw", "lion", "rmsprop", "sgd"] {
         train(
@@ -49,7 +51,7 @@ fn job_starts_from_job_or_file_and_frozen_layers_are_unchanged() {
         assert!(tensors(&sandbox, "c", "fc2") == tensors(&sandbox, "trees", "fc2"));
     }
 
-    for (settings, words) in [
+    for (settings, expected) in [
         ("model.family=lstm", "belongs to the model family \"mlp\""),
         (
             "model.hidden=[8,16]",
@@ -68,10 +70,10 @@ fn job_starts_from_job_or_file_and_frozen_layers_are_unchanged() {
             "model.from",
         ),
     ] {
-        refused(
+        assert_rejected(
             &sandbox,
             &format!("train more.toml --set {settings}"),
-            words,
+            expected,
         );
     }
 }

@@ -5,52 +5,54 @@
 use muster_tests::{Finished, Point};
 
 use super::{
-    DEADLINE, check, check_no_step_is_lost, check_updates, first, job, sandbox_and_failpoints,
+    TIMEOUT, assert_matches_baseline, assert_no_duplicate_updates, assert_no_step_lost,
+    in_first_world, job, sandbox_and_failpoints,
 };
 
 const SEGMENTS: &str = "workers.partition=segments";
 /// Two pipelines, in which rank 0 is a first stage and rank 2 is a last stage.
 const STAGES: &str = "workers.partition=stages";
 
-/// Kills one of four ranks at a failpoint and then, if `other` is set, a rank of the next world.
-fn killed_at(
+/// Kills one of four ranks at a failpoint and then, if `second_victim` is set, a rank of the next
+/// world.
+fn kill_at(
     partition: &str,
     rank: u64,
-    place: &'static str,
-    other: Option<(u64, &'static str)>,
+    point_name: &'static str,
+    second_victim: Option<(u64, &'static str)>,
 ) -> Finished {
     let (sandbox, failpoints) = sandbox_and_failpoints();
-    let hold = failpoints.hold(first(rank, place));
-    let next = other.map(|(rank, place)| {
+    let hold = failpoints.hold(in_first_world(rank, point_name));
+    let next = second_victim.map(|(rank, point_name)| {
         failpoints.hold(move |point: &Point| {
-            (point.generation, point.rank) == (2, rank) && point.place.starts_with(place)
+            (point.generation, point.rank) == (2, rank) && point.name.starts_with(point_name)
         })
     });
     let train = job(&sandbox, 4).set(partition);
     let train = train.use_failpoints(&failpoints).start();
-    sandbox.kill_held(hold.wait(place, DEADLINE));
+    sandbox.kill_held(hold.wait(point_name, TIMEOUT));
     if let Some(next) = next {
-        sandbox.kill_held(next.wait("the second victim", DEADLINE));
+        sandbox.kill_held(next.wait("the second victim", TIMEOUT));
     }
     let finished = train.finish();
-    check(&sandbox, &finished, place);
-    check_updates(&failpoints, place);
+    assert_matches_baseline(&sandbox, &finished, point_name);
+    assert_no_duplicate_updates(&failpoints, point_name);
     finished
 }
 
 #[test]
 fn rank_killed_at_any_point_of_a_sharded_step_loses_nothing() {
     // Before it gathers parameters, between parameter and gradient frames, and around the update.
-    for place in [
+    for point_name in [
         "gather", "compute", "sent 4 ", "reduce", "reduced", "update", "updated",
     ] {
-        check_no_step_is_lost(&killed_at(SEGMENTS, 2, place, None), 1, place);
+        assert_no_step_lost(&kill_at(SEGMENTS, 2, point_name, None), 1, point_name);
     }
 }
 
 #[test]
 fn pipeline_stage_killed_at_any_point_of_a_step_loses_nothing() {
-    for (rank, place) in [
+    for (rank, point_name) in [
         (2, "gather"),
         (2, "compute 2"),
         (0, "backward 1"),
@@ -58,7 +60,7 @@ fn pipeline_stage_killed_at_any_point_of_a_step_loses_nothing() {
         (2, "reduce"),
         (0, "reduced"),
     ] {
-        check_no_step_is_lost(&killed_at(STAGES, rank, place, None), 1, place);
+        assert_no_step_lost(&kill_at(STAGES, rank, point_name, None), 1, point_name);
     }
 }
 
@@ -66,6 +68,10 @@ fn pipeline_stage_killed_at_any_point_of_a_step_loses_nothing() {
 /// without rank 2. While segments move, the test kills a second rank that holds no last copy.
 #[test]
 fn second_failure_during_partitioned_recovery_loses_nothing() {
-    let place = "reduced";
-    check_no_step_is_lost(&killed_at(SEGMENTS, 2, place, Some((0, "move"))), 2, place);
+    let point_name = "reduced";
+    assert_no_step_lost(
+        &kill_at(SEGMENTS, 2, point_name, Some((0, "move"))),
+        2,
+        point_name,
+    );
 }

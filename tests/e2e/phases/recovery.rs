@@ -1,21 +1,23 @@
 //! Further failures during recovery: of a participating rank, of the rank that sends or receives
 //! the state, and of the coordinator. Also covers failures that leave no rank with the state.
 
-use muster_tests::{Failpoints, Finished, Point, Sandbox, Signal, Train, eventually, processes_of};
+use muster_tests::{
+    Failpoints, Finished, Point, Sandbox, Signal, Train, eventually, list_processes,
+};
 
 use super::{
-    AT, DEADLINE, EVERY, STEPS, check, check_recovered, first, job, sandbox_and_failpoints,
-    wait_for_checkpoint, worlds,
+    CHECKPOINT_INTERVAL, FAULT_STEP, STEPS, TIMEOUT, assert_matches_baseline, assert_recovered,
+    in_first_world, job, sandbox_and_failpoints, wait_for_checkpoint, worlds,
 };
 
 /// Matches a rank of the second world at a failpoint.
-fn second(rank: u64, place: &'static str) -> impl Fn(&Point) -> bool + Send + Clone {
-    move |point| (point.generation, point.rank) == (2, rank) && point.place.starts_with(place)
+fn in_second_world(rank: u64, point_name: &'static str) -> impl Fn(&Point) -> bool + Send + Clone {
+    move |point| (point.generation, point.rank) == (2, rank) && point.name.starts_with(point_name)
 }
 
 /// Matches any rank of the second world at a failpoint.
-fn recovering(place: &'static str) -> impl Fn(&Point) -> bool + Send + Clone {
-    move |point| point.generation == 2 && point.place.starts_with(place)
+fn during_recovery(point_name: &'static str) -> impl Fn(&Point) -> bool + Send + Clone {
+    move |point| point.generation == 2 && point.name.starts_with(point_name)
 }
 
 fn start<'a>(sandbox: &'a Sandbox, failpoints: &Failpoints, num_workers: u32) -> Train<'a> {
@@ -30,42 +32,51 @@ fn start_with_two<'a>(sandbox: &'a Sandbox, failpoints: &Failpoints) -> Train<'a
 }
 
 /// Returns the last failpoint that a rank of the first world passed.
-fn point_of(failpoints: &Failpoints, rank: u64) -> Point {
-    let mut passed = failpoints.passed().into_iter();
-    let of_rank = passed.rfind(|point| (point.generation, point.rank) == (1, rank));
-    of_rank.unwrap()
+fn last_point(failpoints: &Failpoints, rank: u64) -> Point {
+    let mut points = failpoints.reached_points().into_iter();
+    let point = points.rfind(|point| (point.generation, point.rank) == (1, rank));
+    point.unwrap()
 }
 
-fn pid_of_coordinator(sandbox: &Sandbox) -> u32 {
-    eventually(DEADLINE, "a coordinator", || {
-        let mut processes = processes_of(sandbox).into_iter();
+fn coordinator_pid(sandbox: &Sandbox) -> u32 {
+    eventually(TIMEOUT, "a coordinator", || {
+        let mut processes = list_processes(sandbox).into_iter();
         processes.find_map(|(pid, line)| line.contains("muster coordinator").then_some(pid))
     })
 }
 
 /// Kills the coordinator and waits for it to exit. No reports are received until it restarts.
 fn kill_coordinator(sandbox: &Sandbox) {
-    let pid = pid_of_coordinator(sandbox);
+    let pid = coordinator_pid(sandbox);
     sandbox.kill(pid, Signal::KILL);
-    eventually(DEADLINE, "the coordinator to exit", || {
-        let left = processes_of(sandbox);
-        left.iter().all(|(one, _)| *one != pid).then_some(())
+    eventually(TIMEOUT, "the coordinator to exit", || {
+        let remaining = list_processes(sandbox);
+        remaining
+            .iter()
+            .all(|(live_pid, _)| *live_pid != pid)
+            .then_some(())
     });
 }
 
 #[test]
 fn second_failure_during_recovery_loses_nothing() {
-    for place in ["meet", "met", "compute", "reduced", "update"] {
+    for point_name in ["meet", "met", "compute", "reduced", "update"] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let (one, other) = (
-            failpoints.hold(first(2, "compute")),
-            failpoints.hold(recovering(place)),
+        let (first_victim, second_victim) = (
+            failpoints.hold(in_first_world(2, "compute")),
+            failpoints.hold(during_recovery(point_name)),
         );
         let train = start(&sandbox, &failpoints, 4);
-        let one = sandbox.kill_held(one.wait("the first victim", DEADLINE));
-        let other = sandbox.kill_held(other.wait("the second victim", DEADLINE));
+        let first_victim = sandbox.kill_held(first_victim.wait("the first victim", TIMEOUT));
+        let second_victim = sandbox.kill_held(second_victim.wait("the second victim", TIMEOUT));
         let finished = train.finish();
-        check_recovered(&sandbox, &finished, &failpoints, &[&one, &other], place);
+        assert_recovered(
+            &sandbox,
+            &finished,
+            &failpoints,
+            &[&first_victim, &second_victim],
+            point_name,
+        );
     }
 }
 
@@ -74,46 +85,47 @@ fn second_failure_during_recovery_loses_nothing() {
 /// is redone with the contributions that the two survivors still hold.
 #[test]
 fn rank_killed_while_forwarding_reduced_vector_loses_nothing() {
-    for (place, ahead, new_rank, again) in
+    for (point_name, updated_ranks, new_rank, expected_recomputed) in
         [("sent 8 ", &[3, 0][..], 0, 0), ("sent 7 ", &[3][..], 2, 4)]
     {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let one = failpoints.hold(first(2, place));
-        let sender = failpoints.hold(second(new_rank, "met"));
+        let first_victim = failpoints.hold(in_first_world(2, point_name));
+        let sender = failpoints.hold(in_second_world(new_rank, "met"));
         let train = start(&sandbox, &failpoints, 4);
-        let one = one.wait("the first victim", DEADLINE);
-        for rank in ahead {
-            failpoints.wait_for("the update", DEADLINE, first(*rank, "updated"));
+        let first_victim = first_victim.wait("the first victim", TIMEOUT);
+        for rank in updated_ranks {
+            failpoints.wait_for("the update", TIMEOUT, in_first_world(*rank, "updated"));
         }
-        let one = sandbox.kill_held(one);
-        let sender = sandbox.kill_held(sender.wait("the sender", DEADLINE));
+        let first_victim = sandbox.kill_held(first_victim);
+        let sender = sandbox.kill_held(sender.wait("the sender", TIMEOUT));
         let finished = train.finish();
-        let killed = [&one, &sender];
-        let num_again = check_recovered(&sandbox, &finished, &failpoints, &killed, place);
-        assert_eq!(num_again, again, "{place}");
+        let killed = [&first_victim, &sender];
+        let num_recomputed =
+            assert_recovered(&sandbox, &finished, &failpoints, &killed, point_name);
+        assert_eq!(num_recomputed, expected_recomputed, "{point_name}");
     }
 }
 
 /// Kills one of two ranks. When its replacement joins, holds both ranks at the end of their
 /// rendezvous, during the state transfer, and kills one of them.
-fn killed_during_state_transfer(kill_receiver: bool) -> Finished {
+fn kill_during_state_transfer(kill_receiver: bool) -> Finished {
     let (sandbox, failpoints) = sandbox_and_failpoints();
-    let one = failpoints.hold(first(1, "compute"));
+    let first_victim = failpoints.hold(in_first_world(1, "compute"));
     let (sender, receiver) = (
-        failpoints.hold(second(0, "met")),
-        failpoints.hold(second(1, "met")),
+        failpoints.hold(in_second_world(0, "met")),
+        failpoints.hold(in_second_world(1, "met")),
     );
     let train = start_with_two(&sandbox, &failpoints);
-    let one = one.wait("the first victim", DEADLINE);
+    let first_victim = first_victim.wait("the first victim", TIMEOUT);
     // Each of the two ranks writes part of the first checkpoint.
     wait_for_checkpoint(&train);
-    let one = sandbox.kill_held(one);
+    let first_victim = sandbox.kill_held(first_victim);
     let (sender, receiver) = (
-        sender.wait("the sender", DEADLINE),
-        receiver.wait("the receiver", DEADLINE),
+        sender.wait("the sender", TIMEOUT),
+        receiver.wait("the receiver", TIMEOUT),
     );
     assert_eq!((sender.point.process, receiver.point.process), (1, 3));
-    let (other, held) = if kill_receiver {
+    let (second_victim, held) = if kill_receiver {
         (sandbox.kill_held(receiver), sender)
     } else {
         (sandbox.kill_held(sender), receiver)
@@ -121,54 +133,69 @@ fn killed_during_state_transfer(kill_receiver: bool) -> Finished {
     drop(held);
     let finished = train.finish();
     if kill_receiver {
-        check_recovered(
+        assert_recovered(
             &sandbox,
             &finished,
             &failpoints,
-            &[&one, &other],
+            &[&first_victim, &second_victim],
             "the receiver",
         );
     } else {
-        check(&sandbox, &finished, "the sender");
+        assert_matches_baseline(&sandbox, &finished, "the sender");
     }
     finished
 }
 
 #[test]
 fn new_rank_killed_while_receiving_state_loses_nothing() {
-    killed_during_state_transfer(true);
+    kill_during_state_transfer(true);
 }
 
 #[test]
 fn killing_last_state_holder_rolls_back_and_reports_why() {
-    let finished = killed_during_state_transfer(false);
+    let finished = kill_during_state_transfer(false);
     let worlds = worlds(&finished);
-    assert_eq!(worlds[..3], [(1, 0), (1, AT), (2, EVERY)], "{worlds:?}");
-    let rollback = finished.of_kind("generation").nth(2).unwrap();
+    assert_eq!(
+        worlds[..3],
+        [(1, 0), (1, FAULT_STEP), (2, CHECKPOINT_INTERVAL)],
+        "{worlds:?}"
+    );
+    let rollback = finished.events_of_kind("generation").nth(2).unwrap();
     let reason = rollback["reason"].as_str().unwrap();
-    let (gone, to) = ("failed (signal 9", format!("falling back to step {EVERY}"));
-    assert!(reason.contains(gone) && reason.contains(&to), "{reason}");
+    let (cause, fallback) = (
+        "failed (signal 9",
+        format!("falling back to step {CHECKPOINT_INTERVAL}"),
+    );
+    assert!(
+        reason.contains(cause) && reason.contains(&fallback),
+        "{reason}"
+    );
 }
 
 #[test]
 fn job_resumes_from_last_checkpoint_after_all_ranks_are_killed() {
     let (sandbox, failpoints) = sandbox_and_failpoints();
-    let hold = failpoints.hold(|point| point.step == EVERY + 4 && point.place == "reduce");
+    let hold =
+        failpoints.hold(|point| point.step == CHECKPOINT_INTERVAL + 4 && point.name == "reduce");
     let train = start(&sandbox, &failpoints, 4);
-    let held = hold.wait("the step", DEADLINE);
+    let held = hold.wait("the step", TIMEOUT);
     wait_for_checkpoint(&train);
     // Stop all ranks before killing any, so that none can report another's failure.
     for signal in [Signal::STOP, Signal::KILL] {
         for rank in 0..4 {
-            sandbox.kill(point_of(&failpoints, rank).pid, signal);
+            sandbox.kill(last_point(&failpoints, rank).pid, signal);
         }
     }
     drop(held);
     let finished = train.finish();
-    check(&sandbox, &finished, "all ranks");
+    assert_matches_baseline(&sandbox, &finished, "all ranks");
     let worlds = worlds(&finished);
-    assert_eq!(worlds[..2], [(1, 0), (2, EVERY)], "{worlds:?}");
-    assert_eq!(finished.of_kind("lost").count(), 4);
+    assert_eq!(
+        worlds[..2],
+        [(1, 0), (2, CHECKPOINT_INTERVAL)],
+        "{worlds:?}"
+    );
+    assert_eq!(finished.events_of_kind("lost").count(), 4);
 }
 
 /// One rank is mid-update and reports its state only afterwards, so no new world can start yet. The
@@ -176,76 +203,82 @@ fn job_resumes_from_last_checkpoint_after_all_ranks_are_killed() {
 /// restarts.
 #[test]
 fn coordinator_killed_between_revoke_and_next_world_loses_nothing() {
-    for serves_first in [false, true] {
+    for restart_first in [false, true] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let hold = failpoints.hold(first(3, "update"));
+        let hold = failpoints.hold(in_first_world(3, "update"));
         let train = start(&sandbox, &failpoints, 4);
-        let held = hold.wait("the update", DEADLINE);
-        let one = point_of(&failpoints, 2);
-        sandbox.kill(one.pid, Signal::KILL);
-        failpoints.wait_for("the revoke", DEADLINE, |point| {
-            point.rank == 3 && point.place == "told to close"
+        let held = hold.wait("the update", TIMEOUT);
+        let first_victim = last_point(&failpoints, 2);
+        sandbox.kill(first_victim.pid, Signal::KILL);
+        failpoints.wait_for("the revoke", TIMEOUT, |point| {
+            point.rank == 3 && point.name == "told to close"
         });
         kill_coordinator(&sandbox);
-        if serves_first {
-            let _ = pid_of_coordinator(&sandbox);
+        if restart_first {
+            let _ = coordinator_pid(&sandbox);
         }
         drop(held);
         let finished = train.finish();
-        let what = "between the revoke and the next world";
-        check_recovered(&sandbox, &finished, &failpoints, &[&one], what);
+        let label = "between the revoke and the next world";
+        assert_recovered(&sandbox, &finished, &failpoints, &[&first_victim], label);
     }
 }
 
 #[test]
 fn coordinator_killed_during_recovery_loses_nothing() {
-    for place in ["meet", "met", "compute", "reduced", "update"] {
+    for point_name in ["meet", "met", "compute", "reduced", "update"] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let (one, other) = (
-            failpoints.hold(first(2, "compute")),
-            failpoints.hold(recovering(place)),
+        let (first_victim, second_victim) = (
+            failpoints.hold(in_first_world(2, "compute")),
+            failpoints.hold(during_recovery(point_name)),
         );
         let train = start(&sandbox, &failpoints, 4);
-        let one = sandbox.kill_held(one.wait("the first victim", DEADLINE));
-        let held = other.wait("the recovery", DEADLINE);
+        let first_victim = sandbox.kill_held(first_victim.wait("the first victim", TIMEOUT));
+        let held = second_victim.wait("the recovery", TIMEOUT);
         kill_coordinator(&sandbox);
         drop(held);
         let finished = train.finish();
-        check_recovered(&sandbox, &finished, &failpoints, &[&one], place);
+        assert_recovered(
+            &sandbox,
+            &finished,
+            &failpoints,
+            &[&first_victim],
+            point_name,
+        );
     }
 }
 
 /// The daemon is killed after a rank's process has started, but before that process connects.
 #[test]
 fn daemon_killed_while_starting_a_rank_loses_nothing() {
-    for replaces in [false, true] {
+    for is_replacement in [false, true] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let process = if replaces { 3 } else { 2 };
-        let begin =
-            failpoints.hold(move |point| point.process == process && point.place == "begin");
-        let one = replaces.then(|| failpoints.hold(first(1, "compute")));
+        let process = if is_replacement { 3 } else { 2 };
+        let startup_hold =
+            failpoints.hold(move |point| point.process == process && point.name == "begin");
+        let first_victim = is_replacement.then(|| failpoints.hold(in_first_world(1, "compute")));
         let train = start_with_two(&sandbox, &failpoints);
-        if let Some(one) = one {
-            sandbox.kill_held(one.wait("the first victim", DEADLINE));
+        if let Some(first_victim) = first_victim {
+            sandbox.kill_held(first_victim.wait("the first victim", TIMEOUT));
         }
-        let held = begin.wait("the new rank", DEADLINE);
-        let daemon = parent_of(held.point.pid);
+        let held = startup_hold.wait("the new rank", TIMEOUT);
+        let daemon = parent_pid(held.point.pid);
         sandbox.kill(daemon, Signal::KILL);
-        eventually(DEADLINE, "the daemon to exit", || {
-            (parent_of(held.point.pid) != daemon).then_some(())
+        eventually(TIMEOUT, "the daemon to exit", || {
+            (parent_pid(held.point.pid) != daemon).then_some(())
         });
         drop(held);
         let finished = train.finish();
-        check(&sandbox, &finished, "a daemon");
-        let steps = finished.of_kind("step").count() as u64;
+        assert_matches_baseline(&sandbox, &finished, "a daemon");
+        let steps = finished.events_of_kind("step").count() as u64;
         assert_eq!(
-            (steps, &finished.end()["steps_run"]),
+            (steps, &finished.final_event()["steps_run"]),
             (STEPS, &STEPS.into())
         );
     }
 }
 
-fn parent_of(pid: u32) -> u32 {
+fn parent_pid(pid: u32) -> u32 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let mut lines = status.lines();
     let parent = lines.find_map(|line| line.strip_prefix("PPid:")).unwrap();

@@ -5,28 +5,35 @@
 use muster_tests::Point;
 
 use super::{
-    AT, DEADLINE, EVERY, check, check_recovered, first, job, killed_with, nothing,
-    sandbox_and_failpoints, updates_of, wait_for_checkpoint, worlds,
+    CHECKPOINT_INTERVAL, FAULT_STEP, TIMEOUT, assert_matches_baseline, assert_recovered,
+    in_first_world, job, kill_with_redundancy, no_wait, sandbox_and_failpoints,
+    wait_for_checkpoint, wait_for_updates, worlds,
 };
 
 #[test]
 fn with_shadows_rank_killed_at_any_point_of_a_step_loses_nothing() {
-    assert_eq!(killed_with("shadow", "compute", nothing), 1);
-    assert_eq!(killed_with("shadow", "sent 6 ", nothing), 2);
-    assert_eq!(killed_with("shadow", "sent 7 ", updates_of(&[3])), 0);
-    for place in ["reduced", "update", "updated"] {
-        killed_with("shadow", place, nothing);
+    assert_eq!(kill_with_redundancy("shadow", "compute", no_wait), 1);
+    assert_eq!(kill_with_redundancy("shadow", "sent 6 ", no_wait), 2);
+    assert_eq!(
+        kill_with_redundancy("shadow", "sent 7 ", wait_for_updates(&[3])),
+        0
+    );
+    for point_name in ["reduced", "update", "updated"] {
+        kill_with_redundancy("shadow", point_name, no_wait);
     }
     // All ranks have updated their segments, and the others are waiting for this rank's new
     // parameters.
-    assert_eq!(killed_with("shadow", "updated", updates_of(&[3, 0, 1])), 0);
+    assert_eq!(
+        kill_with_redundancy("shadow", "updated", wait_for_updates(&[3, 0, 1])),
+        0
+    );
 }
 
 /// The rank has sent its updated parameters to some or none of the other ranks.
 #[test]
 fn with_shadows_rank_killed_while_sending_parameters_loses_nothing() {
     for frames in [0, 1, 2] {
-        let place = match frames {
+        let point_name = match frames {
             0 => "gather".to_owned(),
             frames => format!("sent {frames} "),
         };
@@ -34,17 +41,17 @@ fn with_shadows_rank_killed_while_sending_parameters_loses_nothing() {
         // The update is already applied, so this point is in the next step, before its first
         // reduction.
         let hold = failpoints.hold({
-            let place = place.clone();
+            let point_name = point_name.clone();
             move |point| {
-                (point.generation, point.rank, point.step) == (1, 2, AT + 1)
-                    && point.place.starts_with(&place)
+                (point.generation, point.rank, point.step) == (1, 2, FAULT_STEP + 1)
+                    && point.name.starts_with(&point_name)
             }
         });
         let train = job(&sandbox, 4).set("workers.redundancy=shadow");
         let train = train.use_failpoints(&failpoints).start();
-        let killed = sandbox.kill_held(hold.wait(&place, DEADLINE));
+        let killed = sandbox.kill_held(hold.wait(&point_name, TIMEOUT));
         let finished = train.finish();
-        check_recovered(&sandbox, &finished, &failpoints, &[&killed], &place);
+        assert_recovered(&sandbox, &finished, &failpoints, &[&killed], &point_name);
     }
 }
 
@@ -56,32 +63,36 @@ fn with_shadows_rank_killed_while_sending_parameters_loses_nothing() {
 fn with_shadows_second_failure_during_move_rolls_back_only_if_last_copy_is_lost() {
     for (rank, is_last_holder) in [(0, false), (1, false), (2, true)] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let one = failpoints.hold(first(2, "compute"));
-        let moving = failpoints.hold(move |point: &Point| {
-            (point.generation, point.rank) == (2, rank) && point.place == "move"
+        let first_victim = failpoints.hold(in_first_world(2, "compute"));
+        let move_hold = failpoints.hold(move |point: &Point| {
+            (point.generation, point.rank) == (2, rank) && point.name == "move"
         });
         let train = job(&sandbox, 4).set("workers.redundancy=shadow");
         let train = train.use_failpoints(&failpoints).start();
-        let one = one.wait("the first victim", DEADLINE);
+        let first_victim = first_victim.wait("the first victim", TIMEOUT);
         wait_for_checkpoint(&train);
         let killed = [
-            sandbox.kill_held(one),
-            sandbox.kill_held(moving.wait("a move", DEADLINE)),
+            sandbox.kill_held(first_victim),
+            sandbox.kill_held(move_hold.wait("a move", TIMEOUT)),
         ];
         let finished = train.finish();
-        let what = format!("rank {rank} while segments move");
+        let label = format!("rank {rank} while segments move");
         if is_last_holder {
-            check(&sandbox, &finished, &what);
+            assert_matches_baseline(&sandbox, &finished, &label);
             let worlds = worlds(&finished);
-            assert_eq!(worlds[..3], [(1, 0), (1, AT), (2, EVERY)], "{worlds:?}");
-            let rollback = finished.of_kind("generation").nth(2).unwrap();
+            assert_eq!(
+                worlds[..3],
+                [(1, 0), (1, FAULT_STEP), (2, CHECKPOINT_INTERVAL)],
+                "{worlds:?}"
+            );
+            let rollback = finished.events_of_kind("generation").nth(2).unwrap();
             let reason = rollback["reason"].as_str().unwrap();
             let lost = "segment 1 of the optimizer state was lost; falling back to step 8";
             assert!(reason.contains(lost), "{reason}");
-            assert_eq!(finished.histories(), [1, 2], "{what}");
+            assert_eq!(finished.histories(), [1, 2], "{label}");
         } else {
             let killed: Vec<&Point> = killed.iter().collect();
-            check_recovered(&sandbox, &finished, &failpoints, &killed, &what);
+            assert_recovered(&sandbox, &finished, &failpoints, &killed, &label);
         }
     }
 }
@@ -92,26 +103,31 @@ fn with_shadows_second_failure_during_move_rolls_back_only_if_last_copy_is_lost(
 fn with_shadows_failure_while_new_rank_receives_segments_loses_nothing() {
     for rank in 0..2 {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let one = failpoints.hold(first(2, "compute"));
-        let two = failpoints.hold(|point: &Point| {
-            (point.generation, point.rank) == (2, 0) && point.step >= AT && point.place == "reduce"
+        let first_victim = failpoints.hold(in_first_world(2, "compute"));
+        let two_rank_step = failpoints.hold(|point: &Point| {
+            (point.generation, point.rank) == (2, 0)
+                && point.step >= FAULT_STEP
+                && point.name == "reduce"
         });
-        let sending = failpoints.hold(move |point: &Point| {
-            (point.generation, point.rank) == (3, rank) && point.place == "move"
+        let send_hold = failpoints.hold(move |point: &Point| {
+            (point.generation, point.rank) == (3, rank) && point.name == "move"
         });
         let train = job(&sandbox, 3).set("workers.redundancy=shadow");
         let train = train.use_failpoints(&failpoints).start();
-        let one = sandbox.kill_held(one.wait("the first victim", DEADLINE));
+        let first_victim = sandbox.kill_held(first_victim.wait("the first victim", TIMEOUT));
         // Hold the job until a replacement for the killed process is ready.
-        let held = two.wait("a step of two ranks", DEADLINE);
-        failpoints.wait_for("a new rank to join", DEADLINE, |point| {
-            point.generation == 2 && point.place == "told to pause"
+        let held = two_rank_step.wait("a step of two ranks", TIMEOUT);
+        failpoints.wait_for("a new rank to join", TIMEOUT, |point| {
+            point.generation == 2 && point.name == "told to pause"
         });
         drop(held);
-        let killed = [one, sandbox.kill_held(sending.wait("a move", DEADLINE))];
+        let killed = [
+            first_victim,
+            sandbox.kill_held(send_hold.wait("a move", TIMEOUT)),
+        ];
         let finished = train.finish();
-        let what = format!("rank {rank} while a new rank receives segments");
+        let label = format!("rank {rank} while a new rank receives segments");
         let killed: Vec<&Point> = killed.iter().collect();
-        check_recovered(&sandbox, &finished, &failpoints, &killed, &what);
+        assert_recovered(&sandbox, &finished, &failpoints, &killed, &label);
     }
 }

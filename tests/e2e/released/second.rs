@@ -6,7 +6,10 @@ use std::fs;
 use muster_tests::{Cluster, Sandbox};
 use serde_json::Value;
 
-use super::{ADDRESS, BINARY, FOLDER, Unpacked, check_fields, recorded_json, strings};
+use super::{
+    BINARY, RECORDED_ADDRESS, RECORDED_DIR, UnpackedRecording, assert_has_fields, recorded_json,
+    strings,
+};
 use crate::dashboard;
 use crate::up::Up;
 
@@ -24,7 +27,7 @@ fn distance(a: &Value, b: &Value) -> f64 {
 /// Starts a coordinator on recorded data.
 fn open_coordinator(data: &str, address: &str) -> Cluster {
     let mut cluster = Cluster::without_processes(BINARY);
-    std::os::unix::fs::symlink(format!("{FOLDER}/state/{data}"), cluster.data()).unwrap();
+    std::os::unix::fs::symlink(format!("{RECORDED_DIR}/state/{data}"), cluster.data()).unwrap();
     address.clone_into(&mut cluster.address);
     cluster.start_coordinator();
     cluster
@@ -32,7 +35,7 @@ fn open_coordinator(data: &str, address: &str) -> Cluster {
 
 #[test]
 fn interrupted_runs_resume_without_repeating_a_step() {
-    let _unpacked = Unpacked::new(RELEASE);
+    let _unpacked = UnpackedRecording::new(RELEASE);
     let stored = recorded_json(RELEASE, "stored.json");
     let cases = stored["resumes"].as_array().unwrap().iter();
     let cases: Vec<&Value> = cases.filter(|case| case["args"][0] == "train").collect();
@@ -40,18 +43,18 @@ fn interrupted_runs_resume_without_repeating_a_step() {
     for case in cases {
         let sandbox = Sandbox::new(BINARY);
         let arguments: Vec<&str> = strings(&case["args"]).collect();
-        let train = sandbox.train(&format!("{FOLDER}/job/{}", arguments[1]));
-        let train = train.arg("--state").arg(&format!("{FOLDER}/state"));
+        let train = sandbox.train(&format!("{RECORDED_DIR}/job/{}", arguments[1]));
+        let train = train.arg("--state").arg(&format!("{RECORDED_DIR}/state"));
         let options = arguments[2..].iter().filter(|option| **option != "--json");
         let finished = options
             .fold(train, |train, option| train.arg(option))
             .start()
             .finish();
-        finished.check_completed(&sandbox, arguments[1]);
+        finished.assert_completed(&sandbox, arguments[1]);
         let [from, to] = ["from", "to"].map(|key| case[key].as_u64().unwrap());
         assert_eq!(finished.steps(), (from + 1..=to).collect::<Vec<_>>());
         // Another build or CPU may round differently, and thousands of steps amplify that.
-        let accuracy = &finished.end()["metrics"]["accuracy"];
+        let accuracy = &finished.final_event()["metrics"]["accuracy"];
         assert!(
             distance(accuracy, &case["metrics"]["accuracy"]) <= 0.03,
             "{accuracy}"
@@ -59,7 +62,7 @@ fn interrupted_runs_resume_without_repeating_a_step() {
         let is_partitioned = arguments.contains(&"workers.partition=segments");
         for (kind, fields) in recorded_json(RELEASE, "events.json").as_object().unwrap() {
             if kind != "partition" || is_partitioned {
-                check_fields(&finished, kind, fields);
+                assert_has_fields(&finished, kind, fields);
             }
         }
     }
@@ -67,8 +70,8 @@ fn interrupted_runs_resume_without_repeating_a_step() {
 
 #[test]
 fn replaying_the_log_reproduces_the_ledger_hash() {
-    let _unpacked = Unpacked::new(RELEASE);
-    let events = format!("{FOLDER}/state/train/whole/coordinator/events/whole.jsonl");
+    let _unpacked = UnpackedRecording::new(RELEASE);
+    let events = format!("{RECORDED_DIR}/state/train/whole/coordinator/events/whole.jsonl");
     let events = json_lines(&fs::read_to_string(events).unwrap());
     let last_world = events
         .iter()
@@ -79,7 +82,7 @@ fn replaying_the_log_reproduces_the_ledger_hash() {
     assert!(reason.ends_with("optimizer.learning_rate was 0.006 and is 0.004 now"));
     let cluster = open_coordinator("train/whole/coordinator", "127.0.0.1:0");
     // `--verify` hashes the replayed worlds, and fails if a hash differs from the recorded event's.
-    let ledger = json_lines(&cluster.text(&["ledger", "whole", "--verify", "--json"]));
+    let ledger = json_lines(&cluster.run_ok(&["ledger", "whole", "--verify", "--json"]));
     assert_eq!(ledger[1]["reason"], reason, "{ledger:#?}");
     assert_eq!(ledger[1]["hash"], last_world["ledger_hash"], "{ledger:#?}");
     assert_eq!(ledger.last().unwrap()["verified"], true, "{ledger:#?}");
@@ -87,13 +90,13 @@ fn replaying_the_log_reproduces_the_ledger_hash() {
 
 #[test]
 fn stored_and_exported_models_give_the_recorded_predictions() {
-    let _unpacked = Unpacked::new(RELEASE);
+    let _unpacked = UnpackedRecording::new(RELEASE);
     let stored = recorded_json(RELEASE, "stored.json");
     let expected = stored["predictions"].as_array().unwrap();
     for model in ["best", "best.safetensors"] {
         let sandbox = Sandbox::new(BINARY);
         let mut muster = sandbox.muster();
-        muster.current_dir(format!("{FOLDER}/job"));
+        muster.current_dir(format!("{RECORDED_DIR}/job"));
         muster.args(["predict", model, "new.csv", "--json", "--state", "../state"]);
         let output = muster.output().unwrap();
         assert!(output.status.success(), "{output:?}");
@@ -112,8 +115,8 @@ fn stored_and_exported_models_give_the_recorded_predictions() {
 
 #[test]
 fn queued_job_of_a_stored_cluster_runs() {
-    let _unpacked = Unpacked::new(RELEASE);
-    let mut cluster = open_coordinator("up/coordinator", ADDRESS);
+    let _unpacked = UnpackedRecording::new(RELEASE);
+    let mut cluster = open_coordinator("up/coordinator", RECORDED_ADDRESS);
     cluster.start_worker("a", 2);
     assert_eq!(
         cluster.json(&["wait", "waiting", "--json"])["state"],
@@ -124,12 +127,13 @@ fn queued_job_of_a_stored_cluster_runs() {
 #[test]
 fn every_recorded_http_route_is_offered() {
     let sandbox = Sandbox::new(BINARY);
-    let up = Up::start_by(sandbox.muster(), &sandbox, &[]);
-    let response = dashboard::text(up.ready["dashboard"].as_str().unwrap(), "/api/openapi.json");
+    let up = Up::start_with_command(sandbox.muster(), &sandbox, &[]);
+    let response =
+        dashboard::http_get(up.ready["dashboard"].as_str().unwrap(), "/api/openapi.json");
     let (_, body) = response.split_once("\r\n\r\n").unwrap();
-    let offered: Value = serde_json::from_str(body).unwrap();
+    let openapi: Value = serde_json::from_str(body).unwrap();
     for route in strings(&recorded_json(RELEASE, "stored.json")["routes"]) {
-        assert!(offered["paths"].get(route).is_some(), "{route}");
+        assert!(openapi["paths"].get(route).is_some(), "{route}");
     }
     up.interrupt();
 }
