@@ -150,6 +150,12 @@ fn program_that_fails_immediately_is_not_restarted() {
 }
 
 #[test]
+fn json_mode_returns_the_exit_code_of_the_program() {
+    let output = run(&sandbox(), &["--json"], "exit 3").output().unwrap();
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+}
+
+#[test]
 fn no_process_outlives_a_killed_run() {
     let sandbox = sandbox();
     let script = format!("sleep 1000 & {WAIT_SCRIPT}");

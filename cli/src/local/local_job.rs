@@ -140,6 +140,7 @@ impl LocalJob<'_> {
             output: shows_output
                 .then(|| Output::new(request.job.spec.workers.max > 1, self.visible_ranks.clone())),
             final_event: None,
+            failure: None,
             previous,
             removal: None,
             has_stepped: false,
@@ -160,10 +161,9 @@ impl LocalJob<'_> {
             }
         }
         if let Some(output) = run.output.take() {
-            let failure = run.failure();
             // Once all workers have exited, the coordinator has every line of rank output.
             tokio::select! {
-                () = supervisor.shutdown_workers() => output.finish(failure).await,
+                () = supervisor.shutdown_workers() => output.finish(run.failure).await,
                 () = signals.wait_for_immediate() => return outcome,
             }
             if let Some((event, json)) = run.final_event.take() {

@@ -46,6 +46,8 @@ pub(super) struct Run<'a> {
     pub(super) output: Option<Output>,
     /// The job's final event, held back until the program's last line of output is printed.
     pub(super) final_event: Option<(Event, String)>,
+    /// Set once the job has failed.
+    pub(super) failure: Option<JobFailure>,
     /// The run that this one replaces, until this one has a checkpoint.
     pub(super) previous: Option<PreviousRun>,
     /// The task that deletes the previous run once this one has a checkpoint.
@@ -184,7 +186,9 @@ impl Run<'_> {
                         What::Step { .. } => self.has_stepped = true,
                         What::Checkpoint { path, .. } => self.remove_previous(path),
                         What::Unwritten { out_of_space: true, .. } => self.print_disk_space_hint(),
-                        What::Finished { state, path, .. } => {
+                        What::Finished { state, path, failed_rank, exit_code, .. } => {
+                            let failure = JobFailure { rank: failed_rank, exit_code };
+                            self.failure = (state == "failed").then_some(failure);
                             self.remove_previous(path);
                             return Ok(Some((state, followed.stop_requested)));
                         }
@@ -239,26 +243,9 @@ impl Run<'_> {
         ExitCode::from(INTERRUPTED)
     }
 
-    /// Returns the failure of the job, if its last event is still to be reported.
-    pub(super) fn failure(&self) -> Option<JobFailure> {
-        let (event, _) = self.final_event.as_ref()?;
-        match &event.what {
-            What::Finished {
-                state,
-                failed_rank,
-                exit_code,
-                ..
-            } if state == "failed" => Some(JobFailure {
-                rank: *failed_rank,
-                exit_code: *exit_code,
-            }),
-            _ => None,
-        }
-    }
-
     /// Returns the exit code of the program that failed, or else the code for the job's state.
     fn exit_code(&self, state: &str) -> ExitCode {
-        let program_code = self.failure().and_then(|failure| failure.exit_code);
+        let program_code = self.failure.and_then(|failure| failure.exit_code);
         // A batch script would mistake this code for an interruption and requeue the run.
         let program_code = program_code.filter(|code| *code != INTERRUPTED);
         program_code.map_or_else(|| exit_code_for_state(state), ExitCode::from)
