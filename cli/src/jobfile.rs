@@ -110,7 +110,7 @@ pub(crate) fn prepare_text(
     if let Some(max) = workers(checked.workers())? {
         checked.set_max_ranks(max)?;
     }
-    muster_data::listen(print_progress);
+    muster_data::set_progress_listener(print_progress);
     let mut job = checked.prepare()?;
     if let Some(other) = name_owner {
         let other = other.display();

@@ -124,7 +124,7 @@ impl Coordinators {
             let mut was_cut_short = false;
             let status = match tokio::time::timeout(attempt_timeout, response).await {
                 Ok(Ok(response)) => {
-                    connection.route.answered();
+                    connection.route.record_success();
                     *self.connection() = connection;
                     return Ok(response);
                 }
@@ -150,7 +150,7 @@ impl Coordinators {
             }
             let delay = match connection.route.record_error(&status) {
                 Next::AtOnce => Duration::ZERO,
-                Next::AfterAWait => RETRY_DELAY,
+                Next::AfterDelay => RETRY_DELAY,
             };
             if start.elapsed() + delay >= self.timeout {
                 return Err(Error::NoAnswer {

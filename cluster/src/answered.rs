@@ -16,12 +16,12 @@ const MAX_ANSWERS: usize = 1 << 16;
 const RETENTION_MS: u64 = 120_000;
 
 /// A cached answer. A refusal is stored as its message.
-pub type Remembered = Result<Effect, String>;
+pub type CachedAnswer = Result<Effect, String>;
 
 /// The cached answers, oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct AnswerCache {
-    answers: VecDeque<(u64, RequestId, Remembered)>,
+    answers: VecDeque<(u64, RequestId, CachedAnswer)>,
     /// The number of evicted answers, all of which are older than the front of `answers`.
     num_evicted: u64,
     /// The position of each answer, counted from the first answer ever cached. The key is the
@@ -53,7 +53,7 @@ impl AnswerCache {
     }
 
     /// Appends an answer without evicting any, as when restoring a snapshot.
-    pub fn restore(&mut self, stamp_ms: u64, request: RequestId, answer: Remembered) {
+    pub fn restore(&mut self, stamp_ms: u64, request: RequestId, answer: CachedAnswer) {
         let position = self.num_evicted + self.answers.len() as u64;
         match self.positions.entry(request_key(request)) {
             Entry::Vacant(vacant) => {
@@ -65,7 +65,7 @@ impl AnswerCache {
     }
 
     /// Iterates over the answers, oldest first, each with the timestamp of its log entry.
-    pub fn iter(&self) -> impl Iterator<Item = (u64, RequestId, &Remembered)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u64, RequestId, &CachedAnswer)> {
         let answers = self.answers.iter();
         answers.map(|(stamp, request, answer)| (*stamp, *request, answer))
     }

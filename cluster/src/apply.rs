@@ -21,7 +21,7 @@ impl ClusterState {
     /// Applies one command. If its request was already answered, returns the same answer and
     /// changes nothing.
     pub fn apply(&mut self, stamped: Stamped) -> Answer {
-        self.pass(stamped.stamp_ms);
+        self.advance_clock(stamped.stamp_ms);
         if let Some(request) = stamped.request
             && let Some(answer) = self.answer_to(request)
         {
@@ -35,7 +35,7 @@ impl ClusterState {
     }
 
     /// Advances the state's clock to the timestamp of a log entry. The clock never moves backwards.
-    pub fn pass(&mut self, stamp_ms: u64) {
+    pub fn advance_clock(&mut self, stamp_ms: u64) {
         self.stamp_ms = self.stamp_ms.max(stamp_ms);
     }
 
@@ -66,7 +66,7 @@ impl ClusterState {
     }
 
     /// Removes a job that has ended. Returns `None` if the job is still active or does not exist.
-    pub fn take_ended(&mut self, name: &JobName) -> Option<Arc<Job>> {
+    pub fn remove_ended(&mut self, name: &JobName) -> Option<Arc<Job>> {
         if self.jobs.get(name)?.is_over() {
             self.jobs.remove(name)
         } else {
@@ -355,7 +355,7 @@ impl ClusterState {
     #[must_use]
     pub fn busy_slots(&self) -> BTreeMap<&WorkerName, u32> {
         let mut busy = BTreeMap::new();
-        for (worker, device) in self.open_jobs().flat_map(|(_, job)| job.held()) {
+        for (worker, device) in self.open_jobs().flat_map(|(_, job)| job.occupied_devices()) {
             if device == Device::Cpu {
                 *busy.entry(worker).or_default() += 1;
             }
@@ -368,7 +368,7 @@ impl ClusterState {
     pub fn busy_gpus(&self) -> BTreeMap<(&WorkerName, u32), &JobName> {
         let mut busy = BTreeMap::new();
         for (name, job) in self.open_jobs() {
-            let gpus = job.held();
+            let gpus = job.occupied_devices();
             let gpus = gpus.filter_map(|(worker, device)| Some((worker, device.cuda()?)));
             busy.extend(gpus.map(|gpu| (gpu, name)));
         }

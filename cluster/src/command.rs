@@ -204,3 +204,7 @@ pub struct Submission {
 /// any.
 pub type ResolveJob =
     Arc<dyn Fn(&Submission, Option<&JobSpec>) -> Result<JobSpec, Error> + Send + Sync>;
+
+/// Deprecated name of [`ResolveJob`].
+#[deprecated(note = "renamed to `ResolveJob`")]
+pub type Understand = ResolveJob;

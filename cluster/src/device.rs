@@ -27,7 +27,7 @@ impl Device {
 
     /// Returns the GPU with this index, or a CPU slot for `None`.
     #[must_use]
-    pub fn of(cuda: Option<u32>) -> Self {
+    pub fn from_cuda_index(cuda: Option<u32>) -> Self {
         cuda.map_or(Device::Cpu, Device::Cuda)
     }
 }
@@ -184,7 +184,7 @@ mod tests {
     fn device_names_round_trip() {
         for device in [Device::Cpu, Device::Cuda(0), Device::Cuda(17)] {
             assert_eq!(device.to_string().parse(), Ok(device));
-            assert_eq!(Device::of(device.cuda()), device);
+            assert_eq!(Device::from_cuda_index(device.cuda()), device);
         }
         let specs = [
             DeviceSpec::Cpu,

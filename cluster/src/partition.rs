@@ -11,7 +11,7 @@
 //! rank computes with it. The results therefore do not depend on the arrangement, and an
 //! arrangement need not outlive its world (ADR 25).
 //!
-//! 1. [`Model`], [`Timings`] and [`Setting`] are the inputs from which [`choose`] selects an
+//! 1. [`Model`], [`Timings`] and [`WorldResources`] are the inputs from which [`choose`] selects an
 //!    [`Arrangement`].
 //! 2. [`order()`] builds a stage's schedule. [`simulate()`] runs it to check that it terminates
 //!    and to estimate its duration.
@@ -30,7 +30,7 @@ use std::fmt;
 use std::ops::Range;
 
 pub use choice::{Candidate, Choice, bytes, choose, seconds, shortage};
-pub use memory::Need;
+pub use memory::MemoryEstimate;
 pub use order::{Op, order};
 pub use simulate::{ScheduleError, SimulationResult, StageCost, simulate};
 
@@ -38,7 +38,7 @@ use crate::ids::RankId;
 use crate::job::spec::{Partition, Redundancy};
 use crate::plan::initial_holders;
 use crate::segments::Holders;
-use crate::tree::{self, Run};
+use crate::tree::{self, IndexRange};
 
 /// The sizes of a job's model.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,11 +65,11 @@ pub struct SectionSize {
     /// The size of its input activations.
     pub input_bytes: u64,
     /// The memory saved from its forward pass for its backward pass.
-    pub kept_bytes: u64,
+    pub saved_bytes: u64,
     /// The additional memory that it holds during the backward pass of its stage.
     pub recorded_bytes: u64,
     /// The temporary memory, on top of both, while this section is being computed.
-    pub passing_bytes: u64,
+    pub temporary_bytes: u64,
     /// The memory needed to evaluate one chunk of samples.
     pub evaluation_bytes: u64,
 }
@@ -98,7 +98,7 @@ pub struct SectionTime {
 
 /// The ranks of a world and the network between them.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Setting {
+pub struct WorldResources {
     /// The ranks in order. Never empty.
     pub ranks: Vec<Rank>,
     /// The holders of each segment.
@@ -111,15 +111,15 @@ pub struct Setting {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rank {
     /// The memory that the rank may use.
-    pub room: MemoryLimit,
+    pub memory_limit: MemoryLimit,
     /// The shards that the rank would compute for an unpartitioned model. A faster rank has more.
-    pub shards: Run,
+    pub shards: IndexRange,
     /// The number of segments that the rank currently holds, including those it is about to
     /// release.
-    pub num_kept: u32,
+    pub num_segments: u32,
     /// The oversubscription factor: the number of ranks of the world that share this rank's CPU
     /// cores. At least 1.
-    pub crowd: f64,
+    pub oversubscription: f64,
 }
 
 /// The memory that a rank may use.
@@ -146,15 +146,15 @@ pub struct Field {
     /// The sections that the rank computes.
     pub sections: Range<usize>,
     /// The shards that the rank passes through those sections.
-    pub shards: Run,
+    pub shards: IndexRange,
 }
 
 /// The strategy by which ranks fetch the parameters of their fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum FetchStrategy {
     /// Fetch one section at a time, for the forward pass and again for the backward pass. Every
     /// field covers all sections.
-    Borrowed,
+    PerSection,
     /// Fetch all parameters at the start of a step.
     Resident {
         /// The number of shards by which a stage runs ahead of the next. A lead of 2 hides the
@@ -167,7 +167,7 @@ pub enum Way {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Arrangement {
     /// The strategy for fetching parameters.
-    pub way: Way,
+    pub strategy: FetchStrategy,
     /// The field of each rank.
     pub fields: Vec<Field>,
     /// The pipelines: groups of ranks that process the same shards, each ordered by section.
@@ -243,26 +243,26 @@ impl Timings {
     }
 }
 
-impl Setting {
+impl WorldResources {
     /// Describes a new world of `num_ranks` identical ranks. Returns `None` if there are fewer
     /// shards than ranks.
     #[must_use]
     pub fn uniform(
         num_ranks: u32,
-        room: MemoryLimit,
+        memory_limit: MemoryLimit,
         num_shards: u32,
         redundancy: Redundancy,
     ) -> Option<Self> {
         let ranges = tree::runs(num_shards, num_ranks)?;
         let holders = initial_holders(redundancy, Partition::Auto, ranges.len());
         let ranks = (0u32..).map(RankId).zip(ranges).map(|(rank, shards)| Rank {
-            room,
+            memory_limit,
             shards,
-            num_kept: holders
+            num_segments: holders
                 .iter()
                 .map(|holders| u32::from(holders.has(rank)))
                 .sum(),
-            crowd: 1.0,
+            oversubscription: 1.0,
         });
         Some(Self {
             ranks: ranks.collect(),
@@ -274,7 +274,7 @@ impl Setting {
     /// Returns the minimum memory over all ranks.
     #[must_use]
     pub fn min_memory(&self) -> MemoryLimit {
-        let limits = || self.ranks.iter().map(|rank| rank.room);
+        let limits = || self.ranks.iter().map(|rank| rank.memory_limit);
         MemoryLimit {
             host_bytes: limits()
                 .map(|limit| limit.host_bytes)
@@ -334,8 +334,8 @@ impl fmt::Display for Arrangement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let depths = || self.pipelines.iter().map(Vec::len);
         let (min, max) = (depths().min().unwrap_or(1), depths().max().unwrap_or(1));
-        match (self.way, self.pipelines.len()) {
-            (Way::Borrowed, _) => f.write_str("segments"),
+        match (self.strategy, self.pipelines.len()) {
+            (FetchStrategy::PerSection, _) => f.write_str("segments"),
             _ if max == 1 => f.write_str("1 stage"),
             (_, 1) => write!(f, "{max} stages"),
             (_, num_pipelines) if min == max => {

@@ -29,7 +29,7 @@ mod world_reason;
 pub use observed::Observed;
 pub use observed_world::{Closed, Failures, ObservedWorld, Standby, Suspect};
 pub use poison::MAX_POISONED_WORLDS;
-pub use straggler::{Activity, Pace, Slow, Speed, slow};
+pub use straggler::{Activity, Pace, Speed, Straggler, slow};
 pub use timeouts::Timeouts;
 pub use verdict::{Closing, Wait};
 
@@ -221,7 +221,7 @@ impl Plan {
                         running.name.clone(),
                         Wait {
                             gathers,
-                            why: message,
+                            reason: message,
                         },
                     );
                 }
@@ -237,7 +237,7 @@ impl Plan {
                     name.clone(),
                     Wait {
                         gathers,
-                        why: message,
+                        reason: message,
                     },
                 );
                 if !unresponsive.is_empty() {

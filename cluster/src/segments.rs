@@ -2,7 +2,7 @@
 //! and their transfers between ranks. The trainer decides which elements belong to which segment.
 
 use crate::ids::RankId;
-use crate::tree::{self, Run};
+use crate::tree::{self, IndexRange};
 
 /// The number of segments of an optimizer state, for every model and world size. It must never
 /// change, because sharded checkpoints have one file per segment.
@@ -52,10 +52,10 @@ pub struct Move {
 
 /// Merges segment numbers into the fewest contiguous ranges, in order.
 #[must_use]
-pub fn runs(segments: impl IntoIterator<Item = u32>) -> Vec<Run> {
+pub fn runs(segments: impl IntoIterator<Item = u32>) -> Vec<IndexRange> {
     let ranges = segments
         .into_iter()
-        .map(|segment| Run::new(segment, segment + 1));
+        .map(|segment| IndexRange::new(segment, segment + 1));
     tree::union(&ranges.collect::<Vec<_>>())
 }
 

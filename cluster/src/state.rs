@@ -201,7 +201,7 @@ impl Job {
 
     /// Iterates over the worker and device of each of the job's processes. Until the next world, a
     /// replacement process is listed with the same device as the process that exited.
-    pub fn held(&self) -> impl Iterator<Item = (&WorkerName, Device)> {
+    pub fn occupied_devices(&self) -> impl Iterator<Item = (&WorkerName, Device)> {
         let ranks = self.world.iter().flat_map(|world| &world.ranks);
         let seats = ranks.map(|rank| &rank.seat).chain(self.standbys.values());
         seats.map(|seat| (&seat.worker, seat.device))
@@ -244,7 +244,7 @@ impl Job {
     fn has_valid_holders(&self, world: &World) -> bool {
         let size = world.ranks.len();
         let is_rank = |rank: RankId| (rank.0 as usize) < size;
-        let num_segments = if self.spec.workers.redundancy.is_shared() {
+        let num_segments = if self.spec.workers.redundancy.is_sharded() {
             NUM_SEGMENTS as usize
         } else {
             0

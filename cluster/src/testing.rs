@@ -9,7 +9,7 @@ use crate::job::spec::{CheckpointSpec, Partition, Redundancy, StopSpec, WorkersS
 use crate::job::table::identity;
 use crate::job::{Decides, JobSpec, Table, Work};
 use crate::state::{Manifest, Node, Outcome, OutcomeKind, Placement, Seat};
-use crate::tree::Run;
+use crate::tree::IndexRange;
 
 /// Returns a small job with eight shards. `overrides` are settings such as `workers.max=2`. Unknown
 /// keys go into the work table, which is opaque to the control plane.
@@ -101,7 +101,7 @@ pub(crate) fn worker(name: &str) -> WorkerName {
 }
 
 /// Returns a rank on a CPU slot of a worker's first incarnation.
-pub(crate) fn placement(process: ProcessId, worker_name: &str, shards: Run) -> Placement {
+pub(crate) fn placement(process: ProcessId, worker_name: &str, shards: IndexRange) -> Placement {
     Placement {
         process,
         seat: seat(worker_name),

@@ -9,14 +9,14 @@ use std::fmt;
 
 /// A half-open range `[start, end)` of logical shards, or of optimizer state segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Run {
+pub struct IndexRange {
     /// The first shard of the range.
     pub start: u32,
     /// One past the last shard of the range.
     pub end: u32,
 }
 
-impl Run {
+impl IndexRange {
     /// Creates the range `[start, end)`.
     #[must_use]
     pub fn new(start: u32, end: u32) -> Self {
@@ -37,12 +37,12 @@ impl Run {
 
     /// Returns whether `other` is entirely inside this range.
     #[must_use]
-    pub fn contains(self, other: Run) -> bool {
+    pub fn contains(self, other: IndexRange) -> bool {
         self.start <= other.start && other.end <= self.end
     }
 }
 
-impl fmt::Display for Run {
+impl fmt::Display for IndexRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}..{}", self.start, self.end)
     }
@@ -50,22 +50,25 @@ impl fmt::Display for Run {
 
 /// Returns the two children of the node over `range`, or `None` for a single shard.
 #[must_use]
-pub fn split(range: Run) -> Option<(Run, Run)> {
+pub fn split(range: IndexRange) -> Option<(IndexRange, IndexRange)> {
     let num_shards = range.num_shards();
     if num_shards < 2 {
         return None;
     }
     let left = 1u32 << (31 - (num_shards - 1).leading_zeros());
     let middle = range.start + left;
-    Some((Run::new(range.start, middle), Run::new(middle, range.end)))
+    Some((
+        IndexRange::new(range.start, middle),
+        IndexRange::new(middle, range.end),
+    ))
 }
 
 /// Returns the fewest nodes of the tree over `0..num_shards` that exactly cover `range`, in order.
 ///
 /// A rank that holds `range` sends one vector per node.
 #[must_use]
-pub fn subtrees(num_shards: u32, range: Run) -> Vec<Run> {
-    fn cover(node: Run, range: Run, out: &mut Vec<Run>) {
+pub fn subtrees(num_shards: u32, range: IndexRange) -> Vec<IndexRange> {
+    fn cover(node: IndexRange, range: IndexRange, out: &mut Vec<IndexRange>) {
         if range.contains(node) {
             out.push(node);
         } else if let Some((left, right)) = split(node)
@@ -78,7 +81,7 @@ pub fn subtrees(num_shards: u32, range: Run) -> Vec<Run> {
     }
     let mut out = Vec::new();
     if range.num_shards() > 0 {
-        cover(Run::new(0, num_shards), range, &mut out);
+        cover(IndexRange::new(0, num_shards), range, &mut out);
     }
     out
 }
@@ -86,7 +89,7 @@ pub fn subtrees(num_shards: u32, range: Run) -> Vec<Run> {
 /// Returns the fewest nodes of the tree over `0..num_shards` that exactly cover `shards`, in order.
 /// These are the partial sums that a rank with those shards can form.
 #[must_use]
-pub fn cover(num_shards: u32, shards: &[Run]) -> Vec<Run> {
+pub fn cover(num_shards: u32, shards: &[IndexRange]) -> Vec<IndexRange> {
     let shards = union(shards);
     let nodes = shards.iter().flat_map(|range| subtrees(num_shards, *range));
     nodes.collect()
@@ -94,10 +97,10 @@ pub fn cover(num_shards: u32, shards: &[Run]) -> Vec<Run> {
 
 /// Merges `shards` into the fewest ranges, in order.
 #[must_use]
-pub fn union(shards: &[Run]) -> Vec<Run> {
-    let mut ranges: Vec<Run> = shards.to_vec();
+pub fn union(shards: &[IndexRange]) -> Vec<IndexRange> {
+    let mut ranges: Vec<IndexRange> = shards.to_vec();
     ranges.sort_unstable();
-    let mut merged: Vec<Run> = Vec::new();
+    let mut merged: Vec<IndexRange> = Vec::new();
     for range in ranges {
         match merged.last_mut() {
             Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
@@ -109,11 +112,11 @@ pub fn union(shards: &[Run]) -> Vec<Run> {
 
 /// Returns the shards that are in both sets, as the fewest ranges, in order.
 #[must_use]
-pub fn intersection(first: &[Run], second: &[Run]) -> Vec<Run> {
+pub fn intersection(first: &[IndexRange], second: &[IndexRange]) -> Vec<IndexRange> {
     let common = first.iter().flat_map(|a| {
         second.iter().filter_map(move |b| {
             let (start, end) = (a.start.max(b.start), a.end.min(b.end));
-            (start < end).then_some(Run { start, end })
+            (start < end).then_some(IndexRange { start, end })
         })
     });
     union(&common.collect::<Vec<_>>())
@@ -121,16 +124,16 @@ pub fn intersection(first: &[Run], second: &[Run]) -> Vec<Run> {
 
 /// Returns the shards of `first` that are not in `second`, as the fewest ranges, in order.
 #[must_use]
-pub fn difference(first: &[Run], second: &[Run]) -> Vec<Run> {
+pub fn difference(first: &[IndexRange], second: &[IndexRange]) -> Vec<IndexRange> {
     let mut rest = union(first);
     for b in second {
-        let subtract = |range: Run| {
+        let subtract = |range: IndexRange| {
             let left = (range.start, range.end.min(b.start));
             let right = (range.start.max(b.end), range.end);
             [left, right]
                 .into_iter()
                 .filter(|(start, end)| start < end)
-                .map(|(start, end)| Run { start, end })
+                .map(|(start, end)| IndexRange { start, end })
         };
         rest = rest.into_iter().flat_map(subtract).collect();
     }
@@ -141,8 +144,8 @@ pub fn difference(first: &[Run], second: &[Run]) -> Vec<Run> {
 /// subtree whose sum is already available. `add` adds the right child to the left one. Returns
 /// `None` if a leaf is missing.
 pub fn fold<T>(
-    node: Run,
-    leaf: &mut impl FnMut(Run) -> Option<T>,
+    node: IndexRange,
+    leaf: &mut impl FnMut(IndexRange) -> Option<T>,
     add: &mut impl FnMut(T, T) -> T,
 ) -> Option<T> {
     if let Some(sum) = leaf(node) {
@@ -159,7 +162,7 @@ pub fn fold<T>(
 ///
 /// Returns `None` if `num_ranks` is zero or exceeds the number of shards.
 #[must_use]
-pub fn runs(num_shards: u32, num_ranks: u32) -> Option<Vec<Run>> {
+pub fn runs(num_shards: u32, num_ranks: u32) -> Option<Vec<IndexRange>> {
     if num_ranks == 0 || num_ranks > num_shards {
         return None;
     }
@@ -167,7 +170,7 @@ pub fn runs(num_shards: u32, num_ranks: u32) -> Option<Vec<Run>> {
     let mut start = 0;
     let ranges = (0..num_ranks).map(|rank| {
         let end = start + base + u32::from(rank < num_longer);
-        let range = Run::new(start, end);
+        let range = IndexRange::new(start, end);
         start = end;
         range
     });
@@ -176,7 +179,7 @@ pub fn runs(num_shards: u32, num_ranks: u32) -> Option<Vec<Run>> {
 
 /// Returns whether `ranges` partitions `0..num_shards` into non-empty contiguous ranges, in order.
 #[must_use]
-pub fn is_division(num_shards: u32, ranges: &[Run]) -> bool {
+pub fn is_partition(num_shards: u32, ranges: &[IndexRange]) -> bool {
     let mut next = 0;
     let is_contiguous = ranges.iter().all(|range| {
         let follows = range.start == next && range.start < range.end;
@@ -192,7 +195,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn format_subtrees(num_shards: u32, start: u32, end: u32) -> String {
-        let parts = subtrees(num_shards, Run::new(start, end));
+        let parts = subtrees(num_shards, IndexRange::new(start, end));
         parts
             .iter()
             .map(ToString::to_string)
@@ -211,15 +214,15 @@ mod tests {
 
     #[test]
     fn partition_covers_all_shards_with_no_empty_range() {
-        let ranges = |ends: &[(u32, u32)]| -> Vec<Run> {
+        let ranges = |ends: &[(u32, u32)]| -> Vec<IndexRange> {
             ends.iter()
-                .map(|(start, end)| Run {
+                .map(|(start, end)| IndexRange {
                     start: *start,
                     end: *end,
                 })
                 .collect()
         };
-        assert!(is_division(8, &ranges(&[(0, 6), (6, 7), (7, 8)])));
+        assert!(is_partition(8, &ranges(&[(0, 6), (6, 7), (7, 8)])));
         for bad in [
             &[][..],
             &[(0, 7)],
@@ -231,14 +234,16 @@ mod tests {
             &[(4, 8), (0, 4)],
             &[(0, 8), (8, 4), (4, 8)],
         ] {
-            assert!(!is_division(8, &ranges(bad)), "{bad:?}");
+            assert!(!is_partition(8, &ranges(bad)), "{bad:?}");
         }
     }
 
     /// Returns one range for each shard whose bit is set.
-    fn from_bits(bits: u32) -> Vec<Run> {
+    fn from_bits(bits: u32) -> Vec<IndexRange> {
         let ranges = (0..32).filter(|shard| bits >> shard & 1 == 1);
-        ranges.map(|shard| Run::new(shard, shard + 1)).collect()
+        ranges
+            .map(|shard| IndexRange::new(shard, shard + 1))
+            .collect()
     }
 
     proptest! {
@@ -261,16 +266,16 @@ mod tests {
             prop_assume!(num_ranks <= num_shards);
             // The sum is a parenthesized string, so equal strings imply bitwise-identical sums.
             let mut add = |a: String, b: String| format!("({a}+{b})");
-            let mut single = |node: Run| (node.num_shards() == 1).then(|| node.start.to_string());
-            let root = Run::new(0, num_shards);
+            let mut single = |node: IndexRange| (node.num_shards() == 1).then(|| node.start.to_string());
+            let root = IndexRange::new(0, num_shards);
             let expected = fold(root, &mut single, &mut add).expect("all shards are present");
 
-            let held: Vec<Run> = runs(num_shards, num_ranks)
+            let held: Vec<IndexRange> = runs(num_shards, num_ranks)
                 .expect("no more ranks than shards")
                 .into_iter()
                 .flat_map(|range| subtrees(num_shards, range))
                 .collect();
-            let mut from_ranks = |node: Run| {
+            let mut from_ranks = |node: IndexRange| {
                 held.contains(&node).then(|| {
                     fold(node, &mut single, &mut add).expect("a held subtree is complete")
                 })

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use muster_cluster::command::ResolveJob;
 use muster_coordinator_core::consensus::{HardState, Mark, Membership, Recovered, ReplicaId};
-use muster_coordinator_core::{Snapshot, Taken};
+use muster_coordinator_core::{MarkedSnapshot, Snapshot};
 use muster_proto::v1;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -101,7 +101,7 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
 
 /// Streams a snapshot and the events that it covers, followed by an end marker.
 pub(crate) async fn send(
-    captured: Taken,
+    captured: MarkedSnapshot,
     event_files: &EventFiles,
     sender: &mpsc::Sender<Result<v1::SnapshotPiece, Status>>,
 ) -> Result<(), Status> {
@@ -112,7 +112,7 @@ pub(crate) async fn send(
     };
     let read_error =
         |error: io::Error| Status::internal(format!("cannot read the events: {error}"));
-    let Taken { mark, snapshot } = captured;
+    let MarkedSnapshot { mark, snapshot } = captured;
     let lengths = event_lengths(&snapshot);
     send_chunk(Piece::Head(v1::SnapshotHead {
         hello: None,
@@ -251,13 +251,13 @@ pub fn restore(
     // Otherwise a member of the old cluster that comes back late, with its own votes and entries,
     // could be mistaken for a member of the new one.
     identity.cluster_id = restored_cluster_id(identity.cluster_id, hash);
-    let founders: Vec<ReplicaId> = identity.founders.keys().copied().collect();
-    let snapshot = snapshot.in_group(identity.cluster_id, &identity.founders);
+    let initial_members: Vec<ReplicaId> = identity.initial_members.keys().copied().collect();
+    let snapshot = snapshot.in_group(identity.cluster_id, &identity.initial_members);
     snapshots::write(&snapshots, info.index, &snapshot)?;
     let mark = Mark {
         index: info.index,
         term: info.term,
-        membership: Membership::of(founders),
+        membership: Membership::from_voters(initial_members),
     };
     let hard_state = HardState {
         term: mark.term,

@@ -117,11 +117,14 @@ pub enum BootstrapError {
 /// Returns the default listen address for a data directory: the member's address when it founded or
 /// joined the group. Returns `None` if the directory records no such address.
 #[must_use]
-pub fn listens_on(data: &Path) -> Option<String> {
+pub fn stored_listen_address(data: &Path) -> Option<String> {
     // A corrupt directory is reported when the coordinator starts.
     let identity = Identity::read(data).ok()??;
-    let is_group = identity.founders.len() > 1;
-    let advertised = identity.founders.get(&identity.id).filter(|_| is_group);
+    let is_group = identity.initial_members.len() > 1;
+    let advertised = identity
+        .initial_members
+        .get(&identity.id)
+        .filter(|_| is_group);
     advertised.or(identity.address.as_ref()).cloned()
 }
 
@@ -172,9 +175,9 @@ pub(crate) async fn member_options(
     };
     let advertised = moved
         .get(&identity.id)
-        .or_else(|| identity.founders.get(&identity.id));
+        .or_else(|| identity.initial_members.get(&identity.id));
     // A single-member group advertises its listen address.
-    let is_single_member = identity.founders.len() == 1 && group.peers.is_empty();
+    let is_single_member = identity.initial_members.len() == 1 && group.peers.is_empty();
     let advertised = advertised.filter(|_| !is_single_member).cloned();
     // A member that listens on a wildcard address advertises the address that it was added with.
     let join_address = identity
@@ -186,10 +189,10 @@ pub(crate) async fn member_options(
         address: advertised.unwrap_or_else(|| listen_address.to_string()),
         store_id,
         cluster_id: identity.cluster_id,
-        founders: identity.founders,
+        initial_members: identity.initial_members,
         moved,
         checkpoints: String::new(),
-        resolve_job: Arc::clone(&options.resolve_job),
+        resolve_job: Arc::clone(&options.understand),
     })
 }
 
@@ -217,15 +220,15 @@ fn check_options(
     }
     let peers = to_replica_map(&group.peers);
     let peers_match = if group.have_moved {
-        peers.keys().eq(identity.founders.keys())
+        peers.keys().eq(identity.initial_members.keys())
     } else {
-        peers == identity.founders
+        peers == identity.initial_members
     };
     if !peers.is_empty() && !peers_match {
         let requested = format_peers(&peers);
-        let recorded = match identity.founders.is_empty() {
+        let recorded = match identity.initial_members.is_empty() {
             true => "none (this member joined later)".to_owned(),
-            false => format_peers(&identity.founders),
+            false => format_peers(&identity.initial_members),
         };
         return Err(BootstrapError::PeersMismatch {
             requested,
@@ -259,38 +262,38 @@ pub(crate) fn initial_identity(
             cluster_id: store_id,
             id,
             store_id,
-            founders: BTreeMap::from([(id, listen_address.to_string())]),
+            initial_members: BTreeMap::from([(id, listen_address.to_string())]),
             address: None,
         });
     }
     let id = ReplicaId(group.id.ok_or(BootstrapError::MissingId)?);
-    let founders = to_replica_map(&group.peers);
-    if !founders.contains_key(&id) {
-        let peers = format_peers(&founders);
+    let initial_members = to_replica_map(&group.peers);
+    if !initial_members.contains_key(&id) {
+        let peers = format_peers(&initial_members);
         return Err(BootstrapError::NotInPeers { id: id.0, peers });
     }
-    if let Some((id, address)) = founders
+    if let Some((id, address)) = initial_members
         .iter()
         .find(|(_, address)| is_wildcard_address(address))
     {
         let (id, address) = (id.0, address.clone());
         return Err(BootstrapError::WildcardAddress { id, address });
     }
-    if !matches!(founders.len(), 1 | 3 | 5) {
-        return Err(BootstrapError::InvalidMemberCount(founders.len()));
+    if !matches!(initial_members.len(), 1 | 3 | 5) {
+        return Err(BootstrapError::InvalidMemberCount(initial_members.len()));
     }
     Ok(Identity {
-        cluster_id: derive_cluster_id(&founders),
+        cluster_id: derive_cluster_id(&initial_members),
         id,
         store_id,
-        founders,
+        initial_members,
         address: None,
     })
 }
 
 /// Derives the cluster id from the founding members. A different member list gives a different id.
-fn derive_cluster_id(founders: &BTreeMap<ReplicaId, String>) -> [u8; 16] {
-    let hash = blake3::hash(format!("muster cluster {}", format_peers(founders)).as_bytes());
+fn derive_cluster_id(initial_members: &BTreeMap<ReplicaId, String>) -> [u8; 16] {
+    let hash = blake3::hash(format!("muster cluster {}", format_peers(initial_members)).as_bytes());
     let (first, _) = hash.as_bytes().split_at(16);
     first.try_into().expect("the slice has 16 bytes")
 }
@@ -320,7 +323,7 @@ async fn join(options: &Options, store_id: [u8; 16]) -> Result<Identity, Bootstr
                         cluster_id,
                         id: ReplicaId(id),
                         store_id,
-                        founders: BTreeMap::new(),
+                        initial_members: BTreeMap::new(),
                         address: Some(member.address.clone()),
                     });
                 }

@@ -170,9 +170,9 @@ impl Clients for ClientsService {
             Effect::Stopping { at_rest: true, .. } => {
                 format!("job {job} had no ranks and is stopped")
             }
-            _ => format!(
-                "job {job} is stopping; if it runs steps, its progress is saved in a checkpoint"
-            ),
+            _ => {
+                format!("job {job} is stopping; any completed steps will be saved in a checkpoint")
+            }
         };
         Ok(Response::new(v1::StopReply { message }))
     }

@@ -55,7 +55,7 @@ pub enum Users {
 ///
 /// # Errors
 /// Returns an error with a message for the caller if the connection is refused.
-pub fn admits(users: Users, stream: &TcpStream) -> Result<(), String> {
+pub fn check_user(users: Users, stream: &TcpStream) -> Result<(), String> {
     let refusal = accept::refusal_for(stream, users);
     refusal.map_or(Ok(()), |refusal| Err(refusal.message().to_owned()))
 }

@@ -26,7 +26,7 @@ pub(crate) struct Identity {
     pub(crate) store_id: [u8; 16],
     /// The group's founding members and their original addresses. Empty for a member that joined
     /// later.
-    pub(crate) founders: BTreeMap<ReplicaId, String>,
+    pub(crate) initial_members: BTreeMap<ReplicaId, String>,
     /// The address that a joining member was added with; `None` for a founding member.
     pub(crate) address: Option<String>,
 }
@@ -39,7 +39,7 @@ struct IdentityFile {
     member: u64,
     store: String,
     #[serde(rename = "founders")]
-    founders: BTreeMap<u64, String>,
+    initial_members: BTreeMap<u64, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     address: Option<String>,
 }
@@ -99,7 +99,7 @@ impl Identity {
         }
         let contents: IdentityFile =
             serde_json::from_value(value).map_err(|error| damaged(error.to_string()))?;
-        let founders = contents.founders.into_iter();
+        let initial_members = contents.initial_members.into_iter();
         Ok(Some(Self {
             cluster_id: FromHex::from_hex(&contents.cluster)
                 .ok()
@@ -108,7 +108,7 @@ impl Identity {
             store_id: FromHex::from_hex(&contents.store)
                 .ok()
                 .ok_or_else(|| damaged("the store field is not a valid id".to_owned()))?,
-            founders: founders
+            initial_members: initial_members
                 .map(|(id, address)| (ReplicaId(id), address))
                 .collect(),
             address: contents.address,
@@ -118,13 +118,13 @@ impl Identity {
     /// Durably writes the identity to a data directory.
     pub(crate) fn write(&self, data: &Path) -> Result<(), IdentityError> {
         let path = data.join(FILE_NAME);
-        let founders = self.founders.iter();
+        let initial_members = self.initial_members.iter();
         let contents = IdentityFile {
             format: FORMAT_VERSION,
             cluster: hex::encode(self.cluster_id),
             member: self.id.0,
             store: hex::encode(self.store_id),
-            founders: founders
+            initial_members: initial_members
                 .map(|(id, address)| (id.0, address.clone()))
                 .collect(),
             address: self.address.clone(),
@@ -171,7 +171,7 @@ mod tests {
             cluster_id: [0xab; 16],
             id: ReplicaId(2),
             store_id: [3; 16],
-            founders: BTreeMap::from([(ReplicaId(2), "b:4600".to_owned())]),
+            initial_members: BTreeMap::from([(ReplicaId(2), "b:4600".to_owned())]),
             address: Some("c:4600".to_owned()),
         };
         identity.write(folder.path()).unwrap();

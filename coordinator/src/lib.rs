@@ -48,12 +48,16 @@ mod traces;
 mod workers;
 
 pub use backup::{BackupError, receive as receive_backup, restore};
-pub use bootstrap::{BootstrapError, listens_on};
+pub use bootstrap::{BootstrapError, stored_listen_address};
 pub use driver::DriverError;
 pub use event_files::EventFilesError;
 pub use hooks::{Hook, Trigger};
-pub use http2_guard::{Users, admits};
+pub use http2_guard::{Users, check_user};
 pub use identity::IdentityError;
 pub use options::{Group, Options};
 pub use serve::{Error, serve, serve_users};
 pub use snapshots::SnapshotError;
+
+/// Deprecated name of [`Trigger`].
+#[deprecated(note = "renamed to `Trigger`")]
+pub type When = Trigger;

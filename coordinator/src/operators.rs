@@ -107,7 +107,7 @@ impl Operators for OperatorsService {
     ) -> Result<Response<Self::BackupStream>, Status> {
         let captured = self
             .driver
-            .read(false, |coordinator, _| coordinator.taken());
+            .read(false, |coordinator, _| coordinator.marked_snapshot());
         let captured = captured.await?;
         self.event_files.wait_written().await;
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
@@ -160,7 +160,7 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
         elected_why: last_change.reason,
         pid: std::process::id(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        newest_member: members.newest(),
+        newest_member: members.highest_id(),
     })
 }
 

@@ -31,7 +31,8 @@ pub struct Options {
     /// The hooks to notify when a job ends or the cluster needs attention.
     pub hooks: Vec<Hook>,
     /// Parses the jobs that clients submit. The coordinator itself knows nothing about models.
-    pub resolve_job: ResolveJob,
+    // Other binaries construct this struct, so the field keeps its released name.
+    pub understand: ResolveJob,
 }
 
 impl fmt::Debug for Options {
@@ -44,7 +45,7 @@ impl fmt::Debug for Options {
             checkpoints,
             timeouts,
             hooks,
-            resolve_job: _,
+            understand: _,
         } = self;
         f.debug_struct("Options")
             .field("data", data)

@@ -162,10 +162,10 @@ pub async fn serve_users(
         event_files.clone(),
         logs.clone(),
         storage.snapshots.clone(),
-        Arc::clone(&options.resolve_job),
+        Arc::clone(&options.understand),
     );
     let workers = WorkersService::new(handle.clone(), logs.clone(), refusals.clone());
-    let resolve_job = Arc::clone(&options.resolve_job);
+    let resolve_job = Arc::clone(&options.understand);
     let clients = ClientsService::new(
         handle.clone(),
         event_files.clone(),
@@ -289,7 +289,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Resources, Error
     let recovered = write_genesis(&mut store, recovered, &member)?;
     let start = recovered.start.index;
     let has_snapshot = start > GENESIS_INDEX;
-    let load = || snapshots::load(&snapshot_folder, start, &options.resolve_job);
+    let load = || snapshots::load(&snapshot_folder, start, &options.understand);
     let snapshot = has_snapshot.then(load);
     let snapshot = snapshot.transpose()?;
     let lengths = snapshot.as_ref().map(event_lengths).unwrap_or_default();
@@ -336,7 +336,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Resources, Error
         event_files.clone(),
         logs.clone(),
         snapshot_folder,
-        Arc::clone(&options.resolve_job),
+        Arc::clone(&options.understand),
     );
     let components = Components {
         coordinator,
@@ -363,11 +363,11 @@ fn write_genesis(
     member: &CoreOptions,
 ) -> Result<Recovered, StoreError> {
     let is_new = recovered == Recovered::default();
-    let founders: Vec<ReplicaId> = member.founders.keys().copied().collect();
-    if !is_new || founders.is_empty() {
+    let initial_members: Vec<ReplicaId> = member.initial_members.keys().copied().collect();
+    if !is_new || initial_members.is_empty() {
         return Ok(recovered);
     }
-    let genesis = Recovered::genesis(founders);
+    let genesis = Recovered::genesis(initial_members);
     store.append(&[], Some(genesis.hard_state), Some(&genesis.start))?;
     store.sync()?;
     Ok(genesis)

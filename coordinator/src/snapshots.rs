@@ -13,7 +13,7 @@ use std::thread;
 
 use muster_cluster::command::ResolveJob;
 use muster_coordinator_core::consensus::Mark;
-use muster_coordinator_core::{Snapshot, Taken};
+use muster_coordinator_core::{MarkedSnapshot, Snapshot};
 
 use crate::event_files::EventFiles;
 use crate::identity::write_parts_durably;
@@ -136,7 +136,7 @@ pub(crate) struct Snapshotter(Sender<SnapshotRequest>);
 
 #[derive(Debug)]
 enum SnapshotRequest {
-    Write(Box<Taken>),
+    Write(Box<MarkedSnapshot>),
     /// Remove snapshots older than the log's base snapshot at this index.
     RemoveBelow(u64),
 }
@@ -168,7 +168,7 @@ impl Snapshotter {
     }
 
     /// Queues a snapshot for writing.
-    pub(crate) fn write(&self, captured: Box<Taken>) {
+    pub(crate) fn write(&self, captured: Box<MarkedSnapshot>) {
         // The thread exits only if writing the events fails, which the event writer thread reports.
         let _ = self.0.send(SnapshotRequest::Write(captured));
     }
@@ -198,7 +198,7 @@ fn run(
                 continue;
             }
         };
-        let Taken { mark, snapshot } = *captured;
+        let MarkedSnapshot { mark, snapshot } = *captured;
         // The events that a snapshot covers must be durable before the snapshot is.
         if !event_files.sync() {
             return;

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use muster_coordinator_core::Coordinator;
 use muster_proto::event::{Event, What};
 use muster_proto::v1::{JobView, LedgerView};
-use muster_telemetry::{Attribute, Part, Span, Trace};
+use muster_telemetry::{Attribute, Span, SpanKey, Trace};
 
 /// Exports the spans that an event completes.
 pub(crate) fn export(coordinator: &Coordinator, event: &Event) {
@@ -16,7 +16,7 @@ pub(crate) fn export(coordinator: &Coordinator, event: &Event) {
     let Some(job) = coordinator.job_view(&event.job) else {
         return;
     };
-    if let Some(trace) = Trace::of(&coordinator.job_trace_id(&job)) {
+    if let Some(trace) = Trace::from_id(&coordinator.job_trace_id(&job)) {
         for span in spans(event, &job) {
             trace.export(span);
         }
@@ -35,9 +35,9 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
     let worlds: Vec<&LedgerView> = worlds
         .filter(|world| world.stamp_ms >= job.submitted_ms)
         .collect();
-    let instant_span = |name: String, within: Part| Span {
-        part: Part::Leaf,
-        within,
+    let instant_span = |name: String, parent: SpanKey| Span {
+        part: SpanKey::Leaf,
+        parent,
         name,
         begin: now,
         end: now,
@@ -46,10 +46,10 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
     };
     let current_parent = worlds
         .last()
-        .map_or(Part::Job, |world| Part::World(world.generation));
+        .map_or(SpanKey::Job, |world| SpanKey::World(world.generation));
     let world_span = |world: &LedgerView| Span {
-        part: Part::World(world.generation),
-        within: Part::Job,
+        part: SpanKey::World(world.generation),
+        parent: SpanKey::Job,
         name: format!("world {}", world.generation),
         begin: ms_to_time(world.stamp_ms),
         end: now,
@@ -69,7 +69,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
             vec![previous.map_or_else(
                 || Span {
                     begin: submitted,
-                    ..instant_span("queued".to_owned(), Part::Job)
+                    ..instant_span("queued".to_owned(), SpanKey::Job)
                 },
                 |world| world_span(world),
             )]
@@ -104,7 +104,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
             ..
         } => {
             let job_span = Span {
-                part: Part::Job,
+                part: SpanKey::Job,
                 begin: submitted,
                 attributes: vec![
                     ("muster.state", Attribute::Text(state.clone())),
@@ -113,7 +113,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
                     ("muster.owner", Attribute::Text(job.owner.clone())),
                 ],
                 failed: (state == "failed").then_some(reason),
-                ..instant_span(format!("job {}", event.job), Part::Job)
+                ..instant_span(format!("job {}", event.job), SpanKey::Job)
             };
             worlds
                 .last()

@@ -10,7 +10,7 @@
 mod common;
 
 use common::Cluster;
-use muster_proto::leader::named_by;
+use muster_proto::leader::redirect_address;
 use muster_proto::v1;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -36,7 +36,7 @@ async fn follower_refuses_requests_and_names_the_leader() {
     let named_leader = async |cluster: &Cluster, other: u64| {
         let mut client = cluster.client(other);
         let read = client.list_jobs(v1::ListJobsRequest::default()).await;
-        read.err().and_then(|status| named_by(&status))
+        read.err().and_then(|status| redirect_address(&status))
     };
     cluster
         .wait_until("the followers name the leader", async |cluster| {

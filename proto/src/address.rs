@@ -45,7 +45,7 @@ pub fn endpoint(address: &str) -> Result<Endpoint, String> {
 ///
 /// # Errors
 /// Returns an error if the address is invalid.
-pub fn endpoint_of_several(address: &str) -> Result<Endpoint, String> {
+pub fn failover_endpoint(address: &str) -> Result<Endpoint, String> {
     Ok(endpoint(address)?
         .connect_timeout(FAILOVER_CONNECT_TIMEOUT)
         .http2_keep_alive_interval(FAILOVER_PING_INTERVAL)

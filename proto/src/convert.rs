@@ -22,12 +22,12 @@ use prost::Message;
 use crate::v1;
 
 pub use error::BadMessage;
-pub use layout::{layout, runs_of};
+pub use layout::{decode_layout, layout};
 pub use peers::{addresses, peers};
-pub use spec::{job_from, job_to, table_from, table_to};
+pub use spec::{job_from_proto, job_to_proto, table_from_proto, table_to_proto};
 pub use state::{
-    answered, job_bytes, job_of, job_state, job_state_of, member, member_bytes, remembered,
-    snapshot, snapshot_bytes,
+    answered, decode_job_state, job_bytes, job_from_snapshot, job_state, member, member_bytes,
+    remembered, snapshot, snapshot_bytes,
 };
 pub use values::{finish, job_name, outcome, request_id, stop_why, worker_name};
 pub use worker::{node, register};
@@ -80,7 +80,7 @@ fn command_to_proto(stamped: &Stamped) -> v1::StampedCommand {
     let mut job_spec = None;
     let command = match &stamped.command {
         Command::Submit { submission, spec } => {
-            job_spec = spec.as_deref().map(job_to);
+            job_spec = spec.as_deref().map(job_to_proto);
             Wire::Submit(match spec {
                 Some(_) => without_text(submission),
                 None => submission.into(),
@@ -186,7 +186,11 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<Stamped, BadMessage
         Wire::Submit(submit) => {
             let submission = Submission::from(submit);
             // Entries from older builds have no `job_spec`; only their text is used.
-            let spec = message.job_spec.map(job_from).transpose()?.map(Box::new);
+            let spec = message
+                .job_spec
+                .map(job_from_proto)
+                .transpose()?
+                .map(Box::new);
             Command::Submit { submission, spec }
         }
         Wire::Stop(stop) => Command::Stop {
@@ -213,7 +217,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<Stamped, BadMessage
             seat: Seat {
                 worker: worker_name(&start.worker)?,
                 incarnation: Incarnation(start.incarnation),
-                device: Device::of(start.cuda),
+                device: Device::from_cuda_index(start.cuda),
             },
         },
         Wire::EndStandby(end) => Command::EndStandby {
@@ -306,7 +310,7 @@ impl From<v1::Submit> for Submission {
 impl From<&Found> for v1::Found {
     fn from(found: &Found) -> Self {
         Self {
-            settings: Some(table_to(&found.settings)),
+            settings: Some(table_to_proto(&found.settings)),
             manifests: found.manifests.iter().map(Into::into).collect(),
         }
     }
@@ -315,7 +319,7 @@ impl From<&Found> for v1::Found {
 impl From<v1::Found> for Found {
     fn from(message: v1::Found) -> Self {
         Self {
-            settings: table_from(message.settings.unwrap_or_default()),
+            settings: table_from_proto(message.settings.unwrap_or_default()),
             manifests: message.manifests.into_iter().map(Into::into).collect(),
         }
     }

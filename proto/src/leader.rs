@@ -43,7 +43,7 @@ pub fn is_not_leading(status: &Status) -> bool {
 
 /// Returns the leader's address from a follower's rejection, if it has one.
 #[must_use]
-pub fn named_by(status: &Status) -> Option<String> {
+pub fn redirect_address(status: &Status) -> Option<String> {
     let leader = status.metadata().get(LEADER_KEY)?.to_str().ok()?;
     (!leader.is_empty()).then(|| leader.to_owned())
 }
@@ -59,7 +59,7 @@ pub enum Next {
     /// Immediately, because that address was reported as the leader.
     AtOnce,
     /// After a delay, because no leader is known yet.
-    AfterAWait,
+    AfterDelay,
 }
 
 /// Chooses which coordinator to call, based on the responses so far. A redirect may lead to an
@@ -117,7 +117,7 @@ impl Route {
     /// Returns an error if a coordinator redirected to an invalid address.
     pub fn endpoint(&self) -> Result<Endpoint, String> {
         if self.has_others() {
-            address::endpoint_of_several(self.current())
+            address::failover_endpoint(self.current())
         } else {
             address::endpoint(self.current())
         }
@@ -126,7 +126,7 @@ impl Route {
     /// Records that the call to the current coordinator failed with this status.
     pub fn record_error(&mut self, status: &Status) -> Next {
         if is_not_leading(status) {
-            self.record_rejection(named_by(status).as_deref())
+            self.record_rejection(redirect_address(status).as_deref())
         } else {
             self.record_failure()
         }
@@ -153,11 +153,11 @@ impl Route {
         }
         (self.index, self.redirect) = (index, None);
         self.rejected_by.clear();
-        Next::AfterAWait
+        Next::AfterDelay
     }
 
     /// Records that the current coordinator is the leader, and forgets earlier rejections.
-    pub fn answered(&mut self) {
+    pub fn record_success(&mut self) {
         self.rejected_by.clear();
     }
 }
@@ -176,10 +176,10 @@ mod tests {
         let mut tried = Vec::new();
         for _ in 0..4 {
             tried.push(route.current().to_owned());
-            assert_eq!(route.record_failure(), Next::AfterAWait);
+            assert_eq!(route.record_failure(), Next::AfterDelay);
         }
         assert_eq!(tried, ["a:1", "b:1", "c:1", "a:1"]);
-        assert_eq!(route.record_rejection(None), Next::AfterAWait);
+        assert_eq!(route.record_rejection(None), Next::AfterDelay);
         assert_eq!(route.current(), "c:1");
     }
 
@@ -188,9 +188,9 @@ mod tests {
         let mut route = route(&["a:1", "b:1", "c:1"]);
         assert_eq!(route.record_rejection(Some("c:1")), Next::AtOnce);
         assert_eq!(route.current(), "c:1");
-        route.answered();
+        route.record_success();
         assert_eq!(route.current(), "c:1");
-        assert_eq!(route.record_failure(), Next::AfterAWait);
+        assert_eq!(route.record_failure(), Next::AfterDelay);
         assert_eq!(route.current(), "b:1");
     }
 
@@ -199,12 +199,12 @@ mod tests {
         let mut route = route(&["a:1", "b:1"]);
         assert_eq!(route.record_rejection(Some("x:1")), Next::AtOnce);
         assert_eq!(route.current(), "x:1");
-        assert_eq!(route.record_failure(), Next::AfterAWait);
+        assert_eq!(route.record_failure(), Next::AfterDelay);
         assert_eq!(route.current(), "b:1");
         assert_eq!(route.record_rejection(Some("x:1")), Next::AtOnce);
         assert_eq!(route.record_rejection(Some("y:1")), Next::AtOnce);
         assert_eq!(route.current(), "y:1");
-        assert_eq!(route.record_rejection(None), Next::AfterAWait);
+        assert_eq!(route.record_rejection(None), Next::AfterDelay);
         assert_eq!(route.current(), "a:1");
     }
 
@@ -215,7 +215,7 @@ mod tests {
         for _ in 0..4 {
             tried.push(route.current().to_owned());
             assert_eq!(route.record_rejection(Some("b:1")), Next::AtOnce);
-            assert_eq!(route.record_failure(), Next::AfterAWait);
+            assert_eq!(route.record_failure(), Next::AfterDelay);
         }
         assert_eq!(tried, ["a:1", "c:1", "a:1", "c:1"]);
     }
@@ -224,24 +224,24 @@ mod tests {
     fn redirect_loop_moves_on_to_third_coordinator() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
         assert_eq!(route.record_rejection(Some("b:1")), Next::AtOnce);
-        assert_eq!(route.record_rejection(Some("a:1")), Next::AfterAWait);
+        assert_eq!(route.record_rejection(Some("a:1")), Next::AfterDelay);
         assert_eq!(route.current(), "c:1");
     }
 
     #[test]
     fn self_redirect_is_retried_after_a_delay() {
         let mut route = route(&["a:1"]);
-        assert_eq!(route.record_rejection(Some("a:1")), Next::AfterAWait);
+        assert_eq!(route.record_rejection(Some("a:1")), Next::AfterDelay);
         assert_eq!(route.current(), "a:1");
     }
 
     #[test]
     fn redirect_to_earlier_address_is_followed_after_a_delay_has_passed() {
         let mut route = route(&["a:1", "b:1"]);
-        assert_eq!(route.record_rejection(None), Next::AfterAWait);
+        assert_eq!(route.record_rejection(None), Next::AfterDelay);
         assert_eq!(route.current(), "b:1");
         assert_eq!(route.record_rejection(Some("a:1")), Next::AtOnce);
-        route.answered();
+        route.record_success();
         assert_eq!(route.record_rejection(Some("b:1")), Next::AtOnce);
     }
 
@@ -252,7 +252,7 @@ mod tests {
         assert_eq!(route.current(), "c:1");
         assert_eq!(
             route.record_error(&Status::unavailable("shutting down")),
-            Next::AfterAWait
+            Next::AfterDelay
         );
         assert_eq!(route.current(), "b:1");
     }
@@ -277,10 +277,13 @@ mod tests {
     fn rejection_carries_the_leader_address() {
         let with_leader = not_leading(Some("10.0.0.2:4600"));
         assert!(is_not_leading(&with_leader) && with_leader.code() == Code::Unavailable);
-        assert_eq!(named_by(&with_leader).as_deref(), Some("10.0.0.2:4600"));
+        assert_eq!(
+            redirect_address(&with_leader).as_deref(),
+            Some("10.0.0.2:4600")
+        );
         let without_leader = not_leading(None);
         assert!(is_not_leading(&without_leader));
-        assert_eq!(named_by(&without_leader), None);
+        assert_eq!(redirect_address(&without_leader), None);
         assert!(!is_not_leading(&Status::unavailable("shutting down")));
     }
 }

@@ -26,7 +26,7 @@ use opentelemetry_sdk::trace::{BatchSpanProcessor, SpanProcessor as _};
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::{Layer, Registry};
 
-pub use span::{Attribute, Part, Span, Trace};
+pub use span::{Attribute, Span, SpanKey, Trace};
 
 /// The time limit for flushing telemetry at exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);

@@ -18,7 +18,7 @@ pub struct Trace([u8; 16]);
 /// The entity that a span represents. Every process derives the same span id from it, except for
 /// `Leaf`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum SpanKey {
     /// The whole submission.
     Job,
     /// A world of the job, identified by its generation.
@@ -56,9 +56,9 @@ impl From<Attribute> for Value {
 #[derive(Clone, Debug)]
 pub struct Span<'a> {
     /// The entity that the span represents.
-    pub part: Part,
-    /// The parent span. Ignored for [`Part::Job`], which is the root.
-    pub within: Part,
+    pub part: SpanKey,
+    /// The parent span. Ignored for [`SpanKey::Job`], which is the root.
+    pub parent: SpanKey,
     /// The display name.
     pub name: String,
     /// The start time.
@@ -75,17 +75,17 @@ impl Trace {
     /// Returns the trace with this id, or `None` if the id is not 16 bytes long, as in messages
     /// from older builds.
     #[must_use]
-    pub fn of(id: &[u8]) -> Option<Self> {
+    pub fn from_id(id: &[u8]) -> Option<Self> {
         id.try_into().ok().map(Self)
     }
 
-    fn span_id_for(&self, part: Part) -> SpanId {
+    fn span_id_for(&self, part: SpanKey) -> SpanId {
         let (kind, first, second) = match part {
-            Part::Job => (0, 0, 0),
-            Part::World(generation) => (1, generation, 0),
-            Part::Process(process) => (2, process, 0),
-            Part::Step(process, step) => (3, process, step),
-            Part::Leaf => return random_id(),
+            SpanKey::Job => (0, 0, 0),
+            SpanKey::World(generation) => (1, generation, 0),
+            SpanKey::Process(process) => (2, process, 0),
+            SpanKey::Step(process, step) => (3, process, step),
+            SpanKey::Leaf => return random_id(),
         };
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.0).update(&[kind]);
@@ -117,8 +117,8 @@ impl Trace {
             TraceState::default(),
         );
         let parent = match span.part {
-            Part::Job => SpanId::INVALID,
-            _ => self.span_id_for(span.within),
+            SpanKey::Job => SpanId::INVALID,
+            _ => self.span_id_for(span.parent),
         };
         let attributes = span.attributes.into_iter();
         SpanData {
@@ -155,25 +155,25 @@ mod tests {
 
     #[test]
     fn independent_processes_agree_on_span_parents() {
-        let span = |part, within| Span {
+        let span = |part, parent| Span {
             part,
-            within,
+            parent,
             name: String::new(),
             begin: SystemTime::UNIX_EPOCH,
             end: SystemTime::UNIX_EPOCH,
             attributes: Vec::new(),
             failed: None,
         };
-        let (coordinator, rank) = (Trace([7; 16]), Trace::of(&[7; 16]).unwrap());
-        let world = coordinator.span_data(span(Part::World(3), Part::Job));
-        let step = rank.span_data(span(Part::Step(1, 9), Part::World(3)));
+        let (coordinator, rank) = (Trace([7; 16]), Trace::from_id(&[7; 16]).unwrap());
+        let world = coordinator.span_data(span(SpanKey::World(3), SpanKey::Job));
+        let step = rank.span_data(span(SpanKey::Step(1, 9), SpanKey::World(3)));
         assert_eq!(step.parent_span_id, world.span_context.span_id());
         assert_eq!(step.span_context.trace_id(), world.span_context.trace_id());
-        let job = coordinator.span_data(span(Part::Job, Part::Job));
+        let job = coordinator.span_data(span(SpanKey::Job, SpanKey::Job));
         assert_eq!(job.parent_span_id, SpanId::INVALID);
         assert_eq!(world.parent_span_id, job.span_context.span_id());
-        let other = Trace([8; 16]).span_data(span(Part::World(3), Part::Job));
+        let other = Trace([8; 16]).span_data(span(SpanKey::World(3), SpanKey::Job));
         assert_ne!(other.span_context.span_id(), world.span_context.span_id());
-        assert_eq!(Trace::of(&[]), None);
+        assert_eq!(Trace::from_id(&[]), None);
     }
 }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use muster_proto::{convert, v1};
-use muster_telemetry::{Attribute, Part, Span, Trace};
-use muster_worker_core::agent::place;
+use muster_telemetry::{Attribute, Span, SpanKey, Trace};
+use muster_worker_core::agent::process_key;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -158,8 +158,8 @@ pub(crate) async fn with_span(
     let Some(trace) = trace else { return };
     let is_failed = exit_code != Some(0);
     trace.export(Span {
-        part: Part::Process(key.process),
-        within: Part::Job,
+        part: SpanKey::Process(key.process),
+        parent: SpanKey::Job,
         name: format!("process {}", key.process),
         begin,
         end: SystemTime::now(),
@@ -178,7 +178,7 @@ pub(crate) async fn adopt(
 ) {
     let key = supervisor.key.borrow().clone();
     let log = open_log(&launch.logs.join(&key.job), key.process);
-    let tail = log.map(|log| Tail::resume(log, launch.roster.offset_file(&place(&key))));
+    let tail = log.map(|log| Tail::resume(log, launch.roster.offset_file(&process_key(&key))));
     let exit = match (recorded_exit, handle, tail) {
         (Some(exit), _, _) => exit,
         (None, None, tail) => Exit {
@@ -214,7 +214,7 @@ fn spawn(
     let job = convert::job_name(&key.job).map_err(io::Error::other)?;
     // Record the process before starting it, so that the next daemon knows about every process.
     launch.roster.add(key, token)?;
-    let process_key = place(key);
+    let process_key = process_key(key);
     let log = open_log(&launch.logs.join(job.to_string()), key.process)?;
     let mut command = Command::new(&launch.program);
     command

@@ -59,7 +59,7 @@ pub(crate) async fn maintain_connection(
                     let now = Instant::now();
                     // Warn again only if no coordinator responds for a while.
                     (backoff, disconnected_since, last_warning) = (MIN_BACKOFF, now, Some(now));
-                    route.answered();
+                    route.record_success();
                     tracing::warn!("the stream to {address} closed: {}", status.message());
                 }
                 status

@@ -9,7 +9,7 @@ use std::time::Duration;
 use muster_proto::v1;
 use muster_telemetry::Trace;
 use muster_worker_core::agent::records::Unacked;
-use muster_worker_core::agent::{Agent, Input, Output, Place, place};
+use muster_worker_core::agent::{Agent, Input, Output, ProcessKey, process_key};
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -77,7 +77,7 @@ pub(crate) struct Hub {
     agent: Agent,
     launch: LaunchOptions,
     events: EventSender,
-    processes: BTreeMap<Place, Process>,
+    processes: BTreeMap<ProcessKey, Process>,
     unacked: Unacked,
     control: Option<mpsc::UnboundedSender<ToCoordinator>>,
     records: Option<mpsc::UnboundedSender<v1::StepRecord>>,
@@ -158,7 +158,7 @@ impl Hub {
             handle,
             entry.exit,
         );
-        self.processes.insert(place(&key), process);
+        self.processes.insert(process_key(&key), process);
         tokio::spawn(adopted);
     }
 
@@ -283,7 +283,7 @@ impl Hub {
                 }
                 if let FromCoordinator::Assignment(assignment) = &message
                     && muster_telemetry::is_on()
-                    && let Some(trace) = Trace::of(&assignment.trace)
+                    && let Some(trace) = Trace::from_id(&assignment.trace)
                 {
                     self.traces.insert(assignment.job.clone(), trace);
                 }
@@ -310,7 +310,7 @@ impl Hub {
             }
             TaskEvent::FromRank(report) => self.handle_input(Input::FromRank(report)),
             TaskEvent::Record(record) => {
-                if self.unacked.keep(&record)
+                if self.unacked.insert(&record)
                     && let Some(records) = &self.records
                 {
                     let _ = records.send(record);
@@ -324,13 +324,13 @@ impl Hub {
                 );
             }
             TaskEvent::Started { key, pid } => {
-                if let Some(process) = self.processes.get_mut(&place(&key)) {
+                if let Some(process) = self.processes.get_mut(&process_key(&key)) {
                     process.pid = Some(pid);
                 }
                 self.handle_input(Input::Started { key, pid });
             }
             TaskEvent::Exited(exited) => {
-                let exited_key = exited.key.as_ref().map(place);
+                let exited_key = exited.key.as_ref().map(process_key);
                 if let Some(process) = exited_key.and_then(|key| self.processes.remove(&key)) {
                     let key = process.key.borrow();
                     let v1::RankKey { job, process, .. } = &*key;
@@ -376,12 +376,12 @@ impl Hub {
         match output {
             Output::Start(key, cuda) => self.start_rank(key, cuda),
             Output::Kill(key) => {
-                if let Some(process) = self.processes.get(&place(&key)) {
+                if let Some(process) = self.processes.get(&process_key(&key)) {
                     process.kill.cancel();
                 }
             }
             Output::ToRank(key, message) => {
-                let process = self.processes.get(&place(&key));
+                let process = self.processes.get(&process_key(&key));
                 if let Some((process, control)) =
                     process.and_then(|process| Some((process, process.control.as_ref()?)))
                 {
@@ -431,7 +431,7 @@ impl Hub {
         is_bulk: bool,
         sender: mpsc::UnboundedSender<v1::to_rank::Message>,
     ) -> bool {
-        let process = self.processes.get_mut(&place(key));
+        let process = self.processes.get_mut(&process_key(key));
         let Some(process) = process.filter(|process| process.token.as_bytes() == token) else {
             return false;
         };
@@ -454,7 +454,7 @@ impl Hub {
     /// Forwards an acknowledgement to every process of the history, because any of them may become
     /// rank 0, which sends the records.
     fn on_ack(&mut self, ack: &v1::RecordAck) {
-        self.unacked.acknowledged(ack);
+        self.unacked.acknowledge(ack);
         let is_in_history = |process: &&Process| {
             let key = process.key.borrow();
             key.job == ack.job && key.history == ack.history

@@ -49,4 +49,4 @@ pub use error::Error;
 pub use options::Options;
 pub use run::run;
 pub use shutdown::{SHUTDOWN_SIGNAL, Shutdown};
-pub use state_folder::folder_of;
+pub use state_folder::worker_state_folder;

@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use muster_proto::{frame, v1};
-use muster_worker_core::agent::place;
+use muster_worker_core::agent::process_key;
 use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -88,8 +88,9 @@ async fn serve(stream: TcpStream, events: EventSender) {
     }
     tokio::spawn(write(writer, messages));
     // The process changes worlds during a connection, so compare only the job and process number.
-    let is_own_key =
-        |other: Option<&v1::RankKey>| other.is_some_and(|other| place(other) == place(&key));
+    let is_own_key = |other: Option<&v1::RankKey>| {
+        other.is_some_and(|other| process_key(other) == process_key(&key))
+    };
     loop {
         let message = match read(&mut reader).await {
             Ok(Some(message)) => message.message,

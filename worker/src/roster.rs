@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use muster_proto::{convert, v1};
-use muster_worker_core::agent::{Place, place};
+use muster_worker_core::agent::{ProcessKey, process_key};
 use serde_json::{Value, json};
 
 use crate::process_handle::{ProcessHandle, ProcessIdentity};
@@ -126,7 +126,7 @@ impl Entry {
 #[derive(Debug)]
 pub(crate) struct Roster {
     folder: PathBuf,
-    entries: Mutex<BTreeMap<Place, Entry>>,
+    entries: Mutex<BTreeMap<ProcessKey, Entry>>,
 }
 
 impl Roster {
@@ -149,7 +149,7 @@ impl Roster {
             let entry = entry.and_then(|bytes| Entry::decode(&bytes));
             let entry = entry.filter(|entry| is_valid_job_name(&entry.key.job));
             match entry {
-                Some(entry) => drop(entries.insert(place(&entry.key), entry)),
+                Some(entry) => drop(entries.insert(process_key(&entry.key), entry)),
                 None => {
                     tracing::warn!(
                         "{} is not a valid process record; removing it",
@@ -165,16 +165,16 @@ impl Roster {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Place, Entry>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ProcessKey, Entry>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn path(&self, (job, process): &Place, extension: &str) -> PathBuf {
+    fn path(&self, (job, process): &ProcessKey, extension: &str) -> PathBuf {
         self.folder.join(format!("{job}-p{process}.{extension}"))
     }
 
     /// Returns the file that stores the read offset of a process's log.
-    pub(crate) fn offset_file(&self, process_key: &Place) -> PathBuf {
+    pub(crate) fn offset_file(&self, process_key: &ProcessKey) -> PathBuf {
         self.path(process_key, LOG_OFFSET_EXTENSION)
     }
 
@@ -197,13 +197,13 @@ impl Roster {
             process: None,
             exit: None,
         };
-        let process_key = place(key);
+        let process_key = process_key(key);
         replace_file(&self.path(&process_key, RECORD_EXTENSION), &entry.encode())?;
         self.lock().insert(process_key, entry);
         Ok(())
     }
 
-    fn update(&self, process_key: &Place, change: impl FnOnce(&mut Entry)) {
+    fn update(&self, process_key: &ProcessKey, change: impl FnOnce(&mut Entry)) {
         let mut entries = self.lock();
         let Some(entry) = entries.get_mut(process_key) else {
             return;
@@ -221,22 +221,22 @@ impl Roster {
     }
 
     /// Records that a process has started.
-    pub(crate) fn record_start(&self, process_key: &Place, process: ProcessIdentity) {
+    pub(crate) fn record_start(&self, process_key: &ProcessKey, process: ProcessIdentity) {
         self.update(process_key, |entry| entry.process = Some(process));
     }
 
     /// Records that a process was assigned this world and rank.
     pub(crate) fn record_assignment(&self, key: &v1::RankKey) {
-        self.update(&place(key), |entry| entry.key = key.clone());
+        self.update(&process_key(key), |entry| entry.key = key.clone());
     }
 
     /// Records that a process has exited.
-    pub(crate) fn record_exit(&self, process_key: &Place, exit: Exit) {
+    pub(crate) fn record_exit(&self, process_key: &ProcessKey, exit: Exit) {
         self.update(process_key, |entry| entry.exit = Some(exit));
     }
 
     /// Removes the files of every process for which `is_needed` returns `false`.
-    pub(crate) fn retain(&self, is_needed: impl Fn(&Place) -> bool) {
+    pub(crate) fn retain(&self, is_needed: impl Fn(&ProcessKey) -> bool) {
         self.lock().retain(|process_key, _| {
             let is_needed = is_needed(process_key);
             if !is_needed {
@@ -280,7 +280,7 @@ mod tests {
             pid: 77,
             start_time: 4711,
         };
-        roster.record_start(&place(&key("job", 7)), identity);
+        roster.record_start(&process_key(&key("job", 7)), identity);
         let new_key = v1::RankKey {
             generation: 5,
             ..key("job", 7)
@@ -293,7 +293,7 @@ mod tests {
             log_tail: "a\nb".to_owned(),
             permanent_failure_reason: "raise the limit".to_owned(),
         };
-        roster.record_exit(&place(&key("job", 8)), exit.clone());
+        roster.record_exit(&process_key(&key("job", 8)), exit.clone());
         let file = folder.join("job-p7.json");
         let mode = fs::metadata(&file).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "only the owner may read the token");

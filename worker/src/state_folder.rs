@@ -78,7 +78,7 @@ const LOGS_DIR: &str = "logs";
 ///
 /// # Errors
 /// Returns an error if the files from an older release cannot be moved.
-pub fn folder_of(worker: &str, shared: &Path) -> io::Result<PathBuf> {
+pub fn worker_state_folder(worker: &str, shared: &Path) -> io::Result<PathBuf> {
     let worker_folder = shared.join("worker").join(worker);
     if worker_folder.join(INCARNATION_FILE).exists() || !shared.join(INCARNATION_FILE).exists() {
         return Ok(worker_folder);
@@ -248,13 +248,13 @@ mod tests {
     #[tokio::test]
     async fn each_worker_gets_its_own_folder_in_a_shared_folder() {
         let shared = tempfile::tempdir().unwrap();
-        let folders = ["a", "b"].map(|name| folder_of(name, shared.path()).unwrap());
+        let folders = ["a", "b"].map(|name| worker_state_folder(name, shared.path()).unwrap());
         assert_ne!(folders[0], folders[1]);
         let first = StateFolder::open(&folders[0]).await.unwrap();
         StateFolder::open(&folders[1]).await.unwrap();
         incarnation().write(first.path()).unwrap();
         assert_eq!(first.incarnation(), Some(incarnation()));
-        assert_eq!(folder_of("a", shared.path()).unwrap(), folders[0]);
+        assert_eq!(worker_state_folder("a", shared.path()).unwrap(), folders[0]);
     }
 
     #[tokio::test]
@@ -270,7 +270,7 @@ mod tests {
             fs::create_dir_all(&logs).unwrap();
             fs::write(logs.join("job.jsonl"), "").unwrap();
         }
-        let unmigrated = folder_of("a", shared.path()).unwrap();
+        let unmigrated = worker_state_folder("a", shared.path()).unwrap();
         assert!(
             !unmigrated.exists(),
             "nothing is moved while the old daemon is running"
@@ -279,7 +279,7 @@ mod tests {
         // A user may have removed the lock file because it looked stale.
         fs::remove_file(shared.path().join("lock")).unwrap();
 
-        let migrated = StateFolder::open(&folder_of("a", shared.path()).unwrap())
+        let migrated = StateFolder::open(&worker_state_folder("a", shared.path()).unwrap())
             .await
             .unwrap();
         let expected = Incarnation {
@@ -294,7 +294,7 @@ mod tests {
             coordinator_log.exists(),
             "the coordinator's log is not moved"
         );
-        let other = folder_of("b", shared.path()).unwrap();
+        let other = worker_state_folder("b", shared.path()).unwrap();
         assert!(!other.exists(), "only the first worker gets the old state");
     }
 }

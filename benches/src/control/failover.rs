@@ -170,7 +170,7 @@ impl Caller {
             let request = async { connection.client(self.system)?.command(id).await };
             let status = match tokio::time::timeout(timeout, request).await {
                 Ok(Ok(())) => {
-                    connection.route.answered();
+                    connection.route.record_success();
                     *lock() = connection;
                     return true;
                 }
@@ -180,7 +180,7 @@ impl Caller {
                     Status::unavailable("the request timed out")
                 }
             };
-            if connection.route.record_error(&status) == Next::AfterAWait {
+            if connection.route.record_error(&status) == Next::AfterDelay {
                 tokio::time::sleep(RETRY_WAIT).await;
             }
         }

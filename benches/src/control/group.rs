@@ -140,7 +140,7 @@ impl Group {
 
     /// Returns a client of a member. The connection opens on first use.
     pub(crate) fn client(&self, index: usize) -> Result<Client, String> {
-        let endpoint = address::endpoint_of_several(self.address(index))?;
+        let endpoint = address::failover_endpoint(self.address(index))?;
         Ok(Client::new(self.system, endpoint.connect_lazy()))
     }
 

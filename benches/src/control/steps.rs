@@ -107,7 +107,7 @@ async fn train(muster: &Path, steps: usize, num_kills: usize) -> Result<Outcome,
         let Err(status) = job.follow(&route, &up).await else {
             continue;
         };
-        if route.record_error(&status) == Next::AfterAWait {
+        if route.record_error(&status) == Next::AfterDelay {
             tokio::time::sleep(RETRY_WAIT).await;
         }
     }
@@ -252,7 +252,7 @@ impl Up {
     /// Kills the current leader. Returns `false` if there is none.
     async fn kill_leader(&self) -> bool {
         for address in &self.addresses {
-            let Ok(endpoint) = address::endpoint_of_several(address) else {
+            let Ok(endpoint) = address::failover_endpoint(address) else {
                 continue;
             };
             let mut client = Client::new(System::Muster, endpoint.connect_lazy());

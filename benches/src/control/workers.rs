@@ -173,7 +173,7 @@ async fn connect(
 fn channels_to(group: &Group) -> Result<BTreeMap<String, Channel>, String> {
     let addresses = group.addresses().into_iter();
     let connect = |target: String| {
-        let channel = address::endpoint_of_several(&target)?.connect_lazy();
+        let channel = address::failover_endpoint(&target)?.connect_lazy();
         Ok((target, channel))
     };
     addresses.map(connect).collect()
@@ -271,11 +271,11 @@ impl Worker {
                 self.counters.num_closed.fetch_add(1, Ordering::Relaxed);
                 backoff = MIN_BACKOFF;
                 if connect_start.elapsed() > MIN_BACKOFF {
-                    route.answered();
+                    route.record_success();
                 }
             }
             let Err(status) = result else { return };
-            if route.record_error(&status) == Next::AfterAWait {
+            if route.record_error(&status) == Next::AfterDelay {
                 tokio::time::sleep(backoff).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
             }

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use muster_cluster::{Generation, History, RankId, Step};
 use muster_collective::{Group, Membership, Operation, Revoker, Subtree, tcp};
 
@@ -162,16 +162,16 @@ pub(crate) fn rank(arguments: &[&str]) -> Result<String, String> {
 }
 
 fn time_all_reduce(group: &mut Group, num_elements: usize, times: u32) -> Result<f64, String> {
-    let Membership { rank, size, .. } = group.world();
+    let Membership { rank, size, .. } = group.membership();
     let operation = Operation {
         step: Step(0),
         num_shards: size,
         num_elements,
         holdings: (0..size)
-            .map(|shard| vec![Run::new(shard, shard + 1)])
+            .map(|shard| vec![IndexRange::new(shard, shard + 1)])
             .collect(),
-        mine: vec![Subtree {
-            run: Run::new(rank.0, rank.0 + 1),
+        local_sums: vec![Subtree {
+            run: IndexRange::new(rank.0, rank.0 + 1),
             values: Arc::new(vec![1.0; num_elements]),
         }],
         note: Vec::new(),

@@ -199,7 +199,7 @@ impl LocalJob<'_> {
             false if self.request.job.is_program() => OutputFormat::Lines,
             false => OutputFormat::for_stderr(),
         };
-        let data = DataSpec::of(&self.request.job.spec.work.table);
+        let data = DataSpec::from_table(&self.request.job.spec.work.table);
         let formatter = match self.request.job.spec.restarts {
             Some(_) => EventFormatter::for_program(),
             None => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Snapshot {
     sequence: u64,
     /// The full cluster state.
-    pub whole: Arc<str>,
+    pub full: Arc<str>,
     /// The changes since the previous poll. With thousands of jobs, most rows are unchanged.
     changes: Arc<str>,
 }
@@ -29,7 +29,7 @@ impl Snapshot {
     pub(crate) fn update_after(&self, last: Option<u64>) -> (u64, &'static str, &str) {
         match last {
             Some(last) if last + 1 == self.sequence => (self.sequence, "changes", &self.changes),
-            _ => (self.sequence, "cluster", &self.whole),
+            _ => (self.sequence, "cluster", &self.full),
         }
     }
 }
@@ -44,7 +44,7 @@ pub struct Overview {
 impl Overview {
     /// Starts polling a cluster.
     #[must_use]
-    pub fn of(client: Client) -> Self {
+    pub fn start(client: Client) -> Self {
         let overview = Self {
             latest: watch::Sender::default(),
             has_subscriber: Arc::default(),
@@ -74,7 +74,7 @@ impl Overview {
             sequence += 1;
             self.latest.send_replace(Snapshot {
                 sequence,
-                whole: state.to_string().into(),
+                full: state.to_string().into(),
                 changes: changes(&previous, &state).to_string().into(),
             });
             // Without a leader there are no jobs or workers, so keep the previous ones as the
@@ -227,7 +227,7 @@ mod tests {
 
         let latest = Snapshot {
             sequence: 7,
-            whole: "all".into(),
+            full: "all".into(),
             changes: "new".into(),
         };
         assert_eq!(latest.update_after(Some(6)), (7, "changes", "new"));

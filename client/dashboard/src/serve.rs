@@ -167,7 +167,7 @@ pub async fn serve(
 ) -> io::Result<()> {
     let is_local = listener.local_addr()?.ip().is_loopback();
     let app = App {
-        overview: Overview::of(client.clone()),
+        overview: Overview::start(client.clone()),
         client,
         key: write_access
             .as_ref()

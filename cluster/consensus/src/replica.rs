@@ -208,7 +208,7 @@ impl Replica {
 
     /// Whether this replica is the only member of the group.
     fn is_only_member(&self) -> bool {
-        self.applied.membership == Membership::of([self.options.id])
+        self.applied.membership == Membership::from_voters([self.options.id])
     }
 
     /// Returns the reason for rejecting proposals and reads, or `None` if this replica is the

@@ -65,7 +65,7 @@ pub struct Membership {
 impl Membership {
     /// Creates a membership with the given voters and no learners.
     #[must_use]
-    pub fn of(voters: impl IntoIterator<Item = ReplicaId>) -> Self {
+    pub fn from_voters(voters: impl IntoIterator<Item = ReplicaId>) -> Self {
         Self {
             voters: voters.into_iter().collect(),
             learners: BTreeSet::new(),
@@ -110,7 +110,7 @@ impl Mark {
         Self {
             index: 1,
             term: 1,
-            membership: Membership::of(voters),
+            membership: Membership::from_voters(voters),
         }
     }
 }

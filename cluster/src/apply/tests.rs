@@ -13,7 +13,7 @@ use crate::state::{
     ClusterState, Finish, Job, Manifest, OutcomeKind, Part, Phase, Poison, StopWhy, World,
 };
 use crate::testing::{job, manifest, node, outcome, placement, seat, spec, submit_with, worker};
-use crate::tree::Run;
+use crate::tree::IndexRange;
 
 fn apply(state: &mut ClusterState, command: Command) -> Answer {
     state.apply(Stamped {
@@ -37,7 +37,7 @@ fn world(job: Option<&Job>, add_generation: u64, add_history: u64, add_step: u64
         history: History(history.wrapping_add(add_history)),
         generation: Generation(generation.wrapping_add(add_generation)),
         first_step: Step(step.wrapping_add(add_step)),
-        ranks: vec![placement(process, "w1", Run::new(0, 8))],
+        ranks: vec![placement(process, "w1", IndexRange::new(0, 8))],
         finish: None,
         segments: Vec::new(),
     }
@@ -64,7 +64,7 @@ fn start_world(name: &str, world: World, progressed: bool) -> Command {
 
 /// Returns a world of these processes that recovers the job's current world.
 fn recovery_world(job: &Job, processes: &[u64]) -> World {
-    let rank = |process: &u64| placement(ProcessId(*process), "w1", Run::new(0, 8));
+    let rank = |process: &u64| placement(ProcessId(*process), "w1", IndexRange::new(0, 8));
     World {
         history: job.history,
         generation: job.generation.next(),
@@ -197,7 +197,7 @@ fn fallback_drops_standbys_and_keeps_suspected_shards() {
     start_standby(&mut state, "a", 2).unwrap();
     let poison = Poison {
         step: Step(9),
-        shards: vec![Run::new(3, 4)],
+        shards: vec![IndexRange::new(3, 4)],
         num_worlds: 2,
     };
     let command = Command::StartWorld {

@@ -196,13 +196,20 @@ impl JobDraft {
 
     /// Returns the location of `path`, falling back to its section header and then to the file.
     #[must_use]
-    pub fn place(&self, path: &str) -> String {
+    pub fn location(&self, path: &str) -> String {
         let section = path.split_once('.').map_or("", |(section, _)| section);
         let located = self.values.get(path).map(|located| &located.location);
         located
             .or_else(|| self.sections.get(section))
             .unwrap_or(&self.file_name)
             .clone()
+    }
+
+    /// Deprecated name of [`Self::location`].
+    #[deprecated(note = "renamed to `location`")]
+    #[must_use]
+    pub fn place(&self, path: &str) -> String {
+        self.location(path)
     }
 
     /// Returns the message for a missing required key. `line` is an example that sets the key.

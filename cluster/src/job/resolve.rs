@@ -54,7 +54,7 @@ impl Resolved<'_> {
 
     /// Records an error for an invalid or missing key.
     pub fn refuse(&mut self, path: &str, message: impl fmt::Display) {
-        self.error.push(&self.draft.place(path), message);
+        self.error.push(&self.draft.location(path), message);
     }
 
     /// Returns whether no error has been recorded.

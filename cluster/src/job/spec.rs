@@ -285,7 +285,7 @@ impl JobSpec {
     /// that every rank holds the entire state.
     #[must_use]
     pub fn standbys_follow(&self) -> bool {
-        !self.workers.redundancy.is_shared()
+        !self.workers.redundancy.is_sharded()
     }
 }
 
@@ -293,7 +293,7 @@ impl WorkersSpec {
     /// Returns an error message if the partition conflicts with the redundancy.
     fn partition_error(&self) -> Option<String> {
         let name = self.partition.name();
-        (self.partition.is_partitioned() && !self.redundancy.is_shared()).then(|| {
+        (self.partition.is_partitioned() && !self.redundancy.is_sharded()).then(|| {
             format!(
                 "partition = {name:?} shards the model across ranks, but redundancy = \
                  \"full\" replicates all of its state on every rank; set redundancy = \
@@ -336,7 +336,7 @@ impl StopSpec {
     ///
     /// # Errors
     /// Returns an error if neither key has a valid value.
-    pub fn of(table: &Table) -> Result<Self, TableError> {
+    pub fn from_table(table: &Table) -> Result<Self, TableError> {
         match table.optional("train.steps")? {
             Some(steps) => Ok(Self::Steps(steps)),
             None => table.value("train.epochs").map(Self::Epochs),
@@ -360,7 +360,7 @@ impl Redundancy {
 
     /// Returns whether the optimizer state is sharded into segments instead of replicated.
     #[must_use]
-    pub fn is_shared(self) -> bool {
+    pub fn is_sharded(self) -> bool {
         self != Redundancy::Full
     }
 }

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use super::memory::{Need, estimate_memory};
-use super::{Arrangement, MemoryLimit, Model, Setting, Timings, Way, pipelines, time};
+use super::memory::{MemoryEstimate, estimate_memory};
+use super::{
+    Arrangement, FetchStrategy, MemoryLimit, Model, Timings, WorldResources, pipelines, time,
+};
 use crate::job::spec::{MAX_STAGES, Partition, Redundancy, WorkersSpec};
 use crate::segments::NUM_SEGMENTS;
 
@@ -14,9 +16,9 @@ pub struct Candidate {
     /// The assignment of work to ranks.
     pub arrangement: Arrangement,
     /// The peak memory of each rank.
-    pub needs: Vec<Need>,
+    pub needs: Vec<MemoryEstimate>,
     /// The highest memory utilization of any rank, as a fraction.
-    pub fill: f64,
+    pub utilization: f64,
     /// The estimated step time.
     pub step_s: f64,
 }
@@ -32,12 +34,17 @@ pub struct Choice {
 
 /// Chooses the arrangement for a world.
 #[must_use]
-pub fn choose(model: &Model, timings: &Timings, setting: &Setting, partition: Partition) -> Choice {
+pub fn choose(
+    model: &Model,
+    timings: &Timings,
+    setting: &WorldResources,
+    partition: Partition,
+) -> Choice {
     let mut ranked: Vec<Candidate> = candidates(model, timings, setting, partition).collect();
     for candidate in &mut ranked {
         candidate.step_s = time::step_s(model, timings, setting, &candidate.arrangement);
     }
-    let risk = |candidate: &Candidate| candidate.fill.max(Need::SAFE);
+    let risk = |candidate: &Candidate| candidate.utilization.max(MemoryEstimate::SAFE_UTILIZATION);
     ranked.sort_by(|candidate, other| {
         risk(candidate)
             .total_cmp(&risk(other))
@@ -54,7 +61,7 @@ pub fn choose(model: &Model, timings: &Timings, setting: &Setting, partition: Pa
 fn candidates(
     model: &Model,
     timings: &Timings,
-    setting: &Setting,
+    setting: &WorldResources,
     partition: Partition,
 ) -> impl Iterator<Item = Candidate> {
     let size = setting.ranks.len();
@@ -76,13 +83,18 @@ fn candidates(
         .collect();
     let staged = counts.into_iter().rev().map(move |count| {
         let with_lead = |lead| {
-            let arrangement =
-                pipelines::arrange(model, timings, setting, count, Way::Resident { lead });
+            let arrangement = pipelines::arrange(
+                model,
+                timings,
+                setting,
+                count,
+                FetchStrategy::Resident { lead },
+            );
             Candidate::new(model, setting, arrangement)
         };
         // More shards in flight are worth the extra memory, but not a worse split.
         let (with_lead_two, with_lead_one) = (with_lead(2), with_lead(1));
-        let is_affordable = with_lead_two.fill <= Need::SAFE
+        let is_affordable = with_lead_two.utilization <= MemoryEstimate::SAFE_UTILIZATION
             && with_lead_two.arrangement.fields == with_lead_one.arrangement.fields;
         if is_affordable {
             with_lead_two
@@ -94,14 +106,14 @@ fn candidates(
         Candidate::new(
             model,
             setting,
-            pipelines::data_parallel(model, setting, Way::Borrowed),
+            pipelines::data_parallel(model, setting, FetchStrategy::PerSection),
         )
     });
     per_section.into_iter().chain(staged)
 }
 
 impl Candidate {
-    fn new(model: &Model, setting: &Setting, arrangement: Arrangement) -> Self {
+    fn new(model: &Model, setting: &WorldResources, arrangement: Arrangement) -> Self {
         let mut needs = Vec::new();
         for ranks in &arrangement.pipelines {
             for (stage, &rank) in ranks.iter().enumerate() {
@@ -113,20 +125,20 @@ impl Candidate {
                         setting,
                         rank,
                         field,
-                        arrangement.way,
+                        arrangement.strategy,
                         [stage, ranks.len()],
                     ),
                 ));
             }
         }
         needs.sort_by_key(|(rank, _)| *rank);
-        let needs: Vec<Need> = needs.into_iter().map(|(_, need)| need).collect();
+        let needs: Vec<MemoryEstimate> = needs.into_iter().map(|(_, need)| need).collect();
         let utilizations = needs
             .iter()
             .zip(&setting.ranks)
-            .map(|(need, rank)| need.fill(rank.room));
+            .map(|(need, rank)| need.utilization(rank.memory_limit));
         Self {
-            fill: utilizations.fold(0.0, f64::max),
+            utilization: utilizations.fold(0.0, f64::max),
             arrangement,
             needs,
             step_s: 0.0,
@@ -136,24 +148,25 @@ impl Candidate {
     /// Returns whether every rank has enough memory for its estimated need.
     #[must_use]
     pub fn fits(&self) -> bool {
-        self.fill <= 1.0
+        self.utilization <= 1.0
     }
 
     /// Describes the rank with the highest memory utilization, such as
     /// `1.20 GB of the 990 MB available to rank 2`.
-    fn describe_peak_memory(&self, setting: &Setting) -> String {
+    fn describe_peak_memory(&self, setting: &WorldResources) -> String {
         let mut ranks = self.needs.iter().zip(&setting.ranks).enumerate();
-        let peak = ranks.find(|(_, (need, rank))| need.fill(rank.room) >= self.fill);
+        let peak =
+            ranks.find(|(_, (need, rank))| need.utilization(rank.memory_limit) >= self.utilization);
         let (rank_index, (need, rank)) = peak.expect("invariant: some rank has the maximum fill");
-        let host_utilization = need.fill(MemoryLimit {
+        let host_utilization = need.utilization(MemoryLimit {
             device_bytes: None,
-            ..rank.room
+            ..rank.memory_limit
         });
-        let (need, limit, owner) = match rank.room.device_bytes {
-            Some(limit) if host_utilization < self.fill => {
+        let (need, limit, owner) = match rank.memory_limit.device_bytes {
+            Some(limit) if host_utilization < self.utilization => {
                 (need.device_bytes, limit, "on the GPU of rank")
             }
-            _ => (need.host_bytes, rank.room.host_bytes, "to rank"),
+            _ => (need.host_bytes, rank.memory_limit.host_bytes, "to rank"),
         };
         format!(
             "{} of the {} available {owner} {rank_index}",
@@ -166,12 +179,14 @@ impl Candidate {
 impl Choice {
     /// Explains in one sentence why this arrangement was chosen.
     #[must_use]
-    pub fn reason(&self, setting: &Setting) -> String {
+    pub fn reason(&self, setting: &WorldResources) -> String {
         let best = &self.best;
         let summary = match self.others.is_empty() {
             _ if !best.fits() => "attempted despite insufficient memory",
             true => "the only layout that the job allows",
-            false if best.fill > Need::SAFE => "the layout that needs the least memory",
+            false if best.utilization > MemoryEstimate::SAFE_UTILIZATION => {
+                "the layout that needs the least memory"
+            }
             false => "the fastest layout that fits",
         };
         let mut reason = format!("{summary}: about {} per step", seconds(best.step_s));
@@ -184,10 +199,10 @@ impl Choice {
         reason += &format!(", using {}", best.describe_peak_memory(setting));
         for other in self.others.iter().take(3) {
             let name = &other.arrangement;
-            reason += &match other.fill > Need::SAFE {
+            reason += &match other.utilization > MemoryEstimate::SAFE_UTILIZATION {
                 true => format!(
                     "; {name} would use {:.0} % of a rank's memory",
-                    100.0 * other.fill
+                    100.0 * other.utilization
                 ),
                 false => format!("; {name} would take {}", seconds(other.step_s)),
             };
@@ -214,7 +229,7 @@ impl Model {
     }
 
     fn fits(&self, workers: &WorkersSpec, size: u32, limit: MemoryLimit) -> bool {
-        let setting = Setting::uniform(size, limit, self.num_shards, workers.redundancy);
+        let setting = WorldResources::uniform(size, limit, self.num_shards, workers.redundancy);
         let state_bytes = (1 + self.num_vectors) * self.parameter_bytes();
         if state_bytes / u64::from(size) > limit.host_bytes {
             return false;
@@ -222,7 +237,7 @@ impl Model {
         let timings = Timings::by_size(self);
         setting.is_some_and(|setting| {
             candidates(self, &timings, &setting, workers.partition)
-                .any(|candidate| candidate.fill <= Need::SAFE)
+                .any(|candidate| candidate.utilization <= MemoryEstimate::SAFE_UTILIZATION)
         })
     }
 }
@@ -230,11 +245,11 @@ impl Model {
 /// Explains in one sentence why a model does not fit in a world's memory and what would help.
 /// Returns `None` if it fits.
 #[must_use]
-pub fn shortage(model: &Model, setting: &Setting, workers: &WorkersSpec) -> Option<String> {
+pub fn shortage(model: &Model, setting: &WorldResources, workers: &WorkersSpec) -> Option<String> {
     let timings = Timings::by_size(model);
     let layouts = candidates(model, &timings, setting, workers.partition);
     let smallest = layouts
-        .min_by(|a, b| a.fill.total_cmp(&b.fill))
+        .min_by(|a, b| a.utilization.total_cmp(&b.utilization))
         .filter(|smallest| !smallest.fits())?;
     let limit = setting.min_memory();
     let size = u32::try_from(setting.ranks.len()).unwrap_or(u32::MAX);

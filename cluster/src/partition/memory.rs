@@ -4,26 +4,26 @@
 use std::ops::Range;
 
 use super::order::num_ahead;
-use super::{Field, MemoryLimit, Model, SectionSize, Setting, Way};
+use super::{FetchStrategy, Field, MemoryLimit, Model, SectionSize, WorldResources};
 use crate::ids::RankId;
 use crate::segments::NUM_SEGMENTS;
-use crate::tree::{self, Run};
+use crate::tree::{self, IndexRange};
 
 /// The fixed memory for the executable, its threads and their buffers, independent of the model.
 const BASE_MEMORY_BYTES: u64 = 48_000_000;
 
 /// Returns the measured allocator overhead, in percent. Fetching one section at a time interleaves
 /// short-lived and long-lived vectors, which causes more fragmentation.
-fn allocator_percent(way: Way) -> u64 {
-    match way {
-        Way::Borrowed => 15,
-        Way::Resident { .. } => 8,
+fn allocator_percent(strategy: FetchStrategy) -> u64 {
+    match strategy {
+        FetchStrategy::PerSection => 15,
+        FetchStrategy::Resident { .. } => 8,
     }
 }
 
 /// The peak memory of a rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Need {
+pub struct MemoryEstimate {
     /// The host memory.
     pub host_bytes: u64,
     /// The GPU memory; 0 without a GPU.
@@ -33,14 +33,14 @@ pub struct Need {
     pub waits_for_checkpoints: bool,
 }
 
-impl Need {
+impl MemoryEstimate {
     /// The maximum memory utilization to plan for if there is a choice. The margin covers
     /// estimation error.
-    pub const SAFE: f64 = 0.9;
+    pub const SAFE_UTILIZATION: f64 = 0.9;
 
     /// Returns the fraction of `limit` that is needed. A value above 1 does not fit.
     #[must_use]
-    pub fn fill(self, limit: MemoryLimit) -> f64 {
+    pub fn utilization(self, limit: MemoryLimit) -> f64 {
         let part = |need: u64, limit: u64| need as f64 / limit.max(1) as f64;
         let device_fraction = limit
             .device_bytes
@@ -61,23 +61,23 @@ struct Phase {
 /// Estimates the peak memory of a rank that is stage `stage` of `depth`.
 pub(super) fn estimate_memory(
     model: &Model,
-    setting: &Setting,
+    setting: &WorldResources,
     rank: RankId,
     field: &Field,
-    way: Way,
+    strategy: FetchStrategy,
     [stage, depth]: [usize; 2],
-) -> Need {
+) -> MemoryEstimate {
     let resources = setting.ranks[rank.0 as usize];
     let segment = model.parameter_bytes() / u64::from(NUM_SEGMENTS);
-    let held_bytes = segment * u64::from(resources.num_kept);
+    let held_bytes = segment * u64::from(resources.num_segments);
     let owned = setting
         .holders
         .iter()
         .filter(|holders| holders.owner == rank);
     let checkpoint = (1 + model.num_vectors) * segment * owned.count() as u64;
-    let phases = match way {
-        Way::Borrowed => per_section_phases(model, field.shards, held_bytes),
-        Way::Resident { lead } => {
+    let phases = match strategy {
+        FetchStrategy::PerSection => per_section_phases(model, field.shards, held_bytes),
+        FetchStrategy::Resident { lead } => {
             let in_flight = |stage| {
                 field
                     .shards
@@ -93,7 +93,7 @@ pub(super) fn estimate_memory(
         }
     };
     let max_over = |part: fn(&Phase) -> u64| phases.iter().map(part).max().unwrap_or_default();
-    let (work, device_bytes) = match resources.room.device_bytes {
+    let (work, device_bytes) = match resources.memory_limit.device_bytes {
         None => (
             max_over(|phase| phase.compute_bytes + phase.host_only_bytes),
             0,
@@ -105,14 +105,18 @@ pub(super) fn estimate_memory(
     };
     let estimate = |extra_bytes: u64, waits_for_checkpoints| {
         let requested = (1 + model.num_vectors) * held_bytes + extra_bytes;
-        Need {
-            host_bytes: BASE_MEMORY_BYTES + requested + requested / 100 * allocator_percent(way),
+        MemoryEstimate {
+            host_bytes: BASE_MEMORY_BYTES
+                + requested
+                + requested / 100 * allocator_percent(strategy),
             device_bytes,
             waits_for_checkpoints,
         }
     };
     let overlapped = estimate(work + checkpoint, false);
-    if overlapped.host_bytes as f64 <= Need::SAFE * resources.room.host_bytes as f64 {
+    if overlapped.host_bytes as f64
+        <= MemoryEstimate::SAFE_UTILIZATION * resources.memory_limit.host_bytes as f64
+    {
         overlapped
     } else {
         estimate(work.max(checkpoint), true)
@@ -133,9 +137,9 @@ fn resident_phases(
     let max_over = |part: fn(&SectionSize) -> u64| sections().map(part).max().unwrap_or_default();
     let parameters = parameters(model, &field.sections);
     let input = model.sections[field.sections.start].input_bytes;
-    let activations = in_flight * (input + sum(|section| section.kept_bytes))
+    let activations = in_flight * (input + sum(|section| section.saved_bytes))
         + sum(|section| section.recorded_bytes)
-        + max_over(|section| section.passing_bytes);
+        + max_over(|section| section.temporary_bytes);
     let tied = (in_flight_at_first - 1) * model.extra_tied_bytes(&field.sections);
     let [num_pending, num_final] = num_sums(model, field.shards);
     vec![
@@ -156,17 +160,17 @@ fn resident_phases(
 
 /// Returns the phases of a rank that passes all its shards through one section at a time: computing
 /// and summing, or evaluating, for each section.
-fn per_section_phases(model: &Model, shards: Run, sums: u64) -> Vec<Phase> {
+fn per_section_phases(model: &Model, shards: IndexRange, sums: u64) -> Vec<Phase> {
     let sections = model.sections.iter();
     let bytes_per_shard: u64 = sections
         .clone()
-        .map(|section| section.input_bytes + section.kept_bytes)
+        .map(|section| section.input_bytes + section.saved_bytes)
         .sum();
     let activations = u64::from(shards.num_shards()) * (bytes_per_shard + model.tied_bytes);
     let [num_pending, num_final] = num_sums(model, shards);
     let phases = sections.enumerate().flat_map(|(index, section)| {
         let parameters = parameters(model, &(index..index + 1));
-        let temporary = section.recorded_bytes + section.passing_bytes;
+        let temporary = section.recorded_bytes + section.temporary_bytes;
         [
             // The gradient, its flattened copy, the data received from peers, and the total.
             Phase {
@@ -190,7 +194,7 @@ pub(super) fn parameters(model: &Model, sections: &Range<usize>) -> u64 {
 
 /// Returns the maximum number of partial sums held while a shard is computed, and the number left
 /// at the end.
-pub(super) fn num_sums(model: &Model, shards: Run) -> [u64; 2] {
+pub(super) fn num_sums(model: &Model, shards: IndexRange) -> [u64; 2] {
     let subtrees = tree::subtrees(model.num_shards, shards);
     let num_pending = (0..)
         .zip(&subtrees)

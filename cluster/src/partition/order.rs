@@ -2,7 +2,7 @@
 //! SOSP 2019). All shards of a step finish before the next step begins.
 
 use crate::ids::ShardId;
-use crate::tree::Run;
+use crate::tree::IndexRange;
 
 /// An operation of a stage on one shard. Messages between two stages arrive in order, and sending
 /// does not block.
@@ -27,7 +27,7 @@ pub(super) fn num_ahead(stage: usize, depth: usize, lead: u32) -> u32 {
 /// Returns the schedule of stage `stage` of `depth`, if each stage runs `lead` shards ahead of the
 /// next.
 #[must_use]
-pub fn order(stage: usize, depth: usize, shards: Run, lead: u32, is_tied: bool) -> Vec<Op> {
+pub fn order(stage: usize, depth: usize, shards: IndexRange, lead: u32, is_tied: bool) -> Vec<Op> {
     let interleave = |first: fn(ShardId) -> Op, second: fn(ShardId) -> Op, num_ahead: u32| {
         let mut leading = shards.shards().map(ShardId).map(first);
         let mut ops: Vec<Op> = leading.by_ref().take(num_ahead as usize).collect();

@@ -3,20 +3,24 @@
 
 use std::ops::Range;
 
-use super::memory::{Need, estimate_memory};
-use super::{Arrangement, Field, Model, SectionTime, Setting, Timings, Way};
+use super::memory::{MemoryEstimate, estimate_memory};
+use super::{Arrangement, FetchStrategy, Field, Model, SectionTime, Timings, WorldResources};
 use crate::ids::RankId;
-use crate::tree::Run;
+use crate::tree::IndexRange;
 
 /// Returns the arrangement in which every rank passes its own shards through all sections.
-pub(super) fn data_parallel(model: &Model, setting: &Setting, way: Way) -> Arrangement {
+pub(super) fn data_parallel(
+    model: &Model,
+    setting: &WorldResources,
+    strategy: FetchStrategy,
+) -> Arrangement {
     let fields = setting.ranks.iter().map(|rank| Field {
         sections: 0..model.sections.len(),
         shards: rank.shards,
     });
     let ranks = (0u32..).map(RankId).take(setting.ranks.len());
     Arrangement {
-        way,
+        strategy,
         fields: fields.collect(),
         pipelines: ranks.map(|rank| vec![rank]).collect(),
     }
@@ -27,11 +31,11 @@ pub(super) fn data_parallel(model: &Model, setting: &Setting, way: Way) -> Arran
 pub(super) fn arrange(
     model: &Model,
     timings: &Timings,
-    setting: &Setting,
+    setting: &WorldResources,
     num_pipelines: usize,
-    way: Way,
+    strategy: FetchStrategy,
 ) -> Arrangement {
-    let mut arrangement = data_parallel(model, setting, way);
+    let mut arrangement = data_parallel(model, setting, strategy);
     if num_pipelines == setting.ranks.len() {
         return arrangement;
     }
@@ -62,7 +66,7 @@ pub(super) fn arrange(
             .iter()
             .map(|rank| setting.ranks[rank.0 as usize].shards.num_shards())
             .sum();
-        let shards = Run::new(start, start + num_shards);
+        let shards = IndexRange::new(start, start + num_shards);
         start = shards.end;
         let time = |stage: usize, sections: &Range<usize>| {
             let prefix = if sections.end == model.sections.len() {
@@ -80,11 +84,13 @@ pub(super) fn arrange(
                     shards,
                 },
             );
-            estimate_memory(model, setting, rank, &field, way, [stage, ranks.len()])
-                .fill(setting.ranks[rank.0 as usize].room)
+            estimate_memory(model, setting, rank, &field, strategy, [stage, ranks.len()])
+                .utilization(setting.ranks[rank.0 as usize].memory_limit)
         };
         let sizes = [model.sections.len(), ranks.len()];
-        let fits = |stage, sections: &Range<usize>| utilization(stage, sections) <= Need::SAFE;
+        let fits = |stage, sections: &Range<usize>| {
+            utilization(stage, sections) <= MemoryEstimate::SAFE_UTILIZATION
+        };
         let split = minimax_split(sizes, time, |_, _| true)
             .filter(|split| {
                 split
@@ -104,7 +110,7 @@ pub(super) fn arrange(
 
 /// Orders the ranks by the segments that they hold, because a stage that holds its own parameters
 /// needs no transfer.
-fn ranks_by_segments(setting: &Setting) -> Vec<RankId> {
+fn ranks_by_segments(setting: &WorldResources) -> Vec<RankId> {
     let mut ranks: Vec<RankId> = (0u32..).map(RankId).take(setting.ranks.len()).collect();
     ranks.sort_by_cached_key(|&rank| {
         let (mut sum, mut count) = (0, 0);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{Link, Op};
 use crate::ids::ShardId;
-use crate::tree::Run;
+use crate::tree::IndexRange;
 
 /// The cost of one shard in one stage.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -76,7 +76,7 @@ struct Simulation<'a> {
 pub fn simulate(
     schedules: &[Vec<Op>],
     costs: &[StageCost],
-    shards: Run,
+    shards: IndexRange,
     is_tied: bool,
     link: Link,
 ) -> Result<SimulationResult, ScheduleError> {
@@ -120,7 +120,7 @@ impl Simulation<'_> {
         &self,
         stage: usize,
         schedule: &[Op],
-        shards: Run,
+        shards: IndexRange,
     ) -> Result<(), ScheduleError> {
         let is_last = stage + 1 == self.stages.len();
         let shard_ids = || shards.shards().map(ShardId);

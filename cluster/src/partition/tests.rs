@@ -11,7 +11,7 @@ use crate::job::spec::WorkersSpec;
 
 const MB: u64 = 1_000_000;
 
-fn schedules(depth: usize, shards: Run, lead: u32, is_tied: bool) -> Vec<Vec<Op>> {
+fn schedules(depth: usize, shards: IndexRange, lead: u32, is_tied: bool) -> Vec<Vec<Op>> {
     (0..depth)
         .map(|stage| order(stage, depth, shards, lead, is_tied))
         .collect()
@@ -31,7 +31,7 @@ fn equal_stages(depth: usize) -> Vec<StageCost> {
 fn pipeline_bubble_of_equal_stages_matches_the_formula() {
     for (depth, num_shards) in [(1, 4), (2, 16), (4, 4), (4, 16), (8, 3), (8, 64)] {
         for (lead, is_tied) in [(1, false), (1, true), (2, false), (2, true)] {
-            let shards = Run::new(5, 5 + num_shards);
+            let shards = IndexRange::new(5, 5 + num_shards);
             let schedules = schedules(depth, shards, lead, is_tied);
             let result = simulate(
                 &schedules,
@@ -54,7 +54,7 @@ fn pipeline_bubble_of_equal_stages_matches_the_formula() {
 #[test]
 fn lead_of_two_hides_link_time_except_at_both_ends_of_a_step() {
     let (shards, link) = (
-        Run::new(0, 16),
+        IndexRange::new(0, 16),
         Link {
             latency_s: 0.5,
             bytes_per_s: 2.0,
@@ -77,7 +77,7 @@ fn lead_of_two_hides_link_time_except_at_both_ends_of_a_step() {
 
 #[test]
 fn simulation_detects_invalid_schedules() {
-    let shards = Run::new(0, 4);
+    let shards = IndexRange::new(0, 4);
     let error_after = |corrupt: fn(&mut [Vec<Op>])| {
         let mut schedules = schedules(2, shards, 1, true);
         corrupt(&mut schedules);
@@ -115,7 +115,7 @@ fn blocks(parameter_mb: &[u64], num_shards: u32) -> Model {
             name: format!("h{number}"),
             parameter_bytes: megabytes * MB,
             input_bytes: MB / 10,
-            kept_bytes: MB,
+            saved_bytes: MB,
             ..SectionSize::default()
         });
     Model {
@@ -126,21 +126,21 @@ fn blocks(parameter_mb: &[u64], num_shards: u32) -> Model {
     }
 }
 
-fn setting(model: &Model, size: u32, memory_mb: u64, link_mb_per_s: f64) -> Setting {
+fn setting(model: &Model, size: u32, memory_mb: u64, link_mb_per_s: f64) -> WorldResources {
     let limit = MemoryLimit {
         host_bytes: memory_mb * MB,
         device_bytes: None,
     };
-    Setting {
+    WorldResources {
         link: Link {
             latency_s: 1e-4,
             bytes_per_s: link_mb_per_s * 1e6,
         },
-        ..Setting::uniform(size, limit, model.num_shards, Redundancy::Shadow).unwrap()
+        ..WorldResources::uniform(size, limit, model.num_shards, Redundancy::Shadow).unwrap()
     }
 }
 
-fn describe_choice(model: &Model, setting: &Setting, partition: Partition) -> String {
+fn describe_choice(model: &Model, setting: &WorldResources, partition: Partition) -> String {
     let arrangement = choose(model, &Timings::by_size(model), setting, partition)
         .best
         .arrangement;
@@ -180,12 +180,12 @@ fn slow_or_low_memory_rank_gets_fewer_sections() {
     let (model, two_stages) = (blocks(&[100; 24], 16), Partition::Stages(Some(2)));
     let mut slow = setting(&model, 2, 64_000, 1000.0);
     let mut low_memory = slow.clone();
-    (slow.ranks[0].shards, slow.ranks[1].shards) = (Run::new(0, 4), Run::new(4, 16));
+    (slow.ranks[0].shards, slow.ranks[1].shards) = (IndexRange::new(0, 4), IndexRange::new(4, 16));
     assert_eq!(
         describe_choice(&model, &slow, two_stages),
         "2 stages: 0..6x0..16 6..24x0..16"
     );
-    low_memory.ranks[1].room.device_bytes = Some(1_000 * MB);
+    low_memory.ranks[1].memory_limit.device_bytes = Some(1_000 * MB);
     assert_eq!(
         describe_choice(&model, &low_memory, two_stages),
         "2 stages: 0..20x0..16 20..24x0..16"
@@ -236,7 +236,7 @@ proptest! {
     ) {
         let cost = |(forward_s, backward_s, input_bytes)| StageCost { forward_s, backward_s, input_bytes };
         let costs: Vec<_> = costs.into_iter().map(cost).collect();
-        let (depth, shards) = (costs.len(), Run::new(0, num_shards));
+        let (depth, shards) = (costs.len(), IndexRange::new(0, num_shards));
         let link = Link { latency_s: 1.0, bytes_per_s: 1.0 };
         let result = simulate(&schedules(depth, shards, lead, is_tied), &costs, shards, is_tied, link)?;
         for (stage, in_flight) in result.max_in_flight.into_iter().enumerate() {
@@ -261,8 +261,8 @@ proptest! {
         for candidate in choice.others.iter().chain([&choice.best]) {
             prop_assert!(choice.best.fits() || !candidate.fits());
             let arrangement = &candidate.arrangement;
-            let ranges: Vec<Run> = arrangement.pipelines.iter().map(|ranks| arrangement.field(ranks[0]).shards).collect();
-            prop_assert!(tree::is_division(model.num_shards, &ranges));
+            let ranges: Vec<IndexRange> = arrangement.pipelines.iter().map(|ranks| arrangement.field(ranks[0]).shards).collect();
+            prop_assert!(tree::is_partition(model.num_shards, &ranges));
             prop_assert_eq!(arrangement.pipelines.concat().len(), size as usize);
             for (ranks, shards) in arrangement.pipelines.iter().zip(ranges) {
                 let fields = || ranks.iter().map(|rank| arrangement.field(*rank));

@@ -5,7 +5,8 @@ use std::ops::Range;
 
 use super::memory::{num_sums, parameters};
 use super::{
-    Arrangement, Model, Setting, SimulationResult, StageCost, Timings, Way, order, simulate,
+    Arrangement, FetchStrategy, Model, SimulationResult, StageCost, Timings, WorldResources, order,
+    simulate,
 };
 use crate::ids::RankId;
 use crate::segments::{Holders, NUM_SEGMENTS};
@@ -14,7 +15,7 @@ use crate::segments::{Holders, NUM_SEGMENTS};
 pub(super) fn step_s(
     model: &Model,
     timings: &Timings,
-    setting: &Setting,
+    setting: &WorldResources,
     arrangement: &Arrangement,
 ) -> f64 {
     let estimator = StepEstimator {
@@ -24,14 +25,14 @@ pub(super) fn step_s(
         arrangement,
         speeds: setting.speeds(),
     };
-    let compute_s = match arrangement.way {
-        Way::Borrowed => estimator.per_section_s(),
-        Way::Resident { lead } => estimator.pipelines_s(lead) + estimator.exchanges_s(),
+    let compute_s = match arrangement.strategy {
+        FetchStrategy::PerSection => estimator.per_section_s(),
+        FetchStrategy::Resident { lead } => estimator.pipelines_s(lead) + estimator.exchanges_s(),
     };
     // Each rank copies the gradient sums of its segments into place, scans them, and then updates.
     let update_times = setting.ranks.iter().map(|rank| {
-        let share = f64::from(rank.num_kept) / f64::from(NUM_SEGMENTS);
-        (timings.update_s + 3.0 * timings.copy_s) * share * rank.crowd
+        let share = f64::from(rank.num_segments) / f64::from(NUM_SEGMENTS);
+        (timings.update_s + 3.0 * timings.copy_s) * share * rank.oversubscription
     });
     compute_s + setting.link.latency_s + longest(update_times)
 }
@@ -43,7 +44,7 @@ fn longest(times: impl Iterator<Item = f64>) -> f64 {
 struct StepEstimator<'a> {
     model: &'a Model,
     timings: &'a Timings,
-    setting: &'a Setting,
+    setting: &'a WorldResources,
     arrangement: &'a Arrangement,
     speeds: Vec<f64>,
 }
@@ -65,8 +66,8 @@ impl StepEstimator<'_> {
         (0u32..).map(RankId).take(self.speeds.len())
     }
 
-    fn crowd(&self, rank: RankId) -> f64 {
-        self.setting.ranks[rank.0 as usize].crowd
+    fn oversubscription(&self, rank: RankId) -> f64 {
+        self.setting.ranks[rank.0 as usize].oversubscription
     }
 
     fn no_traffic(&self) -> Traffic {
@@ -108,7 +109,7 @@ impl StepEstimator<'_> {
             .flatten()
             .zip(results.iter().flat_map(|result| &result.busy_s));
         let slowed_times = ranks.map(|(rank, busy_s)| {
-            busy_s * self.crowd(*rank) + (time_s - busy_s) / self.crowd(*rank)
+            busy_s * self.oversubscription(*rank) + (time_s - busy_s) / self.oversubscription(*rank)
         });
         time_s.max(slowed_times.sum::<f64>() / self.speeds.len() as f64)
     }
@@ -157,7 +158,8 @@ impl StepEstimator<'_> {
             }
             let share = parameters(self.model, &field.sections) as f64
                 / self.model.parameter_bytes().max(1) as f64;
-            copying_s = copying_s.max(2.0 * self.timings.copy_s * share * self.crowd(rank));
+            copying_s =
+                copying_s.max(2.0 * self.timings.copy_s * share * self.oversubscription(rank));
         }
         let sending_s: f64 = [fetched, sums, totals]
             .iter()
@@ -175,7 +177,8 @@ impl StepEstimator<'_> {
             // Each gradient is flattened, the parameters are copied twice, and all sums are
             // scanned.
             let shards_s = f64::from(shards(rank).num_shards()) * (shard_s + self.timings.copy_s);
-            (shards_s / self.speeds[rank.0 as usize] + 5.0 * self.timings.copy_s) * self.crowd(rank)
+            (shards_s / self.speeds[rank.0 as usize] + 5.0 * self.timings.copy_s)
+                * self.oversubscription(rank)
         });
         let fetching = (0..self.model.sections.len()).map(|section| {
             let mut fetched = self.no_traffic();

@@ -8,7 +8,7 @@ use super::rank_status::RunningJob;
 use super::straggler::MIN_STEPS;
 use crate::ids::ProcessId;
 use crate::state::Phase;
-use crate::tree::{self, Run};
+use crate::tree::{self, IndexRange};
 
 /// Rebalancing is worthwhile if it cuts the slowest rank's compute time to at most this percentage.
 const WORTHWHILE_PERCENT: u64 = 90;
@@ -20,7 +20,7 @@ const PERSISTENCE_PERIODS: u64 = 5;
 /// Splits `0..num_shards` into contiguous ranges for processes that take `shard_us` per shard. The
 /// ranges are equal unless weighting them by speed is worthwhile. A process without a measurement
 /// (`None`) is assumed to be as slow as the slowest other one.
-pub(super) fn assign(num_shards: u32, shard_us: &[Option<u32>]) -> Vec<Run> {
+pub(super) fn assign(num_shards: u32, shard_us: &[Option<u32>]) -> Vec<IndexRange> {
     let size = u32::try_from(shard_us.len()).unwrap_or(u32::MAX);
     let equal = tree::runs(num_shards, size)
         .expect("workers.max is checked to be at most num_shards, and min to be at least 1");
@@ -64,7 +64,7 @@ pub(super) fn find_imbalance(running: &RunningJob<'_>) -> Option<Imbalance> {
     let shard_us = measured.iter().map(|shard_us| shard_us.map(u64::from));
     let shard_us: Vec<u64> = shard_us.collect::<Option<_>>()?;
     let num_shards = running.job.spec.num_shards;
-    let current_ranges: Vec<Run> = world.ranks.iter().map(|rank| rank.shards).collect();
+    let current_ranges: Vec<IndexRange> = world.ranks.iter().map(|rank| rank.shards).collect();
     let current_us = step_time(&current_ranges, &shard_us);
     if !may_be_worthwhile(num_shards, &shard_us, current_us) {
         return None;
@@ -102,7 +102,7 @@ pub(super) fn speeds(
 }
 
 /// Returns the compute time of a step, which is that of the slowest rank.
-fn step_time(ranges: &[Run], shard_us: &[u64]) -> u64 {
+fn step_time(ranges: &[IndexRange], shard_us: &[u64]) -> u64 {
     let ranks = ranges.iter().zip(shard_us);
     let times = ranks.map(|(range, shard_us)| u64::from(range.num_shards()) * shard_us);
     times.max().unwrap_or_default()
@@ -125,7 +125,7 @@ fn may_be_worthwhile(num_shards: u32, shard_us: &[u64], current_us: u64) -> bool
 }
 
 /// Gives each rank one shard, and each remaining shard to the rank that would finish it first.
-fn split_by_speed(num_shards: u32, shard_us: &[u64]) -> Vec<Run> {
+fn split_by_speed(num_shards: u32, shard_us: &[u64]) -> Vec<IndexRange> {
     let mut counts = vec![1u32; shard_us.len()];
     let mut next: BinaryHeap<Reverse<(u64, usize)>> = shard_us
         .iter()
@@ -145,7 +145,7 @@ fn split_by_speed(num_shards: u32, shard_us: &[u64]) -> Vec<Run> {
     }
     let mut start = 0;
     let ranges = counts.into_iter().map(|count| {
-        let range = Run::new(start, start + count);
+        let range = IndexRange::new(start, start + count);
         start = range.end;
         range
     });
@@ -205,7 +205,7 @@ mod tests {
         ) {
             let size = u32::try_from(shard_us.len()).unwrap();
             let ranges = assign(size + extra_shards, &shard_us);
-            prop_assert!(tree::is_division(size + extra_shards, &ranges));
+            prop_assert!(tree::is_partition(size + extra_shards, &ranges));
             prop_assert_eq!(ranges.len(), shard_us.len());
             let slowest = shard_us.iter().flatten().max().copied().unwrap_or(1).max(1);
             let shard_us: Vec<u64> = shard_us.iter().map(|shard_us| u64::from(shard_us.unwrap_or(slowest).max(1))).collect();

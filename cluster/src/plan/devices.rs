@@ -127,7 +127,7 @@ impl Devices {
     /// Adds back the devices that a job occupies, before it gets a world of new processes. Skips
     /// devices that their workers have since lost.
     pub(super) fn release(&mut self, state: &ClusterState, job: &Job) {
-        for (worker, device) in job.held() {
+        for (worker, device) in job.occupied_devices() {
             match device {
                 Device::Cpu => {
                     if let Some(slots) = self.slots.get_mut(worker) {

@@ -5,7 +5,7 @@ use super::observed_world::Closed;
 use crate::ids::{RankId, Step};
 use crate::job::JobSpec;
 use crate::state::{Finish, Heal, Part};
-use crate::tree::{self, Run};
+use crate::tree::{self, IndexRange};
 
 /// The maximum number of ranks from which a state is fetched concurrently.
 const MAX_SOURCES: usize = 4;
@@ -19,7 +19,7 @@ pub(super) fn plan_finish(
     spec: &JobSpec,
 ) -> Finish {
     let num_shards = spec.num_shards;
-    let is_sharded = spec.workers.redundancy.is_shared();
+    let is_sharded = spec.workers.redundancy.is_sharded();
     let size = survivors.len() + num_joining;
     let mut parts = reuse_computed(survivors, step, num_shards);
     parts.resize(size, Part::default());
@@ -41,7 +41,7 @@ pub(super) fn plan_finish(
 
 /// Returns the optimizer state segments that each survivor has at `step`. A rank that lags by one
 /// step counts if another rank can send it the reduced gradient to catch up.
-pub(super) fn usable_segments<'a>(survivors: &[&'a Closed], step: Step) -> Vec<&'a [Run]> {
+pub(super) fn usable_segments<'a>(survivors: &[&'a Closed], step: Step) -> Vec<&'a [IndexRange]> {
     let has_reduced = |closed: &&Closed| closed.step == Some(step) && closed.has_reduced;
     let can_catch_up = survivors.iter().any(has_reduced);
     let segments = |closed: &&'a Closed| {
@@ -60,7 +60,7 @@ pub(super) fn usable_segments<'a>(survivors: &[&'a Closed], step: Step) -> Vec<&
 /// Assigns each shard of `step` that survivors have already computed to the lowest rank that has
 /// it.
 fn reuse_computed(survivors: &[&Closed], step: Step, num_shards: u32) -> Vec<Part> {
-    let mut assigned: Vec<Run> = Vec::new();
+    let mut assigned: Vec<IndexRange> = Vec::new();
     let parts = survivors.iter().map(|closed| {
         let shards = tree::difference(&computed_shards(closed, step, num_shards), &assigned);
         assigned.extend(&shards);
@@ -70,9 +70,9 @@ fn reuse_computed(survivors: &[&Closed], step: Step, num_shards: u32) -> Vec<Par
 }
 
 /// Returns the shards of `step` that a rank has computed, ignoring shard numbers out of range.
-pub(super) fn computed_shards(closed: &Closed, step: Step, num_shards: u32) -> Vec<Run> {
+pub(super) fn computed_shards(closed: &Closed, step: Step, num_shards: u32) -> Vec<IndexRange> {
     if closed.step == Some(step) {
-        tree::intersection(&closed.shards, &[Run::new(0, num_shards)])
+        tree::intersection(&closed.shards, &[IndexRange::new(0, num_shards)])
     } else {
         Vec::new()
     }
@@ -80,10 +80,10 @@ pub(super) fn computed_shards(closed: &Closed, step: Step, num_shards: u32) -> V
 
 /// Distributes the shards that no rank has computed over all ranks.
 fn assign_missing(parts: &mut [Part], num_shards: u32) {
-    let assigned: Vec<Run> = parts.iter().flat_map(|part| part.shards.clone()).collect();
-    let missing: Vec<u32> = tree::difference(&[Run::new(0, num_shards)], &assigned)
+    let assigned: Vec<IndexRange> = parts.iter().flat_map(|part| part.shards.clone()).collect();
+    let missing: Vec<u32> = tree::difference(&[IndexRange::new(0, num_shards)], &assigned)
         .into_iter()
-        .flat_map(Run::shards)
+        .flat_map(IndexRange::shards)
         .collect();
     let (base, num_longer) = (missing.len() / parts.len(), missing.len() % parts.len());
     let count = |part: &Part| {
@@ -100,7 +100,7 @@ fn assign_missing(parts: &mut [Part], num_shards: u32) {
         let (share, others) = rest.split_at(base + usize::from(position < num_longer));
         rest = others;
         let shards = &mut parts[rank].shards;
-        shards.extend(share.iter().map(|shard| Run::new(*shard, shard + 1)));
+        shards.extend(share.iter().map(|shard| IndexRange::new(*shard, shard + 1)));
         *shards = tree::union(shards);
     }
 }

@@ -14,7 +14,7 @@ use crate::command::Command;
 use crate::ids::{ProcessId, RankId, Step};
 use crate::job::spec::Redundancy;
 use crate::state::{Phase, Placement, Seat, World};
-use crate::tree::Run;
+use crate::tree::IndexRange;
 
 /// A state of this size transfers between machines in a few tenths of a second.
 const SMALL_STATE_BYTES: u64 = 256 << 20;
@@ -90,7 +90,7 @@ impl<'a> NextWorld<'a> {
         let computed = self.survivors.iter();
         let computed =
             computed.flat_map(|survivor| computed_shards(survivor.closed, self.step, num_shards));
-        let computed: Vec<Run> = computed.collect();
+        let computed: Vec<IndexRange> = computed.collect();
         let poison = poison::next(
             running,
             self.closed_world,
@@ -194,7 +194,7 @@ impl<'a> NextWorld<'a> {
             false => job.spec.workers.redundancy,
         };
         let mut holders = Vec::new();
-        if redundancy.is_shared() {
+        if redundancy.is_sharded() {
             let by_survivor = usable_segments(&closed, self.step)
                 .into_iter()
                 .zip(survivors);
@@ -264,7 +264,7 @@ impl<'a> NextWorld<'a> {
     /// Keeps, for one more world, the survivors that have the only copy of an optimizer state
     /// segment. Returns all ranks that stay only to hand over segments.
     fn hand_over(&self, selected: &mut Vec<Survivor<'a>>, num_joining: usize) -> Vec<RankId> {
-        if !self.running.job.spec.workers.redundancy.is_shared() {
+        if !self.running.job.spec.workers.redundancy.is_sharded() {
             return Vec::new();
         }
         let must_leave =

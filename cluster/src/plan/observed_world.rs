@@ -8,7 +8,7 @@ use super::straggler::Speed;
 use super::timeouts::Timeouts;
 use crate::ids::{Generation, Incarnation, ProcessId, RankId, Step, WorkerName};
 use crate::state::{Heal, Placement, ProgramFailure, Seat, World};
-use crate::tree::Run;
+use crate::tree::IndexRange;
 
 /// The leader's observations of one world.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct ObservedWorld {
     /// The samples of the shards suspected of crashing ranks, once a rank has reported them.
     pub suspect: Option<Suspect>,
     /// For a partitioned model, the shards of each rank's field, once the ranks have reported them.
-    pub shards: Vec<Run>,
+    pub shards: Vec<IndexRange>,
     /// For a partitioned model, the minimum number of ranks on which it fits in memory; 0 if
     /// unknown.
     pub fewest_ranks: u32,
@@ -78,13 +78,13 @@ pub struct Closed {
     /// The number of steps that the rank has applied; `None` if it has no state.
     pub step: Option<Step>,
     /// The shards of that step that the rank has computed or is about to finish.
-    pub shards: Vec<Run>,
+    pub shards: Vec<IndexRange>,
     /// Whether the rank still has the previous step's reduced gradient.
     pub has_reduced: bool,
     /// Whether the rank has the evaluation results for the steps applied so far.
     pub evaluated: bool,
     /// The optimizer state segments that the rank has; empty if the state is fully replicated.
-    pub kept: Vec<Run>,
+    pub kept: Vec<IndexRange>,
     /// Whether all of the rank's parameters are up to date with `step`.
     pub is_whole: bool,
 }
@@ -141,7 +141,13 @@ impl ObservedWorld {
     }
 
     /// Records that a standby has exited. A duplicate report counts only once.
-    pub fn standby_gone(&mut self, process: ProcessId, seat: &Seat, cause: String, now_ms: u64) {
+    pub fn record_standby_exit(
+        &mut self,
+        process: ProcessId,
+        seat: &Seat,
+        cause: String,
+        now_ms: u64,
+    ) {
         let last = self.standbys.insert(process, Standby::Gone(cause));
         if !matches!(last, Some(Standby::Gone(_))) {
             self.record_failure(process, seat, now_ms);

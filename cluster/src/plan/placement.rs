@@ -120,7 +120,7 @@ pub(super) fn no_free_devices(
     let gathers = false;
     Wait {
         gathers,
-        why: explanation,
+        reason: explanation,
     }
 }
 
@@ -219,7 +219,7 @@ pub(super) fn place_world(
             + &reservation_note.unwrap_or_default();
         return Err(Wait {
             gathers: false,
-            why: explanation,
+            reason: explanation,
         });
     }
     let fewest = observed_world
@@ -232,7 +232,7 @@ pub(super) fn place_world(
         );
         return Err(Wait {
             gathers: false,
-            why: explanation,
+            reason: explanation,
         });
     }
     let wants_more = num_free + best.num_backing_off < max;
@@ -243,7 +243,7 @@ pub(super) fn place_world(
             format!("waiting briefly for more {noun}: {num_free} of up to {max} available{others}");
         return Err(Wait {
             gathers: true,
-            why: explanation,
+            reason: explanation,
         });
     }
 

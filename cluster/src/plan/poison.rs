@@ -6,7 +6,7 @@ use super::observed_world::ObservedWorld;
 use super::rank_status::{RankStatus, RunningJob};
 use crate::ids::Step;
 use crate::state::{Job, Outcome, Poison, World};
-use crate::tree::{self, Run};
+use crate::tree::{self, IndexRange};
 
 /// A job fails after this many consecutive worlds have lost a rank that was assigned the same shard
 /// of the same step.
@@ -20,7 +20,7 @@ pub(super) fn next(
     world: &World,
     statuses: &[RankStatus<'_>],
     step: Step,
-    computed: &[Run],
+    computed: &[IndexRange],
 ) -> Option<Poison> {
     let job = running.job;
     if job.spec.restarts.is_some() {
@@ -67,7 +67,7 @@ pub(super) fn failure_outcome(
     reason: &str,
 ) -> Option<Outcome> {
     let poison = poison.filter(|poison| poison.num_worlds >= MAX_POISONED_WORLDS)?;
-    let name = |range: &Run| match range.num_shards() {
+    let name = |range: &IndexRange| match range.num_shards() {
         1 => range.start.to_string(),
         _ => range.to_string(),
     };
@@ -130,10 +130,10 @@ fn log_tail(output: &str) -> String {
 /// Returns the shards of `step` that were assigned to the lost ranks.
 fn suspects(
     world: &World,
-    field_shards: &[Run],
+    field_shards: &[IndexRange],
     statuses: &[RankStatus<'_>],
     step: Step,
-) -> Vec<Run> {
+) -> Vec<IndexRange> {
     let finish = world
         .finish
         .as_ref()

@@ -99,7 +99,7 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
 
 /// Returns a segment of the optimizer state that no survivor has at `step`, if there is one.
 fn lost_segment(running: &RunningJob<'_>, survivors: &[Survivor<'_>], step: Step) -> Option<u32> {
-    if !running.job.spec.workers.redundancy.is_shared() {
+    if !running.job.spec.workers.redundancy.is_sharded() {
         return None;
     }
     let closed: Vec<_> = survivors.iter().map(|survivor| survivor.closed).collect();

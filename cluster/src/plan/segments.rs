@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 use crate::ids::RankId;
 use crate::job::spec::{Partition, Redundancy};
 use crate::segments::{Holders, Move, NUM_SEGMENTS};
-use crate::tree::Run;
+use crate::tree::IndexRange;
 
 /// The segments of one rank of the next world, before reassignment.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RankSegments {
     /// The segments that the rank has, up to date with the world's first step.
-    pub(super) held: Vec<Run>,
+    pub(super) held: Vec<IndexRange>,
     /// Whether the rank only hands over its segments and then leaves.
     pub(super) leaves: bool,
 }
@@ -29,11 +29,11 @@ pub(super) struct SegmentAssignment {
 /// Assigns the segments of a new optimizer, or of one restored from a checkpoint. No transfers are
 /// needed, because any rank can load any segment. Empty if the state is fully replicated.
 pub(crate) fn initial(redundancy: Redundancy, partition: Partition, size: usize) -> Vec<Holders> {
-    if !redundancy.is_shared() {
+    if !redundancy.is_sharded() {
         return Vec::new();
     }
     let all_segments = RankSegments {
-        held: vec![Run::new(0, NUM_SEGMENTS)],
+        held: vec![IndexRange::new(0, NUM_SEGMENTS)],
         leaves: false,
     };
     let mut holders = assign(redundancy, partition, &vec![all_segments; size]).holders;
@@ -46,8 +46,12 @@ pub(crate) fn initial(redundancy: Redundancy, partition: Partition, size: usize)
 }
 
 /// Returns the segments that none of these ranks has.
-pub(super) fn missing_segments<'a>(assigned: impl Iterator<Item = &'a [Run]>) -> Vec<u32> {
-    let assigned: BTreeSet<u32> = assigned.flatten().copied().flat_map(Run::shards).collect();
+pub(super) fn missing_segments<'a>(assigned: impl Iterator<Item = &'a [IndexRange]>) -> Vec<u32> {
+    let assigned: BTreeSet<u32> = assigned
+        .flatten()
+        .copied()
+        .flat_map(IndexRange::shards)
+        .collect();
     (0..NUM_SEGMENTS)
         .filter(|segment| !assigned.contains(segment))
         .collect()
@@ -200,7 +204,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn rank_with(held: &[Run], leaves: bool) -> RankSegments {
+    fn rank_with(held: &[IndexRange], leaves: bool) -> RankSegments {
         RankSegments {
             held: held.to_vec(),
             leaves,
@@ -214,7 +218,7 @@ mod tests {
             let segments = segments.filter(|(_, holders)| holders.has(RankId(rank as u32)));
             crate::tree::union(
                 &segments
-                    .map(|(segment, _)| Run::new(segment, segment + 1))
+                    .map(|(segment, _)| IndexRange::new(segment, segment + 1))
                     .collect::<Vec<_>>(),
             )
         };
@@ -304,14 +308,14 @@ mod tests {
                 .iter()
                 .map(|(bits, leaves)| {
                     let ranges = (0..NUM_SEGMENTS).filter(|segment| bits >> segment & 1 == 1);
-                    let ranges = ranges.map(|segment| Run::new(segment, segment + 1));
+                    let ranges = ranges.map(|segment| IndexRange::new(segment, segment + 1));
                     rank_with(&ranges.collect::<Vec<_>>(), *leaves)
                 })
                 .collect();
             // At least one rank stays, and every segment exists on some rank.
             ranks[0].leaves = false;
             for segment in missing_segments(ranks.iter().map(|rank| rank.held.as_slice())) {
-                ranks[0].held.push(Run::new(segment, segment + 1));
+                ranks[0].held.push(IndexRange::new(segment, segment + 1));
             }
             let assignment = assign(redundancy, Partition::Whole, &ranks);
             let staying: Vec<usize> = (0..ranks.len()).filter(|rank| !ranks[*rank].leaves).collect();

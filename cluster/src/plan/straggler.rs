@@ -56,7 +56,7 @@ impl Activity {
 
 /// A straggler: a rank that is slower than the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Slow {
+pub struct Straggler {
     /// The activity that delays the other ranks the most.
     pub activity: Activity,
     /// The rank's time as a percentage of the others' time: 200 means twice as long.
@@ -75,7 +75,7 @@ const MIN_SHARE_PERCENT: u64 = 10;
 /// Returns the stragglers of a world, each with its most costly activity. Returns none if too few
 /// steps are measured or there is no other rank to compare with.
 #[must_use]
-pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Slow> {
+pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Straggler> {
     if speed.num_steps < MIN_STEPS {
         return BTreeMap::new();
     }
@@ -118,7 +118,7 @@ pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Slow> {
             let others = others.max(step_us / 100).max(1);
             let percent = u32::try_from(value * 100 / others).unwrap_or(u32::MAX);
             let activity = *activity;
-            (is_slow && cost > 0).then_some((cost, Slow { activity, percent }))
+            (is_slow && cost > 0).then_some((cost, Straggler { activity, percent }))
         });
         costs.max_by_key(|(cost, _)| *cost).map(|(_, slow)| slow)
     };

@@ -41,12 +41,12 @@ pub struct Wait {
     /// Whether the job has enough workers and is only waiting briefly for more.
     pub gathers: bool,
     /// The reason, in one sentence.
-    pub why: String,
+    pub reason: String,
 }
 
 impl std::fmt::Display for Wait {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.why)
+        f.write_str(&self.reason)
     }
 }
 

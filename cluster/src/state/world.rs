@@ -4,7 +4,7 @@
 use crate::device::Device;
 use crate::ids::{Generation, History, Incarnation, ProcessId, RankId, Step, WorkerName};
 use crate::segments::{Holders, Move};
-use crate::tree::Run;
+use crate::tree::IndexRange;
 
 /// The ranks of a job at one time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct Placement {
     pub seat: Seat,
     /// The rank's logical shards. In a world that recovers another one, they apply from the second
     /// step on.
-    pub shards: Run,
+    pub shards: IndexRange,
 }
 
 /// The worker and device on which a process runs.
@@ -74,7 +74,7 @@ pub struct Finish {
 pub struct Part {
     /// The shards that the rank contributes to the sum, whether it has already computed them or
     /// not.
-    pub shards: Vec<Run>,
+    pub shards: Vec<IndexRange>,
     /// The transfer that the rank needs first, if it has not reached the step yet.
     pub heal: Option<Heal>,
 }
@@ -102,7 +102,7 @@ pub struct Poison {
     /// The step that keeps failing.
     pub step: Step,
     /// The shards that were assigned to the failed ranks every time.
-    pub shards: Vec<Run>,
+    pub shards: Vec<IndexRange>,
     /// The number of consecutive worlds that lost ranks this way.
     pub num_worlds: u32,
 }

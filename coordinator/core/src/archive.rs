@@ -103,9 +103,10 @@ impl Archive {
 
 impl ArchivedJob {
     fn decode(&self, resolve_job: &ResolveJob) -> Result<JobAndProgress, BadMessage> {
-        let mut state = convert::job_state_of(&self.state)?;
+        let mut state = convert::decode_job_state(&self.state)?;
         let progress = state.account.take().unwrap_or_default();
-        let (_, job) = convert::job_of(state, &|submission| resolve_job(submission, None))?;
+        let (_, job) =
+            convert::job_from_snapshot(state, &|submission| resolve_job(submission, None))?;
         Ok((Arc::new(job), Arc::new(JobProgress::from_proto(progress))))
     }
 }

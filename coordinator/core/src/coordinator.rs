@@ -238,7 +238,7 @@ impl Coordinator {
     }
 
     pub(crate) fn wait_reason(&self, job: &JobName) -> Option<String> {
-        self.waits.get(job).map(|wait| wait.why.clone())
+        self.waits.get(job).map(|wait| wait.reason.clone())
     }
 
     /// Returns the progress of an open job.

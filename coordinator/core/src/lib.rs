@@ -42,5 +42,5 @@ pub use coordinator::{Coordinator, Input, Now, Output, Reply, ReplyTo};
 pub use links::Session;
 pub use members::{Member, Members};
 pub use muster_consensus as consensus;
-pub use snapshot::{Snapshot, Taken};
+pub use snapshot::{MarkedSnapshot, Snapshot};
 pub use view::NameConflict;

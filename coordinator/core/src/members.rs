@@ -49,7 +49,7 @@ impl Members {
 
     /// Returns the highest ID ever assigned to a member.
     #[must_use]
-    pub fn newest(&self) -> u64 {
+    pub fn highest_id(&self) -> u64 {
         self.highest_id
     }
 

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use muster_cluster::ids::{ProcessId, RankId};
-use muster_cluster::plan::{self, Activity, Pace, Slow, Speed};
+use muster_cluster::plan::{self, Activity, Pace, Speed, Straggler};
 use muster_cluster::state::World;
 use muster_proto::v1;
 
@@ -58,7 +58,7 @@ pub struct Paces {
     since_check_ms: f64,
     /// The activity in which each process was slow at each recent check, oldest first. `None` means
     /// that it was not slow.
-    checks: BTreeMap<ProcessId, VecDeque<Option<Slow>>>,
+    checks: BTreeMap<ProcessId, VecDeque<Option<Straggler>>>,
 }
 
 impl Paces {
@@ -110,7 +110,7 @@ impl Paces {
 
     /// Returns the activity in which a process has been slower than the others for a minute, if
     /// any.
-    pub(crate) fn slow(&self, process: ProcessId) -> Option<Slow> {
+    pub(crate) fn slow(&self, process: ProcessId) -> Option<Straggler> {
         let checks = self.checks.get(&process)?;
         let activities = [Activity::Computing, Activity::Reducing, Activity::Updating];
         let persistent = activities.into_iter().filter_map(|activity| {
@@ -119,7 +119,7 @@ impl Paces {
             let mut percents: Vec<u32> = slow.map(|slow| slow.percent).collect();
             percents.sort_unstable();
             let percent = *percents.get(percents.len() / 2)?;
-            (percents.len() >= NUM_SLOW_CHECKS).then_some(Slow { activity, percent })
+            (percents.len() >= NUM_SLOW_CHECKS).then_some(Straggler { activity, percent })
         });
         persistent.max_by_key(|slow| slow.percent)
     }
@@ -259,7 +259,7 @@ mod tests {
         record_steps(&mut paces, &mut speed, 45, 30_000);
         assert_eq!(paces.slow(ProcessId(2)), None, "not slow for long enough");
         record_steps(&mut paces, &mut speed, 15, 30_000);
-        let slow = Slow {
+        let slow = Straggler {
             activity: Activity::Computing,
             percent: 300,
         };

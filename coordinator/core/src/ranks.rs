@@ -8,7 +8,7 @@ use muster_cluster::ids::{Generation, History, ProcessId, RankId, Step};
 use muster_cluster::plan::{Closed, ObservedWorld, Standby};
 use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
 use muster_cluster::state::{FileRef, Job, Manifest, ProgramFailure, World};
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use muster_proto::convert::{self, BadMessage};
 use muster_proto::v1;
 
@@ -274,7 +274,7 @@ impl WorldWatch {
     /// changed.
     pub fn record_arrangement(&mut self, arrangement: &v1::Arrangement) -> bool {
         let shards = |field: &v1::Field| {
-            Run::new(field.shards_start.min(field.shards_end), field.shards_end)
+            IndexRange::new(field.shards_start.min(field.shards_end), field.shards_end)
         };
         self.watch.fewest_ranks = arrangement.fewest_ranks;
         if arrangement.fields.is_empty() {

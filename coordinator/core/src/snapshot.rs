@@ -31,7 +31,7 @@ pub struct Snapshot {
 
 /// A snapshot and its position in the log.
 #[derive(Clone, Debug)]
-pub struct Taken {
+pub struct MarkedSnapshot {
     /// The last entry that the snapshot covers.
     pub mark: Mark,
     /// The state after that entry.
@@ -73,7 +73,7 @@ impl Snapshot {
             cluster_id: self.cluster_id.to_vec(),
             stamp_ms: self.state.stamp_ms,
             members: self.members.to_proto(),
-            newest_member: self.members.newest(),
+            newest_member: self.members.highest_id(),
             nodes: nodes
                 .map(|(worker, node)| convert::register(worker, node))
                 .collect(),
@@ -109,7 +109,7 @@ impl Snapshot {
     ) -> Result<Self, convert::BadMessage> {
         let mut state = ClusterState::default();
         let mut progress = BTreeMap::new();
-        state.pass(message.stamp_ms);
+        state.advance_clock(message.stamp_ms);
         for node in message.nodes {
             let worker = convert::worker_name(&node.worker)?;
             state.nodes.insert(worker, convert::node(node)?);
@@ -123,7 +123,8 @@ impl Snapshot {
         }
         for mut job in message.jobs {
             let job_progress = JobProgress::from_proto(job.account.take().unwrap_or_default());
-            let (name, job) = convert::job_of(job, &|submission| resolve_job(submission, None))?;
+            let (name, job) =
+                convert::job_from_snapshot(job, &|submission| resolve_job(submission, None))?;
             progress.insert(name.clone(), Arc::new(job_progress));
             state.restore_job(name, job);
         }

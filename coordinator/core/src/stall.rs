@@ -93,7 +93,7 @@ pub(crate) fn explain(
 mod tests {
     use muster_cluster::ids::{Generation, History, Incarnation, Step, WorkerName};
     use muster_cluster::state::{Placement, Seat};
-    use muster_cluster::tree::Run;
+    use muster_cluster::tree::IndexRange;
 
     use super::*;
 
@@ -105,7 +105,7 @@ mod tests {
                 incarnation: Incarnation(1),
                 device: muster_cluster::device::Device::Cpu,
             },
-            shards: Run { start: 0, end: 1 },
+            shards: IndexRange { start: 0, end: 1 },
         };
         World {
             history: History(1),

@@ -86,7 +86,7 @@ impl Coordinator {
         Some(v1::LedgerReply {
             worlds: job.ledger.iter().map(world).collect(),
             manifests: self.current_manifests(&name, &job),
-            job_spec: Some(convert::job_to(&job.spec)),
+            job_spec: Some(convert::job_to_proto(&job.spec)),
             identity: job.spec.work.identity.clone(),
             history: job.history.0,
             step: applied_steps(&job, &progress),
@@ -226,7 +226,8 @@ impl Coordinator {
     fn jobs_by_worker(&self) -> BTreeMap<&WorkerName, Vec<String>> {
         let mut jobs: BTreeMap<&WorkerName, Vec<String>> = BTreeMap::new();
         for (name, job) in self.state().open_jobs() {
-            let workers: BTreeSet<&WorkerName> = job.held().map(|(worker, _)| worker).collect();
+            let workers: BTreeSet<&WorkerName> =
+                job.occupied_devices().map(|(worker, _)| worker).collect();
             for worker in workers {
                 jobs.entry(worker).or_default().push(name.to_string());
             }

@@ -122,7 +122,7 @@ impl Cluster {
             checkpoints: None,
             timeouts: muster_cluster::plan::Timeouts::default(),
             hooks: Vec::new(),
-            resolve_job: Arc::new(resolve_job),
+            understand: Arc::new(resolve_job),
         };
         let shutdown = CancellationToken::new();
         let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::formats::csv::Preparation;
-use crate::table::Facts;
+use crate::formats::csv::Preprocessing;
+use crate::table::TableStats;
 
 /// The job settings that a format needs to convert a file. See [`crate::DataSpec`] for the fields.
 pub(crate) struct Conversion<'a> {
@@ -29,9 +29,9 @@ pub(crate) struct Metadata {
     #[serde(rename = "width")]
     pub(crate) token_bytes: usize,
     #[serde(rename = "facts")]
-    pub(crate) stats: Facts,
+    pub(crate) stats: TableStats,
     #[serde(rename = "preparation")]
-    pub(crate) preprocessing: Option<Preparation>,
+    pub(crate) preprocessing: Option<Preprocessing>,
     /// The classes that appear in no training row.
     #[serde(rename = "absent")]
     pub(crate) absent_classes: Vec<u32>,

@@ -26,7 +26,7 @@ pub type Listener = fn(&Path, u64, u64);
 static LISTENER: OnceLock<Listener> = OnceLock::new();
 
 /// Sets the process-wide progress callback for large files. Later calls have no effect.
-pub fn listen(listener: Listener) {
+pub fn set_progress_listener(listener: Listener) {
     let _ = LISTENER.set(listener);
 }
 

@@ -8,7 +8,7 @@ use crate::error::DataError;
 
 /// The results of inspecting a data file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Found {
+pub struct Inspection {
     /// The value for the job's `data.reading`. Empty if the format's default settings apply.
     pub reading: String,
     /// The number of values in one sample of a table.
@@ -21,7 +21,7 @@ pub struct Found {
     pub warnings: Vec<String>,
     /// The number of rows or tokens.
     #[serde(rename = "number")]
-    pub number: u64,
+    pub count: u64,
     /// The columns of a table.
     pub columns: Vec<Column>,
     /// The name and row count of each class of a table.
@@ -29,14 +29,14 @@ pub struct Found {
     /// The 0-based indices of columns that a job must exclude: names, codes, or copies of the
     /// label.
     #[serde(rename = "unfit")]
-    pub unfit: Vec<usize>,
+    pub unsuitable_columns: Vec<usize>,
     /// The maximum feature value, if all features look like pixels.
     #[serde(rename = "brightest")]
-    pub brightest: Option<u8>,
+    pub max_pixel_value: Option<u8>,
     /// The reason that the file is unusable for training, with the offending line (0 if there is
     /// none).
     #[serde(rename = "fault")]
-    pub fault: Option<(u64, String)>,
+    pub unusable_reason: Option<(u64, String)>,
 }
 
 /// A column of a table.
@@ -79,13 +79,13 @@ impl Role {
     }
 }
 
-impl Found {
+impl Inspection {
     /// Returns the results if the file is usable for training.
     ///
     /// # Errors
-    /// Returns the problem recorded in [`Found::fault`], if there is one.
+    /// Returns the problem recorded in [`Inspection::unusable_reason`], if there is one.
     pub fn into_usable(self, path: &Path) -> Result<Self, DataError> {
-        match self.fault {
+        match self.unusable_reason {
             None => Ok(self),
             Some((0, problem)) => Err(DataError::unsuitable(path, problem)),
             Some((line, problem)) => Err(DataError::row(path, line, problem)),

@@ -23,7 +23,7 @@ use self::csv::{Fill, Label};
 use self::tokens::TokenType;
 use crate::conversion::{Conversion, Metadata};
 use crate::error::{DataError, MapWriteError};
-use crate::findings::Found;
+use crate::findings::Inspection;
 use crate::head::Head;
 
 /// All formats that a job file can specify. The first is the default. If `muster data` is given
@@ -46,7 +46,7 @@ pub struct Format {
     /// Unknown keys and values of the wrong type have already been rejected.
     pub(crate) hints: fn(&JobDraft, &mut DataHints) -> Vec<KeyError>,
     /// Inspects a file to determine its layout and contents.
-    pub(crate) look: fn(&Head<'_>, &DataHints) -> Result<Found, DataError>,
+    pub(crate) look: fn(&Head<'_>, &DataHints) -> Result<Inspection, DataError>,
     /// Writes a job's samples to a file, in the layout described in [`crate::samples`].
     pub(crate) write: fn(&Conversion<'_>, &File, MapWriteError<'_>) -> Result<Metadata, DataError>,
 }
@@ -125,7 +125,7 @@ pub struct DataHints {
 impl DataHints {
     /// Creates hints that specify only the format.
     #[must_use]
-    pub fn of(format: &'static Format) -> Self {
+    pub fn for_format(format: &'static Format) -> Self {
         Self {
             format,
             label: None,

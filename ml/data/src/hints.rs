@@ -107,7 +107,7 @@ fn report_errors(resolved: &mut Resolved<'_>, key_errors: Vec<KeyError>) {
 
 /// Reads the hints of a job file, and returns them with an error for each invalid one.
 fn parse_hints(draft: &JobDraft, format: &'static Format) -> (DataHints, Vec<KeyError>) {
-    let mut hints = DataHints::of(format);
+    let mut hints = DataHints::for_format(format);
     if let Some(Value::Wholes(sizes)) = draft.value("data.shape") {
         let sizes = sizes.iter();
         let sizes = sizes.map(|size| usize::try_from(*size).unwrap_or(usize::MAX));

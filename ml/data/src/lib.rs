@@ -45,7 +45,7 @@ pub mod table;
 mod testing;
 
 pub use csv_cell::csv_cell;
-pub use decompress::{Listener, digest_file, listen};
+pub use decompress::{Listener, digest_file, set_progress_listener};
 pub use encoding::decode_text;
 pub use error::{DataError, quoted_list};
 pub use formats::{DataHints, FORMATS, Format};

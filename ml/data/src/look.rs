@@ -15,7 +15,11 @@ use crate::error::DataError;
 use crate::formats::{DataHints, FORMATS, Format};
 use crate::head::{Head, read_head};
 
-pub use crate::findings::{Column, Found, Role};
+pub use crate::findings::{Column, Inspection, Role};
+
+/// Deprecated name of [`Inspection`].
+#[deprecated(note = "renamed to `Inspection`")]
+pub type Found = Inspection;
 
 /// A version string that is hashed into cache entry names. Change it whenever the inspection
 /// results change, so that results from an older build are not reused.
@@ -40,7 +44,7 @@ pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
 ///
 /// # Errors
 /// Returns an error with the location if the file is invalid or ambiguous.
-pub fn look(path: &Path, digest: &str, hints: &DataHints) -> Result<Found, DataError> {
+pub fn look(path: &Path, digest: &str, hints: &DataHints) -> Result<Inspection, DataError> {
     let cache = Cache::for_user();
     let mut hasher = blake3::Hasher::new_derive_key(CACHE_VERSION);
     let hints_json = serde_json::to_vec(hints).expect("strings and finite numbers serialize");
@@ -54,7 +58,7 @@ pub fn look(path: &Path, digest: &str, hints: &DataHints) -> Result<Found, DataE
         folder: cache.folder().to_owned(),
         source,
     };
-    let parse = |bytes: &[u8]| serde_json::from_slice::<Found>(bytes).ok();
+    let parse = |bytes: &[u8]| serde_json::from_slice::<Inspection>(bytes).ok();
     let entry = cache.get(&name, cache_error, |mut file| {
         let inspection = find(path, hints)?.into_usable(path)?;
         if digest_file(path)? != digest {
@@ -76,11 +80,11 @@ pub fn look(path: &Path, digest: &str, hints: &DataHints) -> Result<Found, DataE
 }
 
 /// Inspects a file without the cache. If a table is readable but unusable for training, the reason
-/// is in [`Found::fault`].
+/// is in [`Inspection::unusable_reason`].
 ///
 /// # Errors
 /// See [`look`].
-pub fn find(path: &Path, hints: &DataHints) -> Result<Found, DataError> {
+pub fn find(path: &Path, hints: &DataHints) -> Result<Inspection, DataError> {
     let (bytes, compression) = read_head(path)?;
     (hints.format.look)(
         &Head {

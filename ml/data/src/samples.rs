@@ -17,10 +17,10 @@ use crate::conversion::{Conversion, Metadata};
 use crate::decompress::FileStamp;
 use crate::digest_file;
 use crate::error::{DataError, MapWriteError};
-use crate::formats::csv::Preparation;
+use crate::formats::csv::Preprocessing;
 use crate::holdout::Holdout;
 use crate::spec::DataSpec;
-use crate::table::Facts;
+use crate::table::TableStats;
 
 /// The last bytes of every sample file. Change them if the layout changes.
 const MAGIC: &[u8; 8] = b"muster 1";
@@ -111,19 +111,19 @@ impl Samples {
 
     /// Returns the indices of the validation rows, in file order.
     #[must_use]
-    pub fn held_out(&self) -> &[u64] {
+    pub fn validation(&self) -> &[u64] {
         self.split.parts().1
     }
 
     /// Returns a table's class names and the means and standard deviations of its features.
     #[must_use]
-    pub fn facts(&self) -> &Facts {
+    pub fn table_stats(&self) -> &TableStats {
         &self.metadata.stats
     }
 
     /// Returns the preprocessing that converted the table's rows to these samples.
     #[must_use]
-    pub fn preparation(&self) -> Option<&Preparation> {
+    pub fn preprocessing(&self) -> Option<&Preprocessing> {
         self.metadata.preprocessing.as_ref()
     }
 

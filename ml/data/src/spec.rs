@@ -40,7 +40,7 @@ impl DataSpec {
     ///
     /// # Errors
     /// Returns an error if a key is missing or this build does not support the format.
-    pub fn of(table: &Table) -> Result<Self, TableError> {
+    pub fn from_table(table: &Table) -> Result<Self, TableError> {
         let format = format_of(table)?;
         Ok(Self {
             source: PathBuf::from(table.text("data.source")?),

@@ -14,7 +14,7 @@ use crate::holdout::Holdout;
 
 /// A table's class names, and the means and standard deviations of its features.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Facts {
+pub struct TableStats {
     /// The class names. Empty if the classes are 0-based indices.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub classes: Vec<String>,
@@ -27,7 +27,7 @@ pub struct Facts {
     pub deviations: Vec<f64>,
 }
 
-impl Facts {
+impl TableStats {
     /// Whether the classes are 0-based indices and the features were not standardized.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use muster_data::DataError;
-use muster_data::formats::csv::{NewRows, Row};
+use muster_data::formats::csv::{InferenceRows, Row};
 use muster_trainer::trainer::SAMPLES_PER_EVAL_CHUNK;
 use muster_trainer::{Batch, Dataset, Inputs};
 use rayon::prelude::*;
@@ -30,7 +30,7 @@ pub(crate) fn validation_chunks(
 ) -> impl Iterator<Item = Result<Chunk, DataError>> {
     let row_chunks = dataset
         .samples()
-        .held_out()
+        .validation()
         .chunks(SAMPLES_PER_EVAL_CHUNK as usize);
     row_chunks
         .zip((0..).step_by(SAMPLES_PER_EVAL_CHUNK as usize))
@@ -47,8 +47,8 @@ pub(crate) fn validation_chunks(
 /// rows for which `label` returns `None`.
 pub(crate) fn table_chunks(
     model: &Model,
-    table: &mut NewRows<'_>,
-    mut label: impl FnMut(&NewRows<'_>) -> Result<Option<u32>, DataError>,
+    table: &mut InferenceRows<'_>,
+    mut label: impl FnMut(&InferenceRows<'_>) -> Result<Option<u32>, DataError>,
 ) -> impl Iterator<Item = Result<Chunk, DataError>> {
     let (mut next, mut end) = (1, None);
     std::iter::from_fn(move || {

@@ -120,7 +120,7 @@ fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
         .insert("data.source".to_owned(), String::new());
     let spec = DataSpec {
         source: path.to_owned(),
-        ..DataSpec::of(&card.table()).map_err(LearnerError::from)?
+        ..DataSpec::from_table(&card.table()).map_err(LearnerError::from)?
     };
     let digest = digest_file(path)?;
     match samples {
@@ -135,7 +135,7 @@ fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
         Samples::All(_) => {
             let hints = DataHints {
                 num_classes: card.vocabulary,
-                ..DataHints::of(spec.format)
+                ..DataHints::for_format(spec.format)
             };
             Ok(DataSpec {
                 reading: look::look(path, &digest, &hints)?.reading,

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::path::Path;
 
-use muster_data::formats::csv::{MAX_PREPARED, NewRows};
+use muster_data::formats::csv::{InferenceRows, MAX_PREPROCESSED_FEATURES};
 use muster_models::families::{Decoder, family_of};
-use muster_models::saved::{Matched, for_pytorch};
+use muster_models::saved::{MatchedTensors, for_pytorch};
 use muster_models::{Computing, Family, SampleShape, build_model, options};
 use muster_tensor::{Device, Var};
 use muster_trainer::chain::{Chain, Parameters};
@@ -65,7 +65,7 @@ impl Model {
     pub fn open(path: &Path, which: Which) -> Result<Self, Error> {
         let mut saved = SavedModel::open(path, which)?;
         let card = saved.card.take().ok_or_else(|| {
-            saved.fault(match saved.is_pytorch {
+            saved.error(match saved.is_pytorch {
                 true => {
                     "the file has no model card; expected a file written by `muster export`: \
                      other files can only be used as model.from in a job"
@@ -78,7 +78,7 @@ impl Model {
             })
         })?;
         let table = card.table();
-        let family = family_of(&table).map_err(|error| saved.fault(error))?;
+        let family = family_of(&table).map_err(|error| saved.error(error))?;
         // The options come from a file, so validate them like a job's options.
         let assignments = family.options().iter();
         let assignments: Vec<String> = assignments
@@ -91,7 +91,7 @@ impl Model {
             })
             .collect();
         let assignments: Vec<&str> = assignments.iter().map(String::as_str).collect();
-        let options = options(family.name(), &assignments).map_err(|error| saved.fault(error))?;
+        let options = options(family.name(), &assignments).map_err(|error| saved.error(error))?;
         let samples = SampleShape {
             shape: card.shape.clone(),
             num_classes: card
@@ -103,7 +103,7 @@ impl Model {
             || card.vocabulary.is_some() == (card.inputs.is_some() || !card.classes.is_empty())
         {
             return Err(saved
-                .fault("the model card is inconsistent; copy or export the model again")
+                .error("the model card is inconsistent; copy or export the model again")
                 .into());
         }
         let mut computing = Computing::on(Device::Host);
@@ -111,9 +111,9 @@ impl Model {
             computing.precision = Precision::Bf16;
         }
         let learner =
-            build_model(&options, &samples, &computing).map_err(|error| saved.fault(error))?;
+            build_model(&options, &samples, &computing).map_err(|error| saved.error(error))?;
         let chain = as_chain(&*learner);
-        let matched = Matched::whole(&saved, family, chain.layout())?;
+        let matched = MatchedTensors::strict(&saved, family, chain.layout())?;
         let values = chain
             .layout()
             .entries()
@@ -171,21 +171,21 @@ impl Model {
     }
 
     /// Opens a table whose rows are read as inputs to this model.
-    pub(crate) fn rows<'a>(&'a self, path: &'a Path) -> Result<NewRows<'a>, Error> {
+    pub(crate) fn rows<'a>(&'a self, path: &'a Path) -> Result<InferenceRows<'a>, Error> {
         let inputs = self.card.inputs.as_ref().ok_or_else(|| {
-            self.saved.fault(match self.card.vocabulary {
+            self.saved.error(match self.card.vocabulary {
                 Some(_) => format!(
                     "this is a {:?} model, which generates text and has no classes; use \
                      muster sample",
                     self.family.name()
                 ),
                 None => format!(
-                    "a model with more than {MAX_PREPARED} features does not store its \
+                    "a model with more than {MAX_PREPROCESSED_FEATURES} features does not store its \
                      columns; export it and preprocess the rows yourself"
                 ),
             })
         })?;
-        Ok(NewRows::open(path, inputs, &self.card.classes)?)
+        Ok(InferenceRows::open(path, inputs, &self.card.classes)?)
     }
 
     /// Computes the scores of a batch. `rows` holds the samples' row numbers for error messages.
@@ -230,7 +230,7 @@ impl Model {
              generate text; use muster predict",
             self.family.name()
         );
-        Ok(decoder.ok_or_else(|| self.saved.fault(message))?)
+        Ok(decoder.ok_or_else(|| self.saved.error(message))?)
     }
 
     pub(crate) fn samples(&self) -> &SampleShape {

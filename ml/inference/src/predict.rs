@@ -8,7 +8,7 @@ use crate::{Error, Model};
 
 /// The output format for predictions.
 #[derive(Clone, Copy, Debug)]
-pub struct Form {
+pub struct OutputFormat {
     /// Whether to write JSON Lines instead of CSV.
     pub is_json: bool,
     /// Whether to include the probability of every class.
@@ -23,7 +23,7 @@ pub struct Form {
 pub fn predict(
     model: &Model,
     path: &Path,
-    form: Form,
+    form: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<Vec<String>, Error> {
     let (mut table, classes) = (model.rows(path)?, &model.card().classes);
@@ -77,7 +77,7 @@ pub fn predict(
         .collect())
 }
 
-impl Form {
+impl OutputFormat {
     fn quote(self, text: &str) -> String {
         if self.is_json {
             serde_json::Value::from(text).to_string()
@@ -139,7 +139,7 @@ mod tests {
     fn class_names_are_quoted_and_dropped_rows_keep_their_line() {
         let lines = |is_json| {
             let (form, mut out) = (
-                Form {
+                OutputFormat {
                     is_json,
                     has_all: true,
                 },

@@ -22,7 +22,7 @@ pub struct SamplingOptions {
 }
 
 /// A generator that extends a prompt one token at a time.
-pub struct Writer<'a> {
+pub struct Generator<'a> {
     model: &'a Model,
     sampling: SamplingOptions,
     decoder: Box<dyn Decoder>,
@@ -32,7 +32,7 @@ pub struct Writer<'a> {
     num_written: u64,
 }
 
-impl fmt::Debug for Writer<'_> {
+impl fmt::Debug for Generator<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Writer({} tokens)", self.num_written)
     }
@@ -49,7 +49,7 @@ impl Model {
     }
 }
 
-impl<'a> Writer<'a> {
+impl<'a> Generator<'a> {
     /// Starts generating after a prompt. Only the end of the prompt that fits the context is used.
     ///
     /// # Errors
@@ -111,7 +111,7 @@ impl<'a> Writer<'a> {
         }
         let mut random = [0.0];
         ShardRng::new(self.sampling.seed, self.num_written, 0)
-            .site("sample")
+            .stream("sample")
             .uniform(&mut random);
         let token = self.sampling.sample(&logits, random[0].into());
         (self.num_read, self.num_written) = (self.window.len(), self.num_written + 1);

@@ -6,7 +6,7 @@ use std::path::Path;
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Override};
 use muster_data::DataHints;
-use muster_data::look::{Found, format_of, look};
+use muster_data::look::{Inspection, format_of, look};
 use muster_data::spec::has_hints;
 use muster_inference::Card;
 use muster_models::{FAMILIES, Takes};
@@ -74,7 +74,7 @@ pub(crate) fn inspect(
     hints: &DataHints,
     saved: Option<&Card>,
 ) -> Result<InspectedData, Error> {
-    let location = draft.place("data.source");
+    let location = draft.location("data.source");
     let file_error = |error: muster_data::DataError| {
         let reason = muster_cluster::error_chain(&error);
         Error(format!("{location}: {reason}"))
@@ -108,7 +108,7 @@ pub(crate) fn inspect(
 fn overrides(
     draft: &JobDraft,
     hints: &DataHints,
-    found: &Found,
+    found: &Inspection,
     saved: Option<&Card>,
 ) -> Result<Vec<Override>, Error> {
     let mut overrides = Vec::new();
@@ -142,7 +142,7 @@ fn shape(draft: &JobDraft, num_features: usize, saved: Option<&Card>) -> Result<
         (Some(card), _) => Ok(card.shape.clone()),
         (None, Takes::Images) => image_shape(num_features).map(Vec::from).ok_or_else(|| {
             let (location, missing) = (
-                draft.place("data.shape"),
+                draft.location("data.shape"),
                 draft.missing("data.shape", "shape = [1, 8, 16]"),
             );
             Error(format!(

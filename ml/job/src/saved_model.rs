@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use muster_cluster::job::{JobDraft, Override};
-use muster_data::formats::csv::NewRows;
+use muster_data::formats::csv::InferenceRows;
 use muster_inference::{Card, SavedModel, Which};
 use muster_models::FAMILIES;
 
@@ -53,7 +53,7 @@ pub(crate) fn inherit(
     let Some(from) = draft.text("model.from") else {
         return Ok(None);
     };
-    let invalid = |reason: String| Error(format!("{}: {reason}", draft.place("model.from")));
+    let invalid = |reason: String| Error(format!("{}: {reason}", draft.location("model.from")));
     if from == draft.name() {
         return Err(invalid(format!(
             "job {from:?} cannot start from itself; give this one another name"
@@ -122,6 +122,6 @@ fn has_label(draft: &JobDraft, base_dir: &Path, card: &Card) -> bool {
     let rows = card
         .inputs
         .as_ref()
-        .and_then(|inputs| NewRows::open(&source, inputs, &[]).ok());
+        .and_then(|inputs| InferenceRows::open(&source, inputs, &[]).ok());
     rows.is_some_and(|rows| rows.expect_labels().is_ok())
 }

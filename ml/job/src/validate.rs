@@ -15,7 +15,7 @@ use crate::error::Error;
 
 /// Loads the job's data, builds its model, and checks that they fit. Returns warnings.
 pub(crate) fn validate(spec: &JobSpec) -> Result<Vec<String>, Error> {
-    let recipe = Recipe::of(spec).map_err(Error::with_causes)?;
+    let recipe = Recipe::from_spec(spec).map_err(Error::with_causes)?;
     let dataset = Dataset::load(&recipe.data).map_err(Error::with_causes)?;
     if let Some(problem) = length_error(&recipe, &dataset) {
         return Err(Error(problem));
@@ -60,7 +60,7 @@ pub fn costs(
     is_timed: impl FnOnce(&Model) -> bool,
 ) -> Result<(Model, Option<Timings>), Error> {
     muster_trainer::use_threads(num_threads);
-    let recipe = Recipe::of(spec).map_err(Error::with_causes)?;
+    let recipe = Recipe::from_spec(spec).map_err(Error::with_causes)?;
     let dataset = Dataset::load(&recipe.data).map_err(Error::with_causes)?;
     let mut trainer = unallocated_trainer(&recipe, dataset)?;
     let (model, start) = (trainer.sizes().map_err(Error::with_causes)?, Instant::now());

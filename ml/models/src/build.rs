@@ -23,7 +23,7 @@ pub fn build(recipe: &Recipe, device: Device) -> Result<Box<dyn Learner>, Learne
         precision: recipe.train.precision,
         recompute: recipe.train.recompute,
     };
-    let learner = build_model(&recipe.table, &SampleShape::of(recipe), &compute)?;
+    let learner = build_model(&recipe.table, &SampleShape::from_recipe(recipe), &compute)?;
     crate::start::with_fine_tuning(learner, recipe)
 }
 

@@ -5,7 +5,8 @@ use std::ops::Range;
 
 use muster_tensor::{Device, Tensor, Var, read_at_once};
 use muster_trainer::chain::{
-    Activations, Chain, GradientHook, Gradients, Kept, LateMetrics, Parameters, Section, Shard,
+    Activations, Chain, ForwardState, GradientHook, Gradients, LateMetrics, Parameters, Section,
+    Shard,
 };
 use muster_trainer::job::Table;
 use muster_trainer::learner::LearnerError;
@@ -201,7 +202,7 @@ struct RecomputedSections<'a> {
     input: Tensor<2>,
 }
 
-impl Kept for RecomputedSections<'_> {
+impl ForwardState for RecomputedSections<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
         let finish_forward = |activations| (activations, gradient, ());
         let (learner, range) = (self.learner, self.range);
@@ -250,7 +251,7 @@ impl Chain for ClassifierLearner {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-    ) -> Result<(Tensor<2>, Box<dyn Kept + 'a>), LearnerError> {
+    ) -> Result<(Tensor<2>, Box<dyn ForwardState + 'a>), LearnerError> {
         let input = self.input(shard.batch, input)?;
         let mut pass = Pass::for_training(parameters, self.dropout(shard));
         let activations = self

@@ -47,12 +47,12 @@ impl Dropout<'_> {
             Dropout::On { rng, rate } if rate > 0.0 && *device != Device::Host => {
                 let keep_prob = (1.0 - rate) as f32;
                 let len = shape.iter().product();
-                let mask = muster_trainer::device::mask(&rng.site(site), keep_prob, len, device);
+                let mask = muster_trainer::device::mask(&rng.stream(site), keep_prob, len, device);
                 Some(mask.reshape(shape))
             }
             Dropout::On { rng, rate } if rate > 0.0 => {
                 let mut mask = vec![0.0; shape.iter().product()];
-                rng.site(site).mask((1.0 - rate) as f32, &mut mask);
+                rng.stream(site).mask((1.0 - rate) as f32, &mut mask);
                 Some(Tensor::new(mask, shape, device))
             }
             _ => None,

@@ -88,7 +88,7 @@ fn check_with_reading(
     let mut resolved = draft.resolve(schema(), base_dir);
     // Report only this error, because keys that the wrong format requires may also be missing.
     if let Some(message) = format_mismatch(&resolved.table) {
-        return Err(Error::new(&draft.place("data.format"), message));
+        return Err(Error::new(&draft.location("data.format"), message));
     }
     resolve_stop(&mut resolved);
     crate::start::validate(&mut resolved, data_digest);
@@ -204,7 +204,7 @@ fn check_compute_settings(family: &dyn Family, recipe: &Recipe, resolved: &mut R
 
 /// Computes the size of the job's model.
 fn model_size(recipe: &Recipe) -> Result<Size, ConfigError> {
-    let samples = SampleShape::of(recipe);
+    let samples = SampleShape::from_recipe(recipe);
     limits::check_samples(&samples)?;
     family_of(&recipe.table)?.size(&recipe.table, &samples)
 }
@@ -212,7 +212,7 @@ fn model_size(recipe: &Recipe) -> Result<Size, ConfigError> {
 impl SampleShape {
     /// Returns the sample shape that a job specifies.
     #[must_use]
-    pub fn of(recipe: &Recipe) -> Self {
+    pub fn from_recipe(recipe: &Recipe) -> Self {
         Self {
             shape: recipe
                 .data
@@ -222,6 +222,13 @@ impl SampleShape {
                 .collect(),
             num_classes: recipe.data.num_classes as usize,
         }
+    }
+
+    /// Deprecated name of [`Self::from_recipe`].
+    #[deprecated(note = "renamed to `from_recipe`")]
+    #[must_use]
+    pub fn of(recipe: &Recipe) -> Self {
+        Self::from_recipe(recipe)
     }
 }
 
@@ -235,7 +242,7 @@ pub fn rank_bytes(spec: &JobSpec) -> u64 {
     /// The number of parameter-sized vectors: the parameters, a shard's gradient (per layer and
     /// flattened), local and received partial sums, and copies for a checkpoint and for standbys.
     const NUM_VECTORS: u64 = 13;
-    let Ok(recipe) = Recipe::of(spec) else {
+    let Ok(recipe) = Recipe::from_spec(spec) else {
         return BASE_BYTES;
     };
     // Counted twice, because a checkpoint copies the optimizer state.

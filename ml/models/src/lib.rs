@@ -45,4 +45,4 @@ pub use family::{Computing, Family, SampleShape, Takes};
 )]
 pub use jobs::understand;
 pub use jobs::{check, rank_bytes, resolve_job, schema};
-pub use smoke::{Checked, KernelCheck, check_kernels, smoke};
+pub use smoke::{KernelCheck, OperationCheck, check_kernels, smoke};

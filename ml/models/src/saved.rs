@@ -15,7 +15,7 @@ const WRAPPER_PREFIXES: [&str; 3] = ["module", "_orig_mod", "transformer"];
 
 /// The tensors of a model file, keyed by the name of the matching layout entry.
 #[derive(Debug)]
-pub struct Matched {
+pub struct MatchedTensors {
     sources: BTreeMap<String, Source>,
     /// The names of the tensors that match no entry.
     pub(crate) unused: Vec<String>,
@@ -28,12 +28,12 @@ struct Source {
     is_transposed: bool,
 }
 
-impl Matched {
+impl MatchedTensors {
     /// Matches every layout entry to a tensor with the expected shape.
     ///
     /// # Errors
     /// Returns an error if a tensor is missing or has the wrong shape.
-    pub fn whole(
+    pub fn strict(
         saved: &SavedModel,
         family: &dyn Family,
         layout: &Layout,
@@ -64,7 +64,7 @@ impl Matched {
         };
         if !renames.iter().all(layer_exists) || tensors.len() < saved.tensors.len() {
             let names: Vec<String> = saved.tensors.keys().cloned().collect();
-            return Err(saved.fault(format!(
+            return Err(saved.error(format!(
                 "model.rename refers to a layer that does not exist, or maps two layers to \
                  the same name; the file has {}",
                 quoted_list(&names)
@@ -105,7 +105,7 @@ impl Matched {
                     if let Some(name) = stored_as.summand
                         && summand.as_ref().is_none_or(|tensor| tensor.shape != shape)
                     {
-                        return Err(saved.fault(format!(
+                        return Err(saved.error(format!(
                             "{} needs a matching {name} of shape {shape:?}; save the complete \
                              state_dict of the model",
                             stored_as.name
@@ -122,7 +122,7 @@ impl Matched {
                 }
                 _ if optional.contains(&entry.name) => {}
                 Some(tensor) => {
-                    return Err(saved.fault(format!(
+                    return Err(saved.error(format!(
                         "{} has shape {:?}, expected {shape:?}; use the same model options \
                          and input features as the saved model",
                         stored_as.name, tensor.shape
@@ -143,7 +143,7 @@ impl Matched {
                     quoted_list(unused)
                 ),
             };
-            return Err(saved.fault(format!(
+            return Err(saved.error(format!(
                 "missing {} for model family {:?}; {hint}",
                 quoted_list(&missing),
                 family.name()

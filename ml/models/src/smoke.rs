@@ -12,7 +12,7 @@ use muster_trainer::rng::ParamRng;
 
 /// The result of comparing one operation on the device and the host.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Checked {
+pub struct OperationCheck {
     /// The operation and its sizes.
     pub name: &'static str,
     /// The largest difference from the host, relative to the largest magnitude in the host's
@@ -22,10 +22,10 @@ pub struct Checked {
     pub tolerance: f64,
 }
 
-impl Checked {
+impl OperationCheck {
     /// Whether the comparison succeeded and the difference is within the tolerance.
     #[must_use]
-    pub fn is_good(&self) -> bool {
+    pub fn is_within_tolerance(&self) -> bool {
         matches!(self.difference, Ok(difference) if difference <= self.tolerance)
     }
 }
@@ -36,7 +36,7 @@ pub struct KernelCheck {
     /// A description of the kernel.
     pub name: &'static str,
     /// Whether the results are bitwise identical, or the reason that the comparison failed.
-    pub is_same: Result<bool, String>,
+    pub is_identical: Result<bool, String>,
     /// The run time of the compiled kernel, including the copy of its result to the host.
     pub time: Duration,
 }
@@ -52,13 +52,13 @@ pub fn check_kernels(device: &Device, num_elements: usize) -> Vec<KernelCheck> {
             .into_iter()
             .map(|kernel| KernelCheck {
                 name: kernel.name,
-                is_same: kernel.is_same,
+                is_identical: kernel.is_identical,
                 time: kernel.time,
             })
             .collect(),
         Err(reason) => vec![KernelCheck {
             name: "all kernels",
-            is_same: Err(reason),
+            is_identical: Err(reason),
             time: Duration::ZERO,
         }],
     }
@@ -99,22 +99,22 @@ const BF16_TOLERANCE: f64 = 2e-2;
 /// Compares every operation on `device` with the host. Takes a few seconds, mostly to compile
 /// kernels.
 #[must_use]
-pub fn smoke(device: &Device) -> Vec<Checked> {
+pub fn smoke(device: &Device) -> Vec<OperationCheck> {
     let host = Device::Host;
-    let mut results: Vec<Checked> = test_cases()
+    let mut results: Vec<OperationCheck> = test_cases()
         .iter()
-        .map(|case| Checked {
+        .map(|case| OperationCheck {
             name: case.name,
             difference: compare(case, &host, device),
             tolerance: case.tolerance,
         })
         .collect();
-    results.push(Checked {
+    results.push(OperationCheck {
         name: "embedding lookup",
         difference: compare_embedding_lookup(device),
         tolerance: 0.0,
     });
-    results.push(Checked {
+    results.push(OperationCheck {
         name: "bf16 matmul, 128x96x64",
         difference: compare_bf16_matmul(&host, device),
         tolerance: BF16_TOLERANCE,
@@ -435,7 +435,7 @@ mod tests {
     #[test]
     fn host_matches_itself_and_bf16_is_within_tolerance() {
         for result in smoke(&Device::Host) {
-            assert!(result.is_good(), "{result:?}");
+            assert!(result.is_within_tolerance(), "{result:?}");
         }
     }
 
@@ -452,7 +452,7 @@ mod tests {
     #[test]
     fn cubecl_cpu_matches_the_host() {
         let mut results = smoke(&Device::cube_cpu());
-        results.retain(|result| !result.is_good());
+        results.retain(|result| !result.is_within_tolerance());
         assert_eq!(results, []);
     }
 }

@@ -15,7 +15,7 @@ use muster_trainer::{Dataset, Device, Learner, LearnerError, NotFinite};
 use self::frozen::FineTuningLearner;
 use crate::families::family_of;
 use crate::family::Takes;
-use crate::saved::{Matched, strip_layer_prefix};
+use crate::saved::{MatchedTensors, strip_layer_prefix};
 
 /// Rejects invalid combinations of the fine-tuning keys.
 pub(crate) fn validate(resolved: &mut Resolved<'_>, data_digest: &str) {
@@ -75,14 +75,17 @@ fn as_chain(learner: &dyn Learner) -> &dyn Chain {
 
 /// Opens the saved model in `model.from` and matches its tensors to the layout. Returns `None` if
 /// the key is not set.
-fn load_pretrained(chain: &dyn Chain, recipe: &Recipe) -> Result<Option<Matched>, LearnerError> {
+fn load_pretrained(
+    chain: &dyn Chain,
+    recipe: &Recipe,
+) -> Result<Option<MatchedTensors>, LearnerError> {
     let table = &recipe.table;
     let Some(path) = table.get("model.from") else {
         return Ok(None);
     };
     let saved = SavedModel::open(Path::new(path), Which::Best).map_err(pretrained_error)?;
     if saved.digest() != table.text("model.from_digest")? {
-        return Err(pretrained_error(saved.fault(
+        return Err(pretrained_error(saved.error(
             "the weights have changed since the job was submitted; restore them, or start \
              over with --fresh",
         )));
@@ -99,7 +102,7 @@ fn load_pretrained(chain: &dyn Chain, recipe: &Recipe) -> Result<Option<Matched>
     let output_layer: Vec<String> = output_layer
         .map(|index| layout.entries()[*index].name.clone())
         .collect();
-    let mut matched = Matched::new(
+    let mut matched = MatchedTensors::new(
         &saved,
         family,
         layout,
@@ -124,7 +127,7 @@ fn load_pretrained(chain: &dyn Chain, recipe: &Recipe) -> Result<Option<Matched>
 /// # Errors
 /// Returns an error if the saved model is incompatible with the job.
 pub fn remarks(spec: &JobSpec) -> Result<Vec<String>, LearnerError> {
-    let recipe = Recipe::of(spec)?;
+    let recipe = Recipe::from_spec(spec)?;
     let learner = crate::build(&recipe, Device::Cpu)?;
     let chain = as_chain(&*learner);
     let Some(matched) = load_pretrained(chain, &recipe)? else {

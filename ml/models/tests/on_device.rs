@@ -10,7 +10,7 @@ use common::training;
 use muster_models::{Computing, SampleShape, build_model};
 use muster_tensor::Device;
 use muster_trainer::recipe::Recipe;
-use muster_trainer::tree::{self, Run};
+use muster_trainer::tree::{self, IndexRange};
 use muster_trainer::{Dataset, ShardId, Trainer, Vector};
 
 const EXAMPLE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/digits");
@@ -26,7 +26,7 @@ fn trainer(recipe: &Recipe, device: &Device) -> Trainer {
         precision: recipe.train.precision,
         recompute: recipe.train.recompute,
     };
-    let learner = build_model(&recipe.table, &SampleShape::of(recipe), &compute);
+    let learner = build_model(&recipe.table, &SampleShape::from_recipe(recipe), &compute);
     Trainer::new(recipe, learner.expect("a valid model"), dataset)
         .expect("the model and data match the job")
 }
@@ -40,7 +40,7 @@ fn losses(trainer: &mut Trainer, num_shards: u32, num_ranks: u32, num_steps: u64
         let mut subtree_sums = std::collections::BTreeMap::new();
         for run in tree::runs(num_shards, num_ranks).expect("no more ranks than shards") {
             for subtree in tree::subtrees(num_shards, run) {
-                let mut compute_shard = |node: Run| {
+                let mut compute_shard = |node: IndexRange| {
                     (node.num_shards() == 1).then(|| {
                         let mut out = Vector::from(vec![0.0; trainer.num_elements()]);
                         let note = trainer.contribute(ShardId(node.start), &mut out);
@@ -52,7 +52,7 @@ fn losses(trainer: &mut Trainer, num_shards: u32, num_ranks: u32, num_steps: u64
                 subtree_sums.insert(subtree, sum.expect("every shard is present"));
             }
         }
-        let all_shards = Run::new(0, num_shards);
+        let all_shards = IndexRange::new(0, num_shards);
         let sum = tree::fold(
             all_shards,
             &mut |node| subtree_sums.remove(&node),
@@ -121,7 +121,7 @@ fn state_round_trips_between_device_and_host() {
         .expect("readable");
     let mut receiver = trainer(&spec, &Device::Host);
     receiver
-        .take_over(sender.head(), std::slice::from_ref(&values))
+        .load_state(sender.head(), std::slice::from_ref(&values))
         .expect("a complete state");
     let hashes = |trainer: &Trainer| {
         let arena = trainer.arena_hash().expect("readable");
@@ -136,7 +136,7 @@ fn state_round_trips_between_device_and_host() {
     let third = values.len() / 3;
     let parts = [values[..third].to_vec(), values[third..].to_vec()];
     restored_trainer
-        .take_over(receiver.head(), &parts)
+        .load_state(receiver.head(), &parts)
         .expect("a complete state");
     assert_eq!(hashes(&restored_trainer), hashes(&sender));
     // Drop a segment of the optimizer state, then restore it.
@@ -146,11 +146,11 @@ fn state_round_trips_between_device_and_host() {
         .expect("readable")
         .expect("the segment is present")
         .into_owned();
-    restored_trainer.keep(&retained);
-    assert_eq!(restored_trainer.kept().len(), 28);
+    restored_trainer.retain_segments(&retained);
+    assert_eq!(restored_trainer.held_segments().len(), 28);
     assert_eq!(restored_trainer.optimizer_hash().expect("readable"), None);
     restored_trainer
-        .take_segment(17, segment)
+        .insert_segment(17, segment)
         .expect("the segment has the right length");
     let (restored, original) = (
         restored_trainer.segment_digest(17),

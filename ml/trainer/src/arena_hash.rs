@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 
 use blake3::hazmat::{HasherExt as _, Mode, merge_subtrees_non_root, merge_subtrees_root};
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 
-use crate::segments::{self, Cut};
+use crate::segments::{self, SegmentLayout};
 
 const CHUNK_ELEMENTS: usize = blake3::CHUNK_LEN / size_of::<f32>();
 
@@ -20,17 +20,17 @@ fn chunk_index(element: usize) -> u32 {
         .expect("invariant: no model has 2^40 parameters")
 }
 
-fn subtrees(num_elements: usize, segment: u32) -> Vec<Run> {
-    let range = Cut::new(num_elements).range(segment);
+fn subtrees(num_elements: usize, segment: u32) -> Vec<IndexRange> {
+    let range = SegmentLayout::new(num_elements).range(segment);
     tree::subtrees(
         chunk_index(num_elements),
-        Run::new(chunk_index(range.start), chunk_index(range.end)),
+        IndexRange::new(chunk_index(range.start), chunk_index(range.end)),
     )
 }
 
 /// Returns the subtree hashes of one segment's `parameters`, in an arena of `num_elements`.
 #[must_use]
-pub fn of_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -> Vec<u8> {
+pub fn hash_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -> Vec<u8> {
     let hashes = subtrees(num_elements, segment)
         .into_iter()
         .flat_map(|subtree| {
@@ -50,7 +50,7 @@ pub fn of_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -> 
 }
 
 /// Combines the subtree hashes into the arena's hash, in hex. `next` yields the next 32 bytes of
-/// [`of_segment`]'s output for a segment. Returns `None` if any are missing.
+/// [`hash_segment`]'s output for a segment. Returns `None` if any are missing.
 pub fn join(num_elements: usize, mut next: impl FnMut(u32) -> Option<[u8; 32]>) -> Option<String> {
     let mut nodes = BTreeMap::new();
     for segment in segments::all() {
@@ -58,7 +58,7 @@ pub fn join(num_elements: usize, mut next: impl FnMut(u32) -> Option<[u8; 32]>) 
             nodes.insert(subtree, next(segment)?);
         }
     }
-    let root = Run::new(0, chunk_index(num_elements));
+    let root = IndexRange::new(0, chunk_index(num_elements));
     let hash = match nodes.remove(&root) {
         Some(hash) => blake3::Hash::from(hash),
         None => {
@@ -82,7 +82,9 @@ mod tests {
             1, 256, 257, 1024, 1025, 3072, 22_602, 32_768, 100_000, 777_777,
         ] {
             let arena: Vec<f32> = (0..len).map(|index| index as f32).collect();
-            let part = |segment| of_segment(len, segment, &arena[Cut::new(len).range(segment)]);
+            let part = |segment| {
+                hash_segment(len, segment, &arena[SegmentLayout::new(len).range(segment)])
+            };
             let subtree_hashes: Vec<u8> = segments::all().flat_map(part).collect();
             let mut hashes = subtree_hashes.as_chunks().0.iter().copied();
             let expected = blake3::hash(bytemuck::cast_slice(&arena));

@@ -82,7 +82,7 @@ impl Selection {
 
 /// A job's best evaluation and early stopping status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct BestStatus {
     /// The best evaluation so far, if the job keeps its best parameters.
     pub best: Option<Score>,
     /// The reason for stopping before the last step, if any.

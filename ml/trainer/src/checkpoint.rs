@@ -52,7 +52,7 @@ pub fn tensor(params: &[u8], name: &str) -> Result<Vec<u8>, CheckpointError> {
 }
 
 /// Reads training state that is stored as a single vector, as in
-/// [`Snapshot::of_arena`](crate::Snapshot::of_arena).
+/// [`Snapshot::from_arena`](crate::Snapshot::from_arena).
 ///
 /// # Errors
 /// Returns the same errors as [`Trainer::restore`](crate::Trainer::restore).

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use muster_data::Samples;
-use muster_data::table::Facts;
+use muster_data::table::TableStats;
 
 use crate::learner::{Batch, Inputs};
 
@@ -53,8 +53,8 @@ impl Dataset {
 
     /// Returns a table's class names, and the means and standard deviations of its features.
     #[must_use]
-    pub fn facts(&self) -> &Facts {
-        self.samples.facts()
+    pub fn facts(&self) -> &TableStats {
+        self.samples.table_stats()
     }
 
     /// Returns the class names, or their indices if they are unnamed. Empty for token data.
@@ -83,7 +83,7 @@ impl Dataset {
     /// The number of validation samples.
     #[must_use]
     pub fn validation_len(&self) -> u64 {
-        self.samples.held_out().len() as u64
+        self.samples.validation().len() as u64
     }
 
     /// Returns a batch of the training samples `ids`, in that order.
@@ -111,7 +111,7 @@ impl Dataset {
     /// Panics if the range extends past [`Dataset::validation_len`].
     #[must_use]
     pub fn validation_batch(&self, range: Range<u64>) -> Batch {
-        let rows = &self.samples.held_out()[range.start as usize..range.end as usize];
+        let rows = &self.samples.validation()[range.start as usize..range.end as usize];
         self.rows(rows.iter().copied())
     }
 

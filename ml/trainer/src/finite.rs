@@ -125,7 +125,7 @@ impl NotFinite {
 
 /// The reason why a step's update cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum NonFiniteCause {
     /// A shard's contribution is not finite.
     Contribution {
         /// The first affected shard.
@@ -144,10 +144,10 @@ pub enum Fault {
     },
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for NonFiniteCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Fault::Contribution {
+            NonFiniteCause::Contribution {
                 shard,
                 description,
                 rows,
@@ -171,7 +171,7 @@ impl fmt::Display for Fault {
                     others => write!(f, "; {others} other shards are also affected"),
                 }
             }
-            Fault::Sum { description } => write!(
+            NonFiniteCause::Sum { description } => write!(
                 f,
                 "the gradient is not finite ({description}): each shard's gradient is finite, but \
                  their sum overflows"
@@ -229,7 +229,7 @@ mod tests {
         // An index received from another rank may be out of range.
         assert_eq!(describe(9), "-inf in element 9");
         let fault = |num_rows, num_others| {
-            let fault = Fault::Contribution {
+            let fault = NonFiniteCause::Contribution {
                 shard: ShardId(3),
                 description: "NaN in bias, element 0".to_owned(),
                 rows: (10..).take(num_rows).collect(),

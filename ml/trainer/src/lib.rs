@@ -62,11 +62,11 @@ pub use muster_tensor::{num_threads, use_threads};
 
 pub use arena::{Arena, Entry, Group, Layout};
 pub use data::{DataError, Dataset};
-pub use finite::{Fault, NonFiniteKind, NotFinite};
+pub use finite::{NonFiniteCause, NonFiniteKind, NotFinite};
 pub use learner::{Batch, Inputs, Learner, LearnerError, Metrics};
 pub use notes::{NoteError, ShardNote};
 pub use optimizer::Optimizer;
 pub use trace::{DuplicateSample, Replay};
-pub use trainer::{Error, Head, Snapshot, StepReport, Trainer, Trial};
+pub use trainer::{Error, Head, SectionProfile, Snapshot, StepReport, Trainer};
 pub use training::{Origin, Training};
 pub use vector::{DeviceError, Vector, View};

@@ -22,7 +22,7 @@ pub(crate) use self::any::AnyOptimizer;
 pub(crate) use self::on_device::DeviceOptimizer;
 use crate::arena::{Group, Layout};
 use crate::optimizers::{OptimizerSpec, Rule, Update};
-use crate::segments::{self, Cut};
+use crate::segments::{self, SegmentLayout};
 
 /// An optimizer with its state in host memory.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub struct Optimizer {
     rule: Arc<dyn Rule>,
     weight_decay: f64,
     layout: Layout,
-    segment_layout: Cut,
+    segment_layout: SegmentLayout,
     state: State,
 }
 
@@ -100,7 +100,8 @@ impl Optimizer {
     /// Creates an optimizer without allocating state, because the full state may not fit in memory.
     /// The values of its segments must be supplied later.
     pub(crate) fn new_unallocated(spec: &OptimizerSpec, layout: &Layout) -> Self {
-        let (vector_names, segment_layout) = (spec.rule.vectors(), Cut::new(layout.len()));
+        let (vector_names, segment_layout) =
+            (spec.rule.vectors(), SegmentLayout::new(layout.len()));
         Self {
             rule: Arc::clone(&spec.rule),
             weight_decay: spec.weight_decay,

@@ -204,13 +204,13 @@ pub fn join_notes(notes: &mut Vec<ShardNote>) {
 
 /// An evaluation chunk being processed by a partitioned model.
 #[derive(Debug)]
-pub struct InEvaluation {
+pub struct EvaluationChunk {
     batch: Batch,
     /// The output of the last run, or the input of the next.
     pub rows: Rows,
 }
 
-impl InEvaluation {
+impl EvaluationChunk {
     /// Starts the evaluation of a batch.
     #[must_use]
     pub fn new(batch: Batch) -> Self {

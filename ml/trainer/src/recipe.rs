@@ -235,7 +235,7 @@ impl Recipe {
     /// # Errors
     /// Returns an error if the table was written by a build with different keys, or does not match
     /// the job's identity.
-    pub fn of(spec: &JobSpec) -> Result<Self, TableError> {
+    pub fn from_spec(spec: &JobSpec) -> Result<Self, TableError> {
         let recipe = Self::read(&spec.work.table)?;
         if recipe.identity == spec.work.identity {
             return Ok(recipe);
@@ -256,7 +256,7 @@ impl Recipe {
         }
         let mut recipe = Self {
             identity: String::new(),
-            data: DataSpec::of(&table)?,
+            data: DataSpec::from_table(&table)?,
             train: TrainSpec::from_table(&table)?,
             optimizer: optimizers::from_table(&table)?,
             schedule: ScheduleSpec::from_table(&table)?,
@@ -314,7 +314,7 @@ impl TrainSpec {
             seed: table.value("train.seed")?,
             global_batch_size: table.value("train.global_batch_size")?,
             logical_shards: table.value("train.logical_shards")?,
-            stop: StopSpec::of(table)?,
+            stop: StopSpec::from_table(table)?,
             clip_norm: table.optional("train.clip_norm")?,
             not_finite: match is_second("train.not_finite", ["stop", "skip"])? {
                 true => NotFinitePolicy::Skip,

@@ -12,11 +12,11 @@ const ALIGNMENT: usize = 1024;
 
 /// The split of an arena of `num_elements` into segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cut {
+pub struct SegmentLayout {
     num_elements: usize,
 }
 
-impl Cut {
+impl SegmentLayout {
     /// Creates the split for an arena of `num_elements`.
     #[must_use]
     pub fn new(num_elements: usize) -> Self {
@@ -61,7 +61,7 @@ mod tests {
     proptest! {
         #[test]
         fn segments_tile_the_arena_in_order(num_elements in 0usize..300_000) {
-            let segment_layout = Cut::new(num_elements);
+            let segment_layout = SegmentLayout::new(num_elements);
             let mut next = 0;
             for segment in all() {
                 let range = segment_layout.range(segment);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::Step;
-use muster_data::table::Facts;
+use muster_data::table::TableStats;
 
 use crate::arena::Layout;
 use crate::best::Score;
@@ -34,7 +34,7 @@ pub struct Snapshot {
     pub(crate) optimizer: State,
     /// The class names and the feature means and deviations, needed to preprocess new samples for
     /// the model.
-    pub(crate) facts: Facts,
+    pub(crate) facts: TableStats,
     pub(crate) card: Option<Card>,
     /// The best evaluation before this step, with its parameters for the copied segments.
     pub(crate) best: Option<(Score, BTreeMap<u32, Vec<f32>>)>,
@@ -44,7 +44,7 @@ impl Snapshot {
     /// Creates a snapshot of state that is stored as a single vector. With `arena = None`, it
     /// records only the position.
     #[must_use]
-    pub fn of_arena(head: Head, layout: Layout, arena: Option<Vec<f32>>) -> Self {
+    pub fn from_arena(head: Head, layout: Layout, arena: Option<Vec<f32>>) -> Self {
         let segments = segments::all().map(|segment| (segment, Vec::new()));
         Self {
             step: head.step,
@@ -57,7 +57,7 @@ impl Snapshot {
                 vector_names: &[],
                 segments: segments.collect(),
             },
-            facts: Facts::default(),
+            facts: TableStats::default(),
             card: None,
             best: None,
         }

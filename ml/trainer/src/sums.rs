@@ -11,13 +11,13 @@ use std::ops::Range;
 use crate::arena::Layout;
 use crate::clip::{BLOCK, block_squares};
 use crate::finite::{NonFiniteKind, NotFinite, VectorStats};
-use crate::segments::Cut;
+use crate::segments::SegmentLayout;
 
 /// Collects the sum over all shards of a step as its parts arrive.
 #[derive(Debug)]
 pub struct IncomingSums {
     layout: Layout,
-    segment_layout: Cut,
+    segment_layout: SegmentLayout,
     divisor: f32,
     segments: BTreeMap<u32, Vec<f32>>,
     /// The sum of squares of each norm block, by block index.
@@ -41,7 +41,7 @@ impl IncomingSums {
     /// `sum / num_shards`.
     #[must_use]
     pub fn new(layout: &Layout, segments: impl IntoIterator<Item = u32>, num_shards: u32) -> Self {
-        let segment_layout = Cut::new(layout.len());
+        let segment_layout = SegmentLayout::new(layout.len());
         let zeros = |segment| (segment, vec![0.0; segment_layout.range(segment).len()]);
         Self {
             layout: layout.clone(),
@@ -56,7 +56,7 @@ impl IncomingSums {
 
     /// Stores the parts of `values`, which start at offset `start`, that overlap this rank's
     /// segments.
-    pub fn keep(&mut self, start: usize, values: &[f32]) {
+    pub fn store(&mut self, start: usize, values: &[f32]) {
         let range = start..start + values.len();
         for (segment, stored) in &mut self.segments {
             let segment_range = self.segment_layout.range(*segment);
@@ -114,7 +114,7 @@ impl IncomingSums {
     /// Encodes this rank's partial results for other ranks: the first non-finite value (index, kind
     /// starting at 1), then each block (index, f64 bits of its sum of squares).
     #[must_use]
-    pub fn counted(&self) -> Vec<u64> {
+    pub fn partial_norm(&self) -> Vec<u64> {
         let found = self
             .not_finite
             .map_or([0, 0], |found| [found.index, found.value as u64 + 1]);
@@ -126,7 +126,7 @@ impl IncomingSums {
     }
 
     /// Merges another rank's partial results from [`Self::partial_norm`].
-    pub fn learn(&mut self, words: &[u64]) {
+    pub fn merge_partial_norm(&mut self, words: &[u64]) {
         let Some(([index, kind], blocks)) = words.as_chunks().0.split_first() else {
             return;
         };
@@ -200,14 +200,14 @@ mod tests {
         layout.push("b", [90_000], Group::Bias);
         let value = |i: usize| ((i * 37 % 101) as f32 - 50.0) / 7.0;
         let mut sum: Vec<f32> = (0..layout.len()).map(value).collect();
-        let segment_layout = Cut::new(layout.len());
+        let segment_layout = SegmentLayout::new(layout.len());
         let bounds = [0, 100, 70_000, 120_007, 2 * BLOCK, 150_000, layout.len()];
         for last in [1.0, f32::NAN] {
             sum[149_999] = last;
             let mut sums = IncomingSums::new(&layout, [3, 20], 8);
             let mut other = IncomingSums::new(&layout, [], 8);
             for part in bounds.windows(2).rev() {
-                sums.keep(part[0], &sum[part[0]..part[1]]);
+                sums.store(part[0], &sum[part[0]..part[1]]);
                 let counter = if part[0] < 2 * BLOCK {
                     &mut sums
                 } else {
@@ -215,7 +215,7 @@ mod tests {
                 };
                 counter.count(part[0], &sum[part[0]..part[1]]);
             }
-            sums.learn(&other.counted());
+            sums.merge_partial_norm(&other.partial_norm());
             assert!(other.finish().is_none());
             let sums = sums.finish().unwrap();
             let norm = global_norm(&layout, &sum, 8.0);

@@ -26,14 +26,14 @@ use std::time::Duration;
 
 use muster_cluster::{ShardId, Step};
 
-pub use self::costs::Trial;
+pub use self::costs::SectionProfile;
 pub use self::error::{Error, ExtremeInput};
 use self::evaluations::Evaluations;
 use self::parameters::{Storage, init_state};
 use crate::arena::Layout;
 use crate::checkpoint::Card;
 use crate::data::Dataset;
-use crate::finite::{Fault, NotFinite, VectorStats};
+use crate::finite::{NonFiniteCause, NotFinite, VectorStats};
 use crate::learner::{Batch, Learner, Metrics};
 use crate::notes::ShardNote;
 use crate::optimizer::{AnyOptimizer, Optimizer};
@@ -41,7 +41,7 @@ use crate::optimizers::OptimizerSpec;
 use crate::permutation::{self, SampleOrder};
 use crate::recipe::{NotFinitePolicy, Recipe, StopSpec};
 use crate::schedule::{self, ScheduleSpec};
-use crate::segments::Cut;
+use crate::segments::SegmentLayout;
 use crate::snapshot::hex;
 pub use crate::snapshot::{Head, Snapshot};
 use crate::trace;
@@ -55,7 +55,7 @@ pub struct Trainer {
     learner: Box<dyn Learner>,
     dataset: Dataset,
     layout: Layout,
-    segment_layout: Cut,
+    segment_layout: SegmentLayout,
     arena: Storage,
     optimizer: AnyOptimizer,
     order: SampleOrder,
@@ -83,7 +83,7 @@ pub struct StepReport {
     /// The number of completed steps, including this one and any skipped steps.
     pub step: Step,
     /// The reason the update was skipped, if the job skips non-finite steps.
-    pub skipped: Option<Fault>,
+    pub skipped: Option<NonFiniteCause>,
     /// The mean of each metric over the global batch.
     pub means: BTreeMap<String, f64>,
     /// The global gradient norm before clipping; NaN for a skipped step.
@@ -135,7 +135,7 @@ impl Trainer {
     }
 
     /// Like [`Self::new`], for parameters that are sharded across ranks. The trainer holds no
-    /// parameters until [`Self::keep`] selects segments and [`Self::begin`] or [`Self::restore`]
+    /// parameters until [`Self::retain_segments`] selects segments and [`Self::begin`] or [`Self::restore`]
     /// fills them.
     ///
     /// # Errors
@@ -203,7 +203,7 @@ impl Trainer {
             learner,
             dataset,
             total_steps,
-            segment_layout: Cut::new(layout.len()),
+            segment_layout: SegmentLayout::new(layout.len()),
             layout,
             identity: recipe.identity.clone(),
             read_time: Duration::ZERO,

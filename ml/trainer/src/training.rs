@@ -11,14 +11,14 @@ use std::time::Duration;
 use muster_cluster::partition::Model;
 use muster_cluster::{ShardId, Step};
 
-use crate::best::Standing;
+use crate::best::BestStatus;
 use crate::chain::{Chain, PartHook};
 use crate::checkpoint::{CheckpointError, Files};
 use crate::learner::{Batch, Metrics};
 use crate::notes::ShardNote;
 use crate::passage::ShardSamples;
 use crate::sums::SegmentSums;
-use crate::trainer::{Error, Head, Snapshot, StepReport, Trainer, Trial};
+use crate::trainer::{Error, Head, SectionProfile, Snapshot, StepReport, Trainer};
 use crate::vector::{DeviceError, Vector, View};
 
 /// The properties of a program that must match across ranks for bitwise-identical results.
@@ -60,23 +60,23 @@ pub trait Training: std::fmt::Debug {
     fn num_eval_chunks(&self) -> u32;
     fn evaluate_chunk(&mut self, chunk: u32) -> Result<Metrics, Error>;
     /// Records an evaluation's mean metrics over all chunks.
-    fn evaluated(&mut self, _means: &BTreeMap<String, f64>) -> Result<(), Error> {
+    fn on_evaluation(&mut self, _means: &BTreeMap<String, f64>) -> Result<(), Error> {
         Ok(())
     }
     /// Whether evaluations are part of the state. If so, a world that resumes right after an
     /// evaluation repeats it for the ranks that missed it.
-    fn keeps_evaluations(&self) -> bool {
+    fn tracks_best(&self) -> bool {
         false
     }
-    fn standing(&self) -> Standing {
-        Standing::default()
+    fn best_status(&self) -> BestStatus {
+        BestStatus::default()
     }
 
     fn num_state_values(&self) -> usize;
     fn values(&self, range: Range<usize>) -> Result<Vec<f32>, DeviceError>;
-    fn take_over(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error>;
+    fn load_state(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error>;
     fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError>;
-    fn snapshot_of(
+    fn partial_snapshot(
         &self,
         with_parameters: bool,
         requested: &BTreeSet<u32>,
@@ -85,7 +85,7 @@ pub trait Training: std::fmt::Debug {
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError>;
 
     /// Called with the rank's index and the world size when it joins a world.
-    fn entered(&mut self, _rank: u32, _size: u32) {}
+    fn on_world_joined(&mut self, _rank: u32, _size: u32) {}
 
     /// Called after the rank's last step, once its state has been copied. `stopped` means that the
     /// job has not reached its final step.
@@ -104,17 +104,17 @@ pub trait Training: std::fmt::Debug {
     }
 
     fn snapshot(&self) -> Result<Snapshot, DeviceError> {
-        self.snapshot_of(true, &crate::segments::all().collect())
+        self.partial_snapshot(true, &crate::segments::all().collect())
     }
 
     fn is_on_device(&self) -> bool {
         self.tensor_device().is_some()
     }
 
-    fn kept(&self) -> Vec<u32> {
+    fn held_segments(&self) -> Vec<u32> {
         crate::segments::all().collect()
     }
-    fn keep(&mut self, _retained: &BTreeSet<u32>) {}
+    fn retain_segments(&mut self, _retained: &BTreeSet<u32>) {}
     fn set_head(&mut self, _head: Head) {}
     fn segment(&self, _segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError> {
         Ok(None)
@@ -125,7 +125,7 @@ pub trait Training: std::fmt::Debug {
     fn num_segment_values(&self, _segment: u32) -> usize {
         0
     }
-    fn take_segment(&mut self, _segment: u32, _values: Vec<f32>) -> Result<(), Error> {
+    fn insert_segment(&mut self, _segment: u32, _values: Vec<f32>) -> Result<(), Error> {
         Ok(())
     }
     fn num_parameters(&self, _segment: u32) -> usize {
@@ -144,7 +144,7 @@ pub trait Training: std::fmt::Debug {
     fn sizes(&self) -> Result<Model, Error> {
         Err(not_partitioned())
     }
-    fn profile_sections(&mut self, _now: &dyn Fn() -> Duration) -> Result<Trial, Error> {
+    fn profile_sections(&mut self, _now: &dyn Fn() -> Duration) -> Result<SectionProfile, Error> {
         Err(not_partitioned())
     }
     fn begin(&mut self) -> Result<(), Error> {
@@ -183,7 +183,7 @@ macro_rules! forward_methods {
 }
 
 impl Training for Trainer {
-    fn evaluated(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error> {
+    fn on_evaluation(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error> {
         self.record_evaluation(means);
         Ok(())
     }
@@ -198,15 +198,15 @@ impl Training for Trainer {
             fn num_elements() -> usize;
             fn rows(step: Step, shard: ShardId) -> Vec<u64>;
             fn num_eval_chunks() -> u32;
-            fn keeps_evaluations() -> bool;
-            fn standing() -> Standing;
+            fn tracks_best() -> bool;
+            fn best_status() -> BestStatus;
             fn num_state_values() -> usize;
             fn values(range: Range<usize>) -> Result<Vec<f32>, DeviceError>;
-            fn snapshot_of(with_parameters: bool, requested: &BTreeSet<u32>) -> Result<Snapshot, DeviceError>;
+            fn partial_snapshot(with_parameters: bool, requested: &BTreeSet<u32>) -> Result<Snapshot, DeviceError>;
             fn arena_hash() -> Result<String, DeviceError>;
             fn optimizer_hash() -> Result<Option<String>, DeviceError>;
             fn tensor_device() -> Option<muster_tensor::Device>;
-            fn kept() -> Vec<u32>;
+            fn held_segments() -> Vec<u32>;
             fn segment(segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError>;
             fn segment_digest(segment: u32) -> Result<Option<[u8; 32]>, DeviceError>;
             fn num_segment_values(segment: u32) -> usize;
@@ -222,13 +222,13 @@ impl Training for Trainer {
             fn apply(reduced: View<'_>, notes: &[ShardNote]) -> Result<StepReport, Error>;
             fn take_reading_time() -> Duration;
             fn evaluate_chunk(chunk: u32) -> Result<Metrics, Error>;
-            fn take_over(head: Head, parts: &[Vec<f32>]) -> Result<(), Error>;
+            fn load_state(head: Head, parts: &[Vec<f32>]) -> Result<(), Error>;
             fn restore(files: &Files, identity: &str) -> Result<(), CheckpointError>;
-            fn keep(retained: &BTreeSet<u32>);
+            fn retain_segments(retained: &BTreeSet<u32>);
             fn set_head(head: Head);
-            fn take_segment(segment: u32, values: Vec<f32>) -> Result<(), Error>;
+            fn insert_segment(segment: u32, values: Vec<f32>) -> Result<(), Error>;
             fn set_parameters(segment: u32, values: &[f32]);
-            fn profile_sections(now: &dyn Fn() -> Duration) -> Result<Trial, Error>;
+            fn profile_sections(now: &dyn Fn() -> Duration) -> Result<SectionProfile, Error>;
             fn begin() -> Result<(), Error>;
             fn samples(shard: ShardId) -> Result<ShardSamples, Error>;
             fn apply_sums(sums: &SegmentSums, notes: &[ShardNote]) -> Result<StepReport, Error>;

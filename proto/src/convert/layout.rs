@@ -1,7 +1,7 @@
 //! Run-length encoding of the shards assigned to each rank. Every rank receives the whole layout,
 //! so one entry per rank would make the traffic quadratic in the world size.
 
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 
 use super::error::BadMessage;
 use crate::v1;
@@ -13,7 +13,7 @@ const MAX_RANKS: u64 = 1 << 20;
 /// entry, so the default split needs two entries, and a rebalanced one needs one per change in
 /// size.
 #[must_use]
-pub fn layout(runs: &[Run]) -> Vec<v1::EqualRanks> {
+pub fn layout(runs: &[IndexRange]) -> Vec<v1::EqualRanks> {
     let mut layout: Vec<v1::EqualRanks> = Vec::new();
     let mut last_end = None;
     for run in runs {
@@ -39,7 +39,7 @@ pub fn layout(runs: &[Run]) -> Vec<v1::EqualRanks> {
 /// # Errors
 /// Returns an error if a rank has no shards, there are more than 2^20 ranks, or a shard index
 /// overflows.
-pub fn runs_of(layout: &[v1::EqualRanks]) -> Result<Vec<Run>, BadMessage> {
+pub fn decode_layout(layout: &[v1::EqualRanks]) -> Result<Vec<IndexRange>, BadMessage> {
     let invalid = |reason: String| BadMessage::Invalid {
         field: "layout",
         reason,
@@ -66,7 +66,7 @@ pub fn runs_of(layout: &[v1::EqualRanks]) -> Result<Vec<Run>, BadMessage> {
                     "{shards_each} shards starting at {next} overflow the shard index"
                 ))
             })?;
-            runs.push(Run { start: next, end });
+            runs.push(IndexRange { start: next, end });
             next = end;
         }
     }
@@ -83,17 +83,17 @@ mod tests {
         let runs = tree::runs(16_384, 10_000).unwrap();
         let encoded = layout(&runs);
         assert_eq!(encoded.len(), 2);
-        assert_eq!(runs_of(&encoded), Ok(runs));
+        assert_eq!(decode_layout(&encoded), Ok(runs));
         let equal = tree::runs(10_000, 10_000).unwrap();
         assert_eq!(layout(&equal).len(), 1);
     }
 
     #[test]
     fn layouts_round_trip() {
-        let runs = |bounds: &[(u32, u32)]| -> Vec<Run> {
+        let runs = |bounds: &[(u32, u32)]| -> Vec<IndexRange> {
             bounds
                 .iter()
-                .map(|(start, end)| Run::new(*start, *end))
+                .map(|(start, end)| IndexRange::new(*start, *end))
                 .collect()
         };
         for original in [
@@ -103,7 +103,7 @@ mod tests {
             runs(&[(4, 6), (0, 2), (2, 4), (9, 11)]),
             runs(&[(u32::MAX - 1, u32::MAX)]),
         ] {
-            assert_eq!(runs_of(&layout(&original)), Ok(original));
+            assert_eq!(decode_layout(&layout(&original)), Ok(original));
         }
     }
 
@@ -115,7 +115,7 @@ mod tests {
                 start,
                 shards_each,
             };
-            runs_of(&[ranks, ranks]).unwrap_err().to_string()
+            decode_layout(&[ranks, ranks]).unwrap_err().to_string()
         };
         assert!(error_for(3, 0, 0).contains("no shards"));
         assert!(error_for(u32::MAX, 0, 1).contains("too many ranks: 8589934590"));

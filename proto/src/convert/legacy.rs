@@ -63,7 +63,7 @@ mod tests {
     use prost::Message as _;
 
     use super::super::spec::tests::spec;
-    use super::super::{LogEntry, job_of, job_state, job_to};
+    use super::super::{LogEntry, job_from_snapshot, job_state, job_to_proto};
     use super::*;
 
     const JOB_TEXT: &str = "name = \"a\"";
@@ -105,7 +105,7 @@ mod tests {
             workers,
             checkpoint,
             ..
-        } = job_to(&scaled_spec());
+        } = job_to_proto(&scaled_spec());
         v1::JobState {
             submission: Some((&submission()).into()),
             spec: Some(v1::StoredJobSpec {
@@ -124,19 +124,19 @@ mod tests {
             assert_eq!(submission.draft, JOB_TEXT);
             Ok(spec())
         };
-        let (_, job) = job_of(legacy_job_state(), &resolve_job).unwrap();
+        let (_, job) = job_from_snapshot(legacy_job_state(), &resolve_job).unwrap();
         assert_eq!(job.spec, scaled_spec());
     }
 
     #[test]
     fn job_with_unresolvable_text_is_kept() {
         let reject = |_: &Submission| Err(Error::new("a", "the job has no model"));
-        let (name, job) = job_of(legacy_job_state(), &reject).unwrap();
+        let (name, job) = job_from_snapshot(legacy_job_state(), &reject).unwrap();
         assert_eq!(job.spec.name, name);
         assert_eq!(job.spec.workers, scaled_spec().workers);
         assert_eq!(job.spec.checkpoint, scaled_spec().checkpoint);
         assert_eq!(job.spec.work.table.get("draft"), Some(JOB_TEXT));
-        let (_, reloaded) = job_of(job_state(&name, &job), &reject).unwrap();
+        let (_, reloaded) = job_from_snapshot(job_state(&name, &job), &reject).unwrap();
         assert_eq!(reloaded.spec, job.spec);
     }
 

@@ -15,7 +15,7 @@ use crate::v1;
 
 /// Converts a job to a message.
 #[must_use]
-pub fn job_to(spec: &JobSpec) -> v1::Job {
+pub fn job_to_proto(spec: &JobSpec) -> v1::Job {
     // Destructure exhaustively, so that a new field cannot be forgotten here.
     let JobSpec {
         name,
@@ -38,7 +38,7 @@ pub fn job_to(spec: &JobSpec) -> v1::Job {
         workers: Some(workers_to_proto(*workers)),
         checkpoint: Some(checkpoint_to_proto(checkpoint)),
         identity: identity.clone(),
-        table: Some(table_to(table)),
+        table: Some(table_to_proto(table)),
         restarts: *restarts,
     }
 }
@@ -47,7 +47,7 @@ pub fn job_to(spec: &JobSpec) -> v1::Job {
 ///
 /// # Errors
 /// Returns an error if a field is missing or invalid.
-pub fn job_from(message: v1::Job) -> Result<JobSpec, BadMessage> {
+pub fn job_from_proto(message: v1::Job) -> Result<JobSpec, BadMessage> {
     let spec = JobSpec {
         name: job_name(&message.name)?,
         owner: message.owner,
@@ -64,7 +64,7 @@ pub fn job_from(message: v1::Job) -> Result<JobSpec, BadMessage> {
         restarts: message.restarts,
         work: Work {
             identity: message.identity,
-            table: table_from(message.table.unwrap_or_default()),
+            table: table_from_proto(message.table.unwrap_or_default()),
         },
     };
     validate(&spec)?;
@@ -84,7 +84,7 @@ pub(super) fn validate(spec: &JobSpec) -> Result<(), BadMessage> {
 
 /// Converts a settings table to a message.
 #[must_use]
-pub fn table_to(table: &Table) -> v1::Table {
+pub fn table_to_proto(table: &Table) -> v1::Table {
     let entry = |(key, entry): (&str, &Entry)| {
         let decides = match entry.decides {
             Decides::State => v1::Decides::State,
@@ -103,7 +103,7 @@ pub fn table_to(table: &Table) -> v1::Table {
 
 /// Converts a message to a settings table.
 #[must_use]
-pub fn table_from(message: v1::Table) -> Table {
+pub fn table_from_proto(message: v1::Table) -> Table {
     let entry = |(key, entry): (String, v1::Entry)| {
         // An unknown number decodes as the first variant, `State`.
         let decides = match entry.decides() {

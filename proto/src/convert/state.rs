@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use muster_cluster::Device;
 use muster_cluster::answer::Effect;
-use muster_cluster::answered::Remembered;
+use muster_cluster::answered::CachedAnswer;
 use muster_cluster::command::Submission;
 use muster_cluster::ids::{Generation, History, Incarnation, JobName, ProcessId, RequestId, Step};
 use muster_cluster::job::{Error, JobSpec};
@@ -15,7 +15,7 @@ use prost::{DecodeError, Message as _};
 
 use super::error::{BadMessage, invalid};
 use super::legacy;
-use super::spec::{job_from, job_to, table_from, table_to};
+use super::spec::{job_from_proto, job_to_proto, table_from_proto, table_to_proto};
 use super::values::{finish, job_name, outcome, request_id, worker_name};
 use super::world::placements;
 use crate::v1;
@@ -85,7 +85,7 @@ pub fn job_bytes(job: &v1::JobState) -> Vec<u8> {
 ///
 /// # Errors
 /// Returns an error if the bytes are not a valid message.
-pub fn job_state_of(bytes: &[u8]) -> Result<v1::JobState, BadMessage> {
+pub fn decode_job_state(bytes: &[u8]) -> Result<v1::JobState, BadMessage> {
     v1::JobState::decode(bytes).map_err(|error| BadMessage::Undecodable(error.to_string()))
 }
 
@@ -136,8 +136,8 @@ pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
         account: None,
         spec: None,
         aside: job.aside.as_ref().map(Into::into),
-        ran_with: job.ran_with.as_ref().map(table_to),
-        job_spec: Some(job_to(&job.spec)),
+        ran_with: job.ran_with.as_ref().map(table_to_proto),
+        job_spec: Some(job_to_proto(&job.spec)),
     }
 }
 
@@ -146,7 +146,7 @@ pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
 ///
 /// # Errors
 /// Returns an error if a field is missing or invalid. Text that cannot be resolved is not an error.
-pub fn job_of(
+pub fn job_from_snapshot(
     message: v1::JobState,
     resolve_job: &dyn Fn(&Submission) -> Result<JobSpec, Error>,
 ) -> Result<(JobName, Job), BadMessage> {
@@ -154,7 +154,7 @@ pub fn job_of(
     let ledger = message.ledger.into_iter().map(LedgerEntry::try_from);
     let ledger: Vec<LedgerEntry> = ledger.collect::<Result<_, _>>()?;
     let spec = match message.job_spec {
-        Some(spec) => job_from(spec)?,
+        Some(spec) => job_from_proto(spec)?,
         None => legacy::rebuild_job(message.submission, message.spec, &ledger, resolve_job)?,
     };
     let phase = match (v1::JobPhase::try_from(message.phase), message.outcome) {
@@ -175,7 +175,7 @@ pub fn job_of(
         let seat = Seat {
             worker: worker_name(&standby.worker)?,
             incarnation: Incarnation(standby.incarnation),
-            device: Device::of(standby.cuda),
+            device: Device::from_cuda_index(standby.cuda),
         };
         standbys.insert(ProcessId(standby.process), seat);
     }
@@ -196,7 +196,7 @@ pub fn job_of(
         abandoned: message.abandoned.map(Generation),
         manifests: message.manifests.into_iter().map(Into::into).collect(),
         aside: message.aside.map(Into::into),
-        ran_with: message.ran_with.map(table_from),
+        ran_with: message.ran_with.map(table_from_proto),
         ledger,
         num_worlds_without_progress: message.num_fruitless_worlds,
         num_submissions: message.num_submissions,
@@ -221,7 +221,7 @@ fn world_record_to_proto(entry: &LedgerEntry) -> v1::WorldRecord {
 
 /// Converts a remembered response to its snapshot form.
 #[must_use]
-pub fn answered(stamp_ms: u64, request: RequestId, answer: &Remembered) -> v1::Answered {
+pub fn answered(stamp_ms: u64, request: RequestId, answer: &CachedAnswer) -> v1::Answered {
     use v1::answered::Answer as Wire;
     let queued = |job: &JobName, step: Step| v1::QueuedAnswer {
         job: job.to_string(),
@@ -265,7 +265,7 @@ pub fn answered(stamp_ms: u64, request: RequestId, answer: &Remembered) -> v1::A
 ///
 /// # Errors
 /// Returns an error if a field is missing or invalid.
-pub fn remembered(message: v1::Answered) -> Result<(u64, RequestId, Remembered), BadMessage> {
+pub fn remembered(message: v1::Answered) -> Result<(u64, RequestId, CachedAnswer), BadMessage> {
     use v1::answered::Answer as Wire;
     let request = request_id(&message.request_id)?.ok_or(BadMessage::Missing("request id"))?;
     let answer = match message.answer.ok_or(BadMessage::Missing("answer"))? {

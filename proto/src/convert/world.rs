@@ -5,7 +5,7 @@ use muster_cluster::Device;
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, RankId, Step};
 use muster_cluster::segments::{Holders, Move};
 use muster_cluster::state::{Finish, Heal, LedgerEntry, Part, Placement, Poison, Seat, World};
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use prost::Message as _;
 
 use super::error::BadMessage;
@@ -14,8 +14,8 @@ use crate::v1;
 
 /// Converts shard ranges to messages.
 #[must_use]
-pub fn shards(runs: &[Run]) -> Vec<v1::Shards> {
-    let shards = |run: &Run| v1::Shards {
+pub fn shards(runs: &[IndexRange]) -> Vec<v1::Shards> {
+    let shards = |run: &IndexRange| v1::Shards {
         start: run.start,
         end: run.end,
     };
@@ -26,10 +26,10 @@ pub fn shards(runs: &[Run]) -> Vec<v1::Shards> {
 ///
 /// # Errors
 /// Returns an error if a range is empty.
-pub fn runs(shards: Vec<v1::Shards>) -> Result<Vec<Run>, BadMessage> {
+pub fn runs(shards: Vec<v1::Shards>) -> Result<Vec<IndexRange>, BadMessage> {
     let run = |v1::Shards { start, end }| {
         if start < end {
-            Ok(Run { start, end })
+            Ok(IndexRange { start, end })
         } else {
             Err(BadMessage::Invalid {
                 field: "shards",
@@ -222,9 +222,9 @@ fn placements_from_proto(ranks: Vec<v1::Placement>) -> Result<Vec<Placement>, Ba
             seat: Seat {
                 worker: worker_name(&placement.worker)?,
                 incarnation: Incarnation(placement.incarnation),
-                device: Device::of(placement.cuda),
+                device: Device::from_cuda_index(placement.cuda),
             },
-            shards: Run {
+            shards: IndexRange {
                 start: placement.shards_start,
                 end: placement.shards_end,
             },

@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use muster_cluster::command::Command;
 use muster_coordinator_core::consensus::{Change, Mark, ReplicaId};
 use muster_coordinator_core::coordinator::{Options, TICK_MS, Thresholds};
-use muster_coordinator_core::{Coordinator, Input, Now, Output, Reply, ReplyTo, Session, Taken};
+use muster_coordinator_core::{
+    Coordinator, Input, MarkedSnapshot, Now, Output, Reply, ReplyTo, Session,
+};
 
 use super::env::{Env, Failpoint, PlantedBug};
 use super::job;
@@ -117,7 +119,7 @@ impl CoordinatorProcess {
             address: slot_address(slot),
             store_id: disk.store_id,
             cluster_id: [7; 16],
-            founders: initial_members.collect(),
+            initial_members: initial_members.collect(),
             moved: relocated_slots.collect(),
             checkpoints: "/checkpoints".to_owned(),
             resolve_job: job::resolver(),
@@ -376,7 +378,7 @@ impl CoordinatorProcess {
         self.observe(env);
     }
 
-    fn write_snapshot(&mut self, Taken { mark, snapshot }: Taken, env: &mut Env) {
+    fn write_snapshot(&mut self, MarkedSnapshot { mark, snapshot }: MarkedSnapshot, env: &mut Env) {
         env.log(format_args!(
             "{} takes a snapshot at entry {}",
             self.id, mark.index

@@ -218,7 +218,7 @@ impl Group {
             Incoming::Lost { rank, reason } => return Ok(Some(self.mark_lost(rank, reason))),
             Incoming::Frame { from, frame } => (from, frame),
         };
-        if !self.accepts_any_generation && frame.admit(&self.membership, from).is_err() {
+        if !self.accepts_any_generation && frame.validate(&self.membership, from).is_err() {
             return Ok(None);
         }
         match &frame.body {
@@ -230,12 +230,14 @@ impl Group {
                 let (rank, reason) = cause.loss(from, &self.membership);
                 let input = self.mark_lost(rank, reason);
                 if rank != from {
-                    self.mark_lost(from, LossReason::GaveUp);
+                    self.mark_lost(from, LossReason::Aborted);
                 }
                 Ok(Some(input))
             }
-            Body::Alive => Ok(None),
-            Body::Note(_) | Body::Sum { .. } | Body::Total { .. } => self.match_frame(from, frame),
+            Body::Heartbeat => Ok(None),
+            Body::Note(_) | Body::PartialSum { .. } | Body::TotalSum { .. } => {
+                self.match_frame(from, frame)
+            }
         }
     }
 
@@ -249,8 +251,8 @@ impl Group {
             self.early_frames.push((from, frame));
             Ok(None)
         } else {
-            let what = format!("operation {} before {next}", frame.sequence);
-            Err(Error::Protocol { rank: from, what })
+            let detail = format!("operation {} before {next}", frame.sequence);
+            Err(Error::Protocol { rank: from, detail })
         }
     }
 

@@ -49,7 +49,7 @@ fn resolve_spec(submission: &Submission, _known: Option<&JobSpec>) -> Result<Job
     let to_job_error = |error| Error::new("the job", error);
     let (num_shards, stop) = (
         table.value("train.logical_shards").map_err(to_job_error)?,
-        StopSpec::of(table).map_err(to_job_error)?,
+        StopSpec::from_table(table).map_err(to_job_error)?,
     );
     table.set("work", "x".repeat(PADDING_BYTES), Decides::Nothing);
     JobSpec::new(resolved, num_shards, stop, "simulated".to_owned())

@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use muster_tensor::{Device, Tensor};
 use muster_trainer::chain::{
-    Activations, Chain, Contribution, GradientHook, Gradients, Kept, LateMetrics, Parameters,
-    Section, Shard,
+    Activations, Chain, Contribution, ForwardState, GradientHook, Gradients, LateMetrics,
+    Parameters, Section, Shard,
 };
 use muster_trainer::rng::ParamRng;
 use muster_trainer::{Batch, Entry, Group, Layout, LearnerError, Metrics};
@@ -136,7 +136,7 @@ fn input_hash(shard: Shard<'_>, input: Option<Tensor<2>>) -> u64 {
     input.map_or_else(
         || {
             let mut sample = [0.0];
-            shard.rng.site("place").uniform(&mut sample);
+            shard.rng.stream("place").uniform(&mut sample);
             u64::from(sample[0].to_bits())
         },
         decode_hash,
@@ -150,7 +150,7 @@ struct SavedForward<'a> {
     num_samples: usize,
 }
 
-impl Kept for SavedForward<'_> {
+impl ForwardState for SavedForward<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
         let is_first = self.range.start == 0;
         let (entries, gradient) =
@@ -190,7 +190,7 @@ impl Chain for Mixer {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-    ) -> Result<(Tensor<2>, Box<dyn Kept + 'a>), LearnerError> {
+    ) -> Result<(Tensor<2>, Box<dyn ForwardState + 'a>), LearnerError> {
         let mut inputs = self.forward_hashes(range.clone(), parameters, input_hash(shard, input));
         let last = inputs.pop().unwrap_or_default();
         let num_samples = shard.batch.labels.len();

@@ -12,15 +12,15 @@ use muster_cluster::job::spec::{JobSpec, top};
 use muster_cluster::job::{Decides, JobDraft, Schema};
 use muster_cluster::partition::Model;
 use muster_collective::{Accumulator, Pool};
-use muster_trainer::best::Standing;
+use muster_trainer::best::BestStatus;
 use muster_trainer::chain::Chain;
 use muster_trainer::checkpoint::{CheckpointError, Files};
 use muster_trainer::passage::ShardSamples;
 use muster_trainer::recipe::{self, Recipe};
 use muster_trainer::sums::SegmentSums;
 use muster_trainer::{
-    Batch, Dataset, DeviceError, Error, Head, Metrics, ShardId, ShardNote, Snapshot, Step,
-    StepReport, Trainer, Training, Trial, Vector, View, schedule,
+    Batch, Dataset, DeviceError, Error, Head, Metrics, SectionProfile, ShardId, ShardNote,
+    Snapshot, Step, StepReport, Trainer, Training, Vector, View, schedule,
 };
 
 use super::mixer::{Mixer, NUM_ELEMENTS};
@@ -122,7 +122,7 @@ impl State {
             (segment, [parameters.into_owned(), values.into_owned()])
         };
         Self {
-            segments: trainer.kept().into_iter().map(segment).collect(),
+            segments: trainer.held_segments().into_iter().map(segment).collect(),
             arena_hash: trainer.arena_hash().unwrap(),
             optimizer_hash: trainer.optimizer_hash().unwrap().unwrap(),
             trace: trainer.trace(),
@@ -155,7 +155,7 @@ fn reference_run(stops_early: bool) -> Vec<State> {
         states.push(State::from_trainer(&trainer));
         if trainer.step().0.is_multiple_of(EVALUATION_INTERVAL) {
             trainer
-                .evaluated(&scripted_evaluation(trainer.step()))
+                .on_evaluation(&scripted_evaluation(trainer.step()))
                 .unwrap();
         }
     }
@@ -214,7 +214,7 @@ impl<T: Fn(u64, Change)> CheckedTrainer<T> {
 
     fn expected(&self) -> &'static State {
         let step = usize::try_from(self.trainer.step().0).unwrap();
-        let states = if self.trainer.keeps_evaluations() {
+        let states = if self.trainer.tracks_best() {
             &REFERENCE_STATES_WITH_BEST
         } else {
             &REFERENCE_STATES
@@ -225,7 +225,7 @@ impl<T: Fn(u64, Change)> CheckedTrainer<T> {
     /// Compares the held segments, best evaluation and sample trace with the reference run.
     fn check_held_state(&self) {
         let expected = self.expected();
-        for segment in self.trainer.kept() {
+        for segment in self.trainer.held_segments() {
             let [parameters, values] = &expected.segments[&segment];
             let found = self.trainer.segment(segment).unwrap().unwrap();
             if found[..] != values[..]
@@ -279,13 +279,13 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         fn num_elements() -> usize;
         fn rows(step: Step, shard: ShardId) -> Vec<u64>;
         fn num_eval_chunks() -> u32;
-        fn keeps_evaluations() -> bool;
-        fn standing() -> Standing;
+        fn tracks_best() -> bool;
+        fn best_status() -> BestStatus;
         fn num_state_values() -> usize;
         fn values(range: Range<usize>) -> Result<Vec<f32>, DeviceError>;
         fn arena_hash() -> Result<String, DeviceError>;
         fn optimizer_hash() -> Result<Option<String>, DeviceError>;
-        fn kept() -> Vec<u32>;
+        fn held_segments() -> Vec<u32>;
         fn segment(segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError>;
         fn segment_digest(segment: u32) -> Result<Option<[u8; 32]>, DeviceError>;
         fn num_segment_values(segment: u32) -> usize;
@@ -323,7 +323,7 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         Ok(())
     }
 
-    fn profile_sections(&mut self, now: &dyn Fn() -> Duration) -> Result<Trial, Error> {
+    fn profile_sections(&mut self, now: &dyn Fn() -> Duration) -> Result<SectionProfile, Error> {
         self.trainer.profile_sections(now)
     }
 
@@ -344,13 +344,13 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         self.trainer.evaluate_chunk(chunk)
     }
 
-    fn evaluated(&mut self, _: &BTreeMap<String, f64>) -> Result<(), Error> {
+    fn on_evaluation(&mut self, _: &BTreeMap<String, f64>) -> Result<(), Error> {
         self.trainer
-            .evaluated(&scripted_evaluation(self.trainer.step()))
+            .on_evaluation(&scripted_evaluation(self.trainer.step()))
     }
 
-    fn take_over(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
-        self.trainer.take_over(head, parts)?;
+    fn load_state(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
+        self.trainer.load_state(head, parts)?;
         self.check_held_state();
         self.notify(Change::Received);
         Ok(())
@@ -364,7 +364,7 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         Ok(())
     }
 
-    fn snapshot_of(
+    fn partial_snapshot(
         &self,
         with_parameters: bool,
         wanted: &BTreeSet<u32>,
@@ -372,13 +372,13 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         if with_parameters {
             self.check_parameters("writes a checkpoint");
         }
-        self.trainer.snapshot_of(with_parameters, wanted)
+        self.trainer.partial_snapshot(with_parameters, wanted)
     }
 
-    fn keep(&mut self, kept: &BTreeSet<u32>) {
-        self.trainer.keep(kept);
+    fn retain_segments(&mut self, kept: &BTreeSet<u32>) {
+        self.trainer.retain_segments(kept);
         self.notify(Change::SegmentsChanged(
-            self.trainer.kept().into_iter().collect(),
+            self.trainer.held_segments().into_iter().collect(),
         ));
     }
 
@@ -387,11 +387,11 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         self.notify(Change::Received);
     }
 
-    fn take_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {
+    fn insert_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {
         self.last_received = Some(segment);
-        self.trainer.take_segment(segment, values)?;
+        self.trainer.insert_segment(segment, values)?;
         self.notify(Change::SegmentsChanged(
-            self.trainer.kept().into_iter().collect(),
+            self.trainer.held_segments().into_iter().collect(),
         ));
         Ok(())
     }

@@ -7,7 +7,7 @@ use muster_collective::frame::Frame;
 use muster_proto::v1;
 use muster_rank_engine::OutgoingPart;
 use muster_rank_engine::applied_step::AppliedStep;
-use muster_rank_engine::feed::Ask;
+use muster_rank_engine::feed::FeedRequest;
 
 use super::rng::Rng;
 
@@ -91,13 +91,13 @@ pub(crate) enum Message {
     /// A standby connects to a rank in order to follow its steps.
     FeedHello,
     FeedWelcome,
-    FeedRequested(Ask),
+    FeedRequested(FeedRequest),
     FeedPart(OutgoingPart),
     FeedStep(AppliedStep),
     FeedCaughtUp {
         step: u64,
     },
-    FeedRefused(Ask),
+    FeedRefused(FeedRequest),
 }
 
 #[derive(Clone, Debug, PartialEq)]

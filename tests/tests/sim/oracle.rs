@@ -195,7 +195,7 @@ impl Oracle {
         }
         let fell_back = history > last.history && job.num_submissions == last.num_submissions;
         let fell_back = fell_back && last.history > 0;
-        let is_sharded = job.spec.workers.redundancy.is_shared();
+        let is_sharded = job.spec.workers.redundancy.is_sharded();
         if let Some(world) = &job.world
             && last.generation != generation
             && is_sharded

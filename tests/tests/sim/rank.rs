@@ -1,7 +1,7 @@
 //! A simulated rank process around the real rank engine. It simulates the streams to the worker and
 //! to other ranks, and the time spent computing. The engine makes all decisions.
 
-mod calls;
+mod feeds;
 mod links;
 mod mesh;
 mod planted_bugs;
@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Poll, Waker};
 
 use muster_cluster::ids::ProcessId;
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use muster_proto::{convert, v1};
-use muster_rank_engine::{Ending, Job, Process as _, run_lifecycle};
+use muster_rank_engine::{Job, Process as _, ProcessExit, run_lifecycle};
 use v1::rank_order::Order;
 use v1::rank_report::Report;
 use v1::step_record::Record;
@@ -25,7 +25,7 @@ use v1::to_rank::Message as ToRank;
 use super::env::{Env, Failpoint, PlantedBug};
 use super::model::{Change, CheckedTrainer, recipe};
 use super::net::{Event, MS, Message, Node, StreamId, Timer};
-use calls::FeedConnections;
+use feeds::FeedConnections;
 use links::Connections;
 use port::{LocalTask, RankProcess, Request, SharedState};
 
@@ -79,7 +79,7 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
     let job = assignment.job_spec.clone().unwrap_or_default();
     let observer = process.clone();
     let on_change = move |step, change| observer.request(Request::Change(step, change));
-    let spec = convert::job_from(job).unwrap();
+    let spec = convert::job_from_proto(job).unwrap();
     let drops_parameters = bug == PlantedBug::CopyWithoutParameters;
     let job = Job {
         train: recipe().train.clone(),
@@ -92,12 +92,12 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
     };
     let outcome = run_lifecycle(process.clone(), job, &assignment, ready).await;
     let reason = match process.update(|control| control.conclude(outcome)) {
-        Ending::Dismissed => "dismissed".to_owned(),
-        Ending::Useless => "exit code 1".to_owned(),
-        Ending::Fault { message, exit_code } => {
+        ProcessExit::Dismissed => "dismissed".to_owned(),
+        ProcessExit::Orphaned => "exit code 1".to_owned(),
+        ProcessExit::Fault { message, exit_code } => {
             format!("exit code {exit_code}; last log line: {message}")
         }
-        Ending::Reported => {
+        ProcessExit::Reported => {
             let dismissed = process.wait(|control| control.is_dismissed().then_some(()));
             dismissed.await;
             "dismissed".to_owned()
@@ -249,7 +249,7 @@ impl Rank {
         };
         let reported = shared.control.machine().segments().iter().copied();
         if let Some(segment) = reported
-            .flat_map(Run::shards)
+            .flat_map(IndexRange::shards)
             .find(|segment| !self.held_segments.contains(segment))
         {
             env.oracle.add_violation(format!(
@@ -336,7 +336,7 @@ impl Rank {
             self.was_rank |= assignment.generation > 0;
         }
         match (&self.process, message) {
-            (Some(process), message) => process.update(|control| control.take(message)),
+            (Some(process), message) => process.update(|control| control.handle_message(message)),
             (None, ToRank::Assignment(assignment)) => {
                 let files = env.files.clone();
                 let process = RankProcess::new(self.pid, env.bug, assignment.clone(), files);
@@ -360,7 +360,7 @@ impl Rank {
                 let segments = convert::runs(ranges)
                     .unwrap()
                     .into_iter()
-                    .flat_map(Run::shards);
+                    .flat_map(IndexRange::shards);
                 env.oracle
                     .segments
                     .record_report(process, segments.collect());

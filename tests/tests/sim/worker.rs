@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use muster_proto::v1;
 use muster_worker_core::agent::records::Unacked;
-use muster_worker_core::agent::{Agent, Input, Output, Place, place};
+use muster_worker_core::agent::{Agent, Input, Output, ProcessKey, process_key};
 use v1::from_worker::Message as ToCoordinator;
 
 use super::env::{Env, Spawn};
@@ -42,7 +42,7 @@ pub(crate) struct Worker {
     pub(crate) host: u32,
     pub(crate) incarnation: u64,
     agent: Agent,
-    processes: BTreeMap<Place, Process>,
+    processes: BTreeMap<ProcessKey, Process>,
     unacked: Unacked,
     /// The control and bulk streams to the coordinator.
     link: Option<(StreamId, StreamId)>,
@@ -128,7 +128,7 @@ impl Worker {
             Timer::Connect => self.dial(env),
             Timer::Spawned(key) => self.on_spawned(key, env),
             Timer::ProcessExited { key, reason } => {
-                self.processes.remove(&place(&key));
+                self.processes.remove(&process_key(&key));
                 let log_tail = String::new();
                 let key = Some(key);
                 let exited = v1::RankExited {
@@ -201,7 +201,7 @@ impl Worker {
             }
             Message::Ack(ack) => self.on_ack(&ack, env),
             Message::RankHello { key, is_bulk } => {
-                let Some(process) = self.processes.get_mut(&place(&key)) else {
+                let Some(process) = self.processes.get_mut(&process_key(&key)) else {
                     env.net.close(self.node(), stream);
                     return;
                 };
@@ -214,7 +214,7 @@ impl Worker {
             }
             Message::FromRank(report) => self.handle_input(Input::FromRank(report), env),
             Message::Record(record) => {
-                if self.unacked.keep(&record)
+                if self.unacked.insert(&record)
                     && let Some((_, bulk)) = self.link
                 {
                     env.net.send(self.node(), bulk, Message::Record(record));
@@ -227,7 +227,7 @@ impl Worker {
     /// Forwards an acknowledgement to every process of the history, because any of them may become
     /// the sender of records.
     fn on_ack(&mut self, ack: &v1::RecordAck, env: &mut Env) {
-        self.unacked.acknowledged(ack);
+        self.unacked.acknowledge(ack);
         for process in self.processes.values() {
             let is_same_history = process.key.job == ack.job && process.key.history == ack.history;
             if let Some(bulk) = process.bulk.filter(|_| is_same_history) {
@@ -257,18 +257,18 @@ impl Worker {
                         bulk: None,
                         key: key.clone(),
                     };
-                    self.processes.insert(place(&key), process);
+                    self.processes.insert(process_key(&key), process);
                     let timer = Timer::Spawned(key);
                     env.net.set_random_timer(self.node(), (MS, 30 * MS), timer);
                 }
                 Output::Kill(key) => {
-                    if let Some(process) = self.processes.get_mut(&place(&key)) {
+                    if let Some(process) = self.processes.get_mut(&process_key(&key)) {
                         process.is_killed = true;
-                        self.kill(&place(&key), env);
+                        self.kill(&process_key(&key), env);
                     }
                 }
                 Output::ToRank(key, message) => {
-                    let process = self.processes.get_mut(&place(&key));
+                    let process = self.processes.get_mut(&process_key(&key));
                     if let Some(process) = process
                         && let Some(control) = process.control
                     {
@@ -285,15 +285,19 @@ impl Worker {
         }
     }
 
-    fn kill(&self, place: &Place, env: &mut Env) {
-        if let Some(pid) = self.processes.get(place).and_then(|process| process.pid) {
+    fn kill(&self, process_key: &ProcessKey, env: &mut Env) {
+        if let Some(pid) = self
+            .processes
+            .get(process_key)
+            .and_then(|process| process.pid)
+        {
             let timer = Timer::Kill(Node::Rank { pid });
             env.net.set_random_timer(Node::Simulator, (1, MS), timer);
         }
     }
 
     fn on_spawned(&mut self, key: v1::RankKey, env: &mut Env) {
-        let Some(process) = self.processes.get_mut(&place(&key)) else {
+        let Some(process) = self.processes.get_mut(&process_key(&key)) else {
             return;
         };
         let pid = env.new_pid();
@@ -312,7 +316,7 @@ impl Worker {
             key: key.clone(),
         });
         if is_killed {
-            self.kill(&place(&key), env);
+            self.kill(&process_key(&key), env);
         }
         self.handle_input(Input::Started { key, pid }, env);
     }

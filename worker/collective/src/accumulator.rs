@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use muster_cluster::ShardId;
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 
 use crate::values::{Pool, Subtree, Summand};
 
@@ -46,7 +46,7 @@ pub enum PushError {
         /// The shard that was pushed.
         shard: ShardId,
         /// The subtree that includes the shard.
-        subtree: Run,
+        subtree: IndexRange,
     },
     /// The contribution's length differs from that of the arena (the flat parameter vector).
     #[error("the contribution of shard {shard} has {len} elements: expected {expected}")]
@@ -110,7 +110,7 @@ impl<V: Summand> Accumulator<V> {
             });
         }
         let leaf = Subtree {
-            run: Run::new(shard.0, shard.0 + 1),
+            run: IndexRange::new(shard.0, shard.0 + 1),
             values: Arc::new(values),
         };
         self.sums.insert(index, leaf);
@@ -126,8 +126,8 @@ impl<V: Summand> Accumulator<V> {
 
     /// Returns the pushed shards as a minimal, sorted list of ranges.
     #[must_use]
-    pub fn shards(&self) -> Vec<Run> {
-        let runs: Vec<Run> = self.sums.iter().map(|subtree| subtree.run).collect();
+    pub fn shards(&self) -> Vec<IndexRange> {
+        let runs: Vec<IndexRange> = self.sums.iter().map(|subtree| subtree.run).collect();
         tree::union(&runs)
     }
 
@@ -144,7 +144,7 @@ impl<V: Summand> Accumulator<V> {
     /// returned to the pool.
     pub fn clear(&mut self) {
         for subtree in self.sums.drain(..) {
-            V::give_back(subtree.values, &self.pool);
+            V::recycle(subtree.values, &self.pool);
         }
     }
 
@@ -170,7 +170,7 @@ impl<V: Summand> Accumulator<V> {
             let right = self.sums.remove(left_index + 1);
             let left = self.sums.remove(left_index);
             let sum = Subtree {
-                run: Run::new(left.run.start, right.run.end),
+                run: IndexRange::new(left.run.start, right.run.end),
                 values: V::sum(left.values, right.values, &self.pool),
             };
             self.sums.insert(left_index, sum);
@@ -183,7 +183,7 @@ impl<V: Summand> Accumulator<V> {
         let Some([left, right]) = self.sums.get(index..index + 2) else {
             return false;
         };
-        let parent = Run::new(left.run.start, right.run.end);
+        let parent = IndexRange::new(left.run.start, right.run.end);
         tree::split(parent) == Some((left.run, right.run))
             && tree::subtrees(self.num_shards, parent) == [parent]
     }
@@ -203,13 +203,17 @@ mod tests {
     }
 
     /// Returns each subtree's shard range and the bit patterns of its sum.
-    fn snapshots(subtrees: &[Subtree]) -> Vec<(Run, Vec<u32>)> {
+    fn snapshots(subtrees: &[Subtree]) -> Vec<(IndexRange, Vec<u32>)> {
         let snapshot = |subtree: &Subtree| (subtree.run, bits(&subtree.values));
         subtrees.iter().map(snapshot).collect()
     }
 
-    fn expected(num_shards: u32, shards: &[Run], num_elements: usize) -> Vec<(Run, Vec<u32>)> {
-        let sum = |node: Run| (node, bits(&tree_sum(node, num_elements)));
+    fn expected(
+        num_shards: u32,
+        shards: &[IndexRange],
+        num_elements: usize,
+    ) -> Vec<(IndexRange, Vec<u32>)> {
+        let sum = |node: IndexRange| (node, bits(&tree_sum(node, num_elements)));
         tree::cover(num_shards, shards)
             .into_iter()
             .map(sum)
@@ -232,10 +236,10 @@ mod tests {
             let mut shared = Vec::new();
             for shard in shards.take(num_pushes) {
                 push_shard(&mut accumulator, shard);
-                held = tree::union(&[held, vec![Run::new(shard, shard + 1)]].concat());
+                held = tree::union(&[held, vec![IndexRange::new(shard, shard + 1)]].concat());
                 prop_assert_eq!(&accumulator.shards(), &held);
                 for shard in 0..num_shards {
-                    let is_held = held.iter().any(|run| run.contains(Run::new(shard, shard + 1)));
+                    let is_held = held.iter().any(|run| run.contains(IndexRange::new(shard, shard + 1)));
                     prop_assert_eq!(accumulator.holds(ShardId(shard)), is_held);
                 }
                 if returned_after >> shard & 1 == 1 {
@@ -261,7 +265,7 @@ mod tests {
         fn ascending_push_order_keeps_few_vectors_live(
             num_shards in 1u32..40, a in 0u32..40, b in 0u32..40,
         ) {
-            let run = Run::new(a.min(b).min(num_shards), a.max(b).min(num_shards));
+            let run = IndexRange::new(a.min(b).min(num_shards), a.max(b).min(num_shards));
             let mut accumulator = Accumulator::new(num_shards, 1, Pool::default());
             for shard in run.shards() {
                 push_shard(&mut accumulator, shard);
@@ -279,7 +283,7 @@ mod tests {
         let before = snapshots(&accumulator.subtrees());
         let mut try_push = |shard, len| accumulator.push(ShardId(shard), vec![1.0; len]);
         for shard in [2, 3].map(ShardId) {
-            let subtree = Run::new(2, 4);
+            let subtree = IndexRange::new(2, 4);
             assert_eq!(
                 try_push(shard.0, 2),
                 Err(PushError::Duplicate { shard, subtree })

@@ -18,7 +18,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 use muster_cluster::{Generation, History, RankId, ShardId, Step};
 
 use crate::accumulator::Accumulator;
@@ -165,7 +165,7 @@ fn on_ranks<T: Send>(groups: Vec<Group>, work: impl Fn(Group) -> T + Sync) -> Ve
 
 /// Builds the operation for `group`'s rank, with contributions from [`shard_values`].
 fn operation(group: &Group, step: u64, num_shards: u32, num_elements: usize) -> Operation {
-    let world = group.world();
+    let world = group.membership();
     let runs = tree::runs(num_shards, world.size).expect("no more ranks than shards");
     let mut accumulator = Accumulator::new(num_shards, num_elements, group.pool());
     push(&mut accumulator, runs[world.rank.0 as usize].shards());
@@ -177,7 +177,7 @@ fn operation(group: &Group, step: u64, num_shards: u32, num_elements: usize) -> 
             .into_iter()
             .map(|run| tree::subtrees(num_shards, run))
             .collect(),
-        mine: accumulator.subtrees(),
+        local_sums: accumulator.subtrees(),
         note: note(world.rank, step),
     }
 }
@@ -198,7 +198,7 @@ fn note(rank: RankId, step: u64) -> Vec<u8> {
 }
 
 fn assert_reduced(group: &Group, step: u64, reduced: &Reduced, expected: &[f32]) {
-    let world = group.world();
+    let world = group.membership();
     assert!(
         bits(&reduced.vector) == bits(expected),
         "the sum is not bitwise identical at step {step} of {world:?}"
@@ -210,7 +210,7 @@ fn assert_reduced(group: &Group, step: u64, reduced: &Reduced, expected: &[f32])
 fn assert_all_reduce(driver: Driver, size: u32, num_shards: u32, lengths: &[usize]) {
     let sums: Vec<Vec<f32>> = lengths
         .iter()
-        .map(|len| tree_sum(Run::new(0, num_shards), *len))
+        .map(|len| tree_sum(IndexRange::new(0, num_shards), *len))
         .collect();
     on_ranks(driver(size, Generation(1)), |mut group| {
         for (step, expected) in (0..).zip(&sums) {
@@ -246,7 +246,7 @@ fn notes_messages_and_broadcasts_arrive_intact(driver: Driver) {
     };
     let lengths = [0, 1, 100_000, 1_000_001, 1 << 20];
     on_ranks(driver(3, Generation(1)), |mut group| {
-        let rank = group.world().rank.0;
+        let rank = group.membership().rank.0;
         for len in lengths {
             let gathered = group
                 .all_gather(make_bytes(rank, len + rank as usize), TIMEOUT)
@@ -294,10 +294,10 @@ fn ranks_may_be_one_operation_apart(driver: Driver) {
     let lengths = [3000, 0, 70_000, 1];
     let sums: Vec<Vec<f32>> = lengths
         .iter()
-        .map(|len| tree_sum(Run::new(0, 5), *len))
+        .map(|len| tree_sum(IndexRange::new(0, 5), *len))
         .collect();
     on_ranks(driver(3, Generation(1)), |mut group| {
-        let rank = u64::from(group.world().rank.0);
+        let rank = u64::from(group.membership().rank.0);
         for step in 0..120u64 {
             // A different rank is delayed at each step, so that the others run ahead of it.
             for _ in 0..(step * 7 + rank * 5) % 11 * 20 {
@@ -315,7 +315,7 @@ fn ranks_may_be_one_operation_apart(driver: Driver) {
 }
 
 fn leaving_after_the_last_operation_does_not_fail_peers(driver: Driver) {
-    let expected = tree_sum(Run::new(0, 3), 300_000);
+    let expected = tree_sum(IndexRange::new(0, 3), 300_000);
     for _ in 0..10 {
         on_ranks(driver(3, Generation(1)), |mut group| {
             let operation = operation(&group, 0, 3, expected.len());
@@ -330,7 +330,7 @@ fn revocation_fails_the_operation_on_every_rank(driver: Driver) {
     let revoker = Mutex::new(revoker);
     on_ranks(driver(3, Generation(1)), |mut group| {
         let start = Instant::now();
-        match group.world().rank {
+        match group.membership().rank {
             // Rank 0 never starts an operation. It stays until rank 1 has left.
             RankId(0) => assert_eq!(group.recv(RankId(1), TIMEOUT), Err(Error::Revoked)),
             RankId(1) => {
@@ -370,7 +370,7 @@ fn timeout_reports_the_missing_rank(driver: Driver) {
 
 fn receive_timeout_leaves_the_group_usable(driver: Driver) {
     on_ranks(driver(2, Generation(1)), |mut group| {
-        let peer = RankId(1 - group.world().rank.0);
+        let peer = RankId(1 - group.membership().rank.0);
         let error = group.recv(peer, Duration::from_millis(20));
         assert_eq!(
             error,
@@ -383,10 +383,10 @@ fn receive_timeout_leaves_the_group_usable(driver: Driver) {
 }
 
 fn frames_of_other_generations_are_counted_and_not_applied(driver: Driver) {
-    let expected = tree_sum(Run::new(0, 2), 2000);
+    let expected = tree_sum(IndexRange::new(0, 2), 2000);
     on_ranks(driver(2, Generation(5)), |mut group| {
         let operation = operation(&group, 0, 2, 2000);
-        let world = group.world();
+        let world = group.membership();
         if world.rank == RankId(0) {
             // These frames would abort or corrupt the operation if they were applied.
             let older = crate::Membership {
@@ -400,7 +400,7 @@ fn frames_of_other_generations_are_counted_and_not_applied(driver: Driver) {
             for world in [older, older, newer] {
                 let values = crate::Values::new(vec![f32::NAN; 976]);
                 for body in [
-                    Body::Total { piece: 0, values },
+                    Body::TotalSum { piece: 0, values },
                     Body::Goodbye(Cause::Revoked),
                 ] {
                     let frame = Frame::new(&world, 0, Step(0), body);
@@ -424,7 +424,7 @@ fn frames_of_other_generations_are_counted_and_not_applied(driver: Driver) {
 
 fn frame_with_wrong_sender_fails_the_connection(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
-        let world = group.world();
+        let world = group.membership();
         if world.rank == RankId(0) {
             let world = crate::Membership {
                 rank: RankId(2),
@@ -453,7 +453,7 @@ fn frame_with_wrong_sender_fails_the_connection(driver: Driver) {
 
 fn step_mismatch_is_detected(driver: Driver) {
     on_ranks(driver(2, Generation(1)), |mut group| {
-        let step = u64::from(group.world().rank.0);
+        let step = u64::from(group.membership().rank.0);
         let operation = operation(&group, step, 2, 10);
         let error = group
             .all_reduce(operation, TIMEOUT)
@@ -466,7 +466,7 @@ fn step_mismatch_is_detected(driver: Driver) {
 fn invalid_operation_leaves_the_group_usable(driver: Driver) {
     on_ranks(driver(2, Generation(1)), |mut group| {
         let mut invalid = operation(&group, 0, 2, 10);
-        invalid.mine.clear();
+        invalid.local_sums.clear();
         let result = group.all_reduce(invalid, TIMEOUT);
         assert!(matches!(result, Err(Error::Invalid { .. })), "{result:?}");
         group.barrier(TIMEOUT).expect("the group remains usable");

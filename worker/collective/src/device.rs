@@ -29,7 +29,7 @@ pub mod schedule;
 use std::ops::Range;
 
 use muster_cluster::Step;
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 
 pub use bulk::{Bulk, BulkError, Kernels, P2pOp, Ticket, Transfer};
 pub use group::{DeviceGroup, Running};
@@ -70,7 +70,7 @@ impl Region {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceSubtree {
     /// The summed shards, which form a node of the canonical tree.
-    pub run: Run,
+    pub run: IndexRange,
     /// The sum, with one value per model parameter. The operation does not modify it.
     pub values: Region,
 }
@@ -95,9 +95,9 @@ pub struct DeviceOperation {
     pub bucket_elements: usize,
     /// The subtrees that each rank holds: disjoint nodes of the canonical tree that together cover
     /// `0..num_shards`. Must be the same on all ranks.
-    pub holdings: Vec<Vec<Run>>,
+    pub holdings: Vec<Vec<IndexRange>>,
     /// This rank's subtree sums, one per entry of its holdings, in any order.
-    pub mine: Vec<DeviceSubtree>,
+    pub local_sums: Vec<DeviceSubtree>,
     /// The output buffer for the sum over all shards, of length `num_elements`.
     pub output: Region,
     /// Scratch space for in-flight data, of at least [`Schedule::scratch_elements`] elements.

@@ -27,31 +27,31 @@ pub enum Error {
         waiting_for: Vec<RankId>,
     },
     /// A rank violated the protocol, or sent a vector of unexpected length.
-    #[error("rank {rank} violated the protocol: {what}")]
+    #[error("rank {rank} violated the protocol: {detail}")]
     Protocol {
         /// The offending rank.
         rank: RankId,
         /// A description of what was received and what was expected.
-        what: String,
+        detail: String,
     },
     /// The caller requested an invalid operation. Nothing was sent.
-    #[error("invalid operation: {what}")]
+    #[error("invalid operation: {detail}")]
     Invalid {
         /// A description of the problem and of what was expected.
-        what: String,
+        detail: String,
     },
     /// This rank's device or communication library failed, and no rank is known to be lost.
-    #[error("the device failed: {what}")]
+    #[error("the device failed: {detail}")]
     Device {
         /// A description of the failure and, if possible, how to fix it.
-        what: String,
+        detail: String,
     },
     /// Like [`Self::Device`], but the communication library may still access the vectors. The
     /// process must exit without reusing their memory.
-    #[error("the device failed and did not release its memory: {what}")]
+    #[error("the device failed and did not release its memory: {detail}")]
     Stuck {
         /// A description of the original failure.
-        what: String,
+        detail: String,
     },
     /// The operating system could not provide a resource, such as a thread or a socket.
     #[error("could not {action}: {kind}")]
@@ -68,7 +68,7 @@ impl Error {
     /// disconnected without a goodbye, or the ranks that an operation was waiting for when it timed
     /// out.
     #[must_use]
-    pub fn missed(&self) -> &[RankId] {
+    pub fn suspected_ranks(&self) -> &[RankId] {
         match self {
             Error::PeerLost {
                 rank,
@@ -113,7 +113,7 @@ pub enum LossReason {
     /// The rank left after a local failure, such as a timeout or protocol violation. It may be
     /// alive.
     #[error("it left after an error")]
-    GaveUp,
+    Aborted,
     /// The rank left because its generation was revoked. Operations return [`Error::Revoked`].
     #[error("its generation was revoked")]
     Revoked,

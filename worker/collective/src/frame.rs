@@ -27,7 +27,7 @@ mod reading;
 use std::borrow::Cow;
 use std::io::ErrorKind;
 
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use muster_cluster::{Generation, History, RankId, Step};
 
 use crate::error::LossReason;
@@ -71,16 +71,16 @@ pub enum Body {
     /// A part of the sender's note, the metadata that it sends to every rank.
     Note(Part),
     /// A piece of one of the sender's subtree sums, sent to the piece's owner.
-    Sum {
+    PartialSum {
         /// The index of the stripe that contains the receiver's piece.
         piece: u32,
         /// The summed shards.
-        subtree: Run,
+        subtree: IndexRange,
         /// The subtree sum for the piece's elements.
         values: Values,
     },
     /// A piece that the sender owns, summed over all shards.
-    Total {
+    TotalSum {
         /// The index of the stripe that contains the sender's piece.
         piece: u32,
         /// The total for the piece's elements.
@@ -92,7 +92,7 @@ pub enum Body {
     Goodbye(Cause),
     /// A heartbeat from a sender with nothing else to send. The transport consumes this frame and
     /// does not pass it on.
-    Alive,
+    Heartbeat,
 }
 
 /// The reason why a rank leaves.
@@ -115,13 +115,13 @@ impl Cause {
     pub fn loss(self, from: RankId, membership: &Membership) -> (RankId, LossReason) {
         match self {
             Cause::Done => (from, LossReason::Left),
-            Cause::Failed => (from, LossReason::GaveUp),
+            Cause::Failed => (from, LossReason::Aborted),
             Cause::Revoked => (from, LossReason::Revoked),
             // If the peer considers this rank lost, consider the peer lost too.
             Cause::Lost(rank)
                 if [from, membership.rank].contains(&rank) || rank.0 >= membership.size =>
             {
-                (from, LossReason::GaveUp)
+                (from, LossReason::Aborted)
             }
             Cause::Lost(rank) => (rank, LossReason::Reported { by: from }),
         }
@@ -161,7 +161,7 @@ impl Frame {
     /// # Errors
     /// Returns [`Refusal::Stale`], [`Refusal::Unknown`] or [`Refusal::Sender`] if it is not. Every
     /// frame must pass this check before it reaches the state machine.
-    pub fn admit(&self, membership: &Membership, from: RankId) -> Result<(), Refusal> {
+    pub fn validate(&self, membership: &Membership, from: RankId) -> Result<(), Refusal> {
         let theirs = (self.history, self.generation);
         match theirs.cmp(&(membership.history, membership.generation)) {
             std::cmp::Ordering::Less => Err(Refusal::Stale),
@@ -176,10 +176,10 @@ impl Frame {
     pub fn num_bytes(&self) -> usize {
         let payload = match &self.body {
             Body::Note(part) | Body::Message(part) => part.bytes.len(),
-            Body::Sum { values, .. } | Body::Total { values, .. } => {
+            Body::PartialSum { values, .. } | Body::TotalSum { values, .. } => {
                 values.len() * size_of::<f32>()
             }
-            Body::Goodbye(_) | Body::Alive => 0,
+            Body::Goodbye(_) | Body::Heartbeat => 0,
         };
         HEADER_BYTES + payload
     }
@@ -188,8 +188,8 @@ impl Frame {
     pub(crate) fn payload(&self) -> Cow<'_, [u8]> {
         match &self.body {
             Body::Note(part) | Body::Message(part) => Cow::Borrowed(&part.bytes),
-            Body::Sum { values, .. } | Body::Total { values, .. } => le_bytes(values),
-            Body::Goodbye(_) | Body::Alive => Cow::Borrowed(&[]),
+            Body::PartialSum { values, .. } | Body::TotalSum { values, .. } => le_bytes(values),
+            Body::Goodbye(_) | Body::Heartbeat => Cow::Borrowed(&[]),
         }
     }
 
@@ -205,14 +205,14 @@ impl Frame {
     pub(crate) fn unchecksummed_header(&self) -> [u8; HEADER_BYTES] {
         let (kind, cause, fields) = match &self.body {
             Body::Note(part) => (1, 0, [part.part, part.num_parts, 0]),
-            Body::Sum { piece, subtree, .. } => (2, 0, [*piece, subtree.start, subtree.end]),
-            Body::Total { piece, .. } => (3, 0, [*piece, 0, 0]),
+            Body::PartialSum { piece, subtree, .. } => (2, 0, [*piece, subtree.start, subtree.end]),
+            Body::TotalSum { piece, .. } => (3, 0, [*piece, 0, 0]),
             Body::Message(part) => (4, 0, [part.part, part.num_parts, 0]),
             Body::Goodbye(Cause::Done) => (5, 0, [0; 3]),
             Body::Goodbye(Cause::Revoked) => (5, 1, [0; 3]),
             Body::Goodbye(Cause::Lost(rank)) => (5, 2, [rank.0, 0, 0]),
             Body::Goodbye(Cause::Failed) => (5, 3, [0; 3]),
-            Body::Alive => (6, 0, [0; 3]),
+            Body::Heartbeat => (6, 0, [0; 3]),
         };
         let length = u32::try_from(self.num_bytes() - HEADER_BYTES)
             .expect("a payload is at most MAX_PAYLOAD_BYTES");

@@ -48,7 +48,7 @@ pub(crate) use transport::{Event, Inbox, Transport};
 ///
 /// Dropping a group sends a goodbye, closes its connections and joins its threads. This waits for
 /// slow peers: up to several seconds after a success, and less than a second after a failure.
-/// [`Group::retire`] does the same in the background.
+/// [`Group::close_in_background`] does the same in the background.
 #[derive(Debug)]
 pub struct Group {
     membership: Membership,
@@ -122,7 +122,7 @@ impl Group {
 
     /// Returns this rank's membership in the world.
     #[must_use]
-    pub fn world(&self) -> Membership {
+    pub fn membership(&self) -> Membership {
         self.membership
     }
 
@@ -135,7 +135,7 @@ impl Group {
     /// Returns the last operation's straggler (the sender of its final frame) and the time spent
     /// waiting for it, measured from when all ranks had started. `None` in a single-rank world.
     #[must_use]
-    pub fn awaited(&self) -> Option<(RankId, Duration)> {
+    pub fn straggler(&self) -> Option<(RankId, Duration)> {
         self.straggler
     }
 
@@ -221,7 +221,7 @@ impl Group {
     /// The thread exits within seconds. If the process exits first, peers may miss frames that they
     /// have not read yet, just as if the group had never been dropped. If no thread can be spawned,
     /// this is a plain drop.
-    pub fn retire(mut self) {
+    pub fn close_in_background(mut self) {
         self.leave(Some(self.goodbye_frame()));
         // If spawning fails, the closure and therefore the group are dropped here.
         let _ = thread::Builder::new()
@@ -232,7 +232,7 @@ impl Group {
     /// Notifies the peers that this rank is leaving because of an error, and returns the error.
     pub(crate) fn close_with_error(mut self, error: Error) -> Error {
         let error = self.fail(error);
-        self.retire();
+        self.close_in_background();
         error
     }
 
@@ -307,8 +307,8 @@ impl Group {
                 Output::Failed(error) => return Err(error),
             };
             if self.transmit(to, frame, WhenFull::Fail) == Err(PushError::Full) {
-                let what = "it is not accepting any more frames".to_owned();
-                return Err(Error::Protocol { rank: to, what });
+                let detail = "it is not accepting any more frames".to_owned();
+                return Err(Error::Protocol { rank: to, detail });
             }
             self.num_sent += 1;
             if let Some(on_sent) = &mut self.on_sent {
@@ -332,7 +332,7 @@ impl Group {
                 return Ok(Some(self.record_loss(rank, reason)));
             }
         };
-        match frame.admit(&self.membership, from) {
+        match frame.validate(&self.membership, from) {
             Ok(()) => {}
             Err(refusal @ Refusal::Sender) => {
                 self.counters.record_refusal(refusal);
@@ -353,13 +353,13 @@ impl Group {
                 if rank != from {
                     // The sender left because it lost `rank`. Errors name the first recorded loss,
                     // so record the sender second.
-                    self.record_loss(from, LossReason::GaveUp);
+                    self.record_loss(from, LossReason::Aborted);
                 }
                 Ok(Some(input))
             }
             // Heartbeats are consumed by the link, so no transport delivers one.
-            Body::Alive => Ok(None),
-            Body::Note(_) | Body::Sum { .. } | Body::Total { .. } => {
+            Body::Heartbeat => Ok(None),
+            Body::Note(_) | Body::PartialSum { .. } | Body::TotalSum { .. } => {
                 self.dispatch_frame(from, frame)
             }
         }
@@ -378,11 +378,11 @@ impl Group {
             Ok(None)
         } else {
             let sequence = frame.sequence;
-            let what = format!(
+            let detail = format!(
                 "received a frame for operation {sequence} before this rank started operation \
                  {next}"
             );
-            Err(Error::Protocol { rank: from, what })
+            Err(Error::Protocol { rank: from, detail })
         }
     }
 
@@ -455,9 +455,9 @@ impl Group {
             size,
             ..
         } = self.membership;
-        let what =
+        let detail =
             format!("rank {rank} is not a peer of rank {this_rank} in a world of {size} ranks");
-        Error::Invalid { what }
+        Error::Invalid { detail }
     }
 
     pub(crate) fn fail(&mut self, error: Error) -> Error {

@@ -77,7 +77,7 @@ pub fn connect(
     options: &Options,
     timeout: Duration,
 ) -> Result<Option<Nccl>, Error> {
-    let membership = group.world();
+    let membership = group.membership();
     if membership.size == 1 {
         return Ok(None);
     }
@@ -90,12 +90,18 @@ pub fn connect(
     let replies = group.all_gather(Readiness::to_bytes(&local_readiness), timeout)?;
     let id = check_readiness(&membership, &replies)?;
     // A local error was sent to all ranks, so `check_readiness` has already returned it.
-    let (library, _) = ready.map_err(|error| Error::Device { what: error.what })?;
+    let (library, _) = ready.map_err(|error| Error::Device {
+        detail: error.detail,
+    })?;
 
     let (rank, size, ordinal) = (membership.rank, membership.size, options.ordinal);
     let spawned =
         CommunicatorThread::start(move |_| NcclEngine::begin(&library, id, rank, size, ordinal));
-    let communicator = spawned.map_err(|error| group.fail(Error::Device { what: error.what }))?;
+    let communicator = spawned.map_err(|error| {
+        group.fail(Error::Device {
+            detail: error.detail,
+        })
+    })?;
     let communicator = wait_connected(group, communicator, || (), deadline)?;
     Ok(Some(Nccl { communicator }))
 }
@@ -131,7 +137,7 @@ impl Readiness {
                 let version = ready.version.to_le_bytes();
                 [1].into_iter().chain(version).chain(id).collect()
             }
-            Err(error) => [&[0], error.what.as_bytes()].concat(),
+            Err(error) => [&[0], error.detail.as_bytes()].concat(),
         }
     }
 
@@ -156,14 +162,14 @@ impl Readiness {
 /// Evaluates the messages of all ranks, given in rank order. Returns the unique id, or the reason
 /// why the ranks cannot connect.
 fn check_readiness(membership: &Membership, replies: &[Vec<u8>]) -> Result<UniqueId, Error> {
-    let device = |what| Error::Device { what };
+    let device = |detail| Error::Device { detail };
     let mut first: Option<Readiness> = None;
     for (rank, bytes) in membership.ranks().zip(replies) {
-        let ready = Readiness::from_bytes(bytes).map_err(|what| {
+        let ready = Readiness::from_bytes(bytes).map_err(|detail| {
             if rank == membership.rank {
-                device(what)
+                device(detail)
             } else {
-                device(format!("rank {rank} cannot use NCCL: {what}"))
+                device(format!("rank {rank} cannot use NCCL: {detail}"))
             }
         })?;
         let version = first.map_or(ready.version, |first| first.version);

@@ -28,7 +28,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 use muster_cluster::{RankId, Step};
 
 use crate::chunks::Chunks;
@@ -107,8 +107,8 @@ pub struct Reduction {
     num_shards: u32,
     chunks: Chunks,
     /// All held subtrees with their holders, in tree order.
-    leaves: Vec<(Run, RankId)>,
-    mine: Vec<Subtree>,
+    leaves: Vec<(IndexRange, RankId)>,
+    local_sums: Vec<Subtree>,
     note: Bytes,
     /// For each stripe, whether this rank's sums have been sent.
     is_sent: Vec<bool>,
@@ -206,7 +206,7 @@ impl Reduction {
         frame: Frame,
         outputs: &mut Vec<Output>,
     ) -> Result<(), Error> {
-        let protocol_error = |what: String| Error::Protocol { rank: from, what };
+        let protocol_error = |detail: String| Error::Protocol { rank: from, detail };
         if from == self.membership.rank || from.0 >= self.membership.size {
             return Err(protocol_error("it is not a peer in this world".to_owned()));
         }
@@ -218,7 +218,7 @@ impl Reduction {
         }
         match frame.body {
             Body::Note(part) => self.receive_note(from, &part).map_err(protocol_error),
-            Body::Sum {
+            Body::PartialSum {
                 piece,
                 subtree,
                 values,
@@ -232,10 +232,10 @@ impl Reduction {
                 }
                 Ok(())
             }
-            Body::Total { piece, values } => self
+            Body::TotalSum { piece, values } => self
                 .receive_total(from, piece as usize, &values)
                 .map_err(protocol_error),
-            Body::Message(_) | Body::Goodbye(_) | Body::Alive => Err(protocol_error(
+            Body::Message(_) | Body::Goodbye(_) | Body::Heartbeat => Err(protocol_error(
                 "received a frame that is not part of an all-reduce".to_owned(),
             )),
         }
@@ -264,7 +264,7 @@ impl Reduction {
         &mut self,
         from: RankId,
         piece: usize,
-        subtree: Run,
+        subtree: IndexRange,
         values: Values,
     ) -> Result<bool, String> {
         let range = self.piece(self.membership.rank, piece);
@@ -317,19 +317,23 @@ impl Reduction {
     fn sum(&mut self, piece: usize, outputs: &mut Vec<Output>) {
         let mut parts = std::mem::take(&mut self.sums[piece].parts);
         let leaves = &self.leaves;
-        let mut leaf = |node: Run| {
+        let mut leaf = |node: IndexRange| {
             let index = leaves.binary_search_by_key(&node, |(run, _)| *run).ok()?;
             parts[index].take()
         };
-        let sum = tree::fold(Run::new(0, self.num_shards), &mut leaf, &mut Values::add)
-            .expect("the holdings were checked to cover the tree, and no part is missing");
+        let sum = tree::fold(
+            IndexRange::new(0, self.num_shards),
+            &mut leaf,
+            &mut Values::add,
+        )
+        .expect("the holdings were checked to cover the tree, and no part is missing");
         let range = self
             .piece(self.membership.rank, piece)
             .expect("a piece that is summed exists");
         self.vector[range].copy_from_slice(&sum);
         self.totals[Membership::index(self.membership.rank)][piece] = true;
         for to in self.membership.peers() {
-            let body = Body::Total {
+            let body = Body::TotalSum {
                 piece: piece_index(piece),
                 values: sum.clone(),
             };

@@ -124,9 +124,9 @@ pub fn connect(
     revoker: &Revoker,
     timeout: Duration,
 ) -> Result<Group, Error> {
-    let invalid = |what| Error::Invalid { what };
-    if let Some(what) = membership.validation_error() {
-        return Err(invalid(what));
+    let invalid = |detail| Error::Invalid { detail };
+    if let Some(detail) = membership.validation_error() {
+        return Err(invalid(detail));
     }
     if peers.len() != membership.len() {
         let (len, size) = (peers.len(), membership.size);

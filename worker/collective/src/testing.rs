@@ -1,6 +1,6 @@
 //! Test helpers: values whose sum depends on the order of additions, and reference sums.
 
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 
 /// Generates a shard's contribution, with magnitudes from 1e-6 to 1e6 and zeros, of both signs. A
 /// different summation order changes the result in almost every element.
@@ -26,7 +26,7 @@ pub(crate) fn shard_values(shard: u32, num_elements: usize) -> Vec<f32> {
 }
 
 /// Computes the reference sum of the shards in `node` along the canonical tree, on one thread.
-pub(crate) fn tree_sum(node: Run, num_elements: usize) -> Vec<f32> {
+pub(crate) fn tree_sum(node: IndexRange, num_elements: usize) -> Vec<f32> {
     match tree::split(node) {
         None => shard_values(node.start, num_elements),
         Some((left, right)) => {
@@ -51,7 +51,7 @@ fn summation_order_affects_the_test_values() {
     let differing = forwards
         .iter()
         .flatten()
-        .zip(tree_sum(Run::new(0, 8), 1000));
+        .zip(tree_sum(IndexRange::new(0, 8), 1000));
     assert!(
         differing
             .filter(|(a, b)| a.to_bits() != b.to_bits())

@@ -6,7 +6,7 @@ use std::fmt;
 use std::ops::{Deref, Range};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use pulp::Arch;
 
 use crate::slots::SlotGuard;
@@ -15,7 +15,7 @@ use crate::slots::SlotGuard;
 #[derive(Debug, PartialEq)]
 pub struct Subtree<V = Vec<f32>> {
     /// The summed shards, which form a node of the canonical tree.
-    pub run: Run,
+    pub run: IndexRange,
     /// The sum: one value per model parameter.
     pub values: Arc<V>,
 }
@@ -39,7 +39,7 @@ pub trait Summand: Sized {
     fn sum(left: Arc<Self>, right: Arc<Self>, pool: &Pool) -> Arc<Self>;
 
     /// Returns the vector's memory to the pool if this is the last reference.
-    fn give_back(vector: Arc<Self>, pool: &Pool);
+    fn recycle(vector: Arc<Self>, pool: &Pool);
 }
 
 impl Summand for Vec<f32> {
@@ -60,7 +60,7 @@ impl Summand for Vec<f32> {
         sum
     }
 
-    fn give_back(vector: Arc<Self>, pool: &Pool) {
+    fn recycle(vector: Arc<Self>, pool: &Pool) {
         pool.recycle_shared(vector);
     }
 }
@@ -86,7 +86,7 @@ impl Drop for Values {
         if let (Some(pool), Storage::Vector(storage)) = (&self.pool, &mut self.storage)
             && let Some(storage) = Arc::get_mut(storage)
         {
-            pool.give(std::mem::take(storage));
+            pool.recycle(std::mem::take(storage));
         }
     }
 }
@@ -261,7 +261,7 @@ impl Pool {
     }
 
     /// Returns a vector to the pool.
-    pub fn give(&self, values: Vec<f32>) {
+    pub fn recycle(&self, values: Vec<f32>) {
         if values.is_empty() || self.is_disabled {
             return;
         }
@@ -276,7 +276,7 @@ impl Pool {
     /// Returns a shared vector to the pool if this is the last reference.
     pub fn recycle_shared(&self, values: Arc<Vec<f32>>) {
         if let Ok(values) = Arc::try_unwrap(values) {
-            self.give(values);
+            self.recycle(values);
         }
     }
 }

@@ -68,11 +68,11 @@ pub enum Output {
 }
 
 /// Identifies a process across all of its worlds: the job name and the process number.
-pub type Place = (String, u64);
+pub type ProcessKey = (String, u64);
 
 /// Returns the identifier of the process that has this key.
 #[must_use]
-pub fn place(key: &v1::RankKey) -> Place {
+pub fn process_key(key: &v1::RankKey) -> ProcessKey {
     (key.job.clone(), key.process)
 }
 
@@ -171,7 +171,7 @@ impl Process {
         } else if key.generation == self.key.generation
             || key.history == self.key.history && matches!(report, Report::Failed(_))
         {
-            self.outbox.keep(report.clone());
+            self.outbox.insert(report.clone());
         }
     }
 }
@@ -183,7 +183,7 @@ pub struct Agent {
     is_connected: bool,
     /// Whether this worker has sent its list of processes to a coordinator.
     was_registered: bool,
-    processes: BTreeMap<Place, Process>,
+    processes: BTreeMap<ProcessKey, Process>,
     num_refused: u64,
 }
 
@@ -209,8 +209,8 @@ impl Agent {
 
     /// Whether the process is still tracked, because the coordinator may need reports about it.
     #[must_use]
-    pub fn is_tracking(&self, place: &Place) -> bool {
-        self.processes.contains_key(place)
+    pub fn is_tracking(&self, process_key: &ProcessKey) -> bool {
+        self.processes.contains_key(process_key)
     }
 
     /// Returns the keys of the processes that are running or starting.
@@ -234,7 +234,7 @@ impl Agent {
             Input::Adopted { key, pid } => {
                 let mut process = Process::new(key);
                 process.pid = Some(pid);
-                self.processes.insert(place(&process.key), process);
+                self.processes.insert(process_key(&process.key), process);
             }
             Input::RankConnected(key) => self.on_rank_connected(&key, outputs),
             Input::RankReturned(key) => self.on_rank_reconnected(key, outputs),
@@ -252,7 +252,7 @@ impl Agent {
     fn live_process_mut(&mut self, key: &v1::RankKey) -> Option<&mut Process> {
         let process = self
             .processes
-            .get_mut(&place(key))
+            .get_mut(&process_key(key))
             .filter(|process| process.exited.is_none());
         if process.is_none() {
             self.num_refused += 1;
@@ -302,7 +302,7 @@ impl Agent {
 
     /// Reports to the coordinator that a process is running, with its current key.
     fn report_started(&self, key: &v1::RankKey, outputs: &mut Vec<Output>) {
-        let Some(process) = self.processes.get(&place(key)) else {
+        let Some(process) = self.processes.get(&process_key(key)) else {
             return;
         };
         if let Some(pid) = process.pid.filter(|_| !process.is_dismissed) {
@@ -384,7 +384,7 @@ impl Agent {
             process: assignment.process,
         };
         let mut was_unassigned = false;
-        let process = match self.processes.entry(place(&key)) {
+        let process = match self.processes.entry(process_key(&key)) {
             Entry::Vacant(vacant) => {
                 outputs.push(Output::Start(key.clone(), assignment.cuda));
                 vacant.insert(Process::new(key.clone()))
@@ -412,7 +412,7 @@ impl Agent {
             self.num_refused += 1;
             return;
         };
-        let process = self.processes.get_mut(&place(key));
+        let process = self.processes.get_mut(&process_key(key));
         let Some(process) = process.filter(|process| process.accepts(key, kind)) else {
             self.num_refused += 1;
             return;
@@ -424,7 +424,7 @@ impl Agent {
                     .retain(|part| part.step > committed.step);
             }
             Order::Dismiss(_) if process.exited.is_some() => {
-                self.processes.remove(&place(key));
+                self.processes.remove(&process_key(key));
                 return;
             }
             Order::Dismiss(_) => process.is_dismissed = true,
@@ -478,7 +478,7 @@ impl Agent {
         let Some(key) = &exited.key else {
             return;
         };
-        let process_key = place(key);
+        let process_key = process_key(key);
         let Some(process) = self.live_process_mut(key) else {
             return;
         };

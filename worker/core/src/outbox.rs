@@ -14,7 +14,7 @@ pub struct ReportOutbox {
 
 impl ReportOutbox {
     /// Stores a progress, arrangement or outcome report.
-    pub fn keep(&mut self, report: Report) {
+    pub fn insert(&mut self, report: Report) {
         match (&self.outcome, &report) {
             (_, Report::Following(_)) => self.progress = Some(report),
             (_, Report::Arranged(_)) => self.arrangement = Some(report),
@@ -62,8 +62,8 @@ mod tests {
         let stored = |outbox: &ReportOutbox| -> Vec<Report> { outbox.reports().cloned().collect() };
 
         let mut outbox = ReportOutbox::default();
-        outbox.keep(closed.clone());
-        outbox.keep(following.clone());
+        outbox.insert(closed.clone());
+        outbox.insert(following.clone());
         assert_eq!(stored(&outbox), [following.clone(), closed.clone()]);
         let mut after_exit = outbox.clone();
         after_exit.on_exit();
@@ -71,8 +71,8 @@ mod tests {
         outbox.enter_world();
         assert_eq!(stored(&outbox), []);
 
-        outbox.keep(failed.clone());
-        outbox.keep(closed);
+        outbox.insert(failed.clone());
+        outbox.insert(closed);
         outbox.enter_world();
         outbox.on_exit();
         assert_eq!(stored(&outbox), [failed]);

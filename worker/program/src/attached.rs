@@ -355,8 +355,8 @@ impl Training for Attached {
         Ok(self.compute(chunk, Reply::Evaluate(chunk))?.metrics())
     }
 
-    fn evaluated(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error> {
-        if !self.keeps_evaluations() {
+    fn on_evaluation(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error> {
+        if !self.tracks_best() {
             return Ok(());
         }
         self.save_undo_state();
@@ -369,7 +369,7 @@ impl Training for Attached {
         }
     }
 
-    fn keeps_evaluations(&self) -> bool {
+    fn tracks_best(&self) -> bool {
         self.hello.evaluation.is_some()
     }
 
@@ -384,7 +384,7 @@ impl Training for Attached {
             .read_range(start + range.start..start + range.end))
     }
 
-    fn take_over(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
+    fn load_state(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
         let (expected, found) = (self.num_state_values(), parts.iter().map(Vec::len).sum());
         if found != expected {
             return Err(Error::WrongLength {
@@ -405,13 +405,13 @@ impl Training for Attached {
         })
     }
 
-    fn snapshot_of(
+    fn partial_snapshot(
         &self,
         with_parameters: bool,
         _wanted: &BTreeSet<u32>,
     ) -> Result<Snapshot, DeviceError> {
         let values = with_parameters.then(|| self.values(0..self.num_state_values()));
-        Ok(Snapshot::of_arena(
+        Ok(Snapshot::from_arena(
             self.head,
             self.layout.clone(),
             values.transpose()?,
@@ -428,7 +428,7 @@ impl Training for Attached {
         Ok(Some(Vector::Host(values).hash()?.to_hex().to_string()))
     }
 
-    fn entered(&mut self, rank: u32, size: u32) {
+    fn on_world_joined(&mut self, rank: u32, size: u32) {
         self.is_only_rank = size == 1;
         self.is_rank_zero = rank == 0;
     }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// The position of one rank in a world, as passed to its program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct RankPosition {
     /// The global rank.
     pub rank: u32,
     /// The number of ranks in the world.
@@ -21,14 +21,14 @@ pub struct Place {
     pub num_nodes: u32,
 }
 
-impl Place {
+impl RankPosition {
     /// Computes the position of `rank`, given the host of each rank. Machines are numbered in order
     /// of their lowest rank.
     ///
     /// # Panics
     /// Panics if `rank` is out of range.
     #[must_use]
-    pub fn among(hosts: &[IpAddr], rank: u32) -> Self {
+    pub fn from_hosts(hosts: &[IpAddr], rank: u32) -> Self {
         let own_host = hosts[rank as usize];
         let mut nodes: Vec<IpAddr> = Vec::new();
         for host in hosts {
@@ -74,7 +74,7 @@ pub struct Start<'a> {
 
 /// Returns the `torchrun` variables for one rank.
 #[must_use]
-pub fn variables(position: &Place, start: &Start<'_>) -> Vec<(String, String)> {
+pub fn variables(position: &RankPosition, start: &Start<'_>) -> Vec<(String, String)> {
     let pairs = [
         ("RANK", position.rank.to_string()),
         ("WORLD_SIZE", position.size.to_string()),
@@ -128,7 +128,7 @@ impl Framework {
 
     /// Returns the framework with this name.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         match name {
             "jax" => Some(Self::Jax),
             "tensorflow" => Some(Self::TensorFlow),
@@ -153,7 +153,11 @@ impl Framework {
     /// Returns the framework's variables for one rank. Each rank may listen on its entry in
     /// `addresses`.
     #[must_use]
-    pub fn variables(self, position: &Place, addresses: &[SocketAddr]) -> Vec<(String, String)> {
+    pub fn variables(
+        self,
+        position: &RankPosition,
+        addresses: &[SocketAddr],
+    ) -> Vec<(String, String)> {
         let pairs = match self {
             // JAX reads the world size and rank from Open MPI's variables if this URI is set.
             Self::Jax => vec![
@@ -205,9 +209,9 @@ mod tests {
     #[test]
     fn frameworks_receive_the_addresses_of_all_ranks() {
         let addresses = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 5000)));
-        let position = Place::among(&addresses.map(|address| address.ip()), 1);
+        let position = RankPosition::from_hosts(&addresses.map(|address| address.ip()), 1);
         let variables_for = |name| {
-            let framework = Framework::named(name).unwrap();
+            let framework = Framework::from_name(name).unwrap();
             framework.variables(&position, &addresses)
         };
         let config = "{\"cluster\":{\"worker\":[\"10.0.0.1:5000\",\"10.0.0.2:5000\"]},\
@@ -231,7 +235,7 @@ mod tests {
     fn local_ranks_are_correct_when_hosts_are_interleaved() {
         let hosts = [1, 2, 1, 2, 2].map(|last| IpAddr::from([10, 0, 0, last]));
         let position = |rank| {
-            let position = Place::among(&hosts, rank);
+            let position = RankPosition::from_hosts(&hosts, rank);
             assert_eq!(
                 (position.rank, position.size, position.num_nodes),
                 (rank, 5, 2)

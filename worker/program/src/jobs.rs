@@ -228,7 +228,7 @@ impl ProgramSpec {
     ///
     /// # Errors
     /// Returns an error if the table was created by an incompatible build.
-    pub fn of(table: &Table) -> Result<Option<Self>, TableError> {
+    pub fn from_table(table: &Table) -> Result<Option<Self>, TableError> {
         if table.get("program.command").is_none() {
             return Ok(None);
         }
@@ -239,7 +239,7 @@ impl ProgramSpec {
         });
         let pairs: Option<Vec<_>> = pairs.collect();
         let framework = table.get("program.env").map(|name| {
-            let framework = Framework::named(name);
+            let framework = Framework::from_name(name);
             framework.ok_or_else(|| table.unknown("program.env", "a framework of this build"))
         });
         Ok(Some(Self {

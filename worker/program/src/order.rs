@@ -25,7 +25,7 @@ pub struct Order {
 impl Order {
     /// Parses the trailer of a state. Returns `None` if it is missing or invalid.
     #[must_use]
-    pub fn of_state(state: &[u8]) -> Option<Self> {
+    pub fn from_state(state: &[u8]) -> Option<Self> {
         let (_, trailer) = state.split_last_chunk::<TRAILER_BYTES>()?;
         let (numbers, _) = trailer.strip_prefix(MAGIC)?.as_chunks::<8>();
         let [num_samples, batch_size, seed] = *numbers else {
@@ -149,7 +149,7 @@ mod tests {
             let numbers = numbers.map(u64::to_le_bytes).concat();
             [&[9; 40], &MAGIC[..], &numbers].concat()
         };
-        assert_eq!(Order::of_state(&trailer([5, 4, 7])), Some(order(5, 7)));
+        assert_eq!(Order::from_state(&trailer([5, 4, 7])), Some(order(5, 7)));
         for invalid in [
             trailer([0, 4, 7]),
             trailer([u64::MAX, 4, 7]),
@@ -157,7 +157,7 @@ mod tests {
             vec![0; 64],
             vec![],
         ] {
-            assert_eq!(Order::of_state(&invalid), None);
+            assert_eq!(Order::from_state(&invalid), None);
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use muster_cluster::ids::ProcessId;
 use muster_rank_engine::control::{Event, ReceivedPart};
-use muster_rank_engine::feed::Ask;
+use muster_rank_engine::feed::FeedRequest;
 use muster_rank_engine::process::Lengths;
 use muster_rank_engine::wire::PartHeader;
 
@@ -66,9 +66,9 @@ impl FeedClient {
 
     /// Sends a request. If the connection is lost, the request is dropped and the loss is reported
     /// as an event.
-    pub(crate) fn send_request(&self, ask: Ask) {
+    pub(crate) fn send_request(&self, request: FeedRequest) {
         if let Some(stream) = &self.lock().stream
-            && Frame::Request(ask).write(&mut &*stream).is_err()
+            && Frame::Request(request).write(&mut &*stream).is_err()
         {
             let _ = stream.shutdown(Shutdown::Both);
         }
@@ -180,11 +180,11 @@ impl FeedClient {
         while is_open {
             let event = match Frame::read(stream, follower)? {
                 Frame::Heartbeat => continue,
-                Frame::Level { step } => {
+                Frame::CaughtUp { step } => {
                     *is_caught_up = true;
-                    Event::Level { from, step }
+                    Event::CaughtUp { from, step }
                 }
-                Frame::Refused(ask) => Event::Refused { from, ask },
+                Frame::Refused(request) => Event::Refused { from, request },
                 Frame::Part(PartHeader {
                     attempt,
                     head,
@@ -214,7 +214,7 @@ impl FeedClient {
                             });
                         }
                     })?;
-                    Event::Whole {
+                    Event::PartComplete {
                         from,
                         attempt,
                         part: ReceivedPart {
@@ -228,7 +228,7 @@ impl FeedClient {
                     if usize::try_from(header.num_values) != Ok(lengths.num_elements) {
                         return Err(WireError::Malformed.into());
                     }
-                    shared.update(|control| control.step_begins(header.step));
+                    shared.update(|control| control.on_step_arriving(header.step));
                     let vector = wire::read_values(stream, lengths.num_elements, |_| {})?;
                     let last = header.with_vector(vector);
                     Event::Step { from, last }

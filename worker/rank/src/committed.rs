@@ -29,7 +29,7 @@ pub(crate) fn describe(committed: &v1::CheckpointCommitted, folder: &Path) {
     };
     let description = checkpoint::Description {
         job,
-        settings: convert::table_from(note.settings.clone().unwrap_or_default()),
+        settings: convert::table_from_proto(note.settings.clone().unwrap_or_default()),
         manifest: manifest.clone().into(),
         stamp_ms: note.stamp_ms,
     };

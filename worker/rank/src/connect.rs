@@ -92,11 +92,11 @@ impl Connector for WorldConnector {
                 .update(|control| control.closed_by(generation, &error))
         })?;
         failpoints::hit(&self.shared, "met");
-        if let Some(origin) = self.origin.as_ref().filter(|_| group.world().size > 1)
+        if let Some(origin) = self.origin.as_ref().filter(|_| group.membership().size > 1)
             && let Err(rank_error) =
                 origin::compare(&mut group, origin, has_state, &self.shared, self.timeout)
         {
-            group.retire();
+            group.close_in_background();
             return Err(rank_error);
         }
         let mut links = self
@@ -106,7 +106,7 @@ impl Connector for WorldConnector {
             links.group().set_on_sent(on_sent);
         }
         let group = links.group();
-        let has_network = group.counters().num_shared_links + 1 < group.world().size as usize;
+        let has_network = group.counters().num_shared_links + 1 < group.membership().size as usize;
         Ok(WorldLinks {
             min_overlap_elements: match overlap {
                 Some(true) => 0,

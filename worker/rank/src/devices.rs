@@ -129,7 +129,7 @@ impl Connector {
         shared: &Shared,
         timeout: Duration,
     ) -> Result<Links, RankError> {
-        let world = group.world();
+        let world = group.membership();
         if let Some(selection) = self.selection.as_ref().filter(|_| world.size > 1) {
             let fingerprints =
                 group.all_gather(kernels::fingerprint(selection.hash, has_state), timeout);
@@ -138,7 +138,7 @@ impl Connector {
             })?;
             let mismatched = kernels::mismatched_ranks(&fingerprints);
             if mismatched.contains(&(world.rank.0 as usize)) {
-                group.retire();
+                group.close_in_background();
                 return Err(kernels::mismatch_error(
                     mismatched.len(),
                     fingerprints.len(),

@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 
 use muster_collective::OnSent;
 use muster_proto::v1;
-use muster_rank_engine::process::Place;
+use muster_rank_engine::process::LifecyclePoint;
 use v1::rank_order::Order;
 use v1::to_rank::Message;
 
@@ -32,13 +32,13 @@ pub(crate) fn hit_without_state(key: &v1::RankKey, failpoint: &str) {
 }
 
 /// Hits the failpoint for a point in the engine's lifecycle, if that point has one.
-pub(crate) fn hit_lifecycle(shared: &Shared, point: Place) {
+pub(crate) fn hit_lifecycle(shared: &Shared, point: LifecyclePoint) {
     let Some(listener) = listener() else { return };
     let name = match point {
-        Place::Write(step, content) => {
+        LifecyclePoint::Write(step, content) => {
             return notify_and_wait(listener, &shared.key(), step.0, &format!("write {content}"));
         }
-        Place::Written(step, content) => {
+        LifecyclePoint::Written(step, content) => {
             return notify_and_wait(
                 listener,
                 &shared.key(),
@@ -47,20 +47,20 @@ pub(crate) fn hit_lifecycle(shared: &Shared, point: Place) {
             );
         }
         // The failpoint before a shard's contribution is computed, such as `compute 3`.
-        Place::Compute(shard) => return hit(shared, &format!("compute {shard}")),
-        Place::Backward(shard) => return hit(shared, &format!("backward {shard}")),
-        Place::Sum => "sum",
-        Place::Ready => "ready",
-        Place::Meet => "meet",
-        Place::Healed => "healed",
-        Place::Reduce => "reduce",
-        Place::Reduced => "reduced",
-        Place::Update => "update",
-        Place::Updated => "updated",
-        Place::Snapshot => "snapshot",
-        Place::Move => "move",
-        Place::Gather => "gather",
-        Place::Closed => "closed",
+        LifecyclePoint::Compute(shard) => return hit(shared, &format!("compute {shard}")),
+        LifecyclePoint::Backward(shard) => return hit(shared, &format!("backward {shard}")),
+        LifecyclePoint::Sum => "sum",
+        LifecyclePoint::Ready => "ready",
+        LifecyclePoint::Rendezvous => "meet",
+        LifecyclePoint::Recovered => "healed",
+        LifecyclePoint::Reduce => "reduce",
+        LifecyclePoint::Reduced => "reduced",
+        LifecyclePoint::Update => "update",
+        LifecyclePoint::Updated => "updated",
+        LifecyclePoint::Snapshot => "snapshot",
+        LifecyclePoint::Move => "move",
+        LifecyclePoint::Gather => "gather",
+        LifecyclePoint::Closed => "closed",
         _ => return,
     };
     hit(shared, name);

@@ -131,7 +131,7 @@ impl FeedServer {
             Ok(follower) => follower,
             Err(error) => return self.refuse(&error),
         };
-        self.lock().connected(connection);
+        self.lock().add_follower(connection);
         let sender = stream.try_clone().and_then(|stream| {
             let server = Arc::clone(self);
             thread::Builder::new()
@@ -147,12 +147,12 @@ impl FeedServer {
         });
         if sender.is_ok() {
             let mut reader = stream;
-            while let Ok(Frame::Request(ask)) = Frame::read(&mut reader, follower) {
-                self.lock().asked(connection, ask);
+            while let Ok(Frame::Request(request)) = Frame::read(&mut reader, follower) {
+                self.lock().on_request(connection, request);
                 self.changed.notify_all();
             }
         }
-        self.lock().gone(connection);
+        self.lock().remove_follower(connection);
         self.changed.notify_all();
         let _ = stream.shutdown(Shutdown::Both);
     }
@@ -184,8 +184,8 @@ impl FeedServer {
             };
             match item {
                 None => Frame::Heartbeat.write(&mut stream)?,
-                Some(Item::Refused(ask)) => Frame::Refused(ask).write(&mut stream)?,
-                Some(Item::Level { step }) => Frame::Level { step }.write(&mut stream)?,
+                Some(Item::Refused(request)) => Frame::Refused(request).write(&mut stream)?,
+                Some(Item::CaughtUp { step }) => Frame::CaughtUp { step }.write(&mut stream)?,
                 Some(Item::Part(part)) => {
                     let header = PartHeader {
                         attempt: part.attempt,

@@ -31,7 +31,7 @@ pub(crate) fn compare(
     shared: &Shared,
     timeout: Duration,
 ) -> Result<(), RankError> {
-    let world = group.world();
+    let world = group.membership();
     let fingerprints = group.all_gather(fingerprint(origin, has_state), timeout);
     let fingerprints = fingerprints
         .map_err(|error| shared.update(|control| control.closed_by(world.generation.0, &error)))?;

@@ -62,11 +62,12 @@ pub(crate) fn parse_job(
              the worker's build";
         return Err(RankError::Fault(message.to_owned()));
     };
-    let spec = convert::job_from(job).map_err(|error| failed(error.to_string()))?;
-    let program = ProgramSpec::of(&spec.work.table).map_err(|error| failed(error.to_string()))?;
+    let spec = convert::job_from_proto(job).map_err(|error| failed(error.to_string()))?;
+    let program =
+        ProgramSpec::from_table(&spec.work.table).map_err(|error| failed(error.to_string()))?;
     let job = match program {
         Some(program) => Job::Program(program),
-        None => Job::Model(Recipe::of(&spec).map_err(|error| failed(error.to_string()))?),
+        None => Job::Model(Recipe::from_spec(&spec).map_err(|error| failed(error.to_string()))?),
     };
     Ok((spec, job))
 }
@@ -79,7 +80,7 @@ pub(crate) fn new_trainer(
     partition: Partition,
 ) -> Result<Trainer, RankError> {
     let dataset = Dataset::load(&recipe.data).map_err(|error| failed(error_chain(&error)))?;
-    let device = Device::of(gpu(assignment)?);
+    let device = Device::from_cuda_index(gpu(assignment)?);
     let learner = build(recipe, device).map_err(|error| failed(error.to_string()))?;
     let trainer = match partition.is_partitioned() {
         false => Trainer::new(recipe, learner, dataset),
@@ -178,7 +179,7 @@ pub(crate) fn read(source: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankE
 /// other error is attributed to this machine and leaves the checkpoint valid.
 fn classify_read_error(source: &v1::Manifest, error: &CheckpointError) -> RankError {
     let reason = error_chain(error);
-    if error.is_damage() {
+    if error.is_corruption() {
         return RankError::Damaged {
             history: source.history,
             step: source.step,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use muster_cluster::device::NumericsClass;
 use muster_proto::{frame, v1};
-use muster_rank_engine::Ending;
+use muster_rank_engine::ProcessExit;
 use v1::rank_report::Report;
 
 use crate::class::class;
@@ -34,9 +34,9 @@ use crate::shared::Shared;
 #[must_use]
 pub fn rank_main(build: Build, heap: Heap, canary: fn() -> String) -> ExitCode {
     match start(build, heap, canary) {
-        Ok(Ending::Dismissed) => ExitCode::SUCCESS,
+        Ok(ProcessExit::Dismissed) => ExitCode::SUCCESS,
         // The worker reports the exit, together with the last line of the log.
-        Ok(Ending::Fault { message, exit_code }) => {
+        Ok(ProcessExit::Fault { message, exit_code }) => {
             let _ = writeln!(io::stderr(), "error: {message}");
             ExitCode::from(exit_code)
         }
@@ -49,7 +49,7 @@ pub fn rank_main(build: Build, heap: Heap, canary: fn() -> String) -> ExitCode {
     }
 }
 
-fn start(build: Build, heap: Heap, canary: fn() -> String) -> anyhow::Result<Ending> {
+fn start(build: Build, heap: Heap, canary: fn() -> String) -> anyhow::Result<ProcessExit> {
     let variable = |name: &str| {
         std::env::var(name)
             .with_context(|| format!("{name} is not set; ranks are started by `muster worker`"))
@@ -103,13 +103,13 @@ fn run_rank(
     heap: Heap,
     class: &NumericsClass,
     host: IpAddr,
-) -> anyhow::Result<Ending> {
+) -> anyhow::Result<ProcessExit> {
     failpoints::hit_without_state(key, "begin");
     let Some((assignment, control)) = daemon.first_assignment(key)? else {
-        return Ok(Ending::Useless);
+        return Ok(ProcessExit::Orphaned);
     };
     let Some(bulk) = daemon.connections(Channel::Bulk).next(key) else {
-        return Ok(Ending::Useless);
+        return Ok(ProcessExit::Orphaned);
     };
     let (sender, records) = channel();
     let shared = Arc::new(Shared::new(
@@ -127,9 +127,9 @@ fn run_rank(
     records::start(&shared, records, bulk, daemon.clone())?;
     let result = run_lifecycle(&shared, &assignment, (build, heap), class, host);
     match shared.update(|control| control.conclude(result)) {
-        Ending::Reported => {
+        ProcessExit::Reported => {
             shared.wait(|control| control.is_dismissed().then_some(()));
-            Ok(Ending::Reported)
+            Ok(ProcessExit::Reported)
         }
         ending => Ok(ending),
     }
@@ -196,7 +196,7 @@ fn read_orders(shared: &Shared, control: &mut TcpStream, folder: &Path) {
         if let Some(committed) = &committed {
             committed::describe(committed, folder);
         }
-        shared.update(|control| control.take(message));
+        shared.update(|control| control.handle_message(message));
         if let Some(failpoint) = failpoint {
             failpoints::hit(shared, failpoint);
         }

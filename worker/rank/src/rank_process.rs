@@ -15,9 +15,9 @@ use muster_cluster::state::FileRef;
 use muster_collective::{Revoker, tcp};
 use muster_proto::v1;
 use muster_rank_engine::applied_step::AppliedStep;
-use muster_rank_engine::feed::{Ask, Feed};
+use muster_rank_engine::feed::{Feed, FeedRequest};
 use muster_rank_engine::offer::Resources;
-use muster_rank_engine::process::{FaultSite, Lengths, Place};
+use muster_rank_engine::process::{FaultSite, Lengths, LifecyclePoint};
 use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task, failed};
 use muster_trainer::Training;
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, Content, File};
@@ -101,8 +101,8 @@ impl Process for RankProcess {
         started.map(drop).map_err(spawn_error)
     }
 
-    async fn at(&self, point: Place) {
-        if point == Place::Ready {
+    async fn at(&self, point: LifecyclePoint) {
+        if point == LifecyclePoint::Ready {
             memory::reset_peak();
             telemetry::export_prepare_span();
         }
@@ -152,7 +152,12 @@ impl Process for RankProcess {
         self.0.feed.update(change)
     }
 
-    fn call(&self, process: ProcessId, address: &str, lengths: Lengths) -> Result<(), RankError> {
+    fn follow_peer(
+        &self,
+        process: ProcessId,
+        address: &str,
+        lengths: Lengths,
+    ) -> Result<(), RankError> {
         let (address, identity) = (address.to_owned(), self.0.identity);
         let client = FeedClient::start(process, address, identity, lengths, &self.0.shared);
         let client = client.map_err(|error| {
@@ -164,14 +169,14 @@ impl Process for RankProcess {
         Ok(())
     }
 
-    fn ask(&self, process: ProcessId, ask: Ask) {
+    fn send_request(&self, process: ProcessId, request: FeedRequest) {
         let client = self.feed_clients().get(&process).cloned();
         if let Some(client) = client {
-            client.send_request(ask);
+            client.send_request(request);
         }
     }
 
-    fn hang_up(&self, process: ProcessId) {
+    fn unfollow_peer(&self, process: ProcessId) {
         let client = self.feed_clients().remove(&process);
         if let Some(client) = client {
             client.close();
@@ -212,7 +217,7 @@ impl Process for RankProcess {
         self.0.shared.exit_now()
     }
 
-    fn interfere(&self, site: FaultSite<'_>) {
+    fn inject_fault(&self, site: FaultSite<'_>) {
         if let FaultSite::Contribution {
             step,
             is_audited: true,

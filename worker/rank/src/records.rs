@@ -96,7 +96,7 @@ fn read_acks(shared: &Shared, bulk: &mut TcpStream) {
         match frame::read::<v1::ToRank>(bulk) {
             Ok(Some(v1::ToRank {
                 message: Some(ack @ v1::to_rank::Message::Ack(_)),
-            })) => shared.update(|control| control.take(ack)),
+            })) => shared.update(|control| control.handle_message(ack)),
             Ok(Some(_)) => {}
             Ok(None) => return,
             Err(error) => {

@@ -54,7 +54,7 @@ pub(crate) fn from_free_memory(free: &FreeMemory) -> Resources {
         compute_id: device.map_or(hash_id(&format!("{boot_id}{allowed_cpus:?}")), |device| {
             device.pool
         }),
-        num_places: device.map_or(num_cpus / muster_trainer::num_threads(), |_| 1) as u64,
+        num_slots: device.map_or(num_cpus / muster_trainer::num_threads(), |_| 1) as u64,
         host: Memory {
             pool: hash_id(&format!("{boot_id}{group:?}")),
             free_bytes: free.host_bytes.unwrap_or(UNKNOWN_BYTES),

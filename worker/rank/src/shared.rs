@@ -66,7 +66,7 @@ impl Shared {
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Control<WorldLinks>) -> T) -> T {
         let mut control = self.lock();
         let value = change(&mut control);
-        let effects = control.settle();
+        let effects = control.take_effects();
         // Send under the lock to keep records in order; the channel never blocks. The sender thread
         // runs until the process exits.
         for record in effects.records {
@@ -81,7 +81,7 @@ impl Shared {
         for report in effects.reports {
             send(&mut self.reports(), report);
         }
-        if effects.ends {
+        if effects.should_exit {
             self.exit_now();
         }
         value

@@ -5,7 +5,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use muster_proto::v1;
-use muster_telemetry::{Attribute, Part, Span, Trace, measure};
+use muster_telemetry::{Attribute, Span, SpanKey, Trace, measure};
 use v1::step_record::Record;
 
 /// The minimum interval between steps that are exported as spans.
@@ -20,7 +20,7 @@ static PREPARE_START: OnceLock<(u64, SystemTime)> = OnceLock::new();
 /// Stores the assignment's trace and marks the start of preparation.
 pub(crate) fn begin(assignment: &v1::Assignment) {
     if muster_telemetry::is_on()
-        && let Some(trace) = Trace::of(&assignment.trace)
+        && let Some(trace) = Trace::from_id(&assignment.trace)
     {
         TRACE.get_or_init(|| trace);
         PREPARE_START.get_or_init(|| (assignment.process, SystemTime::now()));
@@ -31,7 +31,7 @@ pub(crate) fn begin(assignment: &v1::Assignment) {
 pub(crate) fn export_prepare_span() {
     if let (Some(trace), Some((process, begin))) = (TRACE.get(), PREPARE_START.get()) {
         trace.export(span(
-            (Part::Leaf, Part::Process(*process)),
+            (SpanKey::Leaf, SpanKey::Process(*process)),
             "prepare".to_owned(),
             (*begin, SystemTime::now()),
         ));
@@ -39,13 +39,13 @@ pub(crate) fn export_prepare_span() {
 }
 
 fn span(
-    (part, within): (Part, Part),
+    (part, parent): (SpanKey, SpanKey),
     name: String,
     (begin, end): (SystemTime, SystemTime),
 ) -> Span<'static> {
     Span {
         part,
-        within,
+        parent,
         name,
         begin,
         end,
@@ -81,14 +81,14 @@ fn spans(key: &v1::RankKey, step: &v1::StepApplied, time: f64) -> Vec<Span<'stat
         let since_epoch = (time - ms.max(0.0) / 1000.0).max(0.0);
         SystemTime::UNIX_EPOCH + Duration::try_from_secs_f64(since_epoch).unwrap_or_default()
     };
-    let step_part = Part::Step(key.process, step.step);
+    let step_part = SpanKey::Step(key.process, step.step);
     let mut spans = vec![Span {
         attributes: vec![
             ("muster.rank", Attribute::Integer(key.rank.into())),
             ("muster.loss", Attribute::Number(step.loss)),
         ],
         ..span(
-            (step_part, Part::World(key.generation)),
+            (step_part, SpanKey::World(key.generation)),
             format!("step {}", step.step),
             (ago(step.wall_ms), ago(0.0)),
         )
@@ -100,7 +100,7 @@ fn spans(key: &v1::RankKey, step: &v1::StepApplied, time: f64) -> Vec<Span<'stat
         ("contribute", step.contribute_ms),
     ] {
         let times = (ago(end_ms + ms), ago(end_ms));
-        spans.push(span((Part::Leaf, step_part), name.to_owned(), times));
+        spans.push(span((SpanKey::Leaf, step_part), name.to_owned(), times));
         end_ms += ms;
     }
     spans

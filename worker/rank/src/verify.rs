@@ -43,10 +43,10 @@ pub struct Verified {
 pub fn verify(ledger: &v1::LedgerReply, build: Build) -> Result<Verified, Vec<String>> {
     let single = |problem: String| vec![problem];
     let spec = job_spec(ledger).map_err(single)?;
-    if let Ok(Some(program)) = ProgramSpec::of(&spec.work.table) {
+    if let Ok(Some(program)) = ProgramSpec::from_table(&spec.work.table) {
         return verify_program(ledger, &program);
     }
-    let recipe = Recipe::of(&spec).map_err(|error| single(error.to_string()))?;
+    let recipe = Recipe::from_spec(&spec).map_err(|error| single(error.to_string()))?;
     Dataset::check_file(&recipe.data).map_err(|error| single(error_chain(&error)))?;
     let dataset = Dataset::load(&recipe.data).map_err(|error| single(error_chain(&error)))?;
     let mut problems = Vec::new();
@@ -89,7 +89,7 @@ fn verify_program(
         });
         match state_bytes {
             Ok(state) => {
-                order = Order::of_state(&state).or(order);
+                order = Order::from_state(&state).or(order);
                 verified.checkpoints.push(manifest.step);
             }
             Err(problem) => problems.push(problem),
@@ -137,7 +137,7 @@ fn job_spec(ledger: &v1::LedgerReply) -> Result<JobSpec, String> {
         .job_spec
         .clone()
         .ok_or("the ledger contains no job")?;
-    let spec = convert::job_from(job).map_err(|error| error.to_string())?;
+    let spec = convert::job_from_proto(job).map_err(|error| error.to_string())?;
     let identity = &spec.work.identity;
     if *identity != ledger.identity {
         return Err(format!(
@@ -220,7 +220,7 @@ fn read_files(recorded: &v1::Manifest) -> Result<checkpoint::Files, String> {
     for file in &manifest.files {
         let bytes = checkpoint::read_verified(folder, file)
             .map_err(|error| format!("step {step}: {}", error_chain(&error)))?;
-        let content = Content::of_file(&file.name);
+        let content = Content::from_file_name(&file.name);
         let content = content
             .ok_or_else(|| format!("step {step}: {:?} is not a checkpoint file", file.name))?;
         files.insert(content.to_string(), bytes.into());
@@ -285,7 +285,7 @@ mod tests {
         let draft = JobDraft::parse(muster_models::schema(), &text, "mlp.toml", "", &[]);
         let digest = Dataset::digest_file(&folder.join("digits.csv.gz")).unwrap();
         let spec = muster_models::check(&draft.unwrap(), folder, &digest).unwrap();
-        Recipe::of(&spec).unwrap()
+        Recipe::from_spec(&spec).unwrap()
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_cluster::ids::{RankId, ShardId};
 use muster_collective::{Error, Group, Operation};
 use muster_rank_engine::process::{self, StepSum, Summed};
-use muster_rank_engine::{Held, Reduced};
+use muster_rank_engine::{PartialSums, Reduced};
 
 use crate::devices::{self, Links};
 
@@ -28,14 +28,14 @@ impl WorldLinks {
     fn reduce_on_host(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
         let (group, timeout) = self.group();
         let unreadable = |error: &dyn std::error::Error| Error::Invalid {
-            what: error.to_string(),
+            detail: error.to_string(),
         };
         let operation = Operation {
             step: sum.step,
             num_shards: sum.num_shards,
             num_elements: sum.held.num_elements(),
             holdings: sum.holdings,
-            mine: sum.held.subtrees().map_err(|error| unreadable(&error))?,
+            local_sums: sum.held.subtrees().map_err(|error| unreadable(&error))?,
             note: sum.note,
         };
         group.set_pool(sum.pool.clone());
@@ -71,7 +71,7 @@ impl process::Links for WorldLinks {
     }
 
     async fn reduce(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
-        if self.links.group().world().size == 1
+        if self.links.group().membership().size == 1
             && let Some(total) = sum.held.total_on_device(sum.num_shards)
         {
             let notes = self.all_gather(sum.note).await?;
@@ -85,7 +85,7 @@ impl process::Links for WorldLinks {
 
     fn begin_overlap(&mut self, sum: StepSum<'_>, last: ShardId) {
         let num_elements = sum.held.num_elements();
-        if matches!(sum.held, Held::Host(_))
+        if matches!(sum.held, PartialSums::Host(_))
             && num_elements >= self.min_overlap_elements
             && sum.trainer.chain().is_ok()
         {
@@ -97,29 +97,33 @@ impl process::Links for WorldLinks {
                 ..Operation::default()
             };
             self.links.group().set_pool(sum.pool.clone());
-            self.links.group().begin_ahead(&outline, last);
+            self.links.group().begin_overlap(&outline, last);
         }
     }
 
-    fn supply_overlap(&mut self, held: &Held, offset: usize, values: &[f32]) {
-        if let Held::Host(sums) = held {
+    fn supply_overlap(&mut self, held: &PartialSums, offset: usize, values: &[f32]) {
+        if let PartialSums::Host(sums) = held {
             self.links
                 .group()
-                .supply_ahead(&sums.subtrees(), offset, values);
+                .supply_overlap(&sums.subtrees(), offset, values);
         }
     }
 
-    fn awaited(&mut self) -> Option<(RankId, Duration)> {
-        self.links.group().awaited()
+    fn straggler(&mut self) -> Option<(RankId, Duration)> {
+        self.links.group().straggler()
     }
 
-    fn retire(mut self) {
+    fn close_in_background(mut self) {
         let group = self.links.group();
         let refused = &group.counters().refused;
         if !refused.is_empty() {
-            let generation = group.world().generation.0;
-            tracing::warn!(generation, ?refused, "frames that do not belong here came");
+            let generation = group.membership().generation.0;
+            tracing::warn!(
+                generation,
+                ?refused,
+                "rejected unexpected frames or connections"
+            );
         }
-        self.links.retire();
+        self.links.close_in_background();
     }
 }

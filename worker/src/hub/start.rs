@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use muster_proto::v1;
-use muster_worker_core::agent::{Input, place};
+use muster_worker_core::agent::{Input, process_key};
 
 use super::{Hub, Process};
 use crate::child;
@@ -70,7 +70,7 @@ impl Hub {
         let trace = self.traces.get(&key.job).copied();
         let run = child::run(supervisor, process.token.clone(), cuda, self.launch.clone());
         let run = child::with_span(run, key.clone(), trace);
-        self.processes.insert(place(&key), process);
+        self.processes.insert(process_key(&key), process);
         tokio::spawn(run);
     }
 

@@ -180,7 +180,7 @@ fn new_address_is_registered_once_ranks_have_exited() {
     assert_eq!(registration(&mut hub).host, "203.0.113.3");
 
     let process = Process::new(key(1, 2), String::new());
-    hub.processes.insert(place(&key(1, 2)), process);
+    hub.processes.insert(process_key(&key(1, 2)), process);
     hub.handle(TaskEvent::HostAddress(address(4)));
     assert_eq!(registration(&mut hub).host, "203.0.113.3");
     hub.processes.clear();
@@ -198,7 +198,7 @@ fn worker_that_cannot_start_ranks_offers_nothing_until_its_ranks_exit() {
     let mut hub = idle_hub(folder.path());
     hub.launch.libraries = Libraries::from_paths(std::iter::once(library.clone()));
     let process = Process::new(key(1, 2), String::new());
-    hub.processes.insert(place(&key(1, 2)), process);
+    hub.processes.insert(process_key(&key(1, 2)), process);
     assert_eq!(registration(&mut hub).num_devices, 2);
 
     std::fs::write(&newer, "newer").unwrap();

@@ -128,7 +128,7 @@ impl Coordinator {
         let users = if self.open { Users::All } else { Users::Own };
         let peers = peer_map(self.peers)?;
         let peer_address = self.id.and_then(|id| peers.get(&id).cloned());
-        let stored_address = || muster_coordinator::listens_on(&self.data);
+        let stored_address = || muster_coordinator::stored_listen_address(&self.data);
         let listen = match self.listen.or(peer_address).or_else(stored_address) {
             Some(address) => startup::resolve_listen_address(&address)
                 .await
@@ -151,7 +151,7 @@ impl Coordinator {
                 fallback_after_ms: self.fallback_after_ms,
             },
             hooks: self.hook,
-            resolve_job: muster_job::resolver(),
+            understand: muster_job::resolver(),
         };
         let dashboard = Dashboard::listen(self.dashboard.as_deref(), self.tree).await?;
         // While the coordinator runs, commands can find it without an address.
@@ -262,7 +262,7 @@ impl Worker {
         }
         let state = match self.state {
             Some(state) => state,
-            None => muster_worker::folder_of(&name, &state_folder(None)?)?,
+            None => muster_worker::worker_state_folder(&name, &state_folder(None)?)?,
         };
         let machine = tokio::sync::watch::Sender::default();
         if let Some(address) = &self.metrics {

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use clap::Args;
-use muster_inference::predict::{Form, predict};
+use muster_inference::predict::{OutputFormat, predict};
 
 use super::{ModelArguments, ignore_broken_pipe};
 use crate::failure::Outcome;
@@ -33,7 +33,7 @@ pub(crate) struct Predict {
 impl Predict {
     pub(crate) fn run(self) -> Outcome {
         let (model, mut out) = (self.model.open()?, ModelOutput::new());
-        let form = Form {
+        let form = OutputFormat {
             is_json: self.json,
             has_all: self.probabilities,
         };

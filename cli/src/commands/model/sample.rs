@@ -6,7 +6,7 @@ use std::num::NonZero;
 
 use clap::Args;
 use muster_inference::Error;
-use muster_inference::sample::{SamplingOptions, Writer};
+use muster_inference::sample::{Generator, SamplingOptions};
 
 use super::{ModelArguments, ignore_broken_pipe};
 use crate::arguments::parse_nonzero;
@@ -95,10 +95,10 @@ impl Sample {
             top_p: self.top_p,
             seed: self.seed,
         };
-        ignore_broken_pipe(self.write(text, Writer::new(&model, &prompt, options)?))
+        ignore_broken_pipe(self.write(text, Generator::new(&model, &prompt, options)?))
     }
 
-    fn write(&self, text: &[u8], mut writer: Writer<'_>) -> Result<(), Error> {
+    fn write(&self, text: &[u8], mut writer: Generator<'_>) -> Result<(), Error> {
         let mut out = ModelOutput::new();
         if !self.json {
             out.write_all(text)?;

@@ -66,7 +66,7 @@ impl DashboardCommand {
             key,
             parse_job: Arc::new(resolve_job),
         };
-        let admits = Arc::new(|stream: &_| muster_coordinator::admits(Users::Own, stream));
+        let admits = Arc::new(|stream: &_| muster_coordinator::check_user(Users::Own, stream));
         let mut signals = Signals::new()?;
         tokio::select! {
             result = muster_dashboard::serve(listener, client, admits, Some(write_access)) => result?,
@@ -178,7 +178,7 @@ impl Dashboard {
             ..Options::default()
         };
         let client = Client::new(vec![connect_address.to_string()], options).ok()?;
-        let admits = Arc::new(move |stream: &_| muster_coordinator::admits(users, stream));
+        let admits = Arc::new(move |stream: &_| muster_coordinator::check_user(users, stream));
         tokio::spawn(async move {
             if let Err(error) = muster_dashboard::serve(listener, client, admits, None).await {
                 tracing::warn!("the dashboard server stopped: {error}");
@@ -205,8 +205,9 @@ pub(crate) async fn serve_metrics(
     })?;
     let worker = worker.to_owned();
     // The metric names are fixed and valid, so encoding is not expected to fail.
-    let encode_metrics = move || metrics::of_worker(&worker, &machine.borrow()).unwrap_or_default();
-    let admits = Arc::new(|stream: &_| muster_coordinator::admits(Users::All, stream));
+    let encode_metrics =
+        move || metrics::worker_text(&worker, &machine.borrow()).unwrap_or_default();
+    let admits = Arc::new(|stream: &_| muster_coordinator::check_user(Users::All, stream));
     tokio::spawn(async move {
         if let Err(error) = muster_dashboard::serve_metrics(listener, admits, encode_metrics).await
         {

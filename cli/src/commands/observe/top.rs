@@ -62,7 +62,7 @@ fn spawn_event_reader() -> mpsc::Receiver<Event> {
 }
 
 async fn run_event_loop(terminal: &mut ratatui::DefaultTerminal, client: &Client) -> Outcome {
-    let overview = Overview::of(client.clone());
+    let overview = Overview::start(client.clone());
     let (mut updates, mut keys) = (overview.subscribe(), spawn_event_reader());
     let mut screen = Screen::default();
     let mut ticks = tokio::time::interval(Duration::from_millis(500));
@@ -80,7 +80,7 @@ async fn run_event_loop(terminal: &mut ratatui::DefaultTerminal, client: &Client
                 None => return Ok(ExitCode::SUCCESS),
             },
             Ok(()) = updates.changed() => {
-                let snapshot = serde_json::from_str(&updates.borrow_and_update().whole).unwrap_or_default();
+                let snapshot = serde_json::from_str(&updates.borrow_and_update().full).unwrap_or_default();
                 screen.update(snapshot);
             }
             // Redraw to update the curves.

@@ -7,7 +7,7 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 use muster_cluster::job::key::Default as KeyDefault;
 use muster_cluster::job::{JobDraft, Override};
-use muster_data::look::{self, Found, Role};
+use muster_data::look::{self, Inspection, Role};
 use muster_data::{FORMATS, Format};
 use serde_json::json;
 
@@ -55,7 +55,7 @@ impl Data {
         } else {
             print_lines([to_text(&self.file, &report, &section)]);
         }
-        Ok(if report.fault.is_some() {
+        Ok(if report.unusable_reason.is_some() {
             ExitCode::from(2)
         } else {
             ExitCode::SUCCESS
@@ -64,7 +64,7 @@ impl Data {
 }
 
 /// Returns the shortest `[data]` section that reads this file.
-fn section(file: &Path, format: &Format, set: &[String], report: &Found) -> String {
+fn section(file: &Path, format: &Format, set: &[String], report: &Inspection) -> String {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let text = |text: &str| serde_json::Value::from(text).to_string();
     let overrides = set
@@ -106,7 +106,7 @@ fn section(file: &Path, format: &Format, set: &[String], report: &Found) -> Stri
 }
 
 /// Returns the label column as a TOML value for `data.label`.
-pub(crate) fn label_value(report: &Found) -> Option<String> {
+pub(crate) fn label_value(report: &Inspection) -> Option<String> {
     let (number, label) = (1..)
         .zip(&report.columns)
         .find(|(_, column)| column.role == Role::Label)?;
@@ -123,7 +123,7 @@ pub(crate) fn label_value(report: &Found) -> Option<String> {
     )
 }
 
-fn to_text(file: &Path, report: &Found, section: &str) -> String {
+fn to_text(file: &Path, report: &Inspection, section: &str) -> String {
     let mut parts = vec![format!(
         "{}: {}",
         file.display().to_string().escape_debug(),
@@ -175,7 +175,7 @@ fn to_text(file: &Path, report: &Found, section: &str) -> String {
             .iter()
             .map(|warning| format!("warning: {warning}")),
     );
-    if let Some((line, problem)) = &report.fault {
+    if let Some((line, problem)) = &report.unusable_reason {
         let location = if *line == 0 {
             String::new()
         } else {
@@ -190,17 +190,17 @@ fn to_text(file: &Path, report: &Found, section: &str) -> String {
     parts.join("\n\n")
 }
 
-fn to_json(report: &Found, format: &Format, section: &str) -> serde_json::Value {
+fn to_json(report: &Inspection, format: &Format, section: &str) -> serde_json::Value {
     json!({
         "format": format.name,
         "summary": report.summary,
-        "number": report.number,
+        "number": report.count,
         "num_features": report.num_features,
         "num_classes": report.num_classes,
         "columns": report.columns,
         "classes": report.classes.iter().map(|(name, rows)| json!({"name": name, "rows": rows})).collect::<Vec<_>>(),
         "warnings": report.warnings,
-        "fault": report.fault.as_ref().map(|(line, problem)| json!({"line": line, "text": problem})),
+        "fault": report.unusable_reason.as_ref().map(|(line, problem)| json!({"line": line, "text": problem})),
         "job": section,
     })
 }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_cluster::job::spec::{DeviceSpec, Partition, Redundancy, WorkersSpec};
 use muster_cluster::partition::{
-    self, Candidate, Choice, Link, MemoryLimit, Model, Setting, Timings, bytes, seconds,
+    self, Candidate, Choice, Link, MemoryLimit, Model, Timings, WorldResources, bytes, seconds,
 };
 use muster_worker::memory::Memory;
 use serde_json::{Value, json};
@@ -113,7 +113,7 @@ impl Plan {
             host_bytes: self.memory.unwrap_or(free_bytes / u64::from(num_sharing)),
             device_bytes: self.gpu_memory,
         };
-        let mut setting = Setting::uniform(
+        let mut setting = WorldResources::uniform(
             workers.max,
             memory_limit,
             spec.num_shards,
@@ -125,7 +125,8 @@ impl Plan {
             bytes_per_s: self.link as f64,
         };
         for rank in &mut setting.ranks {
-            rank.crowd = (f64::from(num_sharing) / f64::from((cores / threads).max(1))).max(1.0);
+            rank.oversubscription =
+                (f64::from(num_sharing) / f64::from((cores / threads).max(1))).max(1.0);
         }
         let is_timed = timings.is_some();
         let timings = timings.unwrap_or_else(|| Timings::by_size(&model));
@@ -155,7 +156,7 @@ fn with_partitioning(mut workers: WorkersSpec) -> WorkersSpec {
     if !workers.partition.is_partitioned() {
         workers.partition = Partition::Auto;
     }
-    if !workers.redundancy.is_shared() {
+    if !workers.redundancy.is_sharded() {
         workers.redundancy = Redundancy::Shadow;
     }
     workers
@@ -164,14 +165,14 @@ fn with_partitioning(mut workers: WorkersSpec) -> WorkersSpec {
 /// Whether every section can be profiled within half of the free memory.
 fn can_be_profiled(model: &Model, free_bytes: u64) -> bool {
     model.sections.iter().all(|section| {
-        let activations = section.kept_bytes + section.recorded_bytes + section.passing_bytes;
+        let activations = section.saved_bytes + section.recorded_bytes + section.temporary_bytes;
         3 * (section.parameter_bytes + model.tied_bytes) + activations < free_bytes / 2
     })
 }
 
 struct PlanReport<'a> {
     model: &'a Model,
-    setting: &'a Setting,
+    setting: &'a WorldResources,
     choice: Choice,
     is_timed: bool,
 }
@@ -199,7 +200,7 @@ impl PlanReport<'_> {
             bytes(self.setting.link.bytes_per_s as u64),
         );
         let candidates = self.candidates().map(|candidate| {
-            let peak = |part: fn(&partition::Need) -> u64| {
+            let peak = |part: fn(&partition::MemoryEstimate) -> u64| {
                 candidate.needs.iter().map(part).max().unwrap_or_default()
             };
             vec![
@@ -210,7 +211,7 @@ impl PlanReport<'_> {
                     "not measured".to_owned()
                 },
                 memory(peak(|need| need.host_bytes), peak(|need| need.device_bytes)),
-                format!("{:.0} %", 100.0 * candidate.fill),
+                format!("{:.0} %", 100.0 * candidate.utilization),
             ]
         });
         text += &table(

@@ -13,7 +13,7 @@ use crate::{Entry, EntryKind, Error, Input, Mark, Membership, Output, Recovered,
 #[test]
 fn corrupt_recovered_state_is_rejected() {
     let startup_error = |mut recovered: Recovered| {
-        recovered.start.membership = Membership::of([ME]);
+        recovered.start.membership = Membership::from_voters([ME]);
         Replica::new(options(), recovered, &mut Vec::new()).unwrap_err()
     };
     let config = Entry {

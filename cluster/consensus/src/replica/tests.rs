@@ -42,7 +42,7 @@ pub(super) fn recovered(term: u64, commit: u64, entries: Vec<Entry>) -> Recovere
 
 /// Starts a replica in a group of `num_voters` initial voters. Returns it with its first outputs.
 pub(super) fn start(num_voters: u64, mut recovered: Recovered) -> (Replica, Vec<Output>) {
-    recovered.start.membership = Membership::of((1..=num_voters).map(ReplicaId));
+    recovered.start.membership = Membership::from_voters((1..=num_voters).map(ReplicaId));
     let mut outputs = Vec::new();
     let replica = Replica::new(options(), recovered, &mut outputs).unwrap();
     (replica, outputs)

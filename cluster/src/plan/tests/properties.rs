@@ -170,7 +170,7 @@ impl Cluster {
         let observations = self.observed.worlds.entry(name.clone()).or_default();
         if fails {
             let cause = "signal 9".to_owned();
-            observations.standby_gone(*process, seat, cause, self.now_ms);
+            observations.record_standby_exit(*process, seat, cause, self.now_ms);
         } else {
             let is_gone = matches!(observations.standbys.get(process), Some(Standby::Gone(_)));
             if !is_gone {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::ids::{JobName, ProcessId, RankId, Step};
 use crate::plan::Closed;
 use crate::state::{Job, World};
-use crate::tree::{self, Run};
+use crate::tree::{self, IndexRange};
 
 /// The processes of all jobs, with their states.
 #[derive(Default)]
@@ -18,11 +18,11 @@ pub(super) struct Ranks {
 #[derive(Clone, Default)]
 struct ProcessState {
     step: Option<Step>,
-    shards: Vec<Run>,
+    shards: Vec<IndexRange>,
     has_reduced: bool,
     evaluated: bool,
     /// The process's segments of a sharded optimizer state.
-    segments: Vec<Run>,
+    segments: Vec<IndexRange>,
     /// Whether the process is missing some parameters of its step.
     is_partial: bool,
 }
@@ -43,7 +43,7 @@ impl Ranks {
             };
             let mut state: ProcessState = old.get(&process).cloned().unwrap_or_default();
             let sent = finish.moves.iter().filter(|transfer| transfer.from == rank);
-            let sent = sent.map(|transfer| Run::new(transfer.segment, transfer.segment + 1));
+            let sent = sent.map(|transfer| IndexRange::new(transfer.segment, transfer.segment + 1));
             let retained = tree::union(&assigned.into_iter().chain(sent).collect::<Vec<_>>());
             state.segments = tree::intersection(&state.segments, &retained);
             state
@@ -85,7 +85,7 @@ impl Ranks {
         for transfer in moves {
             let process = world.ranks[transfer.to.0 as usize].process;
             let receiver = processes.entry(process).or_default();
-            let segment = Run::new(transfer.segment, transfer.segment + 1);
+            let segment = IndexRange::new(transfer.segment, transfer.segment + 1);
             if tree::intersection(&receiver.segments, &[segment]).is_empty() {
                 receiver.segments =
                     tree::union(&[receiver.segments.clone(), vec![segment]].concat());
@@ -130,7 +130,9 @@ impl Ranks {
         };
         if state.step.is_some_and(|step| step >= world.first_step) && !state.is_partial {
             let sampled = (0..8).filter(|shard| random >> shard & 1 == 1);
-            let sampled: Vec<Run> = sampled.map(|shard| Run::new(shard, shard + 1)).collect();
+            let sampled: Vec<IndexRange> = sampled
+                .map(|shard| IndexRange::new(shard, shard + 1))
+                .collect();
             let computed = tree::intersection(&assigned_shards(world, index, state.step), &sampled);
             state.shards = tree::union(&[state.shards.clone(), computed].concat());
         }
@@ -157,17 +159,17 @@ impl Ranks {
 }
 
 /// Returns the optimizer state segments that a world assigns to a rank.
-pub(super) fn segments_assigned_to(world: &World, rank: RankId) -> Vec<Run> {
+pub(super) fn segments_assigned_to(world: &World, rank: RankId) -> Vec<IndexRange> {
     let segments = (0u32..).zip(&world.segments);
     let segments = segments.filter(|(_, holders)| holders.has(rank));
-    let segments: Vec<Run> = segments
-        .map(|(segment, _)| Run::new(segment, segment + 1))
+    let segments: Vec<IndexRange> = segments
+        .map(|(segment, _)| IndexRange::new(segment, segment + 1))
         .collect();
     tree::union(&segments)
 }
 
 /// Returns the shards that a rank must contribute to a step.
-fn assigned_shards(world: &World, rank: usize, step: Option<Step>) -> Vec<Run> {
+fn assigned_shards(world: &World, rank: usize, step: Option<Step>) -> Vec<IndexRange> {
     match &world.finish {
         Some(finish) if step == Some(world.first_step) => finish.parts[rank].shards.clone(),
         _ => vec![world.ranks[rank].shards],

@@ -184,7 +184,7 @@ impl Scenario {
                 let seat = self.state.jobs[&job(name)].standbys[&process].clone();
                 let cause = line.words[2..].join(" ");
                 self.observed_world(name)
-                    .standby_gone(process, &seat, cause, now_ms);
+                    .record_standby_exit(process, &seat, cause, now_ms);
             }
             "unable" => {
                 let host = self.state.nodes[&worker(line.words[1])].host.clone();
@@ -419,7 +419,10 @@ impl Scenario {
                 Closing::AfterStep(reason) => ("after the step", reason),
             };
             // The reason for waiting already starts with the reason for closing.
-            let reason = decisions.waits.get(name).map_or(reason, |wait| &wait.why);
+            let reason = decisions
+                .waits
+                .get(name)
+                .map_or(reason, |wait| &wait.reason);
             writeln!(out, "{name} closes {timing}    ({reason})").unwrap();
         }
         for (name, stuck) in &decisions.stuck {

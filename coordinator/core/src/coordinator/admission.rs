@@ -123,7 +123,7 @@ impl Coordinator {
             },
             None if has_no_members => Ok(from),
             // The log entry that adds the peer may not have arrived yet.
-            None if from.id > self.members.newest() => Ok(from),
+            None if from.id > self.members.highest_id() => Ok(from),
             None => Err(AdmissionError::NotAMember(from.id)),
         }
     }

@@ -85,7 +85,7 @@ impl Coordinator {
 
     /// Moves a job from the state to the archive if it has ended.
     fn archive_if_ended(&mut self, name: JobName) {
-        if let Some(job) = self.state.take_ended(&name) {
+        if let Some(job) = self.state.remove_ended(&name) {
             let progress = self.progress.remove(&name).unwrap_or_default();
             self.archive.insert(name, &job, &progress);
         }

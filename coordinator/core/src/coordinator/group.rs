@@ -70,7 +70,7 @@ impl Coordinator {
         // A removed member stays removed, even if it announces itself again.
         let local_id = self.options.id;
         self.announcements.retain(|id, _| {
-            *id == local_id || members.get(*id).is_some() || id.0 > members.newest()
+            *id == local_id || members.get(*id).is_some() || id.0 > members.highest_id()
         });
         for (id, announcement) in &self.announcements {
             members.set_address(*id, announcement.address.clone());
@@ -97,7 +97,7 @@ impl Coordinator {
             Change::AddLearner(ReplicaId(0)) => {
                 let mut members = self.members.iter();
                 let existing = members.find(|(_, member)| member.address == address);
-                let next = || ReplicaId(self.members.newest().saturating_add(1));
+                let next = || ReplicaId(self.members.highest_id().saturating_add(1));
                 Change::AddLearner(existing.map_or_else(next, |(id, _)| id))
             }
             change => change,
@@ -117,7 +117,7 @@ impl Coordinator {
     /// Returns the reply to a request to add a member, or `None` if the request needs a membership
     /// change.
     fn reply_to_add_member(&self, id: ReplicaId, address: &str) -> Option<Reply> {
-        let highest_id = self.members.newest();
+        let highest_id = self.members.highest_id();
         if let Some(member) = self.members.get(id)
             && member.address == address
         {

@@ -8,7 +8,7 @@ use muster_proto::v1;
 
 use crate::links::Session;
 use crate::members::Members;
-use crate::snapshot::{Snapshot, Taken};
+use crate::snapshot::{MarkedSnapshot, Snapshot};
 
 /// The time of an input, read from the IO layer's clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -171,7 +171,7 @@ pub enum Output {
     },
     /// Store this snapshot durably as the new start of the log, then respond with
     /// [`Input::Snapshotted`].
-    Snapshot(Box<Taken>),
+    Snapshot(Box<MarkedSnapshot>),
     /// Remove obsolete entries from the log.
     Discard {
         /// The index of the last entry to remove.

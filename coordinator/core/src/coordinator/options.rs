@@ -32,7 +32,7 @@ pub struct Options {
     /// The cluster ID.
     pub cluster_id: [u8; 16],
     /// The founding members and their original addresses. Empty for a member that joined later.
-    pub founders: BTreeMap<ReplicaId, String>,
+    pub initial_members: BTreeMap<ReplicaId, String>,
     /// Operator-supplied addresses of members that have moved since the log recorded them.
     pub moved: BTreeMap<ReplicaId, String>,
     /// The checkpoint folder for jobs that do not specify one.
@@ -50,7 +50,7 @@ impl fmt::Debug for Options {
             address,
             store_id,
             cluster_id,
-            founders,
+            initial_members,
             moved,
             checkpoints,
             resolve_job: _,
@@ -60,7 +60,7 @@ impl fmt::Debug for Options {
             .field("address", address)
             .field("store_id", store_id)
             .field("cluster_id", cluster_id)
-            .field("founders", founders)
+            .field("founders", initial_members)
             .field("moved", moved)
             .field("checkpoints", checkpoints)
             .finish_non_exhaustive()
@@ -104,7 +104,7 @@ impl Options {
     pub(super) fn genesis(&self) -> Snapshot {
         Snapshot {
             cluster_id: self.cluster_id,
-            members: Members::from_addresses(&self.founders),
+            members: Members::from_addresses(&self.initial_members),
             state: ClusterState::default(),
             archive: Archive::default(),
             progress: BTreeMap::new(),

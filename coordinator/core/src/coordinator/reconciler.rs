@@ -348,7 +348,7 @@ impl Reconciler<'_> {
             finish: world.finish.as_ref().filter(|_| is_rank).map(Into::into),
             source: source.filter(|_| is_rank),
             committed_step: job.committed_step().0,
-            job_spec: Some(convert::job_to(&job.spec)),
+            job_spec: Some(convert::job_to_proto(&job.spec)),
             class: class.map(Into::into),
             checkpoint_folder: folder,
             world_token: derive_token(cluster_id, &generation.0.to_le_bytes(), name),
@@ -415,7 +415,7 @@ fn checkpoint_description(name: &JobName, job: &Job, manifest: &Manifest) -> v1:
     let world = worlds.find(|world| world.generation == manifest.generation);
     v1::CheckpointNote {
         job: name.to_string(),
-        settings: Some(convert::table_to(&job.spec.work.table.settings())),
+        settings: Some(convert::table_to_proto(&job.spec.work.table.settings())),
         manifest: Some(v1::Manifest {
             identity: job.spec.work.identity.clone(),
             ..manifest.into()

@@ -145,7 +145,7 @@ impl Coordinator {
         request: Option<u64>,
         outputs: &mut Vec<Output>,
     ) {
-        self.state.pass(records.stamp_ms);
+        self.state.advance_clock(records.stamp_ms);
         if let Some(proposal) = request {
             self.observations.mark_applied(proposal);
             // Decisions that were waiting for these observations can proceed.

@@ -413,7 +413,7 @@ impl Coordinator {
         let seats = self.state.jobs.get(job).map(|job| &job.standbys);
         if let Some(seat) = seats.and_then(|seats| seats.get(&process)).cloned() {
             let watch = &mut self.watch_mut(job).watch;
-            watch.standby_gone(process, &seat, reason, now.monotonic_ms);
+            watch.record_standby_exit(process, &seat, reason, now.monotonic_ms);
         }
     }
 

@@ -4,7 +4,7 @@
 use muster_consensus::{Mark, ReplicaId};
 
 use super::{Coordinator, Output, Thresholds};
-use crate::snapshot::{Snapshot, Taken};
+use crate::snapshot::{MarkedSnapshot, Snapshot};
 
 /// A lower bound on the snapshot bytes that can be read in the time needed to apply one entry. It
 /// limits log replay to half of the startup time, regardless of the size of the state.
@@ -59,14 +59,14 @@ impl Coordinator {
         }
         snapshots.is_writing = true;
         snapshots.log_bytes = 0;
-        outputs.push(Output::Snapshot(Box::new(self.taken())));
+        outputs.push(Output::Snapshot(Box::new(self.marked_snapshot())));
     }
 
     /// Returns a snapshot of the state applied so far, with the last entry that it covers.
     #[must_use]
-    pub fn taken(&self) -> Taken {
+    pub fn marked_snapshot(&self) -> MarkedSnapshot {
         let (mark, snapshot) = (self.replica.mark().clone(), self.snapshot());
-        Taken { mark, snapshot }
+        MarkedSnapshot { mark, snapshot }
     }
 
     /// Returns a snapshot of the state applied so far.

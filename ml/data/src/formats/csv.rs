@@ -20,9 +20,9 @@ use muster_cluster::job::{JobDraft, Key, Kind};
 use self::options::Options;
 use super::{DataHints, Format, KeyError, hint};
 
-pub use self::new_rows::{NewRows, Row};
+pub use self::new_rows::{InferenceRows, Row};
 pub use self::options::{Fill, Label};
-pub use self::preprocessing::{Field, MAX_PREPARED, Preparation};
+pub use self::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, Preprocessing};
 
 /// The registry entry for this format.
 pub static FORMAT: Format = Format {

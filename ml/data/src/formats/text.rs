@@ -13,7 +13,7 @@ use crate::decompress::{self, read_up_to};
 use crate::encoding::{self, TextDecoder, TextError, detect_encoding_lossy};
 use crate::error::{DataError, MapWriteError};
 use crate::file_type::{describe_binary_format, describe_container, describe_idx_file};
-use crate::findings::Found;
+use crate::findings::Inspection;
 use crate::head::Head;
 use crate::humanize::{counted, notes_suffix};
 
@@ -53,7 +53,7 @@ fn describe_unsupported(head: &[u8]) -> Option<String> {
 }
 
 /// Inspects a text file.
-fn inspect(head: &Head<'_>, _: &DataHints) -> Result<Found, DataError> {
+fn inspect(head: &Head<'_>, _: &DataHints) -> Result<Inspection, DataError> {
     let path = head.path;
     if let Some(problem) = describe_unsupported(head.bytes) {
         return Err(DataError::unsuitable(path, problem));
@@ -76,7 +76,7 @@ fn inspect(head: &Head<'_>, _: &DataHints) -> Result<Found, DataError> {
             "line {line} has an invalid byte in an otherwise UTF-8 file; the byte is used unchanged"
         )
     });
-    Ok(Found {
+    Ok(Inspection {
         reading: crate::settings::serialize(&settings),
         num_classes: 256,
         summary: format!(
@@ -85,8 +85,8 @@ fn inspect(head: &Head<'_>, _: &DataHints) -> Result<Found, DataError> {
             notes_suffix(&notes)
         ),
         warnings: invalid_byte.into_iter().collect(),
-        number: num_bytes,
-        ..Found::default()
+        count: num_bytes,
+        ..Inspection::default()
     })
 }
 

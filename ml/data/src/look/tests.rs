@@ -46,7 +46,7 @@ fn errors_concern_the_label_exactly_when_they_mention_its_key() {
         let hints = DataHints {
             label,
             columns: column.map(str::to_owned).into_iter().collect(),
-            ..DataHints::of(&FORMAT)
+            ..DataHints::for_format(&FORMAT)
         };
         let error = find(&path, &hints).expect_err(text);
         assert_eq!(error.concerns_label(), expected, "{error}");

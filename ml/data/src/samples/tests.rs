@@ -45,7 +45,7 @@ impl Fixture {
     /// Returns all rows in file order.
     fn rows(&self) -> Vec<(Vec<f32>, u32)> {
         let samples = self.open().expect("good rows");
-        let mut rows: Vec<u64> = [samples.training(), samples.held_out()].concat();
+        let mut rows: Vec<u64> = [samples.training(), samples.validation()].concat();
         rows.sort_unstable();
         let row = |row| {
             let (mut features, mut classes) = (Vec::new(), Vec::new());
@@ -81,7 +81,10 @@ fn rows(count: u32) -> String {
 fn every_row_is_read_once_scaled_and_in_order() {
     let fixture = fixture("rows.csv", rows(12).as_bytes());
     let samples = fixture.open().expect("good rows");
-    assert_eq!((samples.training().len(), samples.held_out().len()), (9, 3));
+    assert_eq!(
+        (samples.training().len(), samples.validation().len()),
+        (9, 3)
+    );
     let expected = (0..12_u32).map(|row| (vec![row as f32 / 4.0, row as f32 / 2.0], row % 3));
     assert_eq!(fixture.rows(), expected.collect::<Vec<_>>());
 }
@@ -176,7 +179,7 @@ fn parse_settings_determine_the_samples() {
     ];
     assert_eq!(fixture.rows(), expected);
     assert_eq!(
-        fixture.open().expect("good rows").facts().classes,
+        fixture.open().expect("good rows").table_stats().classes,
         ["oak", "ash"]
     );
     fixture.spec.reading = reading.replace("{\"value\":8.0}", "\"drop\"");
@@ -221,7 +224,7 @@ fn filling_and_scaling_use_only_training_statistics() {
             "{mean} {variance}"
         );
     }
-    let facts = samples.facts();
+    let table_stats = samples.table_stats();
     // Compute the expected mean from the training rows whose first field is not empty.
     let present: Vec<f64> = samples
         .training()
@@ -229,7 +232,9 @@ fn filling_and_scaling_use_only_training_statistics() {
         .filter(|row| *row % 4 != 3)
         .map(|row| *row as f64 * 10.0 / 4.0)
         .collect();
-    assert!((facts.means[0] - present.iter().sum::<f64>() / present.len() as f64).abs() < 1e-9);
+    assert!(
+        (table_stats.means[0] - present.iter().sum::<f64>() / present.len() as f64).abs() < 1e-9
+    );
     let (mut filled, mut classes) = (Vec::new(), Vec::new());
     samples.read_row(3, &mut filled, &mut classes);
     assert_eq!(
@@ -288,7 +293,10 @@ fn corrupt_cache_entries_are_rebuilt() {
 fn empty_file_has_no_samples() {
     let fixture = fixture("rows.csv", b"");
     let samples = fixture.open().expect("no bad row");
-    assert_eq!((samples.training().len(), samples.held_out().len()), (0, 0));
+    assert_eq!(
+        (samples.training().len(), samples.validation().len()),
+        (0, 0)
+    );
 }
 
 /// If classes repeat every ten rows, as in the digits data set, the validation set still contains
@@ -317,7 +325,10 @@ fn token_windows_are_contiguous_with_next_token_targets() {
     fixture.spec.num_classes = 256;
     let samples = fixture.open().expect("bytes");
     // A quarter of ten, rounded.
-    assert_eq!((samples.training().len(), samples.held_out().len()), (7, 3));
+    assert_eq!(
+        (samples.training().len(), samples.validation().len()),
+        (7, 3)
+    );
     for window in 0..10_u32 {
         let (mut inputs, mut targets) = (Vec::new(), Vec::new());
         samples.read_window(u64::from(window), &mut inputs, &mut targets);
@@ -331,7 +342,7 @@ fn token_windows_are_contiguous_with_next_token_targets() {
         fixture.spec.format = &text::FORMAT;
         fixture.spec.shape = vec![4];
         let samples = fixture.open().expect("a text");
-        let windows = samples.training().len() + samples.held_out().len();
+        let windows = samples.training().len() + samples.validation().len();
         assert_eq!(windows, num_windows, "{num_tokens} tokens");
     }
 }
@@ -361,7 +372,7 @@ fn read_token_ids(reading: &str, vocabulary: u32, bytes: &[u8]) -> Result<Vec<u3
         .open()
         .map_err(|error| error.to_string().replace(&folder, ""))?;
     let (mut inputs, mut targets) = (Vec::new(), Vec::new());
-    for window in 0..(samples.training().len() + samples.held_out().len()) as u64 {
+    for window in 0..(samples.training().len() + samples.validation().len()) as u64 {
         samples.read_window(window, &mut inputs, &mut targets);
     }
     inputs.extend(targets.last());

@@ -39,7 +39,7 @@ fn spec_is_read_for_tables_and_tokens() {
         digest: "d1be57".to_owned(),
         reading: String::new(),
     };
-    assert_eq!(DataSpec::of(&table), Ok(spec.clone()));
+    assert_eq!(DataSpec::from_table(&table), Ok(spec.clone()));
     assert_eq!(is_tokens(&table), Ok(false));
     // The default format is not part of a job's identity, because stored jobs may predate the key.
     let identity_keys = table
@@ -60,9 +60,9 @@ fn spec_is_read_for_tables_and_tokens() {
         scale: 1.0,
         ..spec
     };
-    assert_eq!(DataSpec::of(&table), Ok(tokens));
+    assert_eq!(DataSpec::from_table(&table), Ok(tokens));
     table.set("data.format", "parquet", Decides::State);
-    assert!(DataSpec::of(&table).is_err());
+    assert!(DataSpec::from_table(&table).is_err());
 }
 
 #[test]

@@ -325,7 +325,7 @@ fn every_listed_choice_resolves() {
         for name in names.into_iter().filter(|name| *name != "gpt") {
             let spec = resolve_with(MINIMAL_JOB, &[&format!("{key}={name}")]).unwrap();
             assert_eq!(get(&spec, key), name);
-            let recipe = Recipe::of(&spec).unwrap();
+            let recipe = Recipe::from_spec(&spec).unwrap();
             assert!(model_size(&recipe).unwrap().num_parameters > 0);
         }
     }
@@ -349,7 +349,7 @@ fn largest_gpt2_is_accepted_and_its_memory_estimate_covers_its_state() {
     };
     // The published parameter count, plus 47 rows for a vocabulary padded to 50,304.
     let xl = gpt2(48, 25, 1600);
-    let num_parameters = model_size(&Recipe::of(&xl).unwrap())
+    let num_parameters = model_size(&Recipe::from_spec(&xl).unwrap())
         .unwrap()
         .num_parameters;
     assert_eq!(num_parameters, 1_557_611_200 + 47 * 1600);

@@ -6,7 +6,7 @@ use muster_trainer::job::Table;
 use muster_trainer::rng::{ParamRng, ShardRng};
 use muster_trainer::{Arena, Batch, Inputs};
 
-use super::{Checked, catch_panic, relative_error, to_host};
+use super::{OperationCheck, catch_panic, relative_error, to_host};
 use crate::{Computing, SampleShape, build_model, options};
 
 /// Covers about a dozen layers that each sum in a different order: a few hundred rounding errors of
@@ -22,10 +22,10 @@ struct TestModel {
 }
 
 /// Compares the loss and gradient of each test model.
-pub(super) fn check(device: &Device) -> Vec<Checked> {
+pub(super) fn check(device: &Device) -> Vec<OperationCheck> {
     test_models()
         .iter()
-        .map(|test_model| Checked {
+        .map(|test_model| OperationCheck {
             name: test_model.name,
             difference: catch_panic(|| compare(test_model, device)),
             tolerance: TOLERANCE,

@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use muster_tensor::{Device, Tensor};
 use muster_trainer::chain::{
-    Activations, Chain, GradientHook, Gradients, Kept, LateMetrics, Parameters, SavedValues,
-    Section, Shard,
+    Activations, Chain, ForwardState, GradientHook, Gradients, LateMetrics, Parameters,
+    SavedValues, Section, Shard,
 };
 use muster_trainer::data::quoted_list;
 use muster_trainer::recipe::Recipe;
@@ -90,9 +90,9 @@ impl FineTuningLearner {
     }
 }
 
-struct BackwardState<'a>(&'a FineTuningLearner, Box<dyn Kept + 'a>);
+struct BackwardState<'a>(&'a FineTuningLearner, Box<dyn ForwardState + 'a>);
 
-impl Kept for BackwardState<'_> {
+impl ForwardState for BackwardState<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
         self.0.without_frozen(self.1.backward(parameters, gradient))
     }
@@ -138,7 +138,7 @@ impl Chain for FineTuningLearner {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-    ) -> Result<(Tensor<2>, Box<dyn Kept + 'a>), LearnerError> {
+    ) -> Result<(Tensor<2>, Box<dyn ForwardState + 'a>), LearnerError> {
         let (activations, state) = self.inner().forward(range, parameters, shard, input)?;
         Ok((activations, Box::new(BackwardState(self, state))))
     }

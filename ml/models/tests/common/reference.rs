@@ -33,7 +33,7 @@ impl Reference<'_> {
         }
         let mut mask = vec![0.0; len];
         self.rng
-            .site(site)
+            .stream(site)
             .mask((1.0 - self.rate) as f32, &mut mask);
         mask.into_iter().map(f64::from).collect()
     }

@@ -9,7 +9,7 @@ use muster_models::{check, schema};
 use muster_trainer::job::draft::resolve_path;
 use muster_trainer::job::{JobDraft, Override};
 use muster_trainer::recipe::Recipe;
-use muster_trainer::tree::{self, Run};
+use muster_trainer::tree::{self, IndexRange};
 use muster_trainer::{Dataset, Metrics, ShardId, StepReport, Trainer};
 
 /// Loads an example job file and applies `overrides`.
@@ -33,7 +33,7 @@ pub(crate) fn parse_job(folder: &str, text: &str, overrides: &[&str]) -> Recipe 
     let source = resolve_path(folder, draft.text("data.source").expect("a source"));
     let digest = Dataset::digest_file(&source).expect("readable data");
     let spec = check(&draft, folder, &digest).unwrap_or_else(|error| panic!("{error}"));
-    Recipe::of(&spec).expect("a complete job table")
+    Recipe::from_spec(&spec).expect("a complete job table")
 }
 
 pub(crate) fn trainer(spec: &Recipe) -> Trainer {
@@ -61,7 +61,7 @@ pub(crate) fn evaluate(trainer: &mut Trainer) -> BTreeMap<String, f64> {
 
 pub(crate) fn step(trainer: &mut Trainer, num_shards: u32) -> StepReport {
     let mut notes = Vec::new();
-    let mut contribute = |node: Run| {
+    let mut contribute = |node: IndexRange| {
         (node.num_shards() == 1).then(|| {
             let mut out = vec![0.0; trainer.num_elements()].into();
             let note = trainer.contribute(ShardId(node.start), &mut out);
@@ -75,7 +75,7 @@ pub(crate) fn step(trainer: &mut Trainer, num_shards: u32) -> StepReport {
             .for_each(|(left, right)| *left += right);
         left
     };
-    let sum = tree::fold(Run::new(0, num_shards), &mut contribute, &mut add)
+    let sum = tree::fold(IndexRange::new(0, num_shards), &mut contribute, &mut add)
         .expect("every shard is present");
     trainer.apply(&sum, &notes).expect("a finite step")
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::job::{Decides, Table};
-use muster_data::formats::csv::{Fill, Preparation};
+use muster_data::formats::csv::{Fill, Preprocessing};
 use serde::{Deserialize, Serialize};
 
 use crate::arena::Layout;
@@ -28,7 +28,7 @@ pub struct Card {
     /// The vocabulary size of a token model.
     pub vocabulary: Option<u32>,
     /// The preprocessing that converts table rows to samples.
-    pub inputs: Option<Preparation>,
+    pub inputs: Option<Preprocessing>,
     /// Parameter shapes by name, in Muster's conventions.
     pub parameters: BTreeMap<String, Vec<usize>>,
     /// Whether the file's tensors use PyTorch's names and shapes instead.
@@ -57,7 +57,7 @@ impl Card {
             "drop" => Some(Fill::Drop),
             number => number.parse().ok().map(Fill::Value),
         });
-        let inputs = dataset.samples().preparation().cloned();
+        let inputs = dataset.samples().preprocessing().cloned();
         Some(Self {
             version: Self::VERSION,
             family: table.get("model.family")?.to_owned(),
@@ -68,7 +68,7 @@ impl Card {
             shape: data.shape.iter().map(|size| *size as usize).collect(),
             classes: dataset.classes(data),
             vocabulary,
-            inputs: inputs.map(|inputs| Preparation {
+            inputs: inputs.map(|inputs| Preprocessing {
                 missing: inputs.missing.or(fill),
                 ..inputs
             }),
@@ -114,7 +114,7 @@ impl Card {
             ));
         }
         let card: Self = serde_json::from_value(json).map_err(|error| corrupt(&error))?;
-        match card.inputs.as_ref().is_none_or(Preparation::is_valid) {
+        match card.inputs.as_ref().is_none_or(Preprocessing::is_valid) {
             true => Ok(card),
             false => Err(corrupt(&"its inputs are inconsistent")),
         }

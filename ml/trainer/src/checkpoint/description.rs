@@ -169,7 +169,7 @@ impl Description {
         !self.manifest.files.is_empty()
             && files.all(|file| {
                 let metadata = fs::metadata(folder.join(&file.name));
-                super::Content::of_file(&file.name).is_some()
+                super::Content::from_file_name(&file.name).is_some()
                     && metadata
                         .is_ok_and(|metadata| metadata.is_file() && metadata.len() == file.bytes)
             })

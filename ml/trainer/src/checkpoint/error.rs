@@ -98,7 +98,7 @@ impl CheckpointError {
     /// Whether the file itself is corrupt or lost, so that no machine can read it. Other errors may
     /// be local to this machine, and another machine may succeed.
     #[must_use]
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         matches!(
             self,
             Self::WrongSize { .. } | Self::WrongHash { .. } | Self::Gone { .. }

@@ -413,7 +413,7 @@ fn stale_descriptions(
 impl Content {
     /// Parses the kind of a published file from its name.
     #[must_use]
-    pub fn of_file(name: &str) -> Option<Self> {
+    pub fn from_file_name(name: &str) -> Option<Self> {
         parse(name).map(|(_, content)| content)
     }
 }

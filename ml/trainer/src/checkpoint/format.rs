@@ -25,13 +25,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use muster_cluster::ids::{History, JobName};
-use muster_data::table::Facts;
+use muster_data::table::TableStats;
 use serde::{Deserialize, Serialize};
 
 use super::{Card, Content, File, Named, tensors};
 use crate::arena::{Entry, Group, Layout};
 use crate::best::Score;
-use crate::segments::{self, Cut};
+use crate::segments::{self, SegmentLayout};
 use crate::snapshot::Snapshot;
 
 pub(super) const VERSION: u32 = 1;
@@ -59,8 +59,8 @@ pub(super) struct Header {
     pub(super) history: u64,
     pub(super) step: u64,
     pub(super) trace: String,
-    #[serde(default, skip_serializing_if = "Facts::is_empty")]
-    data: Facts,
+    #[serde(default, skip_serializing_if = "TableStats::is_empty")]
+    data: TableStats,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) best: Option<Score>,
 }
@@ -100,7 +100,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
         Content::Segment(segment) => state_tensors(snapshot, segment).collect(),
         Content::Head => Vec::new(),
         Content::Partitioned(segment) => {
-            let range = Cut::new(layout.len()).range(segment);
+            let range = SegmentLayout::new(layout.len()).range(segment);
             let parameters =
                 split_into_tensors(layout, None, range, &snapshot.partitioned[&segment]);
             parameters.chain(state_tensors(snapshot, segment)).collect()
@@ -117,7 +117,9 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
         trace: snapshot.trace(),
         data: match content {
             Content::Params | Content::Head => snapshot.facts.clone(),
-            Content::Optimizer | Content::Segment(_) | Content::Partitioned(_) => Facts::default(),
+            Content::Optimizer | Content::Segment(_) | Content::Partitioned(_) => {
+                TableStats::default()
+            }
         },
     };
     let header =
@@ -149,7 +151,7 @@ fn best_tensors(snapshot: &Snapshot, content: Content) -> Vec<Named<'_>> {
         Content::Segment(segment) | Content::Partitioned(segment) => split_into_tensors(
             layout,
             Some(BEST_VECTOR),
-            Cut::new(layout.len()).range(segment),
+            SegmentLayout::new(layout.len()).range(segment),
             &segments[&segment],
         )
         .collect(),
@@ -164,7 +166,7 @@ fn entries_with_state(layout: &Layout) -> impl Iterator<Item = &Entry> {
 /// Returns the tensors of one segment of the optimizer state.
 fn state_tensors(snapshot: &Snapshot, segment: u32) -> impl Iterator<Item = Named<'_>> {
     let (layout, state) = (&snapshot.layout, &snapshot.optimizer);
-    let range = Cut::new(layout.len()).range(segment);
+    let range = SegmentLayout::new(layout.len()).range(segment);
     let parts = state
         .vector_names
         .iter()
@@ -252,7 +254,7 @@ fn gather_entry(
     vector: usize,
     entry: &Entry,
 ) -> Vec<f32> {
-    let segment_layout = Cut::new(layout.len());
+    let segment_layout = SegmentLayout::new(layout.len());
     let parts = segments::all().flat_map(|segment| {
         let segment_range = segment_layout.range(segment);
         let overlap =

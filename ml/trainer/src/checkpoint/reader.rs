@@ -14,7 +14,7 @@ use serde::Deserialize;
 use super::format::{BEST_VECTOR, Header, METADATA_KEY, TensorSlice, VERSION, tensor_slices};
 use super::{CheckpointError, Content, Files};
 use crate::arena::Layout;
-use crate::segments::{self, Cut};
+use crate::segments::{self, SegmentLayout};
 use crate::snapshot::Head;
 
 /// An upper bound that no real job reaches. Larger steps are rejected so that the step counter
@@ -86,7 +86,7 @@ impl<'a> Reader<'a> {
             return Ok(values);
         }
         for segment in segments::all() {
-            let range = Cut::new(layout.len()).range(segment);
+            let range = SegmentLayout::new(layout.len()).range(segment);
             if !intersect(&range, &requested).is_empty() {
                 self.open(Content::Partitioned(segment))?.read(
                     tensor_slices(layout, None, range),
@@ -142,7 +142,7 @@ impl<'a> Reader<'a> {
             )?;
         }
         let segments = indices.iter().map(|&segment| {
-            let requested = Cut::new(layout.len()).range(segment);
+            let requested = SegmentLayout::new(layout.len()).range(segment);
             let (file, range) = match &single_file {
                 Some(single_file) => (single_file, 0..layout.len()),
                 None => (
@@ -175,7 +175,7 @@ impl<'a> Reader<'a> {
             tensor_slices(
                 self.layout,
                 vector,
-                Cut::new(self.layout.len()).range(segment),
+                SegmentLayout::new(self.layout.len()).range(segment),
             )
             .count()
         };

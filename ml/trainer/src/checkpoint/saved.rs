@@ -104,7 +104,7 @@ impl SavedModel {
 
     /// Creates an error that names the model's path.
     #[must_use]
-    pub fn fault(&self, reason: impl std::fmt::Display) -> SavedError {
+    pub fn error(&self, reason: impl std::fmt::Display) -> SavedError {
         SavedError {
             path: self.path.clone(),
             reason: reason.to_string(),
@@ -204,7 +204,7 @@ impl SavedModel {
             let wanted = manifest
                 .files
                 .iter()
-                .filter(|file| Content::of_file(&file.name).is_some_and(is_wanted));
+                .filter(|file| Content::from_file_name(&file.name).is_some_and(is_wanted));
             let read = wanted.map(|file| files::read_part(folder, file, &manifest.files));
             read.map(|bytes| parse(&bytes.map_err(|error| error_chain(&error))?))
                 .collect()

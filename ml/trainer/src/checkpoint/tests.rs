@@ -10,12 +10,12 @@ use std::path::Path;
 
 use muster_cluster::Step;
 use muster_cluster::ids::{History, JobName};
-use muster_data::table::Facts;
+use muster_data::table::TableStats;
 
 use super::*;
 use crate::arena::{Group, Layout};
 use crate::optimizer::State;
-use crate::segments::{self, Cut};
+use crate::segments::{self, SegmentLayout};
 use crate::snapshot::Snapshot;
 
 const IDENTITY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
@@ -44,7 +44,7 @@ fn snapshot() -> Snapshot {
         arena: Some(numbers(0.25)),
         optimizer: build_state(&layout, numbers),
         layout,
-        facts: Facts::default(),
+        facts: TableStats::default(),
         card: None,
         best: None,
     }
@@ -63,7 +63,7 @@ fn build_state(layout: &Layout, numbers: impl Fn(f32) -> Vec<f32>) -> State {
         }
         values
     });
-    let segment_layout = Cut::new(layout.len());
+    let segment_layout = SegmentLayout::new(layout.len());
     let segment = |segment| {
         let parts = vectors
             .iter()
@@ -229,7 +229,7 @@ fn partitioned_checkpoint_round_trips_and_each_segment_is_readable_alone() {
     let mut snapshot = large_snapshot();
     let (arena, segment_layout) = (
         snapshot.arena.take().expect("the snapshot has an arena"),
-        segments::Cut::new(snapshot.layout.len()),
+        segments::SegmentLayout::new(snapshot.layout.len()),
     );
     snapshot.partitioned = segments::all()
         .map(|segment| (segment, arena[segment_layout.range(segment)].to_vec()))
@@ -404,7 +404,7 @@ fn wrong_tensor_names_and_shapes_are_rejected() {
 #[test]
 fn classes_means_and_deviations_are_stored_with_the_parameters() {
     let mut tabular = snapshot();
-    tabular.facts = Facts {
+    tabular.facts = TableStats {
         classes: vec!["setosa".to_owned(), "virginica".to_owned()],
         means: vec![5.5],
         deviations: vec![0.25],

@@ -23,7 +23,7 @@ pub struct Kernel {
     pub name: &'static str,
     /// Whether the result is bitwise identical to the host's, or the error that prevented the
     /// comparison.
-    pub is_same: Result<bool, String>,
+    pub is_identical: Result<bool, String>,
     /// The duration of the second run, including the copy of the result to the host. The first run
     /// is not timed because it compiles the kernel.
     pub time: Duration,
@@ -64,9 +64,9 @@ pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
                 device_optimizer.step(&actual, &device_grad_sums, 3.0, Some(0.25), 0.003, step)?;
             let actual = to_host(&actual)?;
             let time = start.elapsed();
-            let is_same = bits(&actual) == bits(&expected)
+            let is_identical = bits(&actual) == bits(&expected)
                 && device_optimizer.state()? == *host_optimizer.state();
-            Ok((is_same, time))
+            Ok((is_identical, time))
         }));
     }
     results.push(run_timed("norm and NaN check", || {
@@ -86,7 +86,7 @@ pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
         let vectors = values(part_len * (additions.len() + 1), 3);
         let parts: Vec<&[f32]> = vectors.chunks(part_len).collect();
         let expected = sum_on_host(&parts, &additions);
-        let memory = Memory::of(&to_device(vectors.clone(), device))?;
+        let memory = Memory::from_tensor(&to_device(vectors.clone(), device))?;
         let parts: Vec<Part<'_>> = (0..=additions.len())
             .map(|index| Part {
                 memory: &memory,
@@ -104,7 +104,7 @@ pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
         Ok((bits(&actual) == bits(&expected), start.elapsed()))
     }));
     results.push(run_timed("dropout mask", || {
-        let stream = ShardRng::new(1, 2, 3).site("check");
+        let stream = ShardRng::new(1, 2, 3).stream("check");
         let mut expected = vec![0.0; len];
         stream.mask(0.9, &mut expected);
         let start = Instant::now();
@@ -131,13 +131,13 @@ fn run_timed(
         let (second, time) = run()?;
         Ok((first && second, time))
     });
-    let (is_same, time) = match result {
-        Ok((is_same, time)) => (Ok(is_same), time),
+    let (is_identical, time) = match result {
+        Ok((is_identical, time)) => (Ok(is_identical), time),
         Err(error) => (Err(error.to_string()), Duration::ZERO),
     };
     Kernel {
         name,
-        is_same,
+        is_identical,
         time,
     }
 }

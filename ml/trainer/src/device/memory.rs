@@ -56,7 +56,7 @@ impl Memory {
     /// # Errors
     /// Returns an error if a computation that the tensor depends on failed, or if the tensor is not
     /// on such a device.
-    pub fn of(tensor: &Tensor<1>) -> Result<Self, DeviceError> {
+    pub fn from_tensor(tensor: &Tensor<1>) -> Result<Self, DeviceError> {
         let DispatchTensorKind::Cube(BackendTensor::Float(lazy)) =
             to_burn_tensor(tensor).into_dispatch().kind
         else {
@@ -80,7 +80,7 @@ impl Memory {
     /// memory.
     pub fn empty(num_elements: usize, device: &Device) -> Result<(Tensor<1>, Self), DeviceError> {
         let tensor = BurnTensor::empty([num_elements], as_burn_device(device)).into();
-        let memory = Self::of(&tensor)?;
+        let memory = Self::from_tensor(&tensor)?;
         Ok((tensor, memory))
     }
 

@@ -145,8 +145,8 @@ proptest! {
         expected.resize(len, 0.0);
         let num_first = num_parts.saturating_sub(1);
         let (first, last) = vectors.split_at(len * num_first);
-        let first = Memory::of(&to_device([first, &[0.0; 4]].concat(), &device())).unwrap();
-        let last = Memory::of(&to_device([last, &[0.0; 4]].concat(), &device())).unwrap();
+        let first = Memory::from_tensor(&to_device([first, &[0.0; 4]].concat(), &device())).unwrap();
+        let last = Memory::from_tensor(&to_device([last, &[0.0; 4]].concat(), &device())).unwrap();
         let parts: Vec<Part<'_>> = (0..num_parts)
             .map(|index| {
                 let (memory, index) = if index < num_first { (&first, index) } else { (&last, 0) };
@@ -165,7 +165,7 @@ proptest! {
 fn dropout_masks_match_the_host() {
     let rng = crate::rng::ShardRng::new(7, 123, 5);
     for (keep_prob, len) in [(0.5, 1), (0.9, 7), (1.0, 64), (1e-8, 1000), (0.1, 100_003)] {
-        let stream = rng.site("a place");
+        let stream = rng.stream("a place");
         let mut expected = vec![0.0; len];
         stream.mask(keep_prob, &mut expected);
         let actual = to_host(&mask(&stream, keep_prob, len, &device())).unwrap();
@@ -175,7 +175,7 @@ fn dropout_masks_match_the_host() {
 
 #[test]
 fn invalid_sums_are_rejected() {
-    let memory = Memory::of(&to_device(values(100, 1), &device())).unwrap();
+    let memory = Memory::from_tensor(&to_device(values(100, 1), &device())).unwrap();
     let (_, output) = Memory::empty(10, &device()).unwrap();
     let part = |(start, end)| Part {
         memory: &memory,
@@ -258,6 +258,6 @@ fn bf16_rounds_to_nearest_even() {
 #[test]
 fn self_test_matches_the_host() {
     for kernel in check::check(&device(), 3 * BLOCK + 5) {
-        assert_eq!(kernel.is_same, Ok(true), "{kernel:?}");
+        assert_eq!(kernel.is_identical, Ok(true), "{kernel:?}");
     }
 }

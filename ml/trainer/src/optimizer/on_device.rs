@@ -16,7 +16,7 @@ use crate::clip;
 use crate::device::{self, Groups, Scale};
 use crate::finite::VectorStats;
 use crate::optimizers::{OnDevice, OptimizerSpec, Rule, Update};
-use crate::segments::Cut;
+use crate::segments::SegmentLayout;
 use crate::vector::{DeviceError, to_device, to_host};
 
 /// An optimizer with its state in device memory.
@@ -25,7 +25,7 @@ pub(crate) struct DeviceOptimizer {
     rule: Arc<dyn Rule>,
     weight_decay: f64,
     layout: Layout,
-    segment_layout: Cut,
+    segment_layout: SegmentLayout,
     vector_names: &'static [&'static str],
     groups: Groups,
     device: Device,
@@ -50,7 +50,7 @@ impl DeviceOptimizer {
             rule: Arc::clone(&spec.rule),
             weight_decay: spec.weight_decay,
             layout: layout.clone(),
-            segment_layout: Cut::new(layout.len()),
+            segment_layout: SegmentLayout::new(layout.len()),
             vector_names,
             groups: Groups::new(layout, device),
             device: device.clone(),

@@ -44,7 +44,9 @@ fn mean(values: &[f32], transform: impl Fn(f64) -> f64) -> f64 {
 #[test]
 fn streams_match_recorded_values() {
     let mut first = [0.0; 3];
-    ShardRng::new(1, 2, 3).site("dropout1").uniform(&mut first);
+    ShardRng::new(1, 2, 3)
+        .stream("dropout1")
+        .uniform(&mut first);
     let shard = first.map(f32::to_bits);
     ParamRng::new(1, "fc1.weight").uniform(&mut first);
     let parameter = first.map(f32::to_bits);
@@ -62,7 +64,7 @@ fn streams_match_recorded_values() {
 
 #[test]
 fn an_element_does_not_depend_on_how_many_are_drawn() {
-    let stream = ShardRng::new(7, 8, 9).site("a");
+    let stream = ShardRng::new(7, 8, 9).stream("a");
     let longest = sample_vec(1000, |out| stream.normal(out));
     for len in [0, 1, 2, 3, 4, 5, 999] {
         assert_eq!(sample_vec(len, |out| stream.normal(out)), longest[..len]);
@@ -82,7 +84,7 @@ fn seed_step_shard_and_site_each_select_a_different_stream() {
     let mut seen = BTreeSet::new();
     for (seed, step, shard) in seeds {
         for name in ["", "dropout1", "dropout2"] {
-            let stream = ShardRng::new(seed, step, shard).site(name);
+            let stream = ShardRng::new(seed, step, shard).stream(name);
             seen.insert(
                 sample_vec(4, |out| stream.uniform(out))
                     .iter()
@@ -132,7 +134,7 @@ fn normal_numbers_have_the_moments_of_their_distribution() {
 
 #[test]
 fn masks_keep_the_expected_fraction_and_scale_it() {
-    let stream = ShardRng::new(1, 2, 3).site("dropout1");
+    let stream = ShardRng::new(1, 2, 3).stream("dropout1");
     let mask = sample_vec(100_000, |out| stream.mask(0.8, out));
     assert!(mask.iter().all(|&value| value == 0.0 || value == 1.0 / 0.8));
     let kept_fraction = mask.iter().filter(|&&value| value != 0.0).count() as f64 / 1e5;

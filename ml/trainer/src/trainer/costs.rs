@@ -26,7 +26,7 @@ const MAX_TIMED_ELEMENTS: usize = 1 << 20;
 
 /// The result of profiling a model's sections.
 #[derive(Clone, Debug)]
-pub struct Trial {
+pub struct SectionProfile {
     /// The measured times.
     pub timings: Timings,
     /// The BLAKE3 hash of the computed gradients.
@@ -77,9 +77,9 @@ impl Trainer {
                 name: section.name.clone(),
                 parameter_bytes: entry_bytes(&entries),
                 input_bytes: bytes(self.samples_per_shard * section.num_inputs),
-                kept_bytes: bytes(activations.kept),
+                saved_bytes: bytes(activations.kept),
                 recorded_bytes: bytes(activations.recorded),
-                passing_bytes: bytes(activations.passing),
+                temporary_bytes: bytes(activations.passing),
                 evaluation_bytes: bytes(
                     chain.activations(index, validation_chunk(1)).evaluating + boundary_values,
                 ),
@@ -97,7 +97,10 @@ impl Trainer {
     ///
     /// # Errors
     /// Returns an error if the model cannot be partitioned or rejects the samples.
-    pub fn profile_sections(&mut self, now: &dyn Fn() -> Duration) -> Result<Trial, Error> {
+    pub fn profile_sections(
+        &mut self,
+        now: &dyn Fn() -> Duration,
+    ) -> Result<SectionProfile, Error> {
         let (step, shard) = (self.step, ShardId(0));
         let samples = self.samples(shard)?;
         let chain = self.chain()?;
@@ -126,7 +129,7 @@ impl Trainer {
             sections.push(time);
         }
         let [update_s, copy_s] = self.time_update(now);
-        Ok(Trial {
+        Ok(SectionProfile {
             timings: Timings {
                 sections,
                 update_s,

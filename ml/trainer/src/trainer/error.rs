@@ -2,7 +2,7 @@
 
 use muster_cluster::{ShardId, Step};
 
-use crate::finite::Fault;
+use crate::finite::NonFiniteCause;
 use crate::learner::LearnerError;
 use crate::vector::DeviceError;
 
@@ -102,7 +102,7 @@ pub enum Error {
         /// The number of updates applied before the step; the message counts steps from 1.
         step: Step,
         /// The affected shard and parameter.
-        fault: Fault,
+        fault: NonFiniteCause,
         /// The extreme input value that caused the overflow, if any.
         extreme_input: Option<ExtremeInput>,
     },

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::Trainer;
-use crate::best::{Score, Selection, Standing};
+use crate::best::{BestStatus, Score, Selection};
 use crate::recipe::TrainSpec;
 use crate::vector::DeviceError;
 
@@ -47,14 +47,14 @@ impl Trainer {
 
     /// Whether the job keeps its best parameters.
     #[must_use]
-    pub fn keeps_evaluations(&self) -> bool {
+    pub fn tracks_best(&self) -> bool {
         self.evaluations.selection.is_some()
     }
 
     /// Returns the best evaluation and early stopping status, including the current step's
     /// evaluation.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub fn best_status(&self) -> BestStatus {
         let Evaluations {
             selection: Some(selection),
             interval: Some(interval),
@@ -63,14 +63,14 @@ impl Trainer {
             ..
         } = &self.evaluations
         else {
-            return Standing::default();
+            return BestStatus::default();
         };
         let best = selection.better(*best, self.score());
         let may_stop = current.is_some() && self.step.0 < self.total_steps;
         let num_without_improvement = best
             .filter(|_| may_stop)
             .map(|best| self.step.0.saturating_sub(best.step) / interval);
-        Standing {
+        BestStatus {
             best,
             early_end: num_without_improvement.and_then(|num_without_improvement| {
                 selection.reason_to_stop(num_without_improvement)
@@ -88,7 +88,7 @@ impl Trainer {
 
     /// Copies the parameters if they are the best so far. Called just before they are updated.
     pub(super) fn save_best_parameters(&mut self) -> Result<(), DeviceError> {
-        let best = self.standing().best;
+        let best = self.best_status().best;
         if best != self.evaluations.best {
             for segment in self.optimizer.segment_indices() {
                 let values = self.parameters(segment)?.into_owned();
@@ -101,13 +101,13 @@ impl Trainer {
 
     /// The number of additional state values per parameter.
     pub(super) fn num_vectors(&self) -> usize {
-        self.optimizer.vector_names().len() + usize::from(self.keeps_evaluations())
+        self.optimizer.vector_names().len() + usize::from(self.tracks_best())
     }
 
     /// Splits off and stores the best parameters at the end of a segment's values, and returns the
     /// optimizer's part.
     pub(super) fn split_segment(&mut self, segment: u32, mut values: Vec<f32>) -> (u32, Vec<f32>) {
-        if self.keeps_evaluations() {
+        if self.tracks_best() {
             let best = values.split_off(values.len() - self.segment_layout.range(segment).len());
             self.evaluations.parameters.insert(segment, best);
             values.shrink_to_fit();

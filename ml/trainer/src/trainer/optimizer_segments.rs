@@ -14,7 +14,7 @@ use crate::vector::DeviceError;
 impl Trainer {
     /// Returns the indices of the optimizer state segments that this rank holds, in order.
     #[must_use]
-    pub fn kept(&self) -> Vec<u32> {
+    pub fn held_segments(&self) -> Vec<u32> {
         self.optimizer.segment_indices()
     }
 
@@ -25,7 +25,7 @@ impl Trainer {
     /// Returns an error if the device cannot be read.
     pub fn segment(&self, segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError> {
         let mut values = self.optimizer.segment(segment)?;
-        if let Some(values) = values.as_mut().filter(|_| self.keeps_evaluations()) {
+        if let Some(values) = values.as_mut().filter(|_| self.tracks_best()) {
             values.to_mut().extend(
                 self.evaluations
                     .parameters
@@ -51,7 +51,7 @@ impl Trainer {
     }
 
     /// Drops the segments that are not in `retained`.
-    pub fn keep(&mut self, retained: &BTreeSet<u32>) {
+    pub fn retain_segments(&mut self, retained: &BTreeSet<u32>) {
         self.optimizer.retain_segments(retained);
         self.evaluations
             .parameters
@@ -73,7 +73,7 @@ impl Trainer {
     /// # Errors
     /// Returns [`Error::WrongLength`] if the segment has the wrong length. The state is then
     /// unchanged.
-    pub fn take_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {
+    pub fn insert_segment(&mut self, segment: u32, values: Vec<f32>) -> Result<(), Error> {
         let (expected, found) = (self.num_segment_values(segment), values.len());
         if found == expected {
             let state = self.split_segment(segment, values);
@@ -134,7 +134,7 @@ impl Trainer {
     pub fn set_head(&mut self, head: Head) {
         self.step = head.step;
         self.trace = head.trace;
-        self.evaluations.best = head.best.filter(|_| self.keeps_evaluations());
+        self.evaluations.best = head.best.filter(|_| self.tracks_best());
         self.evaluations.current = None;
     }
 }

@@ -21,7 +21,7 @@ impl Trainer {
     /// # Errors
     /// Returns an error if the device cannot be read.
     pub fn snapshot(&self) -> Result<Snapshot, DeviceError> {
-        self.snapshot_of(true, &segments::all().collect())
+        self.partial_snapshot(true, &segments::all().collect())
     }
 
     /// Copies the optimizer state segments in `requested` that this rank holds, and the arena if
@@ -29,7 +29,7 @@ impl Trainer {
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
-    pub fn snapshot_of(
+    pub fn partial_snapshot(
         &self,
         with_parameters: bool,
         requested: &BTreeSet<u32>,
@@ -60,7 +60,7 @@ impl Trainer {
             card: self.card.clone().map(|card| Card {
                 step: self.step.0,
                 metrics: self.score(),
-                best: self.standing().best,
+                best: self.best_status().best,
                 ..card
             }),
             step: self.step,
@@ -90,7 +90,7 @@ impl Trainer {
             self.optimizer.segment_indices(),
         );
         let reader = Reader::new(files, &self.layout, identity)?;
-        let best = match self.keeps_evaluations() && reader.head().best.is_some() {
+        let best = match self.tracks_best() && reader.head().best.is_some() {
             true => reader.best(vectors, &held)?,
             false => Vec::new(),
         };

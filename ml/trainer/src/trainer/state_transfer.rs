@@ -51,7 +51,7 @@ impl Trainer {
     ///
     /// # Errors
     /// Returns [`Error::WrongLength`] if the total length is wrong. The state is then unchanged.
-    pub fn take_over(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
+    pub fn load_state(&mut self, head: Head, parts: &[Vec<f32>]) -> Result<(), Error> {
         let (expected, found) = (self.num_state_values(), parts.iter().map(Vec::len).sum());
         if found != expected {
             return Err(Error::WrongLength {

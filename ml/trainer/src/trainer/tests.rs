@@ -9,7 +9,7 @@ use std::path::Path;
 use muster_cluster::ids::{History, JobName};
 use muster_cluster::job::spec::top;
 use muster_cluster::job::{Decides, JobDraft, Schema};
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 
 use super::*;
 use crate::arena::{Arena, Group};
@@ -182,7 +182,7 @@ fn reduce_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<Sh
     let mut held = BTreeMap::new();
     for run in tree::runs(NUM_SHARDS, num_ranks).expect("no more ranks than shards") {
         for subtree in tree::subtrees(NUM_SHARDS, run) {
-            let mut leaf = |node: Run| {
+            let mut leaf = |node: IndexRange| {
                 (node.num_shards() == 1).then(|| {
                     let mut out = Vector::from(vec![f32::NAN; trainer.num_elements()]);
                     let note = trainer.contribute(ShardId(node.start), &mut out);
@@ -196,7 +196,7 @@ fn reduce_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<Sh
             );
         }
     }
-    let all = Run::new(0, NUM_SHARDS);
+    let all = IndexRange::new(0, NUM_SHARDS);
     let sum = tree::fold(all, &mut |node| held.remove(&node), &mut add).expect("all are held");
     (sum, notes)
 }
@@ -321,7 +321,7 @@ fn only_the_segment_owner_updates_parameters_and_others_copy_them() {
     let spec = job(folder.path(), ADAMW);
     let (mut owner, mut other) = (trainer(&spec), trainer(&spec));
     // Such a small arena fits entirely in the last segment.
-    other.keep(&BTreeSet::from([0]));
+    other.retain_segments(&BTreeSet::from([0]));
     let before = other.arena_hash();
     for _ in 0..3 {
         let (sum, notes) = reduce_sequentially(&mut owner);
@@ -339,16 +339,16 @@ fn only_the_segment_owner_updates_parameters_and_others_copy_them() {
         .expect("the segment is held");
     let segment = segment.into_owned();
     other
-        .take_segment(31, segment.clone())
+        .insert_segment(31, segment.clone())
         .expect("a complete segment");
     other
-        .take_segment(30, segment)
+        .insert_segment(30, segment)
         .expect_err("segment 30 is empty");
     assert_eq!(other.arena_hash(), owner.arena_hash());
     run(&mut owner, 2);
     let (sum, notes) = reduce_sequentially(&mut trainer(&spec));
     assert!(other.apply(&sum, &notes).is_ok());
-    let copied = other.snapshot_of(false, &BTreeSet::from([31]));
+    let copied = other.partial_snapshot(false, &BTreeSet::from([31]));
     let copied = copied.expect("readable");
     assert_eq!(
         (copied.arena_hash(), copied.optimizer().num_values()),
@@ -369,7 +369,7 @@ fn state_transfer_works_for_any_split_into_parts() {
             let parts = parts.map(|range| sender.values(range).expect("readable"));
             let mut receiver = trainer(&spec);
             receiver
-                .take_over(sender.head(), &parts)
+                .load_state(sender.head(), &parts)
                 .expect("complete state");
             assert_eq!(
                 state(&receiver),
@@ -383,7 +383,7 @@ fn state_transfer_works_for_any_split_into_parts() {
     let all = sender.values(0..len).expect("readable");
     assert!(
         receiver
-            .take_over(sender.head(), &[all[1..].to_vec()])
+            .load_state(sender.head(), &[all[1..].to_vec()])
             .is_err()
     );
     assert_eq!(state(&receiver), before);

@@ -6,7 +6,7 @@
 use super::parameters::Storage;
 use super::{Error, ExtremeInput, Trainer};
 use crate::clip;
-use crate::finite::{Fault, NotFinite, VectorStats};
+use crate::finite::{NonFiniteCause, NotFinite, VectorStats};
 use crate::learner::Inputs;
 use crate::notes::ShardNote;
 use crate::optimizer::AnyOptimizer;
@@ -125,16 +125,16 @@ impl Trainer {
         &self,
         not_finite: Option<NotFinite>,
         notes: &[ShardNote],
-    ) -> Option<Fault> {
+    ) -> Option<NonFiniteCause> {
         let mut affected = notes
             .iter()
             .filter_map(|note| Some((note.shard, note.not_finite?)));
         let Some((shard, not_finite)) = affected.next() else {
             let description = not_finite?.describe(&self.layout);
-            return Some(Fault::Sum { description });
+            return Some(NonFiniteCause::Sum { description });
         };
         let ids = self.order.ids(self.step.0, shard);
-        Some(Fault::Contribution {
+        Some(NonFiniteCause::Contribution {
             shard,
             description: not_finite.describe(&self.layout),
             rows: ids.iter().map(|id| self.dataset.row(*id)).collect(),
@@ -149,8 +149,8 @@ const EXTREME_INPUT_THRESHOLD: f32 = 1e18;
 impl Trainer {
     /// Returns the largest-magnitude input value of the affected shard, if it is large enough to
     /// explain the non-finite gradient.
-    pub(super) fn find_extreme_input(&self, fault: &Fault) -> Option<ExtremeInput> {
-        let Fault::Contribution { shard, .. } = fault else {
+    pub(super) fn find_extreme_input(&self, fault: &NonFiniteCause) -> Option<ExtremeInput> {
+        let NonFiniteCause::Contribution { shard, .. } = fault else {
             return None;
         };
         let ids = self.order.ids(self.step.0, *shard);

@@ -50,16 +50,16 @@ fn job_round_trips() {
         ..spec()
     };
     for spec in [spec(), other] {
-        assert_eq!(job_from(job_to(&spec)), Ok(spec));
+        assert_eq!(job_from_proto(job_to_proto(&spec)), Ok(spec));
     }
 }
 
 #[test]
 fn errors_name_the_invalid_field() {
     let error_for = |corrupt: fn(&mut v1::Job)| {
-        let mut job = job_to(&spec());
+        let mut job = job_to_proto(&spec());
         corrupt(&mut job);
-        job_from(job).unwrap_err().to_string()
+        job_from_proto(job).unwrap_err().to_string()
     };
     assert_eq!(
         [
@@ -83,9 +83,9 @@ fn errors_name_the_invalid_field() {
 
 #[test]
 fn unknown_setting_effect_is_read_as_state() {
-    let mut message = table_to(&spec().work.table);
+    let mut message = table_to_proto(&spec().work.table);
     let entry = message.entries.get_mut("data.source").unwrap();
     entry.decides = 99;
-    let settings = table_from(message).settings();
+    let settings = table_from_proto(message).settings();
     assert_eq!(settings.get("data.source"), Some("/data/digits.csv"));
 }

@@ -59,7 +59,7 @@ impl ControlPlane {
             .map(|(id, _)| id);
         match new_id {
             None => OperatorAction::Change(Change::AddLearner(ReplicaId(
-                leader.state_machine.members().newest() + 1,
+                leader.state_machine.members().highest_id() + 1,
             ))),
             Some(new_id) if !self.members.contains_key(&new_id.0) => {
                 OperatorAction::Start(new_id.0)

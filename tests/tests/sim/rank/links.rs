@@ -10,7 +10,7 @@ use std::time::Duration;
 use muster_cluster::ids::RankId;
 use muster_collective::{Error, Operation};
 use muster_rank_engine::process::{Links, StepSum, Summed};
-use muster_rank_engine::{Held, Reduced};
+use muster_rank_engine::{PartialSums, Reduced};
 
 use super::super::group::Group;
 use super::super::model::Change;
@@ -99,8 +99,8 @@ impl Links for SimLinks {
         if values.len() == len {
             return Ok(values);
         }
-        let what = format!("expected {len} values, got {}", values.len());
-        Err(Error::Protocol { rank: from, what })
+        let detail = format!("expected {len} values, got {}", values.len());
+        Err(Error::Protocol { rank: from, detail })
     }
 
     async fn all_gather(&mut self, payload: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
@@ -109,7 +109,7 @@ impl Links for SimLinks {
     }
 
     async fn reduce(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
-        let Held::Host(held) = sum.held else {
+        let PartialSums::Host(held) = sum.held else {
             unreachable!("the simulated model always runs on the host")
         };
         let operation = Operation {
@@ -117,18 +117,18 @@ impl Links for SimLinks {
             num_shards: sum.num_shards,
             num_elements: sum.held.num_elements(),
             holdings: sum.holdings,
-            mine: held.subtrees(),
+            local_sums: held.subtrees(),
             note: sum.note,
         };
         let reduced = self.run_operation(operation).await?;
         Ok((Reduced::Host(reduced.vector), reduced.notes))
     }
 
-    fn awaited(&mut self) -> Option<(RankId, Duration)> {
+    fn straggler(&mut self) -> Option<(RankId, Duration)> {
         None
     }
 
-    fn retire(self) {
+    fn close_in_background(self) {
         self.process.request(Request::LeaveWorld(self.connections));
     }
 }

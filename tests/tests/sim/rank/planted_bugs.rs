@@ -8,13 +8,13 @@ use muster_rank_engine::segments::{Action, Notice};
 use super::super::env::PlantedBug;
 
 fn is_copy(action: &Action) -> bool {
-    matches!(action, Action::Give { .. } | Action::Take { .. })
+    matches!(action, Action::Send { .. } | Action::Receive { .. })
 }
 
 fn is_release(action: &Action) -> bool {
     matches!(
         action,
-        Action::Notify(Notice::Left(_)) | Action::Free { .. }
+        Action::Notify(Notice::Retained(_)) | Action::Free { .. }
     )
 }
 
@@ -26,20 +26,20 @@ pub(super) fn apply_bug(bug: PlantedBug, assigned: &BTreeSet<u32>, actions: &mut
             let Some(last) = actions.iter().rposition(is_copy) else {
                 return;
             };
-            let position = last + 1 + usize::from(matches!(actions[last], Action::Take { .. }));
-            let notice = Notice::Left(runs(assigned.iter().copied()));
+            let position = last + 1 + usize::from(matches!(actions[last], Action::Receive { .. }));
+            let notice = Notice::Retained(runs(assigned.iter().copied()));
             let all_but = assigned.clone();
             let early_release = [Action::Notify(notice), Action::Free { all_but }];
             actions.splice(position..position, early_release);
         }
         PlantedBug::FreeWithoutNotice => {
-            actions.retain(|action| !matches!(action, Action::Notify(Notice::Left(_))));
+            actions.retain(|action| !matches!(action, Action::Notify(Notice::Retained(_))));
         }
         PlantedBug::NeverReleaseSegments => actions.retain(|action| !is_release(action)),
         PlantedBug::NotifyBeforeReceiving | PlantedBug::NotifyBeforeGathering => {
             for index in 1..actions.len() {
                 let should_swap = match (&actions[index - 1], &actions[index]) {
-                    (Action::Take { .. }, Action::Notify(Notice::Kept(_))) => {
+                    (Action::Receive { .. }, Action::Notify(Notice::Holding(_))) => {
                         bug == PlantedBug::NotifyBeforeReceiving
                     }
                     (Action::Gather { .. }, Action::Notify(Notice::Gathered)) => {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use muster_cluster::ids::ProcessId;
 use muster_proto::v1;
 use muster_rank_engine::applied_step::AppliedStep;
-use muster_rank_engine::feed::{Ask, Feed};
+use muster_rank_engine::feed::{Feed, FeedRequest};
 use muster_rank_engine::segments::SegmentPlan;
 use muster_rank_engine::{Control, OutgoingPart};
 
@@ -45,7 +45,7 @@ pub(super) enum Request {
     /// Leave a world.
     LeaveWorld(Rc<RefCell<Connections>>),
     Follow(ProcessId, String),
-    SendToFeed(ProcessId, Ask),
+    SendToFeed(ProcessId, FeedRequest),
     Unfollow(ProcessId),
     Exit(String),
 }
@@ -129,27 +129,27 @@ impl SharedState {
     /// Queues the records, reports and exit that result from a change to the shared state.
     pub(super) fn queue_effects(&mut self) {
         self.has_changed = true;
-        let mut effects = self.control.settle();
+        let mut effects = self.control.take_effects();
         if self.bug == PlantedBug::ReportBeforeDurable {
             for record in &effects.records {
                 let machine = self.control.machine();
                 match &record.record {
                     Some(v1::step_record::Record::Applied(applied)) => {
-                        machine.acked((applied.step, false));
+                        machine.on_acked((applied.step, false));
                     }
                     Some(v1::step_record::Record::Evaluated(evaluated)) => {
-                        machine.acked((evaluated.step, true));
+                        machine.on_acked((evaluated.step, true));
                     }
                     None => {}
                 }
             }
-            effects.reports.extend(self.control.settle().reports);
+            effects.reports.extend(self.control.take_effects().reports);
         }
         let records = effects.records.into_iter().map(Request::Record);
         self.requests.extend(records);
         let reports = effects.reports.into_iter().map(Request::Report);
         self.requests.extend(reports);
-        if effects.ends {
+        if effects.should_exit {
             let reason = "exited early without losing any data".to_owned();
             self.requests.push(Request::Exit(reason));
         }

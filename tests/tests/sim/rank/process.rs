@@ -12,9 +12,9 @@ use muster_cluster::ids::{ProcessId, Step};
 use muster_cluster::state::FileRef;
 use muster_proto::v1;
 use muster_rank_engine::applied_step::AppliedStep;
-use muster_rank_engine::feed::{Ask, Feed};
+use muster_rank_engine::feed::{Feed, FeedRequest};
 use muster_rank_engine::offer::{Memory, Resources};
-use muster_rank_engine::process::{FaultSite, Lengths, Place};
+use muster_rank_engine::process::{FaultSite, Lengths, LifecyclePoint};
 use muster_rank_engine::segments::SegmentPlan;
 use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task};
 use muster_trainer::checkpoint::{Bytes, CheckpointError, Content, File, file_ref};
@@ -28,30 +28,32 @@ use super::planted_bugs;
 use super::port::{RankProcess, Request};
 
 /// Returns the failpoint for a location in the engine, and the range of time spent there.
-fn failpoint_and_delay(location: Place) -> (Option<Failpoint>, (Time, Time)) {
+fn failpoint_and_delay(location: LifecyclePoint) -> (Option<Failpoint>, (Time, Time)) {
     match location {
-        Place::Restore => (Some(Failpoint::Preparing), (5 * MS, 150 * MS)),
-        Place::Enter => (Some(Failpoint::Entering), (0, 0)),
-        Place::Meet => (Some(Failpoint::Rendezvous), (0, 0)),
-        Place::Give => (Some(Failpoint::Sending), (0, 0)),
-        Place::Take => (Some(Failpoint::Receiving), (0, 0)),
-        Place::TakeOver => (None, (MS, 20 * MS)),
-        Place::Compute(_) => (Some(Failpoint::Computing), (2 * MS, 15 * MS)),
-        Place::Backward(_) => (Some(Failpoint::Computing), (0, 2 * MS)),
-        Place::Sum | Place::Reduce => (Some(Failpoint::Reducing), (0, 0)),
-        Place::Reduced => (None, (1, 2 * MS)),
-        Place::Update => (Some(Failpoint::Applying), (MS, 8 * MS)),
-        Place::Updated => (Some(Failpoint::Applied), (0, 0)),
-        Place::Copy => (Some(Failpoint::Copying), (0, 0)),
-        Place::Evaluate(_) => (Some(Failpoint::Evaluating), (MS, 10 * MS)),
-        Place::Write(..) => (Some(Failpoint::Writing), (MS, 50 * MS)),
-        Place::Move => (Some(Failpoint::Moving), (0, 2 * MS)),
-        Place::Gather => (Some(Failpoint::Gathering), (0, 2 * MS)),
-        Place::Follow => (None, (MS, 8 * MS)),
-        Place::Followed => (Some(Failpoint::Following), (0, 0)),
-        Place::Ready | Place::Healed | Place::Snapshot | Place::Written(..) | Place::Closed => {
-            (None, (0, 0))
-        }
+        LifecyclePoint::Restore => (Some(Failpoint::Preparing), (5 * MS, 150 * MS)),
+        LifecyclePoint::Enter => (Some(Failpoint::Entering), (0, 0)),
+        LifecyclePoint::Rendezvous => (Some(Failpoint::Rendezvous), (0, 0)),
+        LifecyclePoint::Send => (Some(Failpoint::Sending), (0, 0)),
+        LifecyclePoint::Receive => (Some(Failpoint::Receiving), (0, 0)),
+        LifecyclePoint::AdoptState => (None, (MS, 20 * MS)),
+        LifecyclePoint::Compute(_) => (Some(Failpoint::Computing), (2 * MS, 15 * MS)),
+        LifecyclePoint::Backward(_) => (Some(Failpoint::Computing), (0, 2 * MS)),
+        LifecyclePoint::Sum | LifecyclePoint::Reduce => (Some(Failpoint::Reducing), (0, 0)),
+        LifecyclePoint::Reduced => (None, (1, 2 * MS)),
+        LifecyclePoint::Update => (Some(Failpoint::Applying), (MS, 8 * MS)),
+        LifecyclePoint::Updated => (Some(Failpoint::Applied), (0, 0)),
+        LifecyclePoint::Copy => (Some(Failpoint::Copying), (0, 0)),
+        LifecyclePoint::Evaluate(_) => (Some(Failpoint::Evaluating), (MS, 10 * MS)),
+        LifecyclePoint::Write(..) => (Some(Failpoint::Writing), (MS, 50 * MS)),
+        LifecyclePoint::Move => (Some(Failpoint::Moving), (0, 2 * MS)),
+        LifecyclePoint::Gather => (Some(Failpoint::Gathering), (0, 2 * MS)),
+        LifecyclePoint::Follow => (None, (MS, 8 * MS)),
+        LifecyclePoint::Followed => (Some(Failpoint::Following), (0, 0)),
+        LifecyclePoint::Ready
+        | LifecyclePoint::Recovered
+        | LifecyclePoint::Snapshot
+        | LifecyclePoint::Written(..)
+        | LifecyclePoint::Closed => (None, (0, 0)),
     }
 }
 
@@ -104,7 +106,7 @@ impl Process for RankProcess {
         Ok(())
     }
 
-    async fn at(&self, location: Place) {
+    async fn at(&self, location: LifecyclePoint) {
         let (point, range) = failpoint_and_delay(location);
         if let Some(point) = point {
             self.request(Request::Failpoint(point));
@@ -150,7 +152,7 @@ impl Process for RankProcess {
         assignment: &v1::Assignment,
         _trainer: &dyn Training,
     ) -> Result<SimConnector, RankError> {
-        self.shared().segments = SegmentPlan::of(assignment).ok().flatten();
+        self.shared().segments = SegmentPlan::from_assignment(assignment).ok().flatten();
         Ok(SimConnector::new(self.clone(), assignment))
     }
 
@@ -158,19 +160,24 @@ impl Process for RankProcess {
         change(&mut self.shared().feed)
     }
 
-    fn call(&self, process: ProcessId, address: &str, _lengths: Lengths) -> Result<(), RankError> {
+    fn follow_peer(
+        &self,
+        process: ProcessId,
+        address: &str,
+        _lengths: Lengths,
+    ) -> Result<(), RankError> {
         self.request(Request::Follow(process, address.to_owned()));
         Ok(())
     }
 
-    fn ask(&self, process: ProcessId, request: Ask) {
-        if let Ask::State(_) = request {
+    fn send_request(&self, process: ProcessId, request: FeedRequest) {
+        if let FeedRequest::State(_) = request {
             self.request(Request::Failpoint(Failpoint::Asking));
         }
         self.request(Request::SendToFeed(process, request));
     }
 
-    fn hang_up(&self, process: ProcessId) {
+    fn unfollow_peer(&self, process: ProcessId) {
         self.request(Request::Unfollow(process));
     }
 
@@ -223,7 +230,7 @@ impl Process for RankProcess {
         let free_bytes = 1 << 30;
         Resources {
             compute_id: pid,
-            num_places: 1,
+            num_slots: 1,
             host: Memory {
                 pool: pid,
                 free_bytes,
@@ -239,7 +246,7 @@ impl Process for RankProcess {
         pending().await
     }
 
-    fn interfere(&self, site: FaultSite<'_>) {
+    fn inject_fault(&self, site: FaultSite<'_>) {
         let mut shared = self.shared();
         match (shared.bug, site) {
             (PlantedBug::ApplyWhenClosed, FaultSite::Update(may_apply)) => *may_apply = true,
@@ -253,12 +260,12 @@ impl Process for RankProcess {
                 },
             ) => {
                 let plan = shared.control.machine().plan();
-                if plan.healed.is_some() && plan.first_step == step {
+                if plan.recovery_evaluated.is_some() && plan.first_step == step {
                     values.iter_mut().for_each(|value| *value *= 2.0);
                 }
             }
             (bug, FaultSite::Segments(actions)) => {
-                let assigned = shared.segments.as_ref().map(SegmentPlan::kept);
+                let assigned = shared.segments.as_ref().map(SegmentPlan::assigned_segments);
                 let assigned: BTreeSet<u32> = assigned.unwrap_or_default();
                 planted_bugs::apply_bug(bug, &assigned, actions);
             }

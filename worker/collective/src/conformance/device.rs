@@ -25,12 +25,12 @@ struct TestRank {
 }
 
 impl TestRank {
-    fn world(&self) -> Membership {
-        self.group.world()
+    fn membership(&self) -> Membership {
+        self.group.membership()
     }
 
     fn join(self) -> (DeviceGroup, Device, Fabric) {
-        let bulk: Option<Box<dyn Bulk>> = match self.group.world().size {
+        let bulk: Option<Box<dyn Bulk>> = match self.group.membership().size {
             1 => None,
             _ => Some(Box::new(self.bulk)),
         };
@@ -75,7 +75,7 @@ fn on_test_ranks<T: Send>(
 }
 
 /// Assigns a contiguous range of shards to each rank.
-fn runs(num_shards: u32, size: u32) -> Vec<Vec<Run>> {
+fn runs(num_shards: u32, size: u32) -> Vec<Vec<IndexRange>> {
     let runs = tree::runs(num_shards, size).expect("no more ranks than shards");
     runs.into_iter().map(|run| vec![run]).collect()
 }
@@ -86,21 +86,21 @@ fn device_operation(
     rank: RankId,
     mode: Mode,
     num_shards: u32,
-    shards: &[Vec<Run>],
+    shards: &[Vec<IndexRange>],
     num_elements: usize,
 ) -> DeviceOperation {
     let size = u32::try_from(shards.len()).expect("the world size fits in a u32");
-    let holdings: Vec<Vec<Run>> = shards
+    let holdings: Vec<Vec<IndexRange>> = shards
         .iter()
         .map(|shards| tree::cover(num_shards, shards))
         .collect();
-    let sum = |run: &Run| {
+    let sum = |run: &IndexRange| {
         let values = device.alloc(num_elements);
         let written = device.write(values, &tree_sum(*run, num_elements));
         written.expect("the region belongs to this device");
         DeviceSubtree { run: *run, values }
     };
-    let mine = holdings[Membership::index(rank)].iter().map(sum).collect();
+    let local_sums = holdings[Membership::index(rank)].iter().map(sum).collect();
     let bucket_elements = 2 * BLOCK_ELEMENTS;
     let schedule = Schedule::new(size, num_shards, num_elements, bucket_elements, &holdings);
     let schedule = schedule.expect("the operation is valid");
@@ -111,7 +111,7 @@ fn device_operation(
         num_elements,
         bucket_elements,
         holdings,
-        mine,
+        local_sums,
         output: device.alloc(num_elements),
         scratch: device.alloc(schedule.scratch_elements(rank, mode)),
     }
@@ -119,7 +119,7 @@ fn device_operation(
 
 /// Checks that no contribution has changed.
 fn assert_unmodified(device: &Device, operation: &DeviceOperation) {
-    for DeviceSubtree { run, values } in &operation.mine {
+    for DeviceSubtree { run, values } in &operation.local_sums {
         let actual = device
             .read(*values)
             .expect("the region belongs to this device");
@@ -135,7 +135,7 @@ fn assert_output(device: &Device, operation: &DeviceOperation) {
     let sum = device
         .read(operation.output)
         .expect("the region belongs to this device");
-    let root = Run::new(0, operation.num_shards);
+    let root = IndexRange::new(0, operation.num_shards);
     let expected = tree_sum(root, operation.num_elements);
     assert!(
         bits(&sum) == bits(&expected),
@@ -151,13 +151,13 @@ fn notes(size: u32) -> Vec<Vec<u8>> {
 fn assert_device_all_reduce(
     driver: Driver,
     num_shards: u32,
-    shards: &[Vec<Run>],
+    shards: &[Vec<IndexRange>],
     num_elements: usize,
 ) {
     let size = u32::try_from(shards.len()).expect("the world size fits in a u32");
     let test_ranks = test_ranks(driver, Generation(1), &devices(size));
     on_test_ranks(test_ranks, |test_rank| {
-        let rank = test_rank.world().rank;
+        let rank = test_rank.membership().rank;
         let (mut group, mut device, _) = test_rank.join();
         let mode = Mode::Canonical;
         let operation = device_operation(&device, rank, mode, num_shards, shards, num_elements);
@@ -166,7 +166,7 @@ fn assert_device_all_reduce(
         assert_output(&device, &operation);
         assert_unmodified(&device, &operation);
 
-        let mine = operation.mine.iter().map(|subtree| crate::Subtree {
+        let local_sums = operation.local_sums.iter().map(|subtree| crate::Subtree {
             run: subtree.run,
             values: device
                 .read(subtree.values)
@@ -178,7 +178,7 @@ fn assert_device_all_reduce(
             num_shards,
             num_elements,
             holdings: operation.holdings.clone(),
-            mine: mine.collect(),
+            local_sums: local_sums.collect(),
             note: Vec::new(),
         };
         let host_result = group.group().all_reduce(host_result, TIMEOUT);
@@ -202,7 +202,7 @@ pub(super) fn device_sums_match_the_tree_and_host_sums_bitwise(driver: Driver) {
 }
 
 pub(super) fn devices_may_hold_any_shards_or_none(driver: Driver) {
-    let run = |start, end| Run::new(start, end);
+    let run = |start, end| IndexRange::new(start, end);
     let scattered = [vec![run(0, 1), run(4, 6)], vec![run(1, 4), run(6, 8)]];
     assert_device_all_reduce(driver, 8, &scattered, MULTI_BUCKET_LEN);
     let one_rank_empty = [vec![], [run(0, 1), run(3, 8)].to_vec(), vec![run(1, 3)]];
@@ -216,7 +216,7 @@ pub(super) fn devices_may_hold_any_shards_or_none(driver: Driver) {
 }
 
 pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) {
-    let run = |start, end| Run::new(start, end);
+    let run = |start, end| IndexRange::new(start, end);
     let worlds = [
         runs(8, 1),
         runs(8, 2),
@@ -230,7 +230,7 @@ pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) 
         let sums = on_test_ranks(
             test_ranks(driver, Generation(1), &devices(size)),
             |test_rank| {
-                let rank = test_rank.world().rank;
+                let rank = test_rank.membership().rank;
                 let (mut group, mut device, _) = test_rank.join();
                 let operation = device_operation(
                     &device,
@@ -272,7 +272,7 @@ pub(super) fn buckets_may_be_started_one_by_one_and_ranks_may_be_slow(driver: Dr
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(3)),
         |test_rank| {
-            let rank = test_rank.world().rank;
+            let rank = test_rank.membership().rank;
             let (mut group, mut device, fabric) = test_rank.join();
             if rank == RankId(1) {
                 fabric.hold(rank);
@@ -323,12 +323,12 @@ pub(super) fn mismatched_device_reductions_are_detected(driver: Driver) {
     ];
     for (change, expected) in changes {
         // Both ranks hold equally sized subtrees, so the reversed holdings are valid too.
-        let run = |start, end| vec![Run::new(start, end)];
+        let run = |start, end| vec![IndexRange::new(start, end)];
         let shards = [run(0, 2), run(2, 4)];
         on_test_ranks(
             test_ranks(driver, Generation(1), &devices(2)),
             |test_rank| {
-                let rank = test_rank.world().rank;
+                let rank = test_rank.membership().rank;
                 let (mut group, mut device, _) = test_rank.join();
                 let mut operation =
                     device_operation(&device, rank, Mode::Canonical, 4, &shards, MULTI_BUCKET_LEN);
@@ -336,15 +336,15 @@ pub(super) fn mismatched_device_reductions_are_detected(driver: Driver) {
                     change(&mut operation);
                     operation.scratch = device.alloc(4 * MULTI_BUCKET_LEN);
                     let holdings = operation.holdings[1].clone();
-                    for (subtree, run) in operation.mine.iter_mut().zip(holdings) {
+                    for (subtree, run) in operation.local_sums.iter_mut().zip(holdings) {
                         subtree.run = run;
                     }
                 }
                 let error = group.all_reduce(operation, Vec::new(), &mut device, TIMEOUT);
                 match (rank, error) {
-                    (RankId(0), Err(Error::Protocol { rank, what })) => {
+                    (RankId(0), Err(Error::Protocol { rank, detail })) => {
                         assert_eq!(rank, RankId(1));
-                        assert!(what.contains(expected), "{what}");
+                        assert!(detail.contains(expected), "{detail}");
                     }
                     (RankId(1), Err(Error::Protocol { rank, .. })) => assert_eq!(rank, RankId(0)),
                     (rank, error) => panic!("rank {rank}: {error:?}"),
@@ -357,18 +357,24 @@ pub(super) fn mismatched_device_reductions_are_detected(driver: Driver) {
 pub(super) fn invalid_device_operation_leaves_the_group_usable(driver: Driver) {
     type Change = fn(&mut DeviceOperation);
     let changes: [(Change, &str); 8] = [
-        (|operation| operation.mine.clear(), "did not supply the sum"),
-        (|operation| operation.mine.push(operation.mine[0]), "twice"),
         (
-            |operation| operation.mine[0].run = Run::new(0, 3),
+            |operation| operation.local_sums.clear(),
+            "did not supply the sum",
+        ),
+        (
+            |operation| operation.local_sums.push(operation.local_sums[0]),
+            "twice",
+        ),
+        (
+            |operation| operation.local_sums[0].run = IndexRange::new(0, 3),
             "not in its holdings",
         ),
         (
-            |operation| operation.mine[0].values.num_elements -= 1,
+            |operation| operation.local_sums[0].values.num_elements -= 1,
             "elements: expected",
         ),
         (
-            |operation| operation.output = operation.mine[0].values,
+            |operation| operation.output = operation.local_sums[0].values,
             "overlaps",
         ),
         (
@@ -388,7 +394,7 @@ pub(super) fn invalid_device_operation_leaves_the_group_usable(driver: Driver) {
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(2)),
         |test_rank| {
-            let rank = test_rank.world().rank;
+            let rank = test_rank.membership().rank;
             let (mut group, mut device, _) = test_rank.join();
             let operation =
                 device_operation(&device, rank, Mode::Canonical, 4, &shards, MULTI_BUCKET_LEN);
@@ -397,7 +403,9 @@ pub(super) fn invalid_device_operation_leaves_the_group_usable(driver: Driver) {
                 change(&mut invalid);
                 let result = group.all_reduce(invalid, Vec::new(), &mut device, TIMEOUT);
                 match result {
-                    Err(Error::Invalid { what }) => assert!(what.contains(expected), "{what}"),
+                    Err(Error::Invalid { detail }) => {
+                        assert!(detail.contains(expected), "{detail}");
+                    }
                     other => panic!("{other:?}"),
                 }
             }

@@ -23,7 +23,7 @@ fn loss_of_rank_1(error: &Error) -> LossReason {
 
 pub(super) fn departed_rank_is_reported_by_all_survivors(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
-        if group.world().rank == RankId(1) {
+        if group.membership().rank == RankId(1) {
             return;
         }
         let start = Instant::now();
@@ -42,11 +42,11 @@ pub(super) fn departed_rank_is_reported_by_all_survivors(driver: Driver) {
 
 pub(super) fn background_close_sends_a_goodbye(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
-        let expected = match group.world().rank {
-            RankId(1) => return group.retire(),
+        let expected = match group.membership().rank {
+            RankId(1) => return group.close_in_background(),
             RankId(0) => {
                 let error = group.recv(RankId(1), TIMEOUT).expect_err("rank 1 has left");
-                group.retire();
+                group.close_in_background();
                 (error, LossReason::Left)
             }
             _ => {
@@ -75,7 +75,7 @@ pub(super) fn crash_during_an_operation_is_reported_by_all_survivors(driver: Dri
 pub(super) fn assert_crash_is_reported(driver: Driver, num_frames: Option<usize>) {
     on_ranks(driver(3, Generation(1)), |mut group| {
         let operation = operation(&group, 9, 4, 300_000);
-        if group.world().rank == RankId(1) {
+        if group.membership().rank == RankId(1) {
             return crash_during(group, operation, num_frames);
         }
         let start = Instant::now();
@@ -94,7 +94,7 @@ pub(super) fn assert_crash_is_reported(driver: Driver, num_frames: Option<usize>
 
 /// Sends `num_frames` of an operation's initial frames (`None`: all), then simulates a crash.
 pub(super) fn crash_during(group: Group, operation: Operation, num_frames: Option<usize>) {
-    let machine = Reduction::new(group.world(), 0, operation, &Pool::default());
+    let machine = Reduction::new(group.membership(), 0, operation, &Pool::default());
     let mut outputs = Vec::new();
     machine
         .expect("the operation is valid")
@@ -111,11 +111,11 @@ pub(super) fn crash_during(group: Group, operation: Operation, num_frames: Optio
 
 pub(super) fn first_lost_rank_is_blamed(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
-        if group.world().rank == RankId(1) {
+        if group.membership().rank == RankId(1) {
             return group.simulate_crash();
         }
         // Rank 0 fails and leaves. Rank 2 starts only afterwards, but must still blame rank 1.
-        if group.world().rank == RankId(2) {
+        if group.membership().rank == RankId(2) {
             let error = group.recv(RankId(0), TIMEOUT).expect_err("rank 0 leaves");
             let reason = loss_of_rank_1(&error);
             return assert_closed(reason);

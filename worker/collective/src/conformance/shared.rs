@@ -168,7 +168,7 @@ fn no_wakeup_is_lost() {
     on_ranks(
         connect_world(listeners, Generation(1), TIMEOUT * 100),
         |mut group| {
-            let rank = u64::from(group.world().rank.0);
+            let rank = u64::from(group.membership().rank.0);
             for round in 0..1500 {
                 thread::sleep(Duration::from_micros(round * (37 + 64 * rank) % 900));
                 let len = if round % 50 == rank {

@@ -23,7 +23,10 @@ fn read_goodbye(raw: &mut impl Read) -> Cause {
         let frame = Frame::read(raw, &Pool::default()).expect("a goodbye precedes EOF");
         match frame.body {
             Body::Goodbye(cause) => return cause,
-            other => assert!(matches!(other, Body::Note(_) | Body::Alive), "{other:?}"),
+            other => assert!(
+                matches!(other, Body::Note(_) | Body::Heartbeat),
+                "{other:?}"
+            ),
         }
     }
 }
@@ -110,7 +113,7 @@ fn idle_ranks_are_not_declared_lost() {
         let listeners = vec![listen(), listen_on_host(), listen_on_host()];
         let groups = connect_world(listeners, Generation(1), detect_timeout);
         let ranks = on_ranks(groups, |mut group| {
-            let next = RankId((group.world().rank.0 + 1) % 3);
+            let next = RankId((group.membership().rank.0 + 1) % 3);
             let waiting_for = vec![next];
             let timed_out = Err(Error::TimedOut { waiting_for });
             for _ in 0..4 {
@@ -178,7 +181,7 @@ fn connecting_rank_sends_heartbeats_to_connected_peers() {
         raw.read_exact(&mut welcome).expect("a welcome");
         for _ in 0..5 {
             let frame = Frame::read(&mut raw, &Pool::default()).expect("the connection is open");
-            assert_eq!((frame.from, frame.body), (RankId(1), Body::Alive));
+            assert_eq!((frame.from, frame.body), (RankId(1), Body::Heartbeat));
         }
         revoker.revoke();
         let error = connecting.join().expect("no panic");

@@ -22,21 +22,21 @@ enum FailureCause {
 fn build_operation(
     accumulator: &Accumulator,
     world: Membership,
-    holdings: Vec<Vec<Run>>,
+    holdings: Vec<Vec<IndexRange>>,
 ) -> Operation {
     Operation {
         step: Step(3),
         num_shards: NUM_SHARDS,
         num_elements: NUM_ELEMENTS,
         holdings,
-        mine: accumulator.subtrees(),
+        local_sums: accumulator.subtrees(),
         note: note(world.rank, 3),
     }
 }
 
 /// Returns the subtrees that each rank holds after pushing its shards.
-fn covers(shards: &[Vec<Run>]) -> Vec<Vec<Run>> {
-    let cover = |shards: &Vec<Run>| tree::cover(NUM_SHARDS, shards);
+fn covers(shards: &[Vec<IndexRange>]) -> Vec<Vec<IndexRange>> {
+    let cover = |shards: &Vec<IndexRange>| tree::cover(NUM_SHARDS, shards);
     shards.iter().map(cover).collect()
 }
 
@@ -62,12 +62,12 @@ pub(super) fn survivors_reuse_their_sums_after_a_revocation(driver: Driver) {
 /// Fails a world of four ranks with two shards each. Ranks 0, 2 and 3 then take over rank 1's
 /// shards.
 fn assert_sums_are_reused(driver: Driver, cause: FailureCause) {
-    let run = |start, end| vec![Run::new(start, end)];
+    let run = |start, end| vec![IndexRange::new(start, end)];
     let shards = [run(0, 2), run(2, 4), run(4, 6), run(6, 8)];
     let (revokers, revoker_rx) = mpsc::channel::<Revoker>();
     let revoker_rx = Mutex::new(revoker_rx);
     let failed = on_ranks(driver(4, Generation(1)), |mut group| {
-        let world = group.world();
+        let world = group.membership();
         let mut accumulator = Accumulator::new(NUM_SHARDS, NUM_ELEMENTS, group.pool());
         let local_shards = shards[Membership::index(world.rank)].iter();
         push(&mut accumulator, local_shards.flat_map(|run| run.shards()));
@@ -109,9 +109,9 @@ fn assert_sums_are_reused(driver: Driver, cause: FailureCause) {
     // Rank 0 merges the missing shards with its own into one sum. The others add nothing.
     let shards = [run(0, 4), run(4, 6), run(6, 8)];
     let survivors = Mutex::new(survivors.into_iter().map(Some).collect::<Vec<_>>());
-    let expected = tree_sum(Run::new(0, NUM_SHARDS), NUM_ELEMENTS);
+    let expected = tree_sum(IndexRange::new(0, NUM_SHARDS), NUM_ELEMENTS);
     on_ranks(driver(3, Generation(2)), |mut group| {
-        let world = group.world();
+        let world = group.membership();
         let survivor = survivors.lock().expect("no panic")[Membership::index(world.rank)].take();
         let (failed, mut accumulator, retained) = survivor.expect("one per rank");
         if world.rank == RankId(0) {
@@ -126,12 +126,12 @@ fn assert_sums_are_reused(driver: Driver, cause: FailureCause) {
 }
 
 pub(super) fn ranks_may_hold_no_shard(driver: Driver) {
-    let run = |start, end| vec![Run::new(start, end)];
+    let run = |start, end| vec![IndexRange::new(start, end)];
     let one_rank_empty = [vec![], [run(0, 1), run(3, 8)].concat(), run(1, 3)];
-    let expected = tree_sum(Run::new(0, NUM_SHARDS), NUM_ELEMENTS);
+    let expected = tree_sum(IndexRange::new(0, NUM_SHARDS), NUM_ELEMENTS);
     for shards in [one_rank_empty, [run(0, 8), vec![], vec![]]] {
         on_ranks(driver(3, Generation(1)), |mut group| {
-            let world = group.world();
+            let world = group.membership();
             let mut accumulator = Accumulator::new(NUM_SHARDS, NUM_ELEMENTS, group.pool());
             let local_shards = shards[Membership::index(world.rank)].iter();
             push(&mut accumulator, local_shards.flat_map(|run| run.shards()));

@@ -315,7 +315,7 @@ pub(super) fn with_raw_peer(detect_timeout: Duration) -> (Group, TcpStream) {
 }
 
 fn valid_frame() -> Vec<u8> {
-    let body = Body::Total {
+    let body = Body::TotalSum {
         piece: 0,
         values: Values::new(vec![1.0; 100]),
     };
@@ -454,7 +454,7 @@ fn background_close_does_not_wait_for_an_unresponsive_peer() {
     assert!(elapsed.contains(&None), "took {elapsed:?}");
 }
 
-/// Times `retire` against a peer that reads only afterwards, and checks that all data arrives.
+/// Times `close_in_background` against a peer that reads only afterwards, and checks that all data arrives.
 fn time_background_close() -> Duration {
     let (mut group, mut raw) = with_raw_peer(DETECT_TIMEOUT);
     // More than the kernel buffers hold: dropping the group would wait seconds for the peer to
@@ -462,7 +462,7 @@ fn time_background_close() -> Duration {
     let vector = vec![0; 32 << 20];
     group.send(RankId(0), vector, TIMEOUT).expect("queued");
     let start = Instant::now();
-    group.retire();
+    group.close_in_background();
     let elapsed = start.elapsed();
     // The entire message is still sent, followed by the goodbye (disconnect notice).
     let mut num_parts = 0;

@@ -12,7 +12,7 @@ pub(super) fn vectors_of_any_length_arrive_bitwise_identical(driver: Driver) {
     // The fourth length exceeds one 64 MiB message.
     let lengths = [0, 1, 100_001, (16 << 20) + 3, 2];
     on_ranks(driver(3, Generation(1)), |mut group| {
-        match group.world().rank {
+        match group.membership().rank {
             RankId(0) => {
                 for len in lengths {
                     group
@@ -67,12 +67,12 @@ pub(super) fn wrong_vector_length_is_a_protocol_error(driver: Driver) {
     ];
     for (send, expected) in cases {
         on_ranks(driver(2, Generation(1)), |mut group| {
-            if group.world().rank == RankId(0) {
+            if group.membership().rank == RankId(0) {
                 return send(&mut group).expect("sent");
             }
             let protocol_error = Error::Protocol {
                 rank: RankId(0),
-                what: expected.to_owned(),
+                detail: expected.to_owned(),
             };
             let result = group.recv_vector(RankId(0), 10, TIMEOUT);
             assert_eq!(result, Err(protocol_error.clone()));
@@ -92,7 +92,7 @@ pub(super) fn vector_timeout_fails_the_group_only_mid_transfer(driver: Driver) {
         let timed_out = Error::TimedOut {
             waiting_for: vec![RankId(0)],
         };
-        if group.world().rank == RankId(0) {
+        if group.membership().rank == RankId(0) {
             group.barrier(TIMEOUT).expect("the group remains usable");
             // Announce a vector of one element, but never send it.
             let length_prefix = vec![1, 0, 0, 0, 0, 0, 0, 0];
@@ -150,7 +150,7 @@ pub(super) fn simultaneous_sends_do_not_deadlock(driver: Driver) {
     // More than the queues at both ends and the kernel buffers can hold.
     const NUM_MESSAGES: usize = 2000;
     on_ranks(driver(2, Generation(1)), |mut group| {
-        let (peer, message) = (RankId(1 - group.world().rank.0), vec![7; 32 << 10]);
+        let (peer, message) = (RankId(1 - group.membership().rank.0), vec![7; 32 << 10]);
         for _ in 0..NUM_MESSAGES {
             group.send(peer, message.clone(), TIMEOUT).expect("sent");
         }

@@ -67,16 +67,18 @@ pub struct Ticket(pub u64);
 /// A lost rank is indistinguishable from other failures at this level. Only the host connections
 /// reveal which rank was lost.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{what}")]
+#[error("{detail}")]
 pub struct BulkError {
     /// A description of the failure and, if possible, how to fix it.
-    pub what: String,
+    pub detail: String,
 }
 
 impl BulkError {
     /// Creates an error with the given message.
-    pub fn new(what: impl Into<String>) -> Self {
-        Self { what: what.into() }
+    pub fn new(detail: impl Into<String>) -> Self {
+        Self {
+            detail: detail.into(),
+        }
     }
 }
 

@@ -14,7 +14,7 @@ mod report;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 use muster_cluster::{Generation, History, RankId, Step};
 
 use super::bulk::{Bulk, BulkError, Kernels};
@@ -126,10 +126,10 @@ pub enum CheckError {
         source: BulkError,
     },
     /// A result is wrong.
-    #[error("{what}")]
+    #[error("{detail}")]
     WrongResult {
         /// A description of the actual result, its location, and the expected result.
-        what: String,
+        detail: String,
     },
 }
 
@@ -150,7 +150,7 @@ const MAX_COMPARED: usize = 1 << 22;
 /// One rank's buffers, sized for the longest vector.
 struct Buffers {
     /// This rank's sums, each with its shard range.
-    sums: Vec<(Run, Region)>,
+    sums: Vec<(IndexRange, Region)>,
     output: Region,
     scratch: Region,
 }
@@ -159,7 +159,7 @@ struct Buffers {
 /// after a rank is lost.
 struct ShardAssignment {
     num_shards: u32,
-    holdings: Vec<Vec<Run>>,
+    holdings: Vec<Vec<IndexRange>>,
 }
 
 impl ShardAssignment {
@@ -303,7 +303,7 @@ fn allocate(
             options.bucket_elements,
             &assignment.holdings,
         );
-        let schedule = schedule.map_err(|what| CheckError::WrongResult { what })?;
+        let schedule = schedule.map_err(|detail| CheckError::WrongResult { detail })?;
         for mode in [Mode::Canonical, Mode::Fast] {
             scratch = scratch.max(schedule.scratch_elements(world.rank, mode));
         }
@@ -341,7 +341,7 @@ struct ReductionCase<'a> {
 impl ReductionCase<'_> {
     fn operation(&self, options: &CheckOptions) -> DeviceOperation {
         let part = |region: &Region| region.slice(0..self.num_elements);
-        let mine = self.buffers.sums.iter().map(|(run, region)| DeviceSubtree {
+        let local_sums = self.buffers.sums.iter().map(|(run, region)| DeviceSubtree {
             run: *run,
             values: part(region),
         });
@@ -352,7 +352,7 @@ impl ReductionCase<'_> {
             num_elements: self.num_elements,
             bucket_elements: options.bucket_elements,
             holdings: self.assignment.holdings.clone(),
-            mine: mine.collect(),
+            local_sums: local_sums.collect(),
             output: part(&self.buffers.output),
             scratch: self.buffers.scratch,
         }
@@ -400,7 +400,7 @@ impl ReductionCase<'_> {
         let region = self.buffers.output.slice(0..num_compared);
         let sum = device.read(region).map_err(device_error("read the sum"))?;
         let num_shards = self.assignment.num_shards;
-        let expected = host_sum(Run::new(0, num_shards), num_compared);
+        let expected = host_sum(IndexRange::new(0, num_shards), num_compared);
         // All magnitudes are below one. In any order, each addition contributes an error of at most
         // half an ULP of the largest partial sum.
         let tolerance = match self.mode {
@@ -414,7 +414,7 @@ impl ReductionCase<'_> {
             };
             if !is_correct {
                 return Err(CheckError::WrongResult {
-                    what: format!(
+                    detail: format!(
                         "element {index} of {} ({:?}) is {sum}: expected the host sum {expected}",
                         self.num_elements, self.mode
                     ),
@@ -436,7 +436,7 @@ impl ReductionCase<'_> {
         running
             .map(super::Running::forget)
             .map_err(group_error(action))?;
-        for peer in group.world().peers() {
+        for peer in group.membership().peers() {
             let signaled = group.group().recv(peer, options.timeout);
             signaled.map_err(group_error(action))?;
         }
@@ -465,7 +465,7 @@ impl ReductionCase<'_> {
         let names_victim = matches!(result, Err(Error::PeerLost { rank, .. }) if rank == victim);
         if !names_victim || elapsed > options.max_detection_time {
             return Err(CheckError::WrongResult {
-                what: format!(
+                detail: format!(
                     "after rank {victim} was killed, the reduction returned after {} ms \
                      with {result:?}: expected it to report that rank as lost within {} ms",
                     elapsed.as_millis(),
@@ -478,9 +478,9 @@ impl ReductionCase<'_> {
 }
 
 /// Computes the sum of the shards in `node` on the host, along the canonical tree.
-fn host_sum(node: Run, num_elements: usize) -> Vec<f32> {
+fn host_sum(node: IndexRange, num_elements: usize) -> Vec<f32> {
     let mut leaf =
-        |node: Run| (node.num_shards() == 1).then(|| contribution(node.start, num_elements));
+        |node: IndexRange| (node.num_shards() == 1).then(|| contribution(node.start, num_elements));
     let mut add = |mut left: Vec<f32>, right: Vec<f32>| {
         let terms = left.iter_mut().zip(&right);
         terms.for_each(|(left, right)| *left += right);

@@ -58,10 +58,10 @@ impl DeviceGroup {
     /// # Errors
     /// Returns [`Error::Invalid`] if the world has several ranks but `bulk` is `None`.
     pub fn new(group: Group, bulk: Option<Box<dyn Bulk>>) -> Result<Self, Error> {
-        let size = group.world().size;
+        let size = group.membership().size;
         if size > 1 && bulk.is_none() {
-            let what = format!("a world of {size} ranks needs a device communicator");
-            return Err(Error::Invalid { what });
+            let detail = format!("a world of {size} ranks needs a device communicator");
+            return Err(Error::Invalid { detail });
         }
         Ok(Self {
             group,
@@ -72,7 +72,7 @@ impl DeviceGroup {
 
     /// Like [`Self::new`], for a world that has a communicator.
     #[must_use]
-    pub fn with(group: Group, bulk: Box<dyn Bulk>) -> Self {
+    pub fn with_bulk(group: Group, bulk: Box<dyn Bulk>) -> Self {
         Self {
             group,
             is_open: true,
@@ -82,8 +82,8 @@ impl DeviceGroup {
 
     /// Returns this rank's membership in the world.
     #[must_use]
-    pub fn world(&self) -> Membership {
-        self.group.world()
+    pub fn membership(&self) -> Membership {
+        self.group.membership()
     }
 
     /// Returns the underlying group, for notes, messages and barriers between reductions.
@@ -124,7 +124,7 @@ impl DeviceGroup {
     ) -> Result<Running<'_>, Error> {
         self.group.check_usable()?;
         let deadline = Instant::now().checked_add(timeout);
-        let plan = running::Plan::new(self.world(), operation)?;
+        let plan = running::Plan::new(self.membership(), operation)?;
         let descriptor = descriptor::Descriptor::from_plan(&plan).to_bytes();
         let descriptors = self.group.all_gather(descriptor, timeout);
         let result =
@@ -135,9 +135,9 @@ impl DeviceGroup {
         }
     }
 
-    /// Like [`Group::retire`]: a background thread shuts down the communicator and sends the
+    /// Like [`Group::close_in_background`]: a background thread shuts down the communicator and sends the
     /// goodbye (disconnect notice).
-    pub fn retire(self) {
+    pub fn close_in_background(self) {
         // If spawning fails, the closure and therefore the group are dropped here.
         let _ = std::thread::Builder::new()
             .name("retire".to_owned())
@@ -182,7 +182,7 @@ impl DeviceGroup {
             return error;
         }
         Error::Stuck {
-            what: format!(
+            detail: format!(
                 "transfers between devices did not stop within {} s after \"{error}\"",
                 ABORT_TIMEOUT.as_secs()
             ),
@@ -230,7 +230,7 @@ pub(crate) fn diagnose(group: &mut Group, failure: &BulkError, deadline: Option<
     match group.watch(timeout) {
         Err(error) => error,
         Ok(()) => Error::Device {
-            what: failure.what.clone(),
+            detail: failure.detail.clone(),
         },
     }
 }

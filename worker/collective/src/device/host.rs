@@ -37,9 +37,9 @@ pub struct Options {
     /// The secret that the ranks share.
     pub token: Token,
     /// The time without traffic after which a peer is declared lost.
-    pub detect: Duration,
+    pub detect_timeout: Duration,
     /// Whether this rank opts out, which makes the connection fail on all ranks.
-    pub refuses: bool,
+    pub opts_out: bool,
 }
 
 /// One rank's [`Bulk`] over host memory.
@@ -68,14 +68,14 @@ pub unsafe fn connect(
     options: &Options,
     timeout: Duration,
 ) -> Result<Option<HostBulk>, Error> {
-    let membership = group.world();
+    let membership = group.membership();
     if membership.size == 1 {
         return Ok(None);
     }
     let deadline = Instant::now().checked_add(timeout);
     let listener = Listener::bind(options.host).map_err(Error::system("bind a port"));
     let listener = listener.map_err(|error| group.fail(error))?;
-    let encoded_addr = match options.refuses {
+    let encoded_addr = match options.opts_out {
         true => Vec::new(),
         false => listener.addr().to_string().into_bytes(),
     };
@@ -85,18 +85,25 @@ pub unsafe fn connect(
         let address = std::str::from_utf8(bytes).ok();
         let address = address.and_then(|address| address.parse().ok());
         peers.push(address.ok_or_else(|| Error::Device {
-            what: format!("rank {rank} opted out of device transfers"),
+            detail: format!("rank {rank} opted out of device transfers"),
         })?);
     }
     let revoker = Revoker::default();
-    let (thread_revoker, Options { token, detect, .. }) = (revoker.clone(), *options);
+    let (
+        thread_revoker,
+        Options {
+            token,
+            detect_timeout,
+            ..
+        },
+    ) = (revoker.clone(), *options);
     let spawned = CommunicatorThread::start(move |_| {
         let group = tcp::connect(
             &listener,
             membership,
             &peers,
             token,
-            detect,
+            detect_timeout,
             &thread_revoker,
             timeout,
         );
@@ -106,7 +113,11 @@ pub unsafe fn connect(
             num_completed: 0,
         })
     });
-    let communicator = spawned.map_err(|error| group.fail(Error::Device { what: error.what }))?;
+    let communicator = spawned.map_err(|error| {
+        group.fail(Error::Device {
+            detail: error.detail,
+        })
+    })?;
     let communicator = wait_connected(group, communicator, || revoker.revoke(), deadline)?;
     Ok(Some(HostBulk {
         communicator,
@@ -158,19 +169,19 @@ impl TransferEngine for SocketEngine {
 
     fn abort(self) -> bool {
         self.group.revoker().revoke();
-        self.group.retire();
+        self.group.close_in_background();
         true
     }
 
     fn close(self, _: &StopFlag, _: Instant) -> bool {
-        self.group.retire();
+        self.group.close_in_background();
         true
     }
 }
 
 impl SocketEngine {
     fn execute(&mut self, transfer: &Transfer) -> Result<(), Error> {
-        let Membership { rank, size, .. } = self.group.world();
+        let Membership { rank, size, .. } = self.group.membership();
         let peer_ranks = || (0..size).map(RankId).filter(move |other| *other != rank);
         match transfer {
             Transfer::Exchange(ops) => {
@@ -223,7 +234,7 @@ impl SocketEngine {
         local_values: &[f32],
         output: &mut [f32],
     ) -> Result<(), Error> {
-        let Membership { rank, size, .. } = self.group.world();
+        let Membership { rank, size, .. } = self.group.membership();
         let mut inputs = vec![vec![0.0; local_values.len()]; size as usize];
         inputs[Membership::index(rank)].copy_from_slice(local_values);
         let mut received: Vec<(RankId, &mut [f32])> = (0..size)
@@ -268,8 +279,12 @@ impl SocketEngine {
                 let (bytes, _) = message.as_chunks();
                 if message.len() != size_of_val(into) {
                     let (len, expected) = (message.len(), size_of_val(into));
-                    let what = format!("received {len} bytes of vector data: expected {expected}");
-                    return Err(Error::Protocol { rank: *from, what });
+                    let detail =
+                        format!("received {len} bytes of vector data: expected {expected}");
+                    return Err(Error::Protocol {
+                        rank: *from,
+                        detail,
+                    });
                 }
                 for (value, bytes) in into.iter_mut().zip(bytes) {
                     *value = f32::from_le_bytes(*bytes);

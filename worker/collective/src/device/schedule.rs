@@ -20,7 +20,7 @@
 use std::ops::Range;
 
 use muster_cluster::RankId;
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 
 use crate::chunks::{Chunks, PIECE_ELEMENTS};
 use crate::reduction::holders;
@@ -62,7 +62,7 @@ pub enum Payload {
     /// A subtree sum, identified by its index among the leaves.
     Leaf(usize),
     /// The sum over all shards.
-    Total,
+    TotalSum,
 }
 
 /// A transfer of an arena range from one rank to another. Both ranks list the moves between them in
@@ -86,7 +86,7 @@ pub struct Schedule {
     num_elements: usize,
     bucket_elements: usize,
     /// All held subtrees with their holders, in tree order.
-    leaves: Vec<(Run, RankId)>,
+    leaves: Vec<(IndexRange, RankId)>,
     adds: Vec<Add>,
 }
 
@@ -102,7 +102,7 @@ impl Schedule {
         num_shards: u32,
         num_elements: usize,
         bucket_elements: usize,
-        holdings: &[Vec<Run>],
+        holdings: &[Vec<IndexRange>],
     ) -> Result<Self, String> {
         let leaves = holders(size, num_shards, holdings)?;
         if bucket_elements == 0 {
@@ -154,7 +154,7 @@ impl Schedule {
 
     /// Returns the subtrees to be summed and their holders, in tree order.
     #[must_use]
-    pub fn leaves(&self) -> &[(Run, RankId)] {
+    pub fn leaves(&self) -> &[(IndexRange, RankId)] {
         &self.leaves
     }
 
@@ -210,7 +210,7 @@ impl Schedule {
         let total = |from: RankId, to: RankId| Move {
             from,
             to,
-            payload: Payload::Total,
+            payload: Payload::TotalSum,
             range: self.chunk(bucket, from),
         };
         let sent = self.peers(rank).map(|to| total(rank, to));
@@ -256,14 +256,14 @@ impl Schedule {
 
 /// Returns the additions of the canonical tree over `leaves`. Each node's sum is stored at the
 /// index of its leftmost leaf.
-fn adds(num_shards: u32, leaves: &[(Run, RankId)]) -> Vec<Add> {
+fn adds(num_shards: u32, leaves: &[(IndexRange, RankId)]) -> Vec<Add> {
     let mut adds = Vec::new();
-    let mut leaf = |node: Run| leaves.binary_search_by_key(&node, |(run, _)| *run).ok();
+    let mut leaf = |node: IndexRange| leaves.binary_search_by_key(&node, |(run, _)| *run).ok();
     let mut add = |into: usize, from: usize| {
         adds.push(Add { into, from });
         into
     };
-    let root = tree::fold(Run::new(0, num_shards), &mut leaf, &mut add);
+    let root = tree::fold(IndexRange::new(0, num_shards), &mut leaf, &mut add);
     debug_assert_eq!(root, Some(0), "the holdings were checked to cover the tree");
     adds
 }

@@ -3,7 +3,7 @@
 
 use std::io::{ErrorKind, Read};
 
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use muster_cluster::{Generation, History, RankId, Step};
 
 use super::{
@@ -148,12 +148,12 @@ fn decode(header: &[u8; HEADER_BYTES], payload: Payload<Values>) -> Result<Frame
     };
     let body = match (header[6], header[7], payload) {
         (1, 0, Payload::Bytes(bytes)) if first < second => Body::Note(part(bytes)),
-        (2, 0, Payload::Values(values)) if second < third => Body::Sum {
+        (2, 0, Payload::Values(values)) if second < third => Body::PartialSum {
             piece: first,
-            subtree: Run::new(second, third),
+            subtree: IndexRange::new(second, third),
             values,
         },
-        (3, 0, Payload::Values(values)) => Body::Total {
+        (3, 0, Payload::Values(values)) => Body::TotalSum {
             piece: first,
             values,
         },
@@ -162,7 +162,7 @@ fn decode(header: &[u8; HEADER_BYTES], payload: Payload<Values>) -> Result<Frame
         (5, 1, _) => Body::Goodbye(Cause::Revoked),
         (5, 2, _) => Body::Goodbye(Cause::Lost(RankId(first))),
         (5, 3, _) => Body::Goodbye(Cause::Failed),
-        (6, 0, _) => Body::Alive,
+        (6, 0, _) => Body::Heartbeat,
         _ => return Err(Refusal::Field),
     };
     Ok(Frame {

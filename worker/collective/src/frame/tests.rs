@@ -19,12 +19,12 @@ fn examples() -> Vec<Frame> {
     let values = Values::new(vec![1.5, -0.0, f32::MIN_POSITIVE, f32::INFINITY, -3.25e7]);
     let bodies = [
         Body::Note(part.clone()),
-        Body::Sum {
+        Body::PartialSum {
             piece: 7,
-            subtree: Run::new(4, 8),
+            subtree: IndexRange::new(4, 8),
             values: values.clone(),
         },
-        Body::Total { piece: 9, values },
+        Body::TotalSum { piece: 9, values },
         Body::Message(Part {
             part: 0,
             num_parts: 1,
@@ -34,7 +34,7 @@ fn examples() -> Vec<Frame> {
         Body::Goodbye(Cause::Revoked),
         Body::Goodbye(Cause::Lost(RankId(3))),
         Body::Goodbye(Cause::Failed),
-        Body::Alive,
+        Body::Heartbeat,
     ];
     let frame = |body| Frame {
         history: History(2),
@@ -69,7 +69,7 @@ fn version_1_frames_match_the_recorded_fixture() {
     ));
 }
 
-/// Overwrites bytes of the example `Sum` frame, fixes its checksum, and returns the refusal.
+/// Overwrites bytes of the example `PartialSum` frame, fixes its checksum, and returns the refusal.
 fn refusal_with(offset: usize, bytes: &[u8]) -> Refusal {
     let mut frame = encode(&examples()[1]);
     frame[offset..offset + bytes.len()].copy_from_slice(bytes);
@@ -112,15 +112,21 @@ fn frames_from_other_worlds_or_senders_are_rejected() {
         from: RankId(from),
         ..examples().remove(0)
     };
-    assert_eq!(frame(2, 6, 5).admit(&world, RankId(5)), Ok(()));
-    assert_eq!(frame(2, 5, 5).admit(&world, RankId(5)), Err(Refusal::Stale));
-    assert_eq!(frame(1, 9, 5).admit(&world, RankId(5)), Err(Refusal::Stale));
+    assert_eq!(frame(2, 6, 5).validate(&world, RankId(5)), Ok(()));
     assert_eq!(
-        frame(2, 7, 5).admit(&world, RankId(5)),
+        frame(2, 5, 5).validate(&world, RankId(5)),
+        Err(Refusal::Stale)
+    );
+    assert_eq!(
+        frame(1, 9, 5).validate(&world, RankId(5)),
+        Err(Refusal::Stale)
+    );
+    assert_eq!(
+        frame(2, 7, 5).validate(&world, RankId(5)),
         Err(Refusal::Unknown)
     );
     assert_eq!(
-        frame(2, 6, 4).admit(&world, RankId(5)),
+        frame(2, 6, 4).validate(&world, RankId(5)),
         Err(Refusal::Sender)
     );
 }

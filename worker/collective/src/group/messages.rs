@@ -40,7 +40,7 @@ impl Group {
         if bytes.len() > crate::reduction::MAX_NOTE_BYTES {
             let (len, limit) = (bytes.len(), crate::reduction::MAX_NOTE_BYTES);
             return Err(Error::Invalid {
-                what: format!("a message of {len} bytes exceeds the limit of {limit}"),
+                detail: format!("a message of {len} bytes exceeds the limit of {limit}"),
             });
         }
         for part in frame::parts(&bytes.into()) {
@@ -136,9 +136,9 @@ impl Group {
     }
 
     pub(super) fn buffer_message_part(&mut self, from: RankId, part: &Part) -> Result<(), Error> {
-        let protocol_error = |what: &str| Error::Protocol {
+        let protocol_error = |detail: &str| Error::Protocol {
             rank: from,
-            what: what.to_owned(),
+            detail: detail.to_owned(),
         };
         let mailbox = &mut self.mailboxes[Membership::index(from)];
         let message = mailbox.reassembler.add(part);

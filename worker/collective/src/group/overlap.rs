@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use muster_cluster::ShardId;
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 
 use super::Group;
 use crate::error::Error;
@@ -22,7 +22,7 @@ use crate::values::{Subtree, Values};
 #[derive(Debug)]
 pub(super) struct OverlappedReduction {
     pub(super) machine: Reduction,
-    last_shard: Run,
+    last_shard: IndexRange,
     /// The partially filled stripes, each with the number of elements supplied so far.
     partial_stripes: BTreeMap<usize, (Vec<f32>, usize)>,
 }
@@ -31,13 +31,13 @@ impl Group {
     /// Starts the next [`Self::all_reduce`] early, when this rank is missing only shard
     /// `last_shard`. The sums and the note in `operation` are ignored. Never blocks; the
     /// all-reduce reports any error.
-    pub fn begin_ahead(&mut self, operation: &Operation, last_shard: ShardId) {
+    pub fn begin_overlap(&mut self, operation: &Operation, last_shard: ShardId) {
         if self.membership.size == 1 || self.overlap.is_some() {
             return;
         }
         let machine =
             Reduction::without_local_input(self.membership, self.sequence, operation, &self.pool);
-        let last_shard = Run::new(last_shard.0, last_shard.0 + 1);
+        let last_shard = IndexRange::new(last_shard.0, last_shard.0 + 1);
         self.overlap = machine.ok().map(|machine| {
             Box::new(OverlappedReduction {
                 machine,
@@ -50,7 +50,7 @@ impl Group {
     /// Supplies `values` as the last shard's contribution starting at element `offset`. Each
     /// element may be supplied at most once. `other_sums` contains the sums of this rank's other
     /// shards.
-    pub fn supply_ahead(&mut self, other_sums: &[Subtree], offset: usize, values: &[f32]) {
+    pub fn supply_overlap(&mut self, other_sums: &[Subtree], offset: usize, values: &[f32]) {
         let Some(mut overlap) = self.overlap.take().filter(|_| self.check_usable().is_ok()) else {
             return;
         };
@@ -102,11 +102,11 @@ impl OverlappedReduction {
         if offset.saturating_add(values.len()) > chunks.num_elements
             || !other_sums.iter().all(is_complete)
         {
-            let what = format!(
+            let detail = format!(
                 "the values supplied early do not fit a vector of {} elements",
                 chunks.num_elements
             );
-            return Err(Error::Invalid { what });
+            return Err(Error::Invalid { detail });
         }
         while !values.is_empty() {
             let stripe = offset / chunks.stripe_elements();
@@ -139,7 +139,7 @@ impl OverlappedReduction {
             self.machine.chunks().stripe(stripe),
             Some(Values::new(stripe_values)),
         );
-        let mut leaf = |node: Run| match other_sums.iter().find(|sum| sum.run == node) {
+        let mut leaf = |node: IndexRange| match other_sums.iter().find(|sum| sum.run == node) {
             Some(sum) => Some(Values::slice(&sum.values, range.clone())),
             None => stripe_values.take_if(|_| node == self.last_shard),
         };
@@ -147,7 +147,7 @@ impl OverlappedReduction {
         for run in self.machine.local_runs() {
             let sum = tree::fold(run, &mut leaf, &mut Values::add);
             let missing_error = || Error::Invalid {
-                what: format!("this rank is missing more than its last shard of {run}"),
+                detail: format!("this rank is missing more than its last shard of {run}"),
             };
             sums.push((run, sum.ok_or_else(missing_error)?));
         }

@@ -55,12 +55,12 @@ impl Group {
         let deadline = Instant::now().checked_add(timeout);
         let length_prefix = self.recv_until(from, deadline)?;
         if length_prefix != (num_elements as u64).to_le_bytes() {
-            let what = match <[u8; 8]>::try_from(length_prefix.as_slice()) {
+            let detail = match <[u8; 8]>::try_from(length_prefix.as_slice()) {
                 Ok(len) => format!("a vector of {} elements", u64::from_le_bytes(len)),
                 Err(_) => format!("a message of {} bytes", length_prefix.len()),
             };
-            let what = format!("received {what}: expected a vector of {num_elements} elements");
-            return Err(self.fail(Error::Protocol { rank: from, what }));
+            let detail = format!("received {detail}: expected a vector of {num_elements} elements");
+            return Err(self.fail(Error::Protocol { rank: from, detail }));
         }
         let mut values = self.pool.take(num_elements);
         for part in values.chunks_mut(MESSAGE_ELEMENTS) {
@@ -68,8 +68,8 @@ impl Group {
             let message = message.map_err(|error| self.fail(error))?;
             let (len, expected) = (message.len(), size_of_val(part));
             if len != expected {
-                let what = format!("received {len} bytes of vector data: expected {expected}");
-                return Err(self.fail(Error::Protocol { rank: from, what }));
+                let detail = format!("received {len} bytes of vector data: expected {expected}");
+                return Err(self.fail(Error::Protocol { rank: from, detail }));
             }
             let (bytes, _) = message.as_chunks();
             for (value, bytes) in part.iter_mut().zip(bytes) {

@@ -85,7 +85,7 @@ impl Link {
                     .set_tcp_nodelay(true)
                     .map_err(Error::system("set TCP_NODELAY"))?;
             }
-            let heartbeat = Frame::new(&context.membership, 0, Step::default(), Body::Alive);
+            let heartbeat = Frame::new(&context.membership, 0, Step::default(), Body::Heartbeat);
             stream::new_halves(&sockets, heartbeat, context.pool.clone())
         };
         let waker = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK);
@@ -163,7 +163,8 @@ impl Link {
             InputState::Open => match input.recv_half.receive() {
                 Ok(None) => return false,
                 Ok(Some(Frame {
-                    body: Body::Alive, ..
+                    body: Body::Heartbeat,
+                    ..
                 })) => {}
                 Ok(Some(frame)) => self.report(Event::Frame {
                     from: self.peer,

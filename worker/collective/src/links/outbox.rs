@@ -52,12 +52,12 @@ impl Outbox {
         }
         let State { frames, sums, .. } = &mut *state;
         match frame.body {
-            Body::Sum { .. } => sums.push_back(frame),
-            Body::Total { .. } => frames.push_back(frame),
+            Body::PartialSum { .. } => sums.push_back(frame),
+            Body::TotalSum { .. } => frames.push_back(frame),
             Body::Note(_) => {
                 let can_overtake = |queued: &Frame| {
                     queued.sequence == frame.sequence
-                        && matches!(queued.body, Body::Sum { .. } | Body::Total { .. })
+                        && matches!(queued.body, Body::PartialSum { .. } | Body::TotalSum { .. })
                 };
                 frames.extend(sums.drain(..sums.partition_point(|sum| !can_overtake(sum))));
                 let previous = frames.iter().rposition(|queued| !can_overtake(queued));
@@ -123,7 +123,7 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use muster_cluster::tree::Run;
+    use muster_cluster::tree::IndexRange;
     use muster_cluster::{Generation, History, RankId, Step};
 
     use super::*;
@@ -131,20 +131,20 @@ mod tests {
     use crate::values::Values;
 
     fn frame(sequence: u64, kind: char) -> Frame {
-        let (piece, subtree, values) = (0, Run::new(0, 1), Values::new(Vec::new()));
+        let (piece, subtree, values) = (0, IndexRange::new(0, 1), Values::new(Vec::new()));
         let body = match kind {
-            's' => Body::Sum {
+            's' => Body::PartialSum {
                 piece,
                 subtree,
                 values,
             },
-            't' => Body::Total { piece, values },
+            't' => Body::TotalSum { piece, values },
             'n' => Body::Note(Part {
                 part: 0,
                 num_parts: 1,
                 bytes: Vec::new().into(),
             }),
-            _ => Body::Alive,
+            _ => Body::Heartbeat,
         };
         Frame {
             history: History(0),

@@ -218,7 +218,7 @@ mod tests {
             from: RankId(0),
             sequence: 0,
             step: Step(0),
-            body: Body::Alive,
+            body: Body::Heartbeat,
         };
         let (_, mut recv_half) = new_halves(&local, heartbeat, Pool::default());
         for _ in 0..2 {

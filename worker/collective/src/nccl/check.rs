@@ -53,7 +53,7 @@ pub fn check_rank(
     };
     let result = rendezvous(rank, size, address, options.timeout);
     let (listener, peers) = result.map_err(|error| CheckError::WrongResult {
-        what: format!("rendezvous with the other ranks at {address} failed: {error}"),
+        detail: format!("rendezvous with the other ranks at {address} failed: {error}"),
     })?;
     check::run(&mut cuda_device, &listener, rank, &peers, options)
 }
@@ -124,8 +124,8 @@ pub(super) fn rendezvous(
 ) -> io::Result<(Listener, Vec<SocketAddr>)> {
     let deadline = Instant::now() + timeout;
     if rank.0 >= size {
-        let what = format!("rank {rank} is out of range for a world of {size} ranks");
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
+        let detail = format!("rank {rank} is out of range for a world of {size} ranks");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, detail));
     }
     if rank.0 == 0 {
         return receive_all(size, address, deadline);

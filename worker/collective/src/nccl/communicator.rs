@@ -62,8 +62,8 @@ impl Communicator {
         };
         communicator.check("ncclCommInitRankConfig", code)?;
         if communicator.raw.is_null() {
-            let what = "ncclCommInitRankConfig returned no communicator";
-            return Err(BulkError::new(what));
+            let detail = "ncclCommInitRankConfig returned no communicator";
+            return Err(BulkError::new(detail));
         }
         Ok(communicator)
     }
@@ -222,14 +222,14 @@ fn address(region: Region) -> usize {
 }
 
 /// Checks that `total` is `size` times as long as `part`.
-fn check_lengths(part: Region, total: Region, size: usize, what: &str) -> Result<(), BulkError> {
+fn check_lengths(part: Region, total: Region, size: usize, detail: &str) -> Result<(), BulkError> {
     let (part, total) = (part.num_elements, total.num_elements);
     if part.checked_mul(size) == Some(total) {
         return Ok(());
     }
-    let what = format!(
-        "length mismatch in {what} among {size} ranks: {total} elements in total, but {part} \
+    let detail = format!(
+        "length mismatch in {detail} among {size} ranks: {total} elements in total, but {part} \
          per rank"
     );
-    Err(BulkError::new(what))
+    Err(BulkError::new(detail))
 }

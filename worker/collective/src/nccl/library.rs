@@ -195,14 +195,14 @@ impl Library {
         let text = unsafe { (self.functions.get_error_string)(code) };
         // SAFETY: the communicator is live or null, and the function accepts both.
         let last = unsafe { (self.functions.get_last_error)(communicator) };
-        let mut what = format!(
+        let mut detail = format!(
             "NCCL failed in {call}: {}",
             c_string(text).unwrap_or_default()
         );
         if let Some(last) = c_string(last).filter(|last| !last.is_empty()) {
-            what += &format!(" (last error: {last})");
+            detail += &format!(" (last error: {last})");
         }
-        BulkError::new(format!("{what}; {DEBUG_HINT}"))
+        BulkError::new(format!("{detail}; {DEBUG_HINT}"))
     }
 }
 

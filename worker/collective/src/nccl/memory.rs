@@ -254,7 +254,7 @@ impl Adder {
 impl Kernels for Adder {
     fn sum(&mut self, parts: &[Region], adds: &[Add], output: Region) -> Result<(), String> {
         self.tree_sum(parts, adds, output)
-            .map_err(|error| error.what)
+            .map_err(|error| error.detail)
     }
 
     fn flush(&mut self) -> Result<(), String> {

@@ -39,16 +39,19 @@ fn missing_library_error_lists_the_searched_paths() {
         .expect_err("the directory is empty");
     for name in ["libnccl.so.2", "libnccl.so"] {
         let location = folder.path().join(name).display().to_string();
-        assert!(error.what.contains(&location), "{error}");
+        assert!(error.detail.contains(&location), "{error}");
     }
-    assert!(error.what.contains(LIBRARY_ENV_VAR), "{error}");
+    assert!(error.detail.contains(LIBRARY_ENV_VAR), "{error}");
 
     let file = folder.path().join("libnccl.so.2");
     std::fs::write(&file, "no library").expect("written");
     let error = Search::for_path(&file)
         .open()
         .expect_err("the file is not a library");
-    assert!(error.what.contains(&file.display().to_string()), "{error}");
+    assert!(
+        error.detail.contains(&file.display().to_string()),
+        "{error}"
+    );
 }
 
 #[test]
@@ -85,7 +88,7 @@ fn library_without_nccl_functions_is_rejected_with_the_missing_name() {
     let Err(error) = Search::for_path(Path::new("libm.so.6")).open() else {
         panic!("libm is not NCCL");
     };
-    assert!(error.what.contains("no function nccl"), "{error}");
+    assert!(error.detail.contains("no function nccl"), "{error}");
 }
 
 #[test]
@@ -127,7 +130,7 @@ fn communicator_without_a_device_fails_with_a_message() {
         },
     };
     assert!(start.elapsed() < TIMEOUT, "took {:?}", start.elapsed());
-    assert!(error.what.contains("NCCL_DEBUG=INFO"), "{error}");
+    assert!(error.detail.contains("NCCL_DEBUG=INFO"), "{error}");
 
     // The engine fails before it calls NCCL.
     let communicator =
@@ -136,7 +139,7 @@ fn communicator_without_a_device_fails_with_a_message() {
     let error = communicator
         .wait_ready(TIMEOUT)
         .expect_err("there is no device");
-    assert!(error.what.contains("CUDA"), "{error}");
+    assert!(error.detail.contains("CUDA"), "{error}");
     assert!(communicator.abort(TIMEOUT));
 }
 
@@ -153,9 +156,9 @@ fn connect_failure_is_reported_on_all_ranks_and_group_stays_usable() {
             let connected = connect(&mut group, &Options::default(), TIMEOUT);
             assert!(start.elapsed() < TIMEOUT, "took {:?}", start.elapsed());
             match connected {
-                Err(Error::Device { what }) => {
-                    let is_other = what.starts_with("rank 0 cannot use NCCL: ");
-                    assert_eq!(is_other, group.world().rank == RankId(1), "{what}");
+                Err(Error::Device { detail }) => {
+                    let is_other = detail.starts_with("rank 0 cannot use NCCL: ");
+                    assert_eq!(is_other, group.membership().rank == RankId(1), "{detail}");
                 }
                 other => panic!("{other:?}"),
             }
@@ -217,7 +220,7 @@ fn readiness_messages_are_decoded_or_rejected() {
     ];
     for (first, second, expected) in refusals {
         match check_readiness(&world, &[first, second]) {
-            Err(Error::Device { what }) => assert!(what.contains(expected), "{what}"),
+            Err(Error::Device { detail }) => assert!(detail.contains(expected), "{detail}"),
             other => panic!("{:?}", other.map(|id| id.0)),
         }
     }

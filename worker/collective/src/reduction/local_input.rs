@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 
 use super::{NoteState, Operation, Output, Phase, PieceSum, Reduction, operation, piece_index};
 use crate::chunks::Chunks;
@@ -13,8 +13,8 @@ use crate::frame::{self, Body, Reassembler};
 use crate::membership::Membership;
 use crate::values::{Pool, Values};
 
-fn invalid(what: String) -> Error {
-    Error::Invalid { what }
+fn invalid(detail: String) -> Error {
+    Error::Invalid { detail }
 }
 
 impl Reduction {
@@ -41,8 +41,8 @@ impl Reduction {
         operation: &Operation,
         pool: &Pool,
     ) -> Result<Self, Error> {
-        if let Some(what) = membership.validation_error() {
-            return Err(invalid(what));
+        if let Some(detail) = membership.validation_error() {
+            return Err(invalid(detail));
         }
         let leaves = operation::leaves(&membership, operation).map_err(invalid)?;
         let chunks = Chunks {
@@ -51,7 +51,7 @@ impl Reduction {
         };
         // In a single-rank world with one sum, that sum is the result: nothing is sent, added or
         // copied.
-        let trivial_result = match operation.mine.as_slice() {
+        let trivial_result = match operation.local_sums.as_slice() {
             [only] if membership.size == 1 && leaves.len() == 1 => Some(Arc::clone(&only.values)),
             [] if chunks.num_elements == 0 => Some(Arc::default()),
             _ => None,
@@ -91,7 +91,7 @@ impl Reduction {
                 pool.take(chunks.num_elements)
             },
             is_sent: vec![trivial_result.is_some(); chunks.num_stripes()],
-            mine: Vec::new(),
+            local_sums: Vec::new(),
             note: Bytes::new(),
             phase: Phase::New,
             step: operation.step,
@@ -122,7 +122,7 @@ impl Reduction {
         operation::check_local_input(&operation, &self.local_runs()).map_err(invalid)?;
         self.notes[Membership::index(self.membership.rank)] =
             NoteState::Complete(operation.note.clone());
-        (self.mine, self.note) = (operation.mine, operation.note.into());
+        (self.local_sums, self.note) = (operation.local_sums, operation.note.into());
         Ok(self)
     }
 
@@ -131,7 +131,7 @@ impl Reduction {
     }
 
     /// Returns the subtrees that this rank holds, in tree order.
-    pub(crate) fn local_runs(&self) -> Vec<Run> {
+    pub(crate) fn local_runs(&self) -> Vec<IndexRange> {
         let local_leaves = self
             .leaves
             .iter()
@@ -150,7 +150,7 @@ impl Reduction {
             }
         }
         for stripe in 0..self.is_sent.len() {
-            let sums = self.mine.iter().map(|subtree| {
+            let sums = self.local_sums.iter().map(|subtree| {
                 (
                     subtree.run,
                     Values::slice(&subtree.values, self.chunks.stripe(stripe)),
@@ -164,7 +164,7 @@ impl Reduction {
     pub(crate) fn send_stripe(
         &mut self,
         stripe: usize,
-        sums: &[(Run, Values)],
+        sums: &[(IndexRange, Values)],
         outputs: &mut Vec<Output>,
     ) {
         if std::mem::replace(&mut self.is_sent[stripe], true) {
@@ -183,7 +183,7 @@ impl Reduction {
                 if to != this_rank {
                     outputs.push(self.send(
                         to,
-                        Body::Sum {
+                        Body::PartialSum {
                             piece: piece_index(stripe),
                             subtree,
                             values,

@@ -1,6 +1,6 @@
 //! A rank's input to an all-reduce, and its validation.
 
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 use muster_cluster::{RankId, Step};
 
 use crate::chunks::PIECE_ELEMENTS;
@@ -21,9 +21,9 @@ pub struct Operation {
     pub num_elements: usize,
     /// The subtrees that each rank holds: disjoint nodes of the canonical tree that together cover
     /// `0..num_shards`. Must be the same on all ranks.
-    pub holdings: Vec<Vec<Run>>,
+    pub holdings: Vec<Vec<IndexRange>>,
     /// This rank's subtree sums, one per entry of its holdings, in any order.
-    pub mine: Vec<Subtree>,
+    pub local_sums: Vec<Subtree>,
     /// Opaque bytes to send to every rank, at most [`MAX_NOTE_BYTES`].
     pub note: Vec<u8>,
 }
@@ -43,7 +43,7 @@ impl Operation {
 pub(super) fn leaves(
     membership: &Membership,
     operation: &Operation,
-) -> Result<Vec<(Run, RankId)>, String> {
+) -> Result<Vec<(IndexRange, RankId)>, String> {
     let Operation {
         num_shards,
         num_elements,
@@ -62,10 +62,10 @@ pub(super) fn leaves(
 }
 
 /// Validates this rank's note, and checks that its sums are exactly those of `held`.
-pub(super) fn check_local_input(operation: &Operation, held: &[Run]) -> Result<(), String> {
+pub(super) fn check_local_input(operation: &Operation, held: &[IndexRange]) -> Result<(), String> {
     let Operation {
         num_elements,
-        mine,
+        local_sums,
         note,
         ..
     } = operation;
@@ -75,14 +75,14 @@ pub(super) fn check_local_input(operation: &Operation, held: &[Run]) -> Result<(
             note.len()
         ));
     }
-    let mut supplied: Vec<Run> = mine.iter().map(|subtree| subtree.run).collect();
+    let mut supplied: Vec<IndexRange> = local_sums.iter().map(|subtree| subtree.run).collect();
     supplied.sort_unstable();
     if held != supplied {
         return Err(format!(
             "this rank supplied the sums of {supplied:?}: expected its holdings {held:?}"
         ));
     }
-    if let Some(subtree) = mine
+    if let Some(subtree) = local_sums
         .iter()
         .find(|subtree| subtree.values.len() != *num_elements)
     {
@@ -99,8 +99,8 @@ pub(super) fn check_local_input(operation: &Operation, held: &[Run]) -> Result<(
 pub(crate) fn holders(
     size: u32,
     num_shards: u32,
-    holdings: &[Vec<Run>],
-) -> Result<Vec<(Run, RankId)>, String> {
+    holdings: &[Vec<IndexRange>],
+) -> Result<Vec<(IndexRange, RankId)>, String> {
     if num_shards == 0 || holdings.len() != size as usize {
         let num_holders = holdings.len();
         return Err(format!(
@@ -108,7 +108,7 @@ pub(crate) fn holders(
              holdings for each of the {size} ranks"
         ));
     }
-    let mut leaves: Vec<(Run, RankId)> = (0..size)
+    let mut leaves: Vec<(IndexRange, RankId)> = (0..size)
         .map(RankId)
         .zip(holdings)
         .flat_map(|(rank, runs)| runs.iter().map(move |run| (*run, rank)))

@@ -20,10 +20,10 @@ fn world(rank: u32, size: u32) -> Membership {
 }
 
 /// Creates the state machines of a world in which rank `r` holds `holdings[r]`.
-fn machines(holdings: &[Vec<Run>], num_shards: u32, num_elements: usize) -> Vec<Reduction> {
+fn machines(holdings: &[Vec<IndexRange>], num_shards: u32, num_elements: usize) -> Vec<Reduction> {
     let size = holdings.len() as u32;
     let machine = |rank: u32| {
-        let mine = holdings[rank as usize]
+        let local_sums = holdings[rank as usize]
             .iter()
             .map(|run| subtree(*run, num_elements))
             .collect();
@@ -32,7 +32,7 @@ fn machines(holdings: &[Vec<Run>], num_shards: u32, num_elements: usize) -> Vec<
             num_shards,
             num_elements,
             holdings: holdings.to_vec(),
-            mine,
+            local_sums,
             note: vec![rank as u8; rank as usize * 3],
         };
         Reduction::new(world(rank, size), 0, operation, &Pool::default())
@@ -41,7 +41,7 @@ fn machines(holdings: &[Vec<Run>], num_shards: u32, num_elements: usize) -> Vec<
     (0..size).map(machine).collect()
 }
 
-fn subtree(run: Run, num_elements: usize) -> Subtree {
+fn subtree(run: IndexRange, num_elements: usize) -> Subtree {
     Subtree {
         run,
         values: Arc::new(tree_sum(run, num_elements)),
@@ -49,7 +49,7 @@ fn subtree(run: Run, num_elements: usize) -> Subtree {
 }
 
 /// Assigns contiguous shard ranges, as the planner does.
-fn contiguous(num_shards: u32, size: u32) -> Vec<Vec<Run>> {
+fn contiguous(num_shards: u32, size: u32) -> Vec<Vec<IndexRange>> {
     let runs = tree::runs(num_shards, size).expect("no more ranks than shards");
     runs.into_iter()
         .map(|run| tree::subtrees(num_shards, run))
@@ -57,9 +57,13 @@ fn contiguous(num_shards: u32, size: u32) -> Vec<Vec<Run>> {
 }
 
 /// Splits the tree randomly and assigns the subtrees to random ranks, as after a recovery.
-fn scattered(num_shards: u32, size: u32, mut choose: impl FnMut(u32) -> u32) -> Vec<Vec<Run>> {
+fn scattered(
+    num_shards: u32,
+    size: u32,
+    mut choose: impl FnMut(u32) -> u32,
+) -> Vec<Vec<IndexRange>> {
     let mut holdings = vec![Vec::new(); size as usize];
-    let mut nodes = vec![Run::new(0, num_shards)];
+    let mut nodes = vec![IndexRange::new(0, num_shards)];
     while let Some(node) = nodes.pop() {
         match tree::split(node) {
             Some((left, right)) if choose(3) > 0 => nodes.extend([left, right]),
@@ -117,7 +121,7 @@ fn run(mut machines: Vec<Reduction>, mut choose: impl FnMut(u32) -> u32) -> Vec<
 }
 
 fn assert_reduced(results: &[Reduced], num_shards: u32, num_elements: usize) {
-    let expected = bits(&tree_sum(Run::new(0, num_shards), num_elements));
+    let expected = bits(&tree_sum(IndexRange::new(0, num_shards), num_elements));
     let notes: Vec<Vec<u8>> = (0..results.len()).map(|r| vec![r as u8; r * 3]).collect();
     for (rank, result) in results.iter().enumerate() {
         assert!(
@@ -172,8 +176,8 @@ fn many_pieces_give_identical_results_in_any_order() {
 
 #[test]
 fn single_rank_with_the_full_sum_does_not_copy() {
-    let mut machine = machines(&[vec![Run::new(0, 4)]], 4, 100).remove(0);
-    let address = machine.mine[0].values.as_ptr();
+    let mut machine = machines(&[vec![IndexRange::new(0, 4)]], 4, 100).remove(0);
+    let address = machine.local_sums[0].values.as_ptr();
     let mut outputs = Vec::new();
     machine.handle(Input::Start, &mut outputs);
     assert_eq!(outputs, [Output::Done]);
@@ -249,7 +253,7 @@ fn departed_rank_fails_the_operation_only_if_frames_are_outstanding() {
     assert_eq!(outcome(&mut machine, lost(1, LossReason::Revoked)), [error]);
 
     // With three ranks, rank 1 sends all its frames and leaves, and then rank 2 crashes.
-    let mut machines = machines(&[vec![Run::new(0, 1)], vec![], vec![]], 1, 0);
+    let mut machines = machines(&[vec![IndexRange::new(0, 1)], vec![], vec![]], 1, 0);
     let mut outputs = Vec::new();
     machines[1].handle(Input::Start, &mut outputs);
     let Some(Output::Send { frame, .. }) = outputs.pop() else {
@@ -288,14 +292,14 @@ fn every_protocol_violation_is_blamed_on_its_sender() {
     };
     let values = |len| Values::new(vec![0.0; len]);
     let sum_frame = |piece, start, end, len| {
-        with_body(Body::Sum {
+        with_body(Body::PartialSum {
             piece,
-            subtree: Run::new(start, end),
+            subtree: IndexRange::new(start, end),
             values: values(len),
         })
     };
     let total = |piece, len| {
-        with_body(Body::Total {
+        with_body(Body::TotalSum {
             piece,
             values: values(len),
         })
@@ -344,11 +348,11 @@ fn every_protocol_violation_is_blamed_on_its_sender() {
         match outputs.last() {
             Some(Output::Failed(Error::Protocol {
                 rank: RankId(1),
-                what,
+                detail,
             })) => {
                 assert!(
-                    what.contains(expected),
-                    "{what:?} should contain {expected:?}"
+                    detail.contains(expected),
+                    "{detail:?} should contain {expected:?}"
                 );
             }
             other => panic!("expected {expected:?}: {other:?}"),
@@ -363,12 +367,12 @@ fn invalid_operations_are_rejected_before_anything_is_sent() {
         num_shards: 4,
         num_elements: 10,
         holdings: contiguous(4, 2),
-        mine: vec![subtree(Run::new(0, 2), 10)],
+        local_sums: vec![subtree(IndexRange::new(0, 2), 10)],
         note: Vec::new(),
     };
     let check = |operation| Reduction::new(world(0, 2), 0, operation, &Pool::default()).map(|_| ());
     assert_eq!(check(valid()), Ok(()));
-    let run = |start, end| vec![Run::new(start, end)];
+    let run = |start, end| vec![IndexRange::new(start, end)];
     let invalid_cases = [
         (
             "expected at least one shard",
@@ -415,21 +419,21 @@ fn invalid_operations_are_rejected_before_anything_is_sent() {
         (
             "expected",
             Operation {
-                mine: vec![],
+                local_sums: vec![],
                 ..valid()
             },
         ),
         (
             "9 elements",
             Operation {
-                mine: vec![subtree(Run::new(0, 2), 9)],
+                local_sums: vec![subtree(IndexRange::new(0, 2), 9)],
                 ..valid()
             },
         ),
     ];
     for (expected, operation) in invalid_cases {
         match check(operation) {
-            Err(Error::Invalid { what }) => assert!(what.contains(expected), "{what}"),
+            Err(Error::Invalid { detail }) => assert!(detail.contains(expected), "{detail}"),
             other => panic!("expected {expected:?}: {other:?}"),
         }
     }

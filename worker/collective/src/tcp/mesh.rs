@@ -434,7 +434,7 @@ impl Connector<'_> {
         // `sk_stream_is_writeable`), so the entire header fits in one write.
         let mut fds = [PollFd::new(&stream, PollFlags::OUT)];
         if poll(&mut fds, Some(&Timespec::default())) == Ok(1) {
-            let alive = Frame::new(&self.membership, 0, Step::default(), Body::Alive);
+            let alive = Frame::new(&self.membership, 0, Step::default(), Body::Heartbeat);
             // A closed connection is detected as soon as its reader starts.
             let _ = stream.send_with_flags(&alive.header(&[]), NO_SIGNAL);
         }

@@ -46,7 +46,7 @@ pub struct Seal {
 impl Seal {
     /// Encodes and signs a handshake.
     #[must_use]
-    pub fn close(&self, body: [u8; BODY_BYTES], token: Token) -> [u8; HANDSHAKE_BYTES] {
+    pub fn sign(&self, body: [u8; BODY_BYTES], token: Token) -> [u8; HANDSHAKE_BYTES] {
         let mut bytes = [0; HANDSHAKE_BYTES];
         bytes[0..8].copy_from_slice(&self.magic);
         bytes[8..12].copy_from_slice(&self.version.to_le_bytes());
@@ -62,7 +62,7 @@ impl Seal {
     ///
     /// # Errors
     /// Returns an error as soon as the bytes cannot be a valid handshake.
-    pub fn open(&self, bytes: &[u8], token: Token) -> Result<Option<[u8; BODY_BYTES]>, Refusal> {
+    pub fn verify(&self, bytes: &[u8], token: Token) -> Result<Option<[u8; BODY_BYTES]>, Refusal> {
         let prefix_len = bytes.len().min(self.magic.len());
         if bytes[..prefix_len] != self.magic[..prefix_len] {
             return Err(Refusal::Magic);

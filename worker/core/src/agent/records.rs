@@ -16,7 +16,7 @@ pub struct Unacked {
 impl Unacked {
     /// Stores a record and returns whether it is new. Duplicates, and records without a key or a
     /// position, are dropped.
-    pub fn keep(&mut self, record: &v1::StepRecord) -> bool {
+    pub fn insert(&mut self, record: &v1::StepRecord) -> bool {
         let (Some(key), Some(position)) = (&record.key, position(record)) else {
             return false;
         };
@@ -34,7 +34,7 @@ impl Unacked {
     }
 
     /// Drops the acknowledged record and all earlier records in its stream.
-    pub fn acknowledged(&mut self, ack: &v1::RecordAck) {
+    pub fn acknowledge(&mut self, ack: &v1::RecordAck) {
         let stream_key = (ack.job.clone(), ack.history);
         let Some(stream) = self.streams.get_mut(&stream_key) else {
             return;
@@ -109,11 +109,11 @@ mod tests {
     fn records_resent_by_new_rank_0_are_deduplicated_and_ordered() {
         let mut unacked = Unacked::default();
         for (step, is_evaluation) in [(5, false), (5, true), (6, false)] {
-            assert!(unacked.keep(&record(1, step, is_evaluation)));
+            assert!(unacked.insert(&record(1, step, is_evaluation)));
         }
         // Process 2 has seen fewer acknowledgements and has reached a later step.
         let are_new = [(4, false), (5, false), (5, true), (6, false), (7, false)]
-            .map(|(step, is_evaluation)| unacked.keep(&record(2, step, is_evaluation)));
+            .map(|(step, is_evaluation)| unacked.insert(&record(2, step, is_evaluation)));
         assert_eq!(are_new, [true, false, false, false, true]);
         assert_eq!(
             positions(&unacked),
@@ -125,16 +125,16 @@ mod tests {
     fn acknowledgement_covers_earlier_records_of_its_history_only() {
         let mut unacked = Unacked::default();
         for (step, is_evaluation) in [(1, false), (2, false), (2, true)] {
-            assert!(unacked.keep(&record(1, step, is_evaluation)));
+            assert!(unacked.insert(&record(1, step, is_evaluation)));
         }
-        unacked.acknowledged(&ack(2, 9, true));
+        unacked.acknowledge(&ack(2, 9, true));
         assert_eq!(positions(&unacked).len(), 3);
-        unacked.acknowledged(&ack(1, 2, false));
+        unacked.acknowledge(&ack(1, 2, false));
         assert_eq!(positions(&unacked), [(2, true)]);
-        unacked.acknowledged(&ack(1, 2, true));
+        unacked.acknowledge(&ack(1, 2, true));
         assert_eq!(positions(&unacked), []);
         assert!(
-            unacked.keep(&record(2, 2, false)),
+            unacked.insert(&record(2, 2, false)),
             "a process that missed the acknowledgement gets another one"
         );
     }
@@ -150,8 +150,8 @@ mod tests {
             key: None,
             ..record(1, 1, false)
         };
-        assert!(!unacked.keep(&empty));
-        assert!(!unacked.keep(&keyless));
+        assert!(!unacked.insert(&empty));
+        assert!(!unacked.insert(&keyless));
         assert_eq!(positions(&unacked), []);
     }
 }

@@ -40,7 +40,7 @@ impl StepContext {
         match record.and_then(|record| record.record.as_ref()) {
             // A rank that received a step may forward that step's evaluation with the next step.
             Some(Record::Evaluated(evaluated)) if evaluated.step == trainer.step().0 => trainer
-                .evaluated(&evaluated.metrics)
+                .on_evaluation(&evaluated.metrics)
                 .map_err(|error| rank_error(&error)),
             _ => Ok(()),
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use muster_trainer::{DeviceError, ShardNote, Vector};
 
 /// The BLAKE3 hash of a contribution and its shard note.
@@ -64,8 +64,13 @@ impl Audit {
     /// Plans the audit of `shard` in a step. `shards_by_rank` lists each rank's shards. Returns
     /// `None` if no rank contributes this shard.
     #[must_use]
-    pub fn new(seed: u64, step: u64, shard: u32, shards_by_rank: &[Vec<Run>]) -> Option<Self> {
-        let has_shard = |runs: &Vec<Run>| {
+    pub fn new(
+        seed: u64,
+        step: u64,
+        shard: u32,
+        shards_by_rank: &[Vec<IndexRange>],
+    ) -> Option<Self> {
+        let has_shard = |runs: &Vec<IndexRange>| {
             runs.iter()
                 .any(|run| run.shards().any(|other| other == shard))
         };
@@ -137,7 +142,7 @@ mod tests {
     use super::*;
     use muster_cluster::tree;
 
-    fn shards_by_rank(num_shards: u32, size: u32) -> Vec<Vec<Run>> {
+    fn shards_by_rank(num_shards: u32, size: u32) -> Vec<Vec<IndexRange>> {
         let runs = tree::runs(num_shards, size).expect("no more ranks than shards");
         runs.into_iter().map(|run| vec![run]).collect()
     }
@@ -180,8 +185,10 @@ mod tests {
         let num_same = picks(1).zip(picks(2)).filter(|(a, b)| a == b).count();
         assert!(num_same < 10, "{num_same} of 50");
         // Ranks contribute non-contiguous shards, as in the first step after a recovery.
-        let runs = |list: &[(u32, u32)]| list.iter().map(|(a, b)| Run::new(*a, *b)).collect();
-        let shards_by_rank: Vec<Vec<Run>> = vec![runs(&[(0, 2), (5, 6)]), runs(&[(2, 5), (6, 8)])];
+        let runs =
+            |list: &[(u32, u32)]| list.iter().map(|(a, b)| IndexRange::new(*a, *b)).collect();
+        let shards_by_rank: Vec<Vec<IndexRange>> =
+            vec![runs(&[(0, 2), (5, 6)]), runs(&[(2, 5), (6, 8)])];
         let audit = Audit::new(1, 4, 5, &shards_by_rank).expect("rank 0 contributes the shard");
         assert_eq!((audit.contributor, audit.auditor), (0, 1));
         assert_eq!(Audit::new(1, 4, 8, &shards_by_rank), None);

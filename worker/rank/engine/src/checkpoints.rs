@@ -14,7 +14,7 @@ use v1::rank_report::Report;
 use crate::control::Control;
 use crate::error::{RankError, failed};
 use crate::process::task::{CheckpointWrite, Purpose};
-use crate::process::{Place, Process, Task, wait_for};
+use crate::process::{LifecyclePoint, Process, Task, wait_for};
 use crate::work::Work;
 
 /// The initial and maximum delay before the final checkpoint is retried. The delay doubles after
@@ -71,7 +71,7 @@ impl<P: Process> Work<P> {
         files: Vec<Content>,
         purpose: Purpose,
     ) -> Result<(), RankError> {
-        self.process.at(Place::Snapshot).await;
+        self.process.at(LifecyclePoint::Snapshot).await;
         wait_for(&self.process, Control::begin_writing).await?;
         let snapshot = snapshot().map_err(|error| failed(&error))?;
         self.process.start(Task::Write(CheckpointWrite {
@@ -182,12 +182,12 @@ impl CheckpointWrite {
         let segment_digests: BTreeMap<u32, Vec<u8>> =
             optimizer.segments.keys().filter_map(digest).collect();
         for content in &self.files {
-            process.at(Place::Write(step, *content)).await;
+            process.at(LifecyclePoint::Write(step, *content)).await;
             let file = checkpoint::encode(snapshot, *content, &destination.meta);
             let written = process
                 .publish(&destination.folder, step, *content, &file)
                 .await?;
-            process.at(Place::Written(step, *content)).await;
+            process.at(LifecyclePoint::Written(step, *content)).await;
             let part = v1::CheckpointPart {
                 step: step.0,
                 file: Some((&written).into()),

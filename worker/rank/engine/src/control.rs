@@ -85,16 +85,16 @@ pub struct Effects {
     /// The reports to send, after all records returned so far.
     pub reports: Vec<v1::RankReport>,
     /// Whether the process was asked to exit and can do so without losing a step.
-    pub ends: bool,
+    pub should_exit: bool,
 }
 
 /// The way in which a process exits.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum ProcessExit {
     /// The coordinator dismissed the process because its work is done.
     Dismissed,
     /// The process has no world or worker left to serve.
-    Useless,
+    Orphaned,
     /// The process failed. Its worker reports the exit status and the last log line.
     Fault {
         /// The last log line.
@@ -168,7 +168,7 @@ impl<L> Control<L> {
 
     /// Returns the effects of all changes since the last call. Revokes the world's connections if
     /// the world is closed.
-    pub fn settle(&mut self) -> Effects {
+    pub fn take_effects(&mut self) -> Effects {
         for report in self.machine.take_reports() {
             self.report(report);
         }
@@ -189,7 +189,7 @@ impl<L> Control<L> {
         Effects {
             records,
             reports: std::mem::take(&mut self.reports),
-            ends: self.leave_requested_at.is_some() && self.machine.may_leave(),
+            should_exit: self.leave_requested_at.is_some() && self.machine.may_leave(),
         }
     }
 
@@ -214,7 +214,7 @@ impl<L> Control<L> {
     }
 
     /// Handles a message from the worker. Repeated orders have no effect.
-    pub fn take(&mut self, message: v1::to_rank::Message) {
+    pub fn handle_message(&mut self, message: v1::to_rank::Message) {
         use v1::to_rank::Message;
         match message {
             Message::Assignment(assignment) => {
@@ -231,7 +231,7 @@ impl<L> Control<L> {
                 order: Some(order),
             }) => self.handle_order(key.generation, order),
             Message::Ack(ack) if ack.job == self.key.job && ack.history == self.key.history => {
-                self.machine.acked((ack.step, ack.evaluated));
+                self.machine.on_acked((ack.step, ack.evaluated));
             }
             Message::Order(_) | Message::Ack(_) => {}
         }
@@ -307,12 +307,12 @@ impl<L> Control<L> {
         if let Error::Invalid { .. } = error {
             return RankError::Failed(error.to_string());
         }
-        if let Error::Device { what } = error {
+        if let Error::Device { detail } = error {
             // Every rank's holdings are intact, so the next world can continue through the host.
-            self.disable_device_links(what);
+            self.disable_device_links(detail);
         }
         let cause = Cause {
-            lost: error.missed().iter().map(|rank| rank.0).collect(),
+            lost: error.suspected_ranks().iter().map(|rank| rank.0).collect(),
             reason: error.to_string(),
             ..Cause::default()
         };
@@ -398,15 +398,15 @@ impl<L> Control<L> {
         (self.machine.num_unacked() < MAX_UNACKED).then_some(Ok(()))
     }
 
-    /// Converts the result of the rank's lifecycle into an [`Ending`], and queues a report if one
+    /// Converts the result of the rank's lifecycle into an [`ProcessExit`], and queues a report if one
     /// is needed.
-    pub fn conclude(&mut self, result: Result<(), RankError>) -> Ending {
+    pub fn conclude(&mut self, result: Result<(), RankError>) -> ProcessExit {
         let report = match result {
-            Ok(()) => return Ending::Dismissed,
-            Err(RankError::Closed) => return Ending::Useless,
+            Ok(()) => return ProcessExit::Dismissed,
+            Err(RankError::Closed) => return ProcessExit::Orphaned,
             Err(RankError::Fault(message)) => {
                 let exit_code = 1;
-                return Ending::Fault { message, exit_code };
+                return ProcessExit::Fault { message, exit_code };
             }
             Err(RankError::Program {
                 message,
@@ -414,7 +414,7 @@ impl<L> Control<L> {
                 was_killed,
             }) => {
                 return match was_killed {
-                    true => Ending::Fault { message, exit_code },
+                    true => ProcessExit::Fault { message, exit_code },
                     false => self.fail_job(message, Vec::new(), exit_code),
                 };
             }
@@ -440,17 +440,17 @@ impl<L> Control<L> {
             }
         };
         self.report(report);
-        Ending::Reported
+        ProcessExit::Reported
     }
 
-    fn fail_job(&mut self, message: String, ranks: Vec<u32>, exit_code: u8) -> Ending {
+    fn fail_job(&mut self, message: String, ranks: Vec<u32>, exit_code: u8) -> ProcessExit {
         tracing::error!(reason = message, "the job cannot continue");
         self.machine.on_failed(v1::Failed {
             message,
             ranks,
             program_exit_code: exit_code.into(),
         });
-        Ending::Reported
+        ProcessExit::Reported
     }
 
     /// Whether the coordinator has dismissed this process.

@@ -34,7 +34,7 @@ pub struct Ticket {
 
 /// A follower's request to a rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub enum FeedRequest {
     /// A part of the rank's state.
     State(Ticket),
     /// All steps starting at a given one.
@@ -52,12 +52,12 @@ pub enum Item<S, T> {
     /// The next step to apply.
     Step(T),
     /// The follower has been sent every step that this rank has applied.
-    Level {
+    CaughtUp {
         /// The number of steps that this rank has applied.
         step: u64,
     },
     /// This rank does not have the requested data, or has discarded it.
-    Refused(Ask),
+    Refused(FeedRequest),
 }
 
 /// A part of this process's state, ready to be sent to a follower.
@@ -100,7 +100,7 @@ struct Follower<S, T> {
     retain_from: Option<u64>,
     /// Whether steps are being sent, which starts once the follower names the first one.
     is_streaming: bool,
-    /// Whether [`Item::Level`] has been sent since the last step.
+    /// Whether [`Item::CaughtUp`] has been sent since the last step.
     is_caught_up: bool,
 }
 
@@ -118,9 +118,9 @@ impl<S, T> Default for Follower<S, T> {
 }
 
 impl<S, T> Follower<S, T> {
-    fn refuse(&mut self, ask: Ask) {
+    fn refuse(&mut self, request: FeedRequest) {
         self.stop();
-        self.priority.push_back(Item::Refused(ask));
+        self.priority.push_back(Item::Refused(request));
     }
 
     fn stop(&mut self) {
@@ -144,12 +144,12 @@ impl<S, T: Clone> Feed<S, T> {
     }
 
     /// Adds a follower on the given connection.
-    pub fn connected(&mut self, connection: u64) {
+    pub fn add_follower(&mut self, connection: u64) {
         self.followers.insert(connection, Follower::default());
     }
 
     /// Removes the follower of a closed connection.
-    pub fn gone(&mut self, connection: u64) {
+    pub fn remove_follower(&mut self, connection: u64) {
         self.followers.remove(&connection);
     }
 
@@ -160,22 +160,22 @@ impl<S, T: Clone> Feed<S, T> {
     }
 
     /// Handles a follower's request, which replaces its previous one.
-    pub fn asked(&mut self, connection: u64, ask: Ask) {
+    pub fn on_request(&mut self, connection: u64, request: FeedRequest) {
         let Some(follower) = self.followers.get_mut(&connection) else {
             return;
         };
-        let from = match ask {
-            Ask::State(ticket) => {
+        let from = match request {
+            FeedRequest::State(ticket) => {
                 follower.stop();
                 follower.ticket = Some(ticket);
                 return;
             }
-            Ask::Steps { from } => from,
+            FeedRequest::Steps { from } => from,
         };
         follower.ticket = None;
         follower.steps.retain(|(step, _)| *step >= from);
         let Some(num_applied) = self.num_applied else {
-            return follower.refuse(ask);
+            return follower.refuse(request);
         };
         if follower.steps.is_empty()
             && let Some(last) = self.last.clone().filter(|(step, _)| *step == from)
@@ -187,7 +187,7 @@ impl<S, T: Clone> Feed<S, T> {
             .front()
             .map_or(num_applied, |(step, _)| *step);
         if next > from {
-            return follower.refuse(ask);
+            return follower.refuse(request);
         }
         follower.retain_from = Some(from);
         follower.is_streaming = true;
@@ -231,7 +231,7 @@ impl<S, T: Clone> Feed<S, T> {
     pub fn on_new_world(&mut self) {
         for follower in self.followers.values_mut() {
             if let Some(ticket) = follower.ticket.take() {
-                follower.refuse(Ask::State(ticket));
+                follower.refuse(FeedRequest::State(ticket));
             }
         }
     }
@@ -242,7 +242,7 @@ impl<S, T: Clone> Feed<S, T> {
         self.last = None;
         for follower in self.followers.values_mut() {
             if let Some(from) = follower.retain_from {
-                follower.refuse(Ask::Steps { from });
+                follower.refuse(FeedRequest::Steps { from });
             }
         }
     }
@@ -283,7 +283,7 @@ impl<S, T: Clone> Feed<S, T> {
         }
         let is_new = !std::mem::replace(&mut follower.is_caught_up, true);
         let step = self.num_applied.filter(|_| is_new)?;
-        Some(Item::Level { step })
+        Some(Item::CaughtUp { step })
     }
 }
 
@@ -305,7 +305,7 @@ mod tests {
     fn feed_at(step: u64) -> Feed<&'static str, u64> {
         let mut feed = Feed::new(3);
         feed.reset_to(step);
-        feed.connected(1);
+        feed.add_follower(1);
         feed
     }
 
@@ -317,7 +317,7 @@ mod tests {
     fn part_is_copied_after_the_step_whose_notes_contain_all_tickets() {
         let mut feed = feed_at(5);
         let requested = ticket(9, 0);
-        feed.asked(1, Ask::State(requested));
+        feed.on_request(1, FeedRequest::State(requested));
         assert_eq!(feed.tickets(), [requested]);
         assert_eq!(feed.take_agreed(&[requested, ticket(8, 1)]), []);
         let stale_ticket = Ticket {
@@ -335,42 +335,54 @@ mod tests {
         // Later steps are kept, and are sent once the part has arrived.
         feed.push_step(6, &6);
         assert_eq!(drain(&mut feed), [Item::Part("half")]);
-        feed.asked(1, Ask::Steps { from: 6 });
-        assert_eq!(drain(&mut feed), [Item::Step(6), Item::Level { step: 7 }]);
+        feed.on_request(1, FeedRequest::Steps { from: 6 });
+        assert_eq!(
+            drain(&mut feed),
+            [Item::Step(6), Item::CaughtUp { step: 7 }]
+        );
         feed.push_step(7, &7);
-        assert_eq!(drain(&mut feed), [Item::Step(7), Item::Level { step: 8 }]);
+        assert_eq!(
+            drain(&mut feed),
+            [Item::Step(7), Item::CaughtUp { step: 8 }]
+        );
     }
 
     #[test]
     fn steps_are_sent_to_a_follower_at_most_one_step_behind() {
         for (from, expected) in [
-            (9, vec![Item::Level { step: 8 }]),
-            (8, vec![Item::Level { step: 8 }]),
-            (7, vec![Item::Step(7), Item::Level { step: 8 }]),
-            (6, vec![Item::Refused(Ask::Steps { from: 6 })]),
+            (9, vec![Item::CaughtUp { step: 8 }]),
+            (8, vec![Item::CaughtUp { step: 8 }]),
+            (7, vec![Item::Step(7), Item::CaughtUp { step: 8 }]),
+            (6, vec![Item::Refused(FeedRequest::Steps { from: 6 })]),
         ] {
             let mut feed = feed_at(7);
             feed.push_step(7, &7);
-            feed.asked(1, Ask::Steps { from });
+            feed.on_request(1, FeedRequest::Steps { from });
             assert_eq!(drain(&mut feed), expected, "from {from}");
         }
         // A follower that is ahead does not receive steps that it already has.
         let mut feed = feed_at(8);
-        feed.asked(1, Ask::Steps { from: 9 });
+        feed.on_request(1, FeedRequest::Steps { from: 9 });
         feed.push_step(8, &8);
         feed.push_step(9, &9);
-        assert_eq!(drain(&mut feed), [Item::Step(9), Item::Level { step: 10 }]);
+        assert_eq!(
+            drain(&mut feed),
+            [Item::Step(9), Item::CaughtUp { step: 10 }]
+        );
         // A rank without a state has no steps to send.
         let mut empty = Feed::<&str, u64>::new(3);
-        empty.connected(1);
-        empty.asked(1, Ask::Steps { from: 0 });
-        assert_eq!(empty.next(1), Some(Item::Refused(Ask::Steps { from: 0 })));
+        empty.add_follower(1);
+        empty.on_request(1, FeedRequest::Steps { from: 0 });
+        assert_eq!(
+            empty.next(1),
+            Some(Item::Refused(FeedRequest::Steps { from: 0 }))
+        );
     }
 
     #[test]
     fn slow_follower_is_dropped_without_blocking() {
         let mut feed = feed_at(0);
-        feed.asked(1, Ask::Steps { from: 0 });
+        feed.on_request(1, FeedRequest::Steps { from: 0 });
         for step in 0..3 {
             assert_eq!(feed.push_step(step, &step), [0; 0]);
         }
@@ -382,13 +394,16 @@ mod tests {
     #[test]
     fn new_world_or_new_state_refuses_outstanding_requests() {
         let mut feed = feed_at(3);
-        feed.asked(1, Ask::State(ticket(9, 1)));
+        feed.on_request(1, FeedRequest::State(ticket(9, 1)));
         feed.on_new_world();
         assert_eq!(feed.tickets(), []);
-        let refused = Item::Refused(Ask::State(ticket(9, 1)));
+        let refused = Item::Refused(FeedRequest::State(ticket(9, 1)));
         assert_eq!(drain(&mut feed), [refused]);
-        feed.asked(1, Ask::Steps { from: 3 });
+        feed.on_request(1, FeedRequest::Steps { from: 3 });
         feed.reset_to(5);
-        assert_eq!(drain(&mut feed), [Item::Refused(Ask::Steps { from: 3 })]);
+        assert_eq!(
+            drain(&mut feed),
+            [Item::Refused(FeedRequest::Steps { from: 3 })]
+        );
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::error::{RankError, failed};
 use crate::feed::{OutgoingPart, Ticket};
-use crate::process::{Place, Process, part_range};
+use crate::process::{LifecyclePoint, Process, part_range};
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
@@ -13,7 +13,7 @@ impl<P: Process> Work<P> {
         if agreed.is_empty() {
             return Ok(());
         }
-        self.process.at(Place::Copy).await;
+        self.process.at(LifecyclePoint::Copy).await;
         let (records, acked) = self.process.update(|control| {
             let machine = control.machine();
             let records: Vec<_> = machine.unacked().cloned().collect();

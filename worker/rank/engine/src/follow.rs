@@ -14,7 +14,7 @@ use crate::control::{Control, Event, ReceivedPart, StandbyMessage};
 use crate::error::{RankError, failed, rank_error};
 use crate::follower::{Follower, Input, Output};
 use crate::machine::RankMachine;
-use crate::process::{Lengths, Place, Process, wait_for};
+use crate::process::{Lengths, LifecyclePoint, Process, wait_for};
 use crate::work::Work;
 use crate::world::StepTimes;
 
@@ -45,7 +45,7 @@ pub(crate) async fn follow<P: Process>(
     let result = following.run_until_assigned().await;
     process.update(Control::close_mailbox);
     for peer in &following.connections {
-        process.hang_up(*peer);
+        process.unfollow_peer(*peer);
     }
     match result {
         // The assigned world is already closed. Keep the holdings as reported, and wait for the
@@ -117,7 +117,7 @@ impl<P: Process> FollowerTask<'_, P> {
                 attempt,
                 bytes,
             },
-            Event::Whole {
+            Event::PartComplete {
                 from,
                 attempt,
                 part,
@@ -135,8 +135,8 @@ impl<P: Process> FollowerTask<'_, P> {
                 step = Some(last);
                 Input::Step { from, step: number }
             }
-            Event::Level { from, step } => Input::Level { from, step },
-            Event::Refused { from, ask } => Input::Refused { from, ask },
+            Event::CaughtUp { from, step } => Input::CaughtUp { from, step },
+            Event::Refused { from, request } => Input::Refused { from, request },
         };
         self.handle(input, step).await
     }
@@ -154,10 +154,12 @@ impl<P: Process> FollowerTask<'_, P> {
                 Output::Connect(process) => self.connect(process)?,
                 Output::Disconnect(process) => {
                     if self.connections.remove(&process) {
-                        self.work.process.hang_up(process);
+                        self.work.process.unfollow_peer(process);
                     }
                 }
-                Output::Request(process, ask) => self.work.process.ask(process, ask),
+                Output::Request(process, request) => {
+                    self.work.process.send_request(process, request);
+                }
                 Output::AdoptState(senders, attempt) => {
                     if !self.adopt_state(&senders, attempt).await? {
                         // Discard the remaining outputs, which assumed that the state was adopted.
@@ -188,7 +190,7 @@ impl<P: Process> FollowerTask<'_, P> {
             num_elements: self.work.trainer.num_elements(),
             num_state_values: self.work.trainer.num_state_values(),
         };
-        self.work.process.call(process, address, lengths)?;
+        self.work.process.follow_peer(process, address, lengths)?;
         self.connections.insert(process);
         Ok(())
     }
@@ -229,16 +231,16 @@ impl<P: Process> FollowerTask<'_, P> {
         if heads.iter().any(|other| *other != head) {
             return Ok(false);
         }
-        self.begin_change(Place::TakeOver).await?;
+        self.begin_change(LifecyclePoint::AdoptState).await?;
         let work = &mut *self.work;
         work.trainer
-            .take_over(head, &parts)
+            .load_state(head, &parts)
             .map_err(|error| failed(&error))?;
         work.last = None;
         work.process.feed(|feed| feed.reset_to(head.step.0));
         work.machine(|machine| {
             machine.inherit_records(records);
-            machine.acked(acked);
+            machine.on_acked(acked);
             machine.on_state_received(head.step.0);
         });
         tracing::info!(
@@ -249,7 +251,7 @@ impl<P: Process> FollowerTask<'_, P> {
     }
 
     /// Starts a change to this process's holdings, unless they have already been reported.
-    async fn begin_change(&self, point: Place) -> Result<(), RankError> {
+    async fn begin_change(&self, point: LifecyclePoint) -> Result<(), RankError> {
         if !self.work.machine(RankMachine::begin_follow) {
             return Err(RankError::Closed);
         }
@@ -258,7 +260,7 @@ impl<P: Process> FollowerTask<'_, P> {
     }
 
     async fn apply(&mut self, last: AppliedStep) -> Result<(), RankError> {
-        self.begin_change(Place::Follow).await?;
+        self.begin_change(LifecyclePoint::Follow).await?;
         let work = &mut *self.work;
         last.context.apply_evaluation(&mut *work.trainer)?;
         let report = work.trainer.apply(last.vector.view(), &last.notes);
@@ -278,10 +280,10 @@ impl<P: Process> FollowerTask<'_, P> {
         work.last = Some(last);
         work.machine(|machine| {
             machine.inherit_records(evaluation.into_iter().chain([record]).collect());
-            machine.acked(acked);
+            machine.on_acked(acked);
             machine.finish_follow();
         });
-        self.work.process.at(Place::Followed).await;
+        self.work.process.at(LifecyclePoint::Followed).await;
         Ok(())
     }
 }

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_cluster::ids::ProcessId;
 use muster_proto::v1;
 
-use crate::feed::{Ask, MAX_PARTS, Ticket};
+use crate::feed::{FeedRequest, MAX_PARTS, Ticket};
 
 /// The number of progress reports sent during one state transfer.
 const NUM_PROGRESS_REPORTS: u64 = 16;
@@ -71,7 +71,7 @@ pub enum Input {
         step: u64,
     },
     /// A rank has sent every step that it has applied.
-    Level {
+    CaughtUp {
         /// The rank.
         from: ProcessId,
         /// The number of steps that the rank has applied.
@@ -82,7 +82,7 @@ pub enum Input {
         /// The rank.
         from: ProcessId,
         /// The refused request.
-        ask: Ask,
+        request: FeedRequest,
     },
 }
 
@@ -94,7 +94,7 @@ pub enum Output {
     /// Close the connection to a process.
     Disconnect(ProcessId),
     /// Send a request to a rank.
-    Request(ProcessId, Ask),
+    Request(ProcessId, FeedRequest),
     /// Adopt the state made of these ranks' parts, in this order, from the given attempt.
     AdoptState(Vec<ProcessId>, u64),
     /// Apply the step that has just arrived.
@@ -186,7 +186,7 @@ impl Follower {
             } => self.on_bytes_arrived(from, attempt, bytes, outputs),
             Input::PartsMismatch => self.phase = Phase::Waiting,
             Input::Step { from, step } => self.on_step(from, step, outputs),
-            Input::Level {
+            Input::CaughtUp {
                 from,
                 step: peer_step,
             } => {
@@ -203,7 +203,7 @@ impl Follower {
                     caught_up_at.get_or_insert(*step);
                 }
             }
-            Input::Refused { from, ask } => self.on_refused(from, ask),
+            Input::Refused { from, request } => self.on_refused(from, request),
             Input::Reached(_) | Input::Lost { .. } => {}
         }
         self.request_missing(outputs);
@@ -257,9 +257,9 @@ impl Follower {
         }
     }
 
-    fn on_refused(&mut self, from: ProcessId, ask: Ask) {
-        match (&mut self.phase, ask) {
-            (Phase::Fetching(_), Ask::State(ticket)) if ticket.attempt == self.attempt => {
+    fn on_refused(&mut self, from: ProcessId, request: FeedRequest) {
+        match (&mut self.phase, request) {
+            (Phase::Fetching(_), FeedRequest::State(ticket)) if ticket.attempt == self.attempt => {
                 self.drop_source(from);
             }
             (
@@ -268,7 +268,7 @@ impl Follower {
                     missing_step,
                     ..
                 },
-                Ask::Steps { .. },
+                FeedRequest::Steps { .. },
             ) if *source == Some(from) => {
                 *source = None;
                 missing_step.insert(from);
@@ -368,7 +368,7 @@ impl Follower {
             match candidates.first() {
                 Some(next) => {
                     *source = Some(*next);
-                    outputs.push(Output::Request(*next, Ask::Steps { from: *step }));
+                    outputs.push(Output::Request(*next, FeedRequest::Steps { from: *step }));
                 }
                 // A rank that is currently unreachable may still have the step.
                 None if missing_step.is_empty() => {}
@@ -403,7 +403,7 @@ impl Follower {
                 part,
                 parts,
             };
-            outputs.push(Output::Request(*sender, Ask::State(ticket)));
+            outputs.push(Output::Request(*sender, FeedRequest::State(ticket)));
         }
         let part = |sender| Part {
             sender,

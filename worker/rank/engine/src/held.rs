@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use muster_cluster::ids::ShardId;
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use muster_collective::{Accumulator, Pool, PushError, Subtree, Summand};
 use muster_trainer::{DeviceError, Vector, View};
 
@@ -21,25 +21,25 @@ impl Summand for DeviceSummand {
         Arc::new(Self(Vector::sum(left.0.clone(), right.0.clone())))
     }
 
-    fn give_back(vector: Arc<Self>, _pool: &Pool) {
+    fn recycle(vector: Arc<Self>, _pool: &Pool) {
         drop(vector);
     }
 }
 
 /// The sums of a rank's contributions to a step.
 #[derive(Debug)]
-pub enum Held {
+pub enum PartialSums {
     Host(Accumulator),
     Device(Accumulator<DeviceSummand>),
 }
 
-impl Held {
+impl PartialSums {
     /// Creates empty sums. Host vectors are taken from `pool` and returned to it.
     pub fn new(num_shards: u32, num_elements: usize, pool: Pool, on_device: bool) -> Self {
         if on_device {
-            Held::Device(Accumulator::new(num_shards, num_elements, pool))
+            PartialSums::Device(Accumulator::new(num_shards, num_elements, pool))
         } else {
-            Held::Host(Accumulator::new(num_shards, num_elements, pool))
+            PartialSums::Host(Accumulator::new(num_shards, num_elements, pool))
         }
     }
 
@@ -47,8 +47,8 @@ impl Held {
     #[must_use]
     pub fn num_elements(&self) -> usize {
         match self {
-            Held::Host(sums) => sums.num_elements(),
-            Held::Device(sums) => sums.num_elements(),
+            PartialSums::Host(sums) => sums.num_elements(),
+            PartialSums::Device(sums) => sums.num_elements(),
         }
     }
 
@@ -56,32 +56,32 @@ impl Held {
     /// allocates the vector.
     pub fn buffer(&self) -> Vector {
         match self {
-            Held::Host(sums) => Vector::Host(sums.buffer()),
-            Held::Device(_) => Vector::Host(Vec::new()),
+            PartialSums::Host(sums) => Vector::Host(sums.buffer()),
+            PartialSums::Device(_) => Vector::Host(Vec::new()),
         }
     }
 
     /// Adds the contribution of `shard`, which must be on the same device as the others.
     pub fn push(&mut self, shard: ShardId, values: Vector) -> Result<(), HeldError> {
         match (self, values) {
-            (Held::Host(sums), values) => Ok(sums.push(shard, values.into_host()?)?),
-            (Held::Device(sums), values) => Ok(sums.push(shard, DeviceSummand(values))?),
+            (PartialSums::Host(sums), values) => Ok(sums.push(shard, values.into_host()?)?),
+            (PartialSums::Device(sums), values) => Ok(sums.push(shard, DeviceSummand(values))?),
         }
     }
 
     /// Returns the held shards as a minimal, ordered list of runs.
-    pub fn shards(&self) -> Vec<Run> {
+    pub fn shards(&self) -> Vec<IndexRange> {
         match self {
-            Held::Host(sums) => sums.shards(),
-            Held::Device(sums) => sums.shards(),
+            PartialSums::Host(sums) => sums.shards(),
+            PartialSums::Device(sums) => sums.shards(),
         }
     }
 
     /// Returns the sums in host memory, one for each subtree in the cover of the held shards.
     pub fn subtrees(&self) -> Result<Vec<Subtree>, DeviceError> {
         match self {
-            Held::Host(sums) => Ok(sums.subtrees()),
-            Held::Device(sums) => sums
+            PartialSums::Host(sums) => Ok(sums.subtrees()),
+            PartialSums::Device(sums) => sums
                 .subtrees()
                 .into_iter()
                 .map(|Subtree { run, values }| {
@@ -94,11 +94,11 @@ impl Held {
 
     /// Returns the sum over all shards, if it is complete and on a device.
     pub fn total_on_device(&self, num_shards: u32) -> Option<Vector> {
-        let Held::Device(sums) = self else {
+        let PartialSums::Device(sums) = self else {
             return None;
         };
         match &sums.subtrees()[..] {
-            [total] if total.run == Run::new(0, num_shards) => Some(total.values.0.clone()),
+            [total] if total.run == IndexRange::new(0, num_shards) => Some(total.values.0.clone()),
             _ => None,
         }
     }
@@ -106,8 +106,8 @@ impl Held {
     /// Discards all shards in preparation for the next step.
     pub fn clear(&mut self) {
         match self {
-            Held::Host(sums) => sums.clear(),
-            Held::Device(sums) => sums.clear(),
+            PartialSums::Host(sums) => sums.clear(),
+            PartialSums::Device(sums) => sums.clear(),
         }
     }
 }

@@ -48,10 +48,10 @@ pub mod wire;
 mod work;
 mod world;
 
-pub use control::{Control, Effects, Ending};
+pub use control::{Control, Effects, ProcessExit};
 pub use error::{RankError, failed, rank_error};
 pub use feed::OutgoingPart;
-pub use held::{DeviceSummand, Held, Reduced};
+pub use held::{DeviceSummand, PartialSums, Reduced};
 pub use lifecycle::{Job, run_lifecycle};
 pub use process::{Connector, Links, Process, Task};
 pub use restore::checkpoint_identity;

@@ -16,10 +16,10 @@ use v1::rank_report::Report;
 use crate::control::IdleAction;
 use crate::error::RankError;
 use crate::follow::follow;
-use crate::held::Held;
+use crate::held::PartialSums;
 use crate::machine::{RankMachine, Rules};
 use crate::process::task::{Destination, Purpose};
-use crate::process::{Place, Process, Task, wait_for};
+use crate::process::{LifecyclePoint, Process, Task, wait_for};
 use crate::restore::restore;
 use crate::work::{Measurements, TimeSpent, Work};
 
@@ -47,7 +47,7 @@ pub async fn run_lifecycle<P: Process>(
 ) -> Result<(), RankError> {
     let mut work = prepare(process, job, assignment).await?;
     let process = work.process.clone();
-    process.at(Place::Ready).await;
+    process.at(LifecyclePoint::Ready).await;
     process.update(|control| control.report(Report::Ready(ready)));
     let should_follow = assignment.generation == 0 && work.spec.standbys_follow();
     let mut next = if should_follow {
@@ -58,7 +58,7 @@ pub async fn run_lifecycle<P: Process>(
     while let Some(assignment) = next {
         match work.run(&assignment).await {
             Ok(()) => {}
-            Err(RankError::Closed) => process.at(Place::Closed).await,
+            Err(RankError::Closed) => process.at(LifecyclePoint::Closed).await,
             Err(rank_error) => return Err(rank_error),
         }
         next = wait_for_next_world(&work).await?;
@@ -86,7 +86,7 @@ async fn prepare<P: Process>(
         train,
         mut trainer,
     } = job;
-    let is_sharded = spec.workers.redundancy.is_shared();
+    let is_sharded = spec.workers.redundancy.is_sharded();
     let is_partitioned = spec.workers.partition.is_partitioned();
     let files = if is_partitioned {
         Content::all_partitioned()
@@ -105,14 +105,14 @@ async fn prepare<P: Process>(
     };
     let state = has_state.then(|| trainer.step().0);
     let held_segments = if is_sharded {
-        segments::runs(trainer.kept())
+        segments::runs(trainer.held_segments())
     } else {
         Vec::new()
     };
     process.update(|control| {
         let machine = control.machine();
         machine.on_prepared(rules, state);
-        if trainer.keeps_evaluations() {
+        if trainer.tracks_best() {
             machine.repeat_evaluation();
         }
         if has_foreign_checkpoint(assignment) {
@@ -135,7 +135,7 @@ async fn prepare<P: Process>(
     let pool = Pool::default();
     let (num_elements, on_device) = (trainer.num_elements(), trainer.is_on_device());
     Ok(Work {
-        held: Held::new(spec.num_shards, num_elements, pool.clone(), on_device),
+        held: PartialSums::new(spec.num_shards, num_elements, pool.clone(), on_device),
         pool,
         notes: Vec::new(),
         audited: None,

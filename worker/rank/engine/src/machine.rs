@@ -27,7 +27,7 @@ mod snapshots;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use muster_proto::v1;
 
 pub use closing::Cause;
@@ -176,13 +176,13 @@ impl RankMachine {
     }
 
     /// Records the segments of the optimizer state that the rank holds at its step.
-    pub fn set_segments(&mut self, segments: Vec<Run>) {
+    pub fn set_segments(&mut self, segments: Vec<IndexRange>) {
         self.holdings.segments = segments;
     }
 
     /// Records that the rank is about to free all other segments. Returns `false` if the world is
     /// closed, in which case the rank must keep every segment that it reported.
-    pub fn try_retain_segments(&mut self, segments: Vec<Run>) -> bool {
+    pub fn try_retain_segments(&mut self, segments: Vec<IndexRange>) -> bool {
         let is_open = self.phase == Phase::Open;
         if is_open {
             self.holdings.segments = segments;
@@ -269,7 +269,7 @@ impl RankMachine {
             self.records.mark_all_unsent();
         }
         self.snapshots.enter(&plan, &self.rules);
-        if let Some(evaluated) = plan.healed {
+        if let Some(evaluated) = plan.recovery_evaluated {
             self.restored_step = None;
             self.holdings.is_evaluated = evaluated;
         }
@@ -301,7 +301,7 @@ impl RankMachine {
 
     /// Returns the segments of the optimizer state that the rank reports holding.
     #[must_use]
-    pub fn segments(&self) -> &[Run] {
+    pub fn segments(&self) -> &[IndexRange] {
         &self.holdings.segments
     }
 
@@ -345,7 +345,7 @@ impl RankMachine {
     }
 
     /// Returns the shards of the current step that this rank has computed or is computing.
-    pub fn held_shards(&self) -> &[Run] {
+    pub fn held_shards(&self) -> &[IndexRange] {
         self.holdings.shards()
     }
 
@@ -441,14 +441,14 @@ impl RankMachine {
     }
 
     /// Notes that all records up to this position are durable at the coordinator.
-    pub fn acked(&mut self, position: RecordPosition) {
+    pub fn on_acked(&mut self, position: RecordPosition) {
         self.records.remove_acked(position);
     }
 
     /// Records an acknowledgement that all ranks learn in this step. Only these may affect
     /// decisions at a step boundary, because a checkpoint is useless if one rank skips it.
     pub fn on_acked_by_all(&mut self, position: RecordPosition) {
-        self.acked(position);
+        self.on_acked(position);
         self.snapshots.on_records_durable(position.0);
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::partition::{Link, MemoryLimit, Rank, SectionTime, Timings};
 use muster_cluster::segments::NUM_SEGMENTS;
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 
 /// The resources currently available to a rank's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub struct Resources {
     /// An id that is equal for ranks that share the same CPUs or the same GPU.
     pub compute_id: u64,
     /// The number of ranks that those CPUs or that GPU can run at once.
-    pub num_places: u64,
+    pub num_slots: u64,
     /// The host memory.
     pub host: Memory,
     /// The GPU memory, if the rank uses a GPU.
@@ -46,7 +46,7 @@ impl Offer {
     pub(crate) fn encode(&self) -> Vec<u64> {
         let Resources {
             compute_id,
-            num_places,
+            num_slots,
             host,
             device,
         } = self.resources;
@@ -54,7 +54,7 @@ impl Offer {
         let memory = |memory: Memory| [memory.pool, memory.free_bytes, memory.own_bytes];
         let link = self.link.unwrap_or(Link::FREE);
         [
-            [compute_id, num_places, segments],
+            [compute_id, num_slots, segments],
             [self.is_stopped, self.has_timings, device.is_some()].map(u64::from),
             [
                 self.link.is_some().into(),
@@ -68,16 +68,8 @@ impl Offer {
     }
 
     pub(crate) fn decode(words: &[u64]) -> Option<Self> {
-        let (
-            &[
-                [compute_id, num_places, segments],
-                flags,
-                link,
-                host,
-                device,
-            ],
-            [],
-        ) = words.as_chunks()
+        let (&[[compute_id, num_slots, segments], flags, link, host, device], []) =
+            words.as_chunks()
         else {
             return None;
         };
@@ -90,7 +82,7 @@ impl Offer {
         Some(Self {
             resources: Resources {
                 compute_id,
-                num_places,
+                num_slots,
                 host: memory(host),
                 device: has_device.then(|| memory(device)),
             },
@@ -120,7 +112,7 @@ impl Resources {
 
 /// Returns each rank's resources and assigned shards. A memory pool is split equally among its
 /// ranks.
-pub(crate) fn ranks(offers: &[Offer], shards: &[Run]) -> Vec<Rank> {
+pub(crate) fn ranks(offers: &[Offer], shards: &[IndexRange]) -> Vec<Rank> {
     let resources = || offers.iter().map(|offer| offer.resources);
     let (hosts, devices) = (
         per_rank_bytes(resources().map(|item| item.host)),
@@ -128,16 +120,16 @@ pub(crate) fn ranks(offers: &[Offer], shards: &[Run]) -> Vec<Rank> {
     );
     let mut contention: BTreeMap<u64, f64> = BTreeMap::new();
     for item in resources() {
-        *contention.entry(item.compute_id).or_default() += 1.0 / item.num_places.max(1) as f64;
+        *contention.entry(item.compute_id).or_default() += 1.0 / item.num_slots.max(1) as f64;
     }
     let ranks = offers.iter().zip(shards).map(|(offer, &shards)| Rank {
-        room: MemoryLimit {
+        memory_limit: MemoryLimit {
             host_bytes: hosts[&offer.resources.host.pool],
             device_bytes: offer.resources.device.map(|device| devices[&device.pool]),
         },
         shards,
-        num_kept: offer.segments.len() as u32,
-        crowd: contention[&offer.resources.compute_id].max(1.0),
+        num_segments: offer.segments.len() as u32,
+        oversubscription: contention[&offer.resources.compute_id].max(1.0),
     });
     ranks.collect()
 }
@@ -208,7 +200,7 @@ mod tests {
         Offer {
             resources: Resources {
                 compute_id: pool,
-                num_places: 1,
+                num_slots: 1,
                 host,
                 device: None,
             },
@@ -223,11 +215,11 @@ mod tests {
     fn ranks_on_one_machine_share_its_memory_and_cpus() {
         let ranks = ranks(
             &[offer(1, 100), offer(2, 100), offer(1, 300)],
-            &[Run::new(0, 1); 3],
+            &[IndexRange::new(0, 1); 3],
         );
         let actual: Vec<_> = ranks
             .iter()
-            .map(|rank| (rank.room.host_bytes, rank.crowd))
+            .map(|rank| (rank.memory_limit.host_bytes, rank.oversubscription))
             .collect();
         assert_eq!(actual, [(500, 2.0), (700, 1.0), (500, 2.0)]);
     }

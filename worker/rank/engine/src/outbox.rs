@@ -29,7 +29,7 @@ impl Outbox {
             }
             // Rank 0 of the next world reports these again.
             Report::SuspectSamples(_) => {}
-            progress => self.progress.keep(progress.clone()),
+            progress => self.progress.insert(progress.clone()),
         }
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use muster_cluster::ids::{ProcessId, RankId, ShardId, Step};
 use muster_cluster::state::FileRef;
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use muster_collective::{Error, Pool};
 use muster_proto::v1;
 use muster_trainer::checkpoint::{Bytes, CheckpointError, Content, File};
@@ -22,8 +22,8 @@ use muster_trainer::{Training, Vector};
 use crate::applied_step::AppliedStep;
 use crate::control::Control;
 use crate::error::RankError;
-use crate::feed::{Ask, Feed, OutgoingPart};
-use crate::held::{Held, Reduced};
+use crate::feed::{Feed, FeedRequest, OutgoingPart};
+use crate::held::{PartialSums, Reduced};
 use crate::offer::Resources;
 use crate::segments::Action;
 
@@ -53,7 +53,7 @@ pub trait Process: Clone {
     fn start(&self, task: Task<Self>) -> Result<(), RankError>;
 
     /// Signals that a task has reached the given point in the lifecycle.
-    fn at(&self, point: Place) -> impl Future<Output = ()>;
+    fn at(&self, point: LifecyclePoint) -> impl Future<Output = ()>;
 
     /// Returns the time since an origin that is the same for all tasks.
     fn now(&self) -> Duration;
@@ -86,13 +86,18 @@ pub trait Process: Clone {
     ///
     /// # Errors
     /// Returns [`RankError::Fault`] if a thread cannot be spawned.
-    fn call(&self, process: ProcessId, address: &str, lengths: Lengths) -> Result<(), RankError>;
+    fn follow_peer(
+        &self,
+        process: ProcessId,
+        address: &str,
+        lengths: Lengths,
+    ) -> Result<(), RankError>;
 
     /// Sends a request to a followed process.
-    fn ask(&self, process: ProcessId, ask: Ask);
+    fn send_request(&self, process: ProcessId, request: FeedRequest);
 
     /// Closes the connection to a followed process.
-    fn hang_up(&self, process: ProcessId);
+    fn unfollow_peer(&self, process: ProcessId);
 
     /// Reads a checkpoint file.
     ///
@@ -134,7 +139,7 @@ pub trait Process: Clone {
     fn exit(&self) -> impl Future<Output = Infallible>;
 
     /// A hook for fault injection, used only by tests to check that faults are detected.
-    fn interfere(&self, _site: FaultSite<'_>) {}
+    fn inject_fault(&self, _site: FaultSite<'_>) {}
 }
 
 /// Connects a rank to the other ranks of one world.
@@ -190,13 +195,13 @@ pub trait Links: fmt::Debug {
     fn begin_overlap(&mut self, _sum: StepSum<'_>, _last: ShardId) {}
 
     /// Supplies a finished part of that shard's contribution, starting at element `at`.
-    fn supply_overlap(&mut self, _held: &Held, _offset: usize, _values: &[f32]) {}
+    fn supply_overlap(&mut self, _held: &PartialSums, _offset: usize, _values: &[f32]) {}
 
     /// Returns the rank that the last reduction waited for longest, and the duration of that wait.
-    fn awaited(&mut self) -> Option<(RankId, Duration)>;
+    fn straggler(&mut self) -> Option<(RankId, Duration)>;
 
     /// Sends the peers a goodbye message without waiting for it to be delivered.
-    fn retire(self);
+    fn close_in_background(self);
 }
 
 /// The sum over all shards of a step, and each rank's note.
@@ -210,9 +215,9 @@ pub struct StepSum<'a> {
     /// The number of shards in a step.
     pub num_shards: u32,
     /// The subtrees whose sums each rank contributes, indexed by rank.
-    pub holdings: Vec<Vec<Run>>,
+    pub holdings: Vec<Vec<IndexRange>>,
     /// The sums that this rank contributes.
-    pub held: &'a Held,
+    pub held: &'a PartialSums,
     /// The pool that provides and recycles vectors.
     pub pool: &'a Pool,
     /// The note that this rank sends to all others.
@@ -233,7 +238,7 @@ pub struct Lengths {
 /// A point in a rank's lifecycle at which a test can inject a fault or a simulation can advance
 /// time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum LifecyclePoint {
     /// Before restoring a checkpoint.
     Restore,
     /// After preparing, before reporting readiness.
@@ -241,15 +246,15 @@ pub enum Place {
     /// After entering a world.
     Enter,
     /// Before the rendezvous.
-    Meet,
+    Rendezvous,
     /// Before sending another rank the data that it is missing.
-    Give,
+    Send,
     /// Before receiving missing data.
-    Take,
+    Receive,
     /// After all ranks are connected and this rank has received its missing data.
-    Healed,
+    Recovered,
     /// Before adopting a received state.
-    TakeOver,
+    AdoptState,
     /// Before computing a shard's contribution.
     Compute(u32),
     /// Before a pipeline stage runs a shard's backward pass.

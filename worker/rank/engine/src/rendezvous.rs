@@ -24,7 +24,7 @@ use muster_proto::{convert, v1};
 use crate::control::RendezvousResult;
 use crate::error::{RankError, failed};
 use crate::process::task::{OutgoingTransfer, Rendezvous, TransferRequest};
-use crate::process::{Connector, Links, Place, Process, wait_for};
+use crate::process::{Connector, LifecyclePoint, Links, Process, wait_for};
 use crate::work::Work;
 use exchange::Exchange;
 
@@ -114,13 +114,13 @@ impl<P: Process> Rendezvous<P> {
         let outcome = self.run_rendezvous(process).await;
         let unclaimed = process.update(|control| control.end_rendezvous(generation, outcome));
         if let Some(Ok((links, _))) = unclaimed {
-            links.retire();
+            links.close_in_background();
         }
     }
 
     async fn run_rendezvous(self, process: &P) -> RendezvousResult<P::Links> {
         let generation = self.generation;
-        process.at(Place::Meet).await;
+        process.at(LifecyclePoint::Rendezvous).await;
         let peers = wait_for(process, |control| control.peers(generation)).await?;
         let addresses = convert::addresses(&peers).map_err(|error| failed(&error))?;
         let has_state = self.need.is_none();
@@ -138,11 +138,11 @@ impl<P: Process> Rendezvous<P> {
             .await;
         match result {
             Ok(received) => {
-                process.at(Place::Healed).await;
+                process.at(LifecyclePoint::Recovered).await;
                 Ok((links, received))
             }
             Err(rank_error) => {
-                links.retire();
+                links.close_in_background();
                 Err(rank_error)
             }
         }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::job::spec::WorkersSpec;
-use muster_cluster::partition::{Setting, shortage};
+use muster_cluster::partition::{WorldResources, shortage};
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_cluster::state::FileRef;
 use muster_proto::v1;
@@ -12,7 +12,7 @@ use muster_trainer::Training;
 use muster_trainer::checkpoint::Content;
 
 use crate::error::{RankError, failed};
-use crate::process::{Place, Process};
+use crate::process::{LifecyclePoint, Process};
 use crate::segments::SegmentPlan;
 use crate::world::arrangement::{min_ranks_report, report_arrangement};
 
@@ -27,24 +27,24 @@ pub(crate) async fn restore<P: Process>(
     // A process that joins a running job receives its state from the other ranks.
     let has_state = assignment.generation > 0 && assignment.finish.is_none();
     let is_partitioned = workers.partition.is_partitioned();
-    if workers.redundancy.is_shared() {
+    if workers.redundancy.is_sharded() {
         let plan = if has_state {
-            SegmentPlan::of(assignment).map_err(|error| failed(&error))?
+            SegmentPlan::from_assignment(assignment).map_err(|error| failed(&error))?
         } else {
             None
         };
-        let segments = plan.map(|plan| plan.kept());
-        trainer.keep(&segments.unwrap_or_default());
+        let segments = plan.map(|plan| plan.assigned_segments());
+        trainer.retain_segments(&segments.unwrap_or_default());
     }
     if is_partitioned {
         check_memory(process, assignment, workers, trainer)?;
     }
-    process.at(Place::Restore).await;
+    process.at(LifecyclePoint::Restore).await;
     if let Some(source) = &assignment.source {
         let mut files = BTreeMap::new();
         for file in source.files.iter().cloned().map(FileRef::from) {
-            let is_held = |segment| trainer.kept().contains(&segment);
-            let content = Content::of_file(&file.name).filter(|content| match content {
+            let is_held = |segment| trainer.held_segments().contains(&segment);
+            let content = Content::from_file_name(&file.name).filter(|content| match content {
                 Content::Segment(segment) => is_held(*segment),
                 Content::Partitioned(segment) => !is_partitioned || is_held(*segment),
                 Content::Params | Content::Optimizer | Content::Head => true,
@@ -89,11 +89,12 @@ fn check_memory<P: Process>(
     } else {
         assignment.num_ranks()
     };
-    let Some(setting) = Setting::uniform(size, limit, model.num_shards, workers.redundancy) else {
+    let Some(setting) = WorldResources::uniform(size, limit, model.num_shards, workers.redundancy)
+    else {
         return Ok(());
     };
     let segment_bytes = (1 + model.num_vectors) * model.parameter_bytes() / u64::from(NUM_SEGMENTS);
-    if segment_bytes * u64::from(setting.ranks[0].num_kept) <= limit.host_bytes / 10 * 9 {
+    if segment_bytes * u64::from(setting.ranks[0].num_segments) <= limit.host_bytes / 10 * 9 {
         return Ok(());
     }
     let Some(reason) = shortage(&model, &setting, workers) else {

@@ -17,11 +17,11 @@ use std::ops::Range;
 use muster_cluster::ids::RankId;
 use muster_cluster::partition::Arrangement;
 use muster_cluster::segments::Holders;
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 use muster_trainer::chain::Chain;
 use muster_trainer::clip::BLOCK;
 use muster_trainer::passage;
-use muster_trainer::segments::{self, Cut};
+use muster_trainer::segments::{self, SegmentLayout};
 
 /// The approximate number of elements that a reducer receives per round (8 MiB).
 const ROUND_ELEMENTS: usize = 32 * BLOCK;
@@ -45,7 +45,7 @@ pub(crate) struct Routes {
     pub(crate) rounds: Vec<Vec<Piece>>,
     /// For each entry, the subtrees of shards that have been summed, and the rank that holds each
     /// sum.
-    leaves: Vec<Vec<(Run, RankId)>>,
+    leaves: Vec<Vec<(IndexRange, RankId)>>,
     /// The ranks that keep each segment.
     segment_holders: Vec<Vec<RankId>>,
 }
@@ -84,7 +84,7 @@ impl Routes {
         );
         let mut reducer = RankId(0);
         for (index, entry) in layout.entries().iter().enumerate() {
-            for (segment, mut remaining) in Cut::new(layout.len()).parts(entry.range()) {
+            for (segment, mut remaining) in SegmentLayout::new(layout.len()).parts(entry.range()) {
                 while !remaining.is_empty() {
                     let (start, end) = (
                         remaining.start,
@@ -128,7 +128,7 @@ impl Routes {
     }
 
     /// Returns the sums that make up a piece's total, and the rank that holds each.
-    pub(crate) fn leaves(&self, piece: &Piece) -> &[(Run, RankId)] {
+    pub(crate) fn leaves(&self, piece: &Piece) -> &[(IndexRange, RankId)] {
         &self.leaves[piece.entry]
     }
 

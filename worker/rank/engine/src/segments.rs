@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 use muster_cluster::ids::RankId;
 use muster_cluster::segments::{self, Holders, Move, NUM_SEGMENTS};
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use muster_proto::v1;
 
 use crate::machine::RankMachine;
@@ -39,7 +39,7 @@ pub enum Action {
         all_but: BTreeSet<u32>,
     },
     /// Send a segment's optimizer values and parameters.
-    Give {
+    Send {
         /// The segment's index, less than [`NUM_SEGMENTS`].
         segment: u32,
         /// The rank that will keep the segment.
@@ -48,7 +48,7 @@ pub enum Action {
     /// Receive a segment and keep it up to date from then on. The segment comes with its parameters
     /// at the same step, because the world may close before they are gathered. In the next world, a
     /// rank that reported the segment must send its parameters to the others.
-    Take {
+    Receive {
         /// The segment's index, less than [`NUM_SEGMENTS`].
         segment: u32,
         /// The sending rank.
@@ -66,9 +66,9 @@ pub enum Action {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// The rank keeps only these segments and is about to free the others.
-    Left(Vec<Run>),
+    Retained(Vec<IndexRange>),
     /// The rank holds these segments at its step.
-    Kept(Vec<Run>),
+    Holding(Vec<IndexRange>),
     /// The rank has all parameters of its step.
     Gathered,
 }
@@ -79,8 +79,8 @@ impl Notice {
     #[must_use]
     pub fn update(self, machine: &mut RankMachine) -> bool {
         match self {
-            Self::Left(segments) => return machine.try_retain_segments(segments),
-            Self::Kept(segments) => machine.set_segments(segments),
+            Self::Retained(segments) => return machine.try_retain_segments(segments),
+            Self::Holding(segments) => machine.set_segments(segments),
             Self::Gathered => machine.on_parameters_gathered(),
         }
         true
@@ -106,7 +106,7 @@ impl SegmentPlan {
     ///
     /// # Errors
     /// Returns [`BadSegments`] if a segment has no holder or its holder is not a rank of the world.
-    pub fn of(assignment: &v1::Assignment) -> Result<Option<Self>, BadSegments> {
+    pub fn from_assignment(assignment: &v1::Assignment) -> Result<Option<Self>, BadSegments> {
         if assignment.state_segments.is_empty() {
             return Ok(None);
         }
@@ -191,7 +191,7 @@ impl SegmentPlan {
 
     /// Returns the segments assigned to this rank.
     #[must_use]
-    pub fn kept(&self) -> BTreeSet<u32> {
+    pub fn assigned_segments(&self) -> BTreeSet<u32> {
         self.segments(|item| item.has(self.rank))
     }
 
@@ -213,19 +213,19 @@ impl SegmentPlan {
     #[must_use]
     pub fn begin(&self, local: &BTreeSet<u32>) -> Vec<Action> {
         // Every holder of a copied segment keeps it until the receiver has it too.
-        let mut retained = self.kept();
+        let mut retained = self.assigned_segments();
         retained.extend(self.moves.iter().map(|item| item.segment));
         let mut actions = release_all_but(&retained, local);
         let mut local: BTreeSet<u32> = local.intersection(&retained).copied().collect();
         for item in &self.moves {
             let (segment, from, to) = (item.segment, item.from, item.to);
             if from == self.rank {
-                actions.push(Action::Give { segment, to });
+                actions.push(Action::Send { segment, to });
             } else if to == self.rank {
                 local.insert(segment);
-                actions.push(Action::Take { segment, from });
+                actions.push(Action::Receive { segment, from });
                 let retained = segments::runs(local.iter().copied());
-                actions.push(Action::Notify(Notice::Kept(retained)));
+                actions.push(Action::Notify(Notice::Holding(retained)));
             }
         }
         if self.gather {
@@ -245,7 +245,7 @@ impl SegmentPlan {
         // When the gather or barrier completes, all ranks have applied the step. No rank does that
         // before all copies are made, so every copied segment has arrived.
         if !self.moves.is_empty() {
-            actions.extend(release_all_but(&self.kept(), local));
+            actions.extend(release_all_but(&self.assigned_segments(), local));
         }
         actions
     }
@@ -270,7 +270,7 @@ fn release_all_but(retained: &BTreeSet<u32>, local: &BTreeSet<u32>) -> Vec<Actio
     let remaining = segments::runs(local.intersection(retained).copied());
     let all_but = retained.clone();
     vec![
-        Action::Notify(Notice::Left(remaining)),
+        Action::Notify(Notice::Retained(remaining)),
         Action::Free { all_but },
     ]
 }

@@ -16,7 +16,9 @@ const MAX_SAMPLES: usize = 4;
 pub(crate) fn report<P: Process>(process: &P, trainer: &dyn Training, suspect: &v1::Poison) {
     let step = suspect.step;
     let runs = convert::runs(suspect.shards.clone()).unwrap_or_default();
-    let numbers = runs.into_iter().flat_map(muster_cluster::tree::Run::shards);
+    let numbers = runs
+        .into_iter()
+        .flat_map(muster_cluster::tree::IndexRange::shards);
     let shards = numbers.take(MAX_SHARDS).map(|shard| {
         let mut rows = trainer.rows(Step(step), ShardId(shard));
         rows.truncate(MAX_SAMPLES);

@@ -15,7 +15,7 @@ use muster_trainer::{ShardNote, Training};
 
 use crate::applied_step::AppliedStep;
 use crate::audit::Hash;
-use crate::held::Held;
+use crate::held::PartialSums;
 use crate::machine::Rules;
 use crate::process::Process;
 use crate::process::task::Destination;
@@ -31,7 +31,7 @@ pub(crate) struct Work<P: Process> {
     pub(crate) checkpoints: Arc<Destination>,
     pub(crate) pool: Pool,
     /// The contributions to the next step, kept with their notes until the step is applied.
-    pub(crate) held: Held,
+    pub(crate) held: PartialSums,
     pub(crate) notes: Vec<ShardNote>,
     /// The hash of the audited contribution, if this rank holds it.
     pub(crate) audited: Option<Hash>,

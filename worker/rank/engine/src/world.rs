@@ -30,7 +30,7 @@ use crate::held::Reduced;
 use crate::machine::{LeaveOutcome, Next, RankMachine};
 use crate::note::StepNote;
 use crate::process::{
-    Connector as _, FaultSite, Links as _, Place, Process, StepSum, Task, wait_for,
+    Connector as _, FaultSite, LifecyclePoint, Links as _, Process, StepSum, Task, wait_for,
 };
 use crate::segments::SegmentPlan;
 use crate::suspects;
@@ -57,23 +57,24 @@ impl<P: Process> Work<P> {
         {
             return Err(RankError::Closed);
         }
-        self.process.at(Place::Enter).await;
+        self.process.at(LifecyclePoint::Enter).await;
         if let Some(suspect) = &assignment.suspect {
             suspects::report(&self.process, &*self.trainer, suspect);
         }
         self.process.feed(Feed::on_new_world);
-        self.trainer.entered(world.plan.rank, world.plan.size);
+        self.trainer
+            .on_world_joined(world.plan.rank, world.plan.size);
         let outcome = self.run_rendezvous(assignment, connector, &world).await;
         if outcome.is_err()
             && let Some(Ok((links, _))) = self.process.update(Control::abandon_rendezvous)
         {
-            links.retire();
+            links.close_in_background();
         }
         let (mut links, received) = outcome?;
         let result = self.run_steps(&mut links, received, &mut world).await;
         self.begin(ActivityKind::Idle);
         // The next world must not wait for the disconnect message to reach every peer.
-        links.retire();
+        links.close_in_background();
         self.release_if_tight(world.agreed.as_ref());
         result
     }
@@ -183,16 +184,16 @@ impl<P: Process> Work<P> {
                 if !self.machine(RankMachine::begin_apply) {
                     return Err(RankError::Closed);
                 }
-                self.process.at(Place::TakeOver).await;
+                self.process.at(LifecyclePoint::AdoptState).await;
                 self.discard_contributions();
                 self.last = None;
                 if world.segments.is_some() {
                     // The local segments belong to a different step, so all of them are sent again.
-                    self.trainer.keep(&BTreeSet::new());
+                    self.trainer.retain_segments(&BTreeSet::new());
                     self.trainer.set_head(head);
                 } else {
                     self.trainer
-                        .take_over(head, &parts)
+                        .load_state(head, &parts)
                         .map_err(|error| failed(&error))?;
                 }
                 self.process.feed(|feed| feed.reset_to(head.step.0));
@@ -245,7 +246,7 @@ impl<P: Process> Work<P> {
             false => self.process.now(),
         };
         self.begin(ActivityKind::Reducing);
-        self.process.at(Place::Reduce).await;
+        self.process.at(LifecyclePoint::Reduce).await;
         let timings = self.rank_timings();
         let tickets = self.process.feed(|feed| feed.tickets());
         let (mut note, leave_requested_at) = self.process.update(|control| {
@@ -275,12 +276,12 @@ impl<P: Process> Work<P> {
             let reduced = links.reduce(self.step_sum(world, note.encode())).await;
             reduced.map_err(|error| self.closed_by(world, &error))?
         };
-        self.process.at(Place::Reduced).await;
+        self.process.at(LifecyclePoint::Reduced).await;
         let mut notes = StepNote::merge(&notes).map_err(|error| failed(&error))?;
         if self.rules.is_partitioned {
             passage::join_notes(&mut notes.shards);
         }
-        self.time_spent.straggler = links.awaited();
+        self.time_spent.straggler = links.straggler();
         if let Some(audit) = audit {
             self.check_audit(audit, notes.audit, links, world).await?;
         }
@@ -367,11 +368,11 @@ impl<P: Process> Work<P> {
                 control.key_with_generation(generation),
             )
         });
-        self.process.interfere(FaultSite::Update(&mut may_apply));
+        self.process.inject_fault(FaultSite::Update(&mut may_apply));
         if !may_apply {
             return Err(RankError::Closed);
         }
-        self.process.at(Place::Update).await;
+        self.process.at(LifecyclePoint::Update).await;
         if last.step != step {
             return Err(RankError::Failed(format!(
                 "cannot apply the reduced vector of step {} at step {step}",
@@ -384,7 +385,7 @@ impl<P: Process> Work<P> {
         let report = if self.rules.is_partitioned {
             // A lagging rank has its own sums too, so none are sent to it.
             if !times.is_measured_locally() {
-                self.process.interfere(FaultSite::Sums(&mut self.sums));
+                self.process.inject_fault(FaultSite::Sums(&mut self.sums));
             }
             let sums = self.sums.take().ok_or_else(|| {
                 RankError::Failed(format!("the sums of step {step} are missing on this rank"))
@@ -394,7 +395,7 @@ impl<P: Process> Work<P> {
             self.trainer.apply(last.vector.view(), &last.notes)
         };
         let report = report.map_err(|error| rank_error(&error))?;
-        self.process.at(Place::Updated).await;
+        self.process.at(LifecyclePoint::Updated).await;
         self.discard_contributions();
         if let Some(previous) = self.last.replace(last)
             && let Ok(previous) = Arc::try_unwrap(previous)

@@ -140,9 +140,9 @@ fn run_warm_up(spec: &JobSpec, mut trainer: Trainer) -> Result<Hash, RankError> 
         let profile = trainer.profile_sections(&Duration::default);
         return Ok(profile.map_err(|error| failed(&error))?.hash);
     }
-    if spec.workers.redundancy.is_shared() {
+    if spec.workers.redundancy.is_sharded() {
         // The complete state may not fit in memory.
-        trainer.keep(&BTreeSet::new());
+        trainer.retain_segments(&BTreeSet::new());
     }
     let mut last = None;
     for _ in 0..NUM_WARMUP_STEPS {

@@ -37,7 +37,7 @@ pub(super) fn between_devices(
     gpu: Option<u32>,
     host: IpAddr,
     token: Token,
-    detect: Duration,
+    detect_timeout: Duration,
     earlier_failure: Option<&str>,
 ) -> Option<Box<Connect>> {
     match gpu {
@@ -61,8 +61,8 @@ pub(super) fn between_devices(
             let options = sockets::Options {
                 host,
                 token,
-                detect,
-                refuses: earlier_failure.is_some(),
+                detect_timeout,
+                opts_out: earlier_failure.is_some(),
             };
             Some(Box::new(move |group: &mut Group, timeout| {
                 #[allow(unsafe_code, reason = "regions are of vectors that a reduction holds")]
@@ -97,18 +97,18 @@ impl Links {
         match connect(&mut group, timeout.min(CONNECT_TIMEOUT)) {
             Ok(Some(bulk)) => {
                 tracing::info!(
-                    generation = group.world().generation.0,
+                    generation = group.membership().generation.0,
                     "vectors go from device to device"
                 );
-                Links::Devices(Box::new(DeviceGroup::with(group, bulk)), reduction)
+                Links::Devices(Box::new(DeviceGroup::with_bulk(group, bulk)), reduction)
             }
             Ok(None) => Links::Host(group),
             Err(error) => {
-                if let Error::Device { what } = &error {
+                if let Error::Device { detail } = &error {
                     // scripts/gpu-check.sh searches the logs for "vectors go".
                     tracing::warn!(%error, "device links failed; vectors go through the host");
                     // Another attempt would fail again after the same delay.
-                    on_failure(what);
+                    on_failure(detail);
                 }
                 // A failed group reports its error when it is next used.
                 Links::Host(group)
@@ -125,10 +125,10 @@ impl Links {
     }
 
     /// Sends the peers a goodbye message without waiting for it to be delivered.
-    pub(crate) fn retire(self) {
+    pub(crate) fn close_in_background(self) {
         match self {
-            Links::Host(group) => group.retire(),
-            Links::Devices(devices, _) => devices.retire(),
+            Links::Host(group) => group.close_in_background(),
+            Links::Devices(devices, _) => devices.close_in_background(),
         }
     }
 }

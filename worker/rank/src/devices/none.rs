@@ -64,8 +64,8 @@ impl Links {
         &mut self.0
     }
 
-    pub(crate) fn retire(self) {
-        self.0.retire();
+    pub(crate) fn close_in_background(self) {
+        self.0.close_in_background();
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use muster_cluster::tree::Run;
+use muster_cluster::tree::IndexRange;
 use muster_collective::Error as CollectiveError;
 use muster_collective::device::{
     Add, DeviceOperation, DeviceSubtree, Kernels, Mode, Region, Schedule,
 };
 use muster_rank_engine::process::{StepSum, Summed};
-use muster_rank_engine::{Held, Reduced};
+use muster_rank_engine::{PartialSums, Reduced};
 use muster_trainer::device::memory::{self, Memory, Part};
 use muster_trainer::recipe::Reduction;
 use muster_trainer::{DeviceError, Training, Vector};
@@ -37,20 +37,20 @@ pub(crate) fn reduce(
         Reduction::Fast => Mode::Fast,
     };
     let schedule = Schedule::new(
-        devices.world().size,
+        devices.membership().size,
         sum.num_shards,
         num_elements,
         BUCKET_ELEMENTS,
         &sum.holdings,
     );
-    let schedule = schedule.map_err(|what| CollectiveError::Invalid { what })?;
-    let rank = devices.world().rank;
+    let schedule = schedule.map_err(|detail| CollectiveError::Invalid { detail })?;
+    let rank = devices.membership().rank;
     let scratch_elements = schedule.scratch_elements(rank, mode);
     let buffers = Buffers::new(sum.trainer, &local, num_elements, scratch_elements);
     // Nothing has started yet, and the host may have enough memory.
     let buffers = buffers.map_err(|error| {
-        let what = error.to_string();
-        CollectiveError::Device { what }
+        let detail = error.to_string();
+        CollectiveError::Device { detail }
     })?;
     let subtrees = local.iter().zip(&buffers.local);
     let operation = DeviceOperation {
@@ -60,7 +60,7 @@ pub(crate) fn reduce(
         num_elements,
         bucket_elements: BUCKET_ELEMENTS,
         holdings: sum.holdings.clone(),
-        mine: subtrees
+        local_sums: subtrees
             .map(|((run, _), memory)| DeviceSubtree {
                 run: *run,
                 values: region(memory),
@@ -85,8 +85,8 @@ pub(crate) fn reduce(
 
 /// Returns the rank's sums, one for each subtree in the cover of its shards, if they are on a
 /// device.
-fn sums_on_device(held: &Held) -> Option<Vec<(Run, Vector)>> {
-    let Held::Device(sums) = held else {
+fn sums_on_device(held: &PartialSums) -> Option<Vec<(IndexRange, Vector)>> {
+    let PartialSums::Device(sums) = held else {
         return None;
     };
     let sums = sums.subtrees().into_iter();
@@ -105,14 +105,14 @@ struct Buffers {
 impl Buffers {
     fn new(
         trainer: &dyn Training,
-        local: &[(Run, Vector)],
+        local: &[(IndexRange, Vector)],
         num_elements: usize,
         scratch_elements: usize,
     ) -> Result<Self, DeviceError> {
         let device = trainer.tensor_device();
         let device = device.ok_or_else(|| DeviceError("the state is on the host".to_owned()))?;
         let local = local.iter().map(|(_, vector)| match vector {
-            Vector::Device(tensor) => Memory::of(tensor),
+            Vector::Device(tensor) => Memory::from_tensor(tensor),
             Vector::Host(_) => Err(DeviceError("a sum is on the host".to_owned())),
         });
         let local = local.collect::<Result<_, _>>()?;

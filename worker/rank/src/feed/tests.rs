@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use muster_rank_engine::Reduced;
 use muster_rank_engine::applied_step::StepContext;
-use muster_rank_engine::feed::{Ask, Ticket};
+use muster_rank_engine::feed::{FeedRequest, Ticket};
 use muster_trainer::{Metrics, ShardId, ShardNote};
 
 const IDENTITY: FeedIdentity = FeedIdentity {
@@ -71,10 +71,10 @@ fn follower_receives_requested_data_or_a_refusal() {
         Frame::read(&mut stream, ProcessId(9)).unwrap(),
         Frame::Heartbeat
     );
-    let too_old = Ask::Steps { from: 5 };
+    let too_old = FeedRequest::Steps { from: 5 };
     Frame::Request(too_old).write(&mut stream).unwrap();
     assert_eq!(next_frame(&mut stream), Frame::Refused(too_old));
-    Frame::Request(Ask::Steps { from: 6 })
+    Frame::Request(FeedRequest::Steps { from: 6 })
         .write(&mut stream)
         .unwrap();
     for step in [6, 7] {
@@ -87,7 +87,7 @@ fn follower_receives_requested_data_or_a_refusal() {
         assert_eq!(next_frame(&mut stream), expected);
         let values = wire::read_values(&mut stream, 2, |_| {}).unwrap();
         assert_eq!(values, [0.5, 1.5]);
-        assert_eq!(next_frame(&mut stream), Frame::Level { step: step + 1 });
+        assert_eq!(next_frame(&mut stream), Frame::CaughtUp { step: step + 1 });
         if step == 6 {
             server.update(|feed| feed.push_step(7, &applied_step(7)));
         }
@@ -99,14 +99,14 @@ fn follower_receives_requested_data_or_a_refusal() {
         part: 1,
         parts: 2,
     };
-    Frame::Request(Ask::State(ticket))
+    Frame::Request(FeedRequest::State(ticket))
         .write(&mut stream)
         .unwrap();
     while server.update(|feed| feed.tickets()) != [ticket] {
         thread::yield_now();
     }
     server.update(Feed::on_new_world);
-    while next_frame(&mut stream) != Frame::Refused(Ask::State(ticket)) {}
+    while next_frame(&mut stream) != Frame::Refused(FeedRequest::State(ticket)) {}
     // Invalid bytes close the connection.
     stream.write_all(&[7; 400]).unwrap();
     while Frame::read(&mut stream, ProcessId(9)).is_ok() {}

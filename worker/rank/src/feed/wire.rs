@@ -25,7 +25,7 @@ use std::io::{self, Read, Write};
 use muster_cluster::ids::ProcessId;
 use muster_collective::tcp::Token;
 use muster_collective::tcp::seal::{BODY_BYTES, HANDSHAKE_BYTES, Seal};
-use muster_rank_engine::feed::{Ask, MAX_PARTS, Ticket};
+use muster_rank_engine::feed::{FeedRequest, MAX_PARTS, Ticket};
 use muster_rank_engine::wire::{PartHeader, StepHeader, read_array, read_u64};
 
 /// The maximum number of values in one piece.
@@ -91,7 +91,7 @@ impl Handshake {
         for (offset, number) in [(8, self.history), (16, self.from), (24, self.to)] {
             body[offset..offset + 8].copy_from_slice(&number.to_le_bytes());
         }
-        SEAL.close(body, token)
+        SEAL.sign(body, token)
     }
 
     /// Reads a handshake. Other protocols are rejected as soon as the first bytes arrive.
@@ -99,10 +99,12 @@ impl Handshake {
         let mut bytes = [0; HANDSHAKE_BYTES];
         let (first, rest) = bytes.split_at_mut(PREFIX_BYTES);
         stream.read_exact(first)?;
-        SEAL.open(first, token)
+        SEAL.verify(first, token)
             .map_err(|_| WireError::UnknownProtocol)?;
         stream.read_exact(rest)?;
-        let body = SEAL.open(&bytes, token).map_err(|_| WireError::WrongPeer)?;
+        let body = SEAL
+            .verify(&bytes, token)
+            .map_err(|_| WireError::WrongPeer)?;
         let body = body.ok_or(WireError::Malformed)?;
         let mut rest = &body[..];
         let kind = match read_u64(&mut rest) {
@@ -124,11 +126,11 @@ impl Handshake {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Frame {
     /// A request. The ticket's process is not sent, since it is always the connection's follower.
-    Request(Ask),
-    Refused(Ask),
+    Request(FeedRequest),
+    Refused(FeedRequest),
     Part(PartHeader),
     Step(StepHeader),
-    Level {
+    CaughtUp {
         step: u64,
     },
     Heartbeat,
@@ -143,20 +145,20 @@ impl Frame {
     fn encode(&self) -> (u8, Vec<u8>) {
         let mut payload = Vec::new();
         let kind = match self {
-            Frame::Request(ask) => {
-                let (kind, ask) = encode_request(*ask);
-                payload = ask;
+            Frame::Request(request) => {
+                let (kind, request) = encode_request(*request);
+                payload = request;
                 kind
             }
-            Frame::Refused(ask) => {
-                let (kind, ask) = encode_request(*ask);
+            Frame::Refused(request) => {
+                let (kind, request) = encode_request(*request);
                 payload.push(kind);
-                payload.extend(ask);
+                payload.extend(request);
                 3
             }
             Frame::Part(header) => return (4, header.encode()),
             Frame::Step(header) => return (6, header.encode()),
-            Frame::Level { step } => {
+            Frame::CaughtUp { step } => {
                 payload.extend(step.to_le_bytes());
                 7
             }
@@ -189,7 +191,7 @@ impl Frame {
             }
             4 => return PartHeader::decode(payload).map(Frame::Part),
             6 => return StepHeader::decode(payload).map(Frame::Step),
-            7 => Frame::Level {
+            7 => Frame::CaughtUp {
                 step: read_u64(&mut rest)?,
             },
             8 => Frame::Heartbeat,
@@ -256,18 +258,18 @@ fn frame_hash(kind: u8, payload: &[u8]) -> blake3::Hash {
     hasher.finalize()
 }
 
-fn encode_request(ask: Ask) -> (u8, Vec<u8>) {
-    match ask {
-        Ask::State(ticket) => {
+fn encode_request(request: FeedRequest) -> (u8, Vec<u8>) {
+    match request {
+        FeedRequest::State(ticket) => {
             let mut payload = ticket.attempt.to_le_bytes().to_vec();
             payload.extend([ticket.part, ticket.parts]);
             (1, payload)
         }
-        Ask::Steps { from } => (2, from.to_le_bytes().to_vec()),
+        FeedRequest::Steps { from } => (2, from.to_le_bytes().to_vec()),
     }
 }
 
-fn decode_request(kind: u8, rest: &mut &[u8], process: ProcessId) -> Option<Ask> {
+fn decode_request(kind: u8, rest: &mut &[u8], process: ProcessId) -> Option<FeedRequest> {
     match kind {
         1 => {
             let attempt = read_u64(rest)?;
@@ -278,9 +280,9 @@ fn decode_request(kind: u8, rest: &mut &[u8], process: ProcessId) -> Option<Ask>
                 part,
                 parts,
             };
-            (part < parts && parts <= MAX_PARTS).then_some(Ask::State(ticket))
+            (part < parts && parts <= MAX_PARTS).then_some(FeedRequest::State(ticket))
         }
-        2 => Some(Ask::Steps {
+        2 => Some(FeedRequest::Steps {
             from: read_u64(rest)?,
         }),
         _ => None,

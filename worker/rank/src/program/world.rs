@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use muster_cluster::ids::RankId;
 use muster_collective::tcp;
 use muster_collective::{Error as CollectiveError, Group, Revoker};
-use muster_program::environment::{Framework, Place, Start, variables};
+use muster_program::environment::{Framework, RankPosition, Start, variables};
 use muster_program::failure::{describe, log_length, log_since};
 use muster_program::keeper::ExitReason;
 use muster_program::pmi::Pmi;
@@ -82,7 +82,7 @@ impl Runner<'_> {
             rank: assignment.rank,
             size: assignment.num_ranks(),
             first_step: 0,
-            healed: assignment.finish.as_ref().map(|finish| finish.evaluated),
+            recovery_evaluated: assignment.finish.as_ref().map(|finish| finish.evaluated),
             committed: 0,
         };
         let revoker = Revoker::default();
@@ -190,7 +190,7 @@ impl Runner<'_> {
         let store = store.ok_or_else(|| {
             RankError::Fault("rank 0 did not send the address of this world's store".to_owned())
         })?;
-        let place = Place::among(hosts, assignment.rank);
+        let place = RankPosition::from_hosts(hosts, assignment.rank);
         let error_file = error_file().display().to_string();
         let mut variables = variables(
             &place,
@@ -360,7 +360,7 @@ impl PeerMonitor {
                 self.rendezvous_started.store(true, Ordering::SeqCst);
             }
         }
-        group.retire();
+        group.close_in_background();
     }
 
     /// Whether the store has been used. Rank 0 observes this and notifies the other ranks.
@@ -371,7 +371,7 @@ impl PeerMonitor {
         if !store.was_used() && !self.pmi.as_ref().is_some_and(Pmi::was_used) {
             return false;
         }
-        for rank in 1..group.world().size {
+        for rank in 1..group.membership().size {
             // A lost rank is detected at the next poll.
             let _ = group.send(RankId(rank), vec![1], POLL_INTERVAL);
         }

@@ -2,7 +2,7 @@
 //! are checked separately, without computing anything.
 
 use muster_cluster::Device;
-use muster_models::{Checked, KernelCheck};
+use muster_models::{KernelCheck, OperationCheck};
 
 use super::finding::{Finding, Status};
 
@@ -32,7 +32,7 @@ pub(super) fn findings(device: Device) -> Vec<Finding> {
     }
 }
 
-fn operation_finding(device: Device, check: &Checked) -> Finding {
+fn operation_finding(device: Device, check: &OperationCheck) -> Finding {
     let summary = match &check.difference {
         Ok(difference) => format!(
             "{device}, {}: differs from the host by {difference:.1e} (tolerance {:.0e})",
@@ -40,7 +40,7 @@ fn operation_finding(device: Device, check: &Checked) -> Finding {
         ),
         Err(reason) => format!("{device}, {}: {reason}", check.name),
     };
-    let suggestion = match check.is_good() {
+    let suggestion = match check.is_within_tolerance() {
         true => String::new(),
         false => {
             "models that use this operation cannot train on this device; report this with the \
@@ -48,7 +48,7 @@ fn operation_finding(device: Device, check: &Checked) -> Finding {
                 .to_owned()
         }
     };
-    let status = if check.is_good() {
+    let status = if check.is_within_tolerance() {
         Status::Ok
     } else {
         Status::Fail
@@ -63,7 +63,7 @@ fn operation_finding(device: Device, check: &Checked) -> Finding {
 
 fn kernel_finding(device: Device, check: &KernelCheck) -> Finding {
     let name = check.name;
-    let (status, summary) = match &check.is_same {
+    let (status, summary) = match &check.is_identical {
         Ok(true) => (
             Status::Ok,
             format!(
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn wrong_operation_or_kernel_fails_with_advice() {
-        let operation = |difference| Checked {
+        let operation = |difference| OperationCheck {
             name: "relu",
             difference,
             tolerance: 1e-5,
@@ -115,14 +115,14 @@ mod tests {
             assert!(failing.summary.starts_with("cuda:1, relu: "), "{failing:?}");
             assert!(failing.status == Status::Fail && !failing.suggestion.is_empty());
         }
-        for (is_same, status) in [
+        for (is_identical, status) in [
             (Ok(true), Status::Ok),
             (Ok(false), Status::Fail),
             (Err("gone".to_owned()), Status::Fail),
         ] {
             let check = KernelCheck {
                 name: "hash",
-                is_same,
+                is_identical,
                 time: Duration::from_millis(3),
             };
             assert_eq!(kernel_finding(device, &check).status, status);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use muster_data::formats::csv::{Fill, Label};
-use muster_data::look::{self, Found, Role};
+use muster_data::look::{self, Inspection, Role};
 use muster_data::{DataHints, Format, quoted_list};
 use muster_job::image_shape;
 
@@ -52,10 +52,10 @@ fn with_comment(reason: &str, lines: &str) -> String {
 
 impl DraftOptions<'_> {
     pub(super) fn for_tokens(&self, format: &'static Format) -> Result<String, Failure> {
-        let report = look::find(self.data, &DataHints::of(format))?;
+        let report = look::find(self.data, &DataHints::for_format(format))?;
         let (family, context) = (
             self.family.unwrap_or("gpt"),
-            (report.number / 64).clamp(1, 64),
+            (report.count / 64).clamp(1, 64),
         );
         let model = with_comment(
             "A language model small enough for a CPU. It attends to the last `context` tokens.",
@@ -80,7 +80,7 @@ impl DraftOptions<'_> {
         let mut hints = DataHints {
             label,
             missing: Some(Fill::Drop),
-            ..DataHints::of(format)
+            ..DataHints::for_format(format)
         };
         let inspect = |hints: &DataHints| {
             look::find(self.data, hints).map_err(|error| {
@@ -94,10 +94,10 @@ impl DraftOptions<'_> {
         };
         let mut report = inspect(&hints)?;
         let mut data = label_setting(&report);
-        if !report.unfit.is_empty() {
+        if !report.unsuitable_columns.is_empty() {
             let (excluded, used): (Vec<_>, Vec<_>) = (0..report.columns.len())
                 .filter(|index| matches!(report.columns[*index].role, Role::Number | Role::Text))
-                .partition(|index| report.unfit.binary_search(index).is_ok());
+                .partition(|index| report.unsuitable_columns.binary_search(index).is_ok());
             let [excluded, used] = [excluded, used].map(|indices| {
                 indices
                     .iter()
@@ -124,7 +124,7 @@ impl DraftOptions<'_> {
         let report = report.into_usable(self.data)?;
         let image = image_shape(report.num_features)
             .filter(|[.., side]| *side >= 8)
-            .zip(report.brightest);
+            .zip(report.max_pixel_value);
         data += &match image {
             Some((shape, brightest)) => with_comment(
                 &format!(
@@ -153,7 +153,7 @@ impl DraftOptions<'_> {
         Ok(self.render(&report, &model, &data))
     }
 
-    fn render(&self, report: &Found, model: &str, data: &str) -> String {
+    fn render(&self, report: &Inspection, model: &str, data: &str) -> String {
         let header = with_comment(
             "`muster job-reference` explains every key.",
             &format!("name = {:?}", self.name),
@@ -166,7 +166,7 @@ impl DraftOptions<'_> {
     }
 }
 
-fn label_setting(report: &Found) -> String {
+fn label_setting(report: &Inspection) -> String {
     let label = crate::commands::train::data::label_value(report).map(|label| {
         with_comment(
             "The label column, which the model learns to predict.",
@@ -176,7 +176,7 @@ fn label_setting(report: &Found) -> String {
     label.unwrap_or_default()
 }
 
-fn missing_value_setting(report: &Found, is_image: bool) -> String {
+fn missing_value_setting(report: &Inspection, is_image: bool) -> String {
     let incomplete = || {
         report
             .columns

@@ -47,7 +47,7 @@ fn reason(outputs: &[Output]) -> &str {
 fn learner_can_be_promoted_once_it_has_caught_up() {
     let mut replica = single_voter_leader();
     let outputs = change(&mut replica, Change::AddLearner(PEER));
-    let mut membership = Membership::of([ME]);
+    let mut membership = Membership::from_voters([ME]);
     membership.learners.insert(PEER);
     let changed = Output::Changed {
         index: 2,
@@ -86,7 +86,10 @@ fn learner_can_be_promoted_once_it_has_caught_up() {
     };
     handle(&mut replica, from_peer(&response));
     change(&mut replica, Change::Promote(PEER));
-    assert_eq!(replica.mark().membership, Membership::of([ME, PEER]));
+    assert_eq!(
+        replica.mark().membership,
+        Membership::from_voters([ME, PEER])
+    );
     assert_eq!(replica.status().peers.len(), 1);
     // With two voters, nothing commits without the peer.
     let outputs = propose(&mut replica, 9, b"a");
@@ -234,7 +237,7 @@ fn joining_replica_restores_a_snapshot_first() {
     (metadata.index, metadata.term) = (40, 2);
     metadata.set_conf_state(eraftpb::ConfState::from((vec![PEER.0], vec![ME.0])));
     let outputs = handle(&mut replica, from_peer(&snapshot));
-    let mut membership = Membership::of([PEER]);
+    let mut membership = Membership::from_voters([PEER]);
     membership.learners.insert(ME);
     let mark = Mark {
         index: 40,

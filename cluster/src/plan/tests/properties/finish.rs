@@ -8,7 +8,7 @@ use crate::ids::{RankId, Step};
 use crate::plan::Closed;
 use crate::segments::Move;
 use crate::state::{Finish, Heal, Part, World};
-use crate::tree::{self, Run};
+use crate::tree::{self, IndexRange};
 
 /// Checks that no contribution is lost or repeated, and that each rank receives its state from a
 /// rank that has it.
@@ -34,7 +34,7 @@ pub(super) fn check_finish(
     contributed.sort_unstable();
     prop_assert_eq!(contributed, (0..8).collect::<Vec<u32>>());
 
-    let mut earlier: Vec<Run> = Vec::new();
+    let mut earlier: Vec<IndexRange> = Vec::new();
     for (report, Part { shards, heal }) in reports.iter().zip(parts) {
         if is_at_step(report) {
             let reusable = tree::difference(&report.shards, &earlier);

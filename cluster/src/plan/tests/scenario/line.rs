@@ -2,7 +2,7 @@
 
 use crate::ids::{ProcessId, RankId, Step};
 use crate::plan::Closed;
-use crate::tree::Run;
+use crate::tree::IndexRange;
 
 /// The words of a line after the first: plain words and `key=value` pairs.
 pub(super) struct Line<'a> {
@@ -53,8 +53,8 @@ impl<'a> Line<'a> {
         let ranges = |key| {
             let ranges = numbers(key).map(|range| {
                 let (start, end) = range.split_once("..").unwrap();
-                // Bypass the check in `Run::new`, because a rank may report an invalid range.
-                Run {
+                // Bypass the check in `IndexRange::new`, because a rank may report an invalid range.
+                IndexRange {
                     start: start.parse().unwrap(),
                     end: end.parse().unwrap(),
                 }

@@ -7,7 +7,7 @@ use muster_consensus::{Change, Recovered, ReplicaId};
 
 use super::super::*;
 use super::harness;
-use crate::Taken;
+use crate::MarkedSnapshot;
 
 const LEADER: ReplicaId = ReplicaId(1);
 const JOINER: ReplicaId = ReplicaId(2);
@@ -16,13 +16,13 @@ fn address(id: ReplicaId) -> String {
     format!("10.0.0.{}:4600", id.0)
 }
 
-fn options(id: ReplicaId, founders: impl IntoIterator<Item = ReplicaId>) -> Options {
-    let founders = founders.into_iter();
+fn options(id: ReplicaId, initial_members: impl IntoIterator<Item = ReplicaId>) -> Options {
+    let initial_members = initial_members.into_iter();
     Options {
         id,
         address: address(id),
         store_id: [u8::try_from(id.0).unwrap(); 16],
-        founders: founders.map(|id| (id, address(id))).collect(),
+        initial_members: initial_members.map(|id| (id, address(id))).collect(),
         ..harness::options()
     }
 }
@@ -83,7 +83,7 @@ impl Pair {
                     inputs.push_back((id, Input::SnapshotSent { to, delivered }));
                 }
                 Output::Snapshot(captured) => {
-                    let Taken { mark, snapshot } = *captured;
+                    let MarkedSnapshot { mark, snapshot } = *captured;
                     self.snapshots.insert(mark.index, snapshot);
                     let num_bytes = 1;
                     inputs.push_back((id, Input::Snapshotted { mark, num_bytes }));

@@ -164,7 +164,7 @@ fn archived_job_can_be_viewed_and_resubmitted() {
 fn restoring_a_snapshot_matches_replaying_the_log() {
     let harness = populated_cluster();
     let view = harness.coordinator.job_view(JOB).unwrap();
-    let captured = harness.coordinator.taken();
+    let captured = harness.coordinator.marked_snapshot();
     let recovered = Recovered {
         hard_state: muster_consensus::HardState {
             term: captured.mark.term,

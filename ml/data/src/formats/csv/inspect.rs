@@ -20,7 +20,7 @@ use super::options::{Fill, Options};
 use super::settings::{MAX_SETTINGS_BYTES, ParseSettings, Separator};
 use crate::encoding::detect_encoding;
 use crate::error::{DataError, quoted};
-use crate::findings::{Column, Found, Role};
+use crate::findings::{Column, Inspection, Role};
 use crate::head::Head;
 use crate::humanize::{counted, format_rounded, grouped, notes_suffix, printable};
 
@@ -40,7 +40,7 @@ pub(super) fn could_be_table(path: &Path, encoding: Option<&'static Encoding>) -
 }
 
 /// Inspects a table.
-pub(super) fn inspect(head: &Head<'_>, options: &Options<'_>) -> Result<Found, DataError> {
+pub(super) fn inspect(head: &Head<'_>, options: &Options<'_>) -> Result<Inspection, DataError> {
     let path = head.path;
     if let Some(problem) = unsupported::describe_file_type(head.bytes) {
         return Err(DataError::unsuitable(path, problem));
@@ -129,18 +129,18 @@ pub(super) fn inspect(head: &Head<'_>, options: &Options<'_>) -> Result<Found, D
         label,
         options,
     ));
-    Ok(Found {
+    Ok(Inspection {
         reading,
         num_features,
         num_classes: classes.count,
         summary: format_summary(&dialect, &table, label, num_features, &classes, &notes),
         warnings,
-        number: table.rows,
+        count: table.rows,
         columns,
         classes: classes.counts,
-        unfit: unsuitable_columns(&dialect, &table, &features, label),
-        brightest: max_pixel_value(&table, &features),
-        fault: problem,
+        unsuitable_columns: unsuitable_columns(&dialect, &table, &features, label),
+        max_pixel_value: max_pixel_value(&table, &features),
+        unusable_reason: problem,
     })
 }
 

@@ -10,7 +10,7 @@ use std::path::Path;
 use self::positions::Positions;
 use super::cell::{Cell, class_name, may_be_thousands, normalize_nfc, parse_cell, parse_number};
 use super::options::Fill;
-use super::preprocessing::Preparation;
+use super::preprocessing::Preprocessing;
 use super::records::{Record, Records};
 use super::settings::Separator;
 use crate::error::{DataError, quoted, quoted_list};
@@ -18,9 +18,9 @@ use crate::humanize::counted;
 use crate::table::preprocess_feature;
 
 /// A reader that converts table rows to model inputs.
-pub struct NewRows<'a> {
+pub struct InferenceRows<'a> {
     path: &'a Path,
-    preprocessing: &'a Preparation,
+    preprocessing: &'a Preprocessing,
     classes: CategoryIndex<'a>,
     /// The known strings of each model column.
     categories: Vec<CategoryIndex<'a>>,
@@ -39,7 +39,7 @@ pub enum Row {
     /// The row's features were appended.
     Read,
     /// The row has a missing value, and the model was trained with such rows dropped.
-    LeftOut,
+    Dropped,
 }
 
 struct CategoryIndex<'a>(&'a [String], HashMap<&'a str, u32>);
@@ -67,20 +67,20 @@ impl<'a> CategoryIndex<'a> {
     }
 }
 
-impl fmt::Debug for NewRows<'_> {
+impl fmt::Debug for InferenceRows<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "NewRows({})", self.path.display())
     }
 }
 
-impl<'a> NewRows<'a> {
+impl<'a> InferenceRows<'a> {
     /// Opens a table in any supported dialect.
     ///
     /// # Errors
     /// Returns an error if the file is not a table or is missing required columns.
     pub fn open(
         path: &'a Path,
-        preprocessing: &'a Preparation,
+        preprocessing: &'a Preprocessing,
         classes: &'a [String],
     ) -> Result<Self, DataError> {
         let (settings, positions) = positions::locate_columns(path, preprocessing)?;
@@ -139,7 +139,7 @@ impl<'a> NewRows<'a> {
         if row != Ok(Row::Read) {
             features.truncate(start);
         }
-        let Preparation {
+        let Preprocessing {
             means, deviations, ..
         } = self.preprocessing;
         for (index, (feature, mean)) in features[start..].iter_mut().zip(means).enumerate() {
@@ -223,7 +223,7 @@ impl<'a> NewRows<'a> {
                 continue;
             }
             let fill_value = match preprocessing.missing {
-                Some(Fill::Drop) => return Ok(Row::LeftOut),
+                Some(Fill::Drop) => return Ok(Row::Dropped),
                 Some(Fill::Value(value)) if is_number => (value / preprocessing.scale) as f32,
                 Some(Fill::Value(_)) => 0.0,
                 Some(Fill::Mean) if !preprocessing.means.is_empty() => f32::NAN,

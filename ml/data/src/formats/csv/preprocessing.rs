@@ -10,15 +10,15 @@ use super::cell::{fold_case, parse_number};
 use super::options::Fill;
 use super::settings::{MAX_SETTINGS_BYTES, ParseSettings};
 use crate::error::{DataError, quoted, quoted_list};
-use crate::findings::{Found, Role};
+use crate::findings::{Inspection, Role};
 
 /// The maximum feature count for which preprocessing is stored, because a model file's header has
 /// limited size.
-pub const MAX_PREPARED: usize = 1 << 18;
+pub const MAX_PREPROCESSED_FEATURES: usize = 1 << 18;
 
 /// The conversion of fields to features: `(number / scale - mean) / deviation`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Preparation {
+pub struct Preprocessing {
     /// The feature columns, in feature order.
     pub columns: Vec<Field>,
     /// The label column.
@@ -57,7 +57,7 @@ impl Field {
     }
 }
 
-impl Preparation {
+impl Preprocessing {
     /// Returns the number of features per row.
     #[must_use]
     pub fn num_features(&self) -> usize {
@@ -96,7 +96,7 @@ impl Preparation {
         &self,
         classes: &[String],
         path: &Path,
-        found: &mut Found,
+        found: &mut Inspection,
     ) -> Result<(), DataError> {
         let to_error = |problem| DataError::unsuitable(path, problem);
         let mut settings: ParseSettings =

@@ -5,7 +5,7 @@ mod dialects;
 
 use super::settings::ParseSettings;
 use super::*;
-use crate::look::Found;
+use crate::look::Inspection;
 use crate::testing::inspect_bytes;
 
 /// Returns a table with two features and three classes numbered from 0.
@@ -18,10 +18,10 @@ fn clean_table() -> String {
 }
 
 fn hints() -> DataHints {
-    DataHints::of(&FORMAT)
+    DataHints::for_format(&FORMAT)
 }
 
-fn inspect(text: &str) -> Found {
+fn inspect(text: &str) -> Inspection {
     inspect_bytes("rows.csv", text.as_bytes(), &hints()).expect("a table")
 }
 
@@ -29,7 +29,7 @@ fn error_text(text: &str, hints: &DataHints) -> String {
     inspect_bytes("rows.csv", text.as_bytes(), hints).expect_err("no table")
 }
 
-fn settings(found: &Found) -> ParseSettings {
+fn settings(found: &Inspection) -> ParseSettings {
     crate::settings::deserialize(&found.reading).expect("valid data.reading")
 }
 
@@ -38,7 +38,7 @@ fn clean_table_has_default_settings() {
     let found = inspect(&clean_table());
     assert_eq!(found.reading, "");
     assert_eq!(
-        (found.num_features, found.num_classes, found.number),
+        (found.num_features, found.num_classes, found.count),
         (2, 3, 30)
     );
     assert_eq!(

@@ -10,7 +10,7 @@ use std::path::Path;
 use super::cell::{Cell, class_name, normalize_nfc, parse_cell};
 use super::inspect::dialect;
 use super::options::Fill;
-use super::preprocessing::{Field, MAX_PREPARED, Preparation};
+use super::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, Preprocessing};
 use super::records::{Record, Records};
 use super::settings::{ParseSettings, Separator};
 use crate::conversion::{Conversion, Metadata};
@@ -18,7 +18,7 @@ use crate::decompress;
 use crate::encoding::{self, Lines, TextDecoder};
 use crate::error::{DataError, MapWriteError, quoted};
 use crate::holdout::Holdout;
-use crate::table::{Facts, RowFile, Statistics};
+use crate::table::{RowFile, Statistics, TableStats};
 
 /// Opens a table and skips to its first row.
 pub(super) fn open_records(path: &Path, settings: &ParseSettings) -> Result<Records, DataError> {
@@ -59,9 +59,9 @@ pub(super) fn write(
     }
     writer.flush().map_err(write_error)?;
     drop(writer);
-    let mut stats = Facts {
+    let mut stats = TableStats {
         classes: settings.classes.clone(),
-        ..Facts::default()
+        ..TableStats::default()
     };
     let holdout = Holdout::new(num_rows, conversion.holdout);
     let row_file = RowFile::new(out, reader.num_features, num_rows);
@@ -82,7 +82,7 @@ pub(super) fn write(
         }
     }
     Ok(Metadata {
-        preprocessing: (reader.num_features <= MAX_PREPARED)
+        preprocessing: (reader.num_features <= MAX_PREPROCESSED_FEATURES)
             .then(|| reader.preprocessing(statistics)),
         count: num_rows,
         token_bytes: 0,
@@ -188,7 +188,7 @@ impl<'a> RowReader<'a> {
     }
 
     /// Returns the preprocessing that was applied. Call this after reading all rows.
-    fn preprocessing(&self, (means, deviations): Statistics) -> Preparation {
+    fn preprocessing(&self, (means, deviations): Statistics) -> Preprocessing {
         // Column names do not affect the samples, so `ParseSettings` does not store them.
         let path = self.conversion.source;
         let encoding = encoding::lookup(path, self.settings.encoding.as_deref().unwrap_or("utf-8"));
@@ -210,7 +210,7 @@ impl<'a> RowReader<'a> {
         let positions = self.columns.iter().map(
             |(FeatureField::Number(position) | FeatureField::Categorical(position, _))| *position,
         );
-        Preparation {
+        Preprocessing {
             columns: positions.map(field).collect(),
             label: field(self.label),
             width: self.width,

@@ -5,7 +5,7 @@ use crate::testing::inspect_bytes;
 
 #[test]
 fn text_is_decoded_unless_it_is_plain_utf8() {
-    let hints = DataHints::of(&FORMAT);
+    let hints = DataHints::for_format(&FORMAT);
     let reading = |bytes: &[u8]| inspect_bytes("a.txt", bytes, &hints).map(|found| found.reading);
     let text = "Ein Märchen. Es war einmal eine süße Dirne, die hatte jedermann lieb. ".repeat(9);
     assert_eq!(reading(text.as_bytes()), Ok(String::new()));

@@ -7,7 +7,7 @@ use super::settings::{ParseSettings, TokenType, read_id};
 use crate::decompress::{self, read_up_to};
 use crate::error::DataError;
 use crate::file_type::{describe_binary_format, describe_container};
-use crate::findings::Found;
+use crate::findings::Inspection;
 use crate::head::Head;
 use crate::humanize::{counted, grouped, notes_suffix};
 
@@ -44,7 +44,7 @@ pub(super) fn inspect(
     head: &Head<'_>,
     token_type: Option<TokenType>,
     vocabulary: Option<u32>,
-) -> Result<Found, DataError> {
+) -> Result<Inspection, DataError> {
     let path = head.path;
     if let Some(problem) = describe_unsupported(head.bytes) {
         return Err(DataError::unsuitable(path, problem));
@@ -81,7 +81,7 @@ pub(super) fn inspect(
             grouped(stats.max.unsigned_abs())
         ));
     }
-    Ok(Found {
+    Ok(Inspection {
         reading: crate::settings::serialize(&settings),
         num_classes: u32::try_from(stats.max + 1).unwrap_or(u32::MAX),
         summary: format!(
@@ -92,8 +92,8 @@ pub(super) fn inspect(
             notes_suffix(&notes)
         ),
         warnings,
-        number: stats.count,
-        ..Found::default()
+        count: stats.count,
+        ..Inspection::default()
     })
 }
 

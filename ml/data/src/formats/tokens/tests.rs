@@ -14,7 +14,7 @@ fn encode_ids<const N: usize>(id: impl Fn(u32) -> [u8; N]) -> Vec<u8> {
 fn only_plausible_token_type_is_inferred() {
     let hints = DataHints {
         num_classes: Some(400),
-        ..DataHints::of(&FORMAT)
+        ..DataHints::for_format(&FORMAT)
     };
     let reading = |bytes: &[u8]| inspect_bytes("a.bin", bytes, &hints).map(|found| found.reading);
     assert_eq!(
@@ -40,7 +40,7 @@ fn only_plausible_token_type_is_inferred() {
         ..hints.clone()
     };
     assert_eq!(
-        inspect_bytes("a.bin", &[0; 64], &explicit).map(|found| found.number),
+        inspect_bytes("a.bin", &[0; 64], &explicit).map(|found| found.count),
         Ok(16)
     );
     let large_vocabulary = DataHints {
@@ -69,7 +69,7 @@ fn wide_ids_with_valid_halves_keep_their_type() {
 fn assert_types_are_preserved(vocabulary: u32) {
     let hints = DataHints {
         num_classes: Some(vocabulary),
-        ..DataHints::of(&FORMAT)
+        ..DataHints::for_format(&FORMAT)
     };
     let ids = (0..4000_u32).map(|index| index * 7919 % 128_256);
     let u32_bytes: Vec<u8> = ids.clone().flat_map(u32::to_le_bytes).collect();
@@ -79,18 +79,18 @@ fn assert_types_are_preserved(vocabulary: u32) {
         (u64_bytes, r#"{"token_type":"i64"}"#),
     ] {
         let found = inspect_bytes("a.bin", &bytes, &hints).expect("tokens");
-        assert_eq!((found.reading.as_str(), found.number), (reading, 4000));
+        assert_eq!((found.reading.as_str(), found.count), (reading, 4000));
     }
     let u16_bytes: Vec<u8> = (0..4000_u32)
         .flat_map(|index| ((index * 7919 % 65_536) as u16).to_le_bytes())
         .collect();
     let found = inspect_bytes("a.bin", &u16_bytes, &hints).expect("tokens");
-    assert_eq!((found.reading.as_str(), found.number), ("", 4000));
+    assert_eq!((found.reading.as_str(), found.count), ("", 4000));
 }
 
 #[test]
 fn unsupported_files_are_reported_by_type() {
-    let hints = DataHints::of(&FORMAT);
+    let hints = DataHints::for_format(&FORMAT);
     let error_text =
         |bytes: &[u8]| inspect_bytes("a.bin", bytes, &hints).expect_err("not token ids");
     let array = error_text(b"\x93NUMPY\x01\0v\0{'descr': '<f4'");

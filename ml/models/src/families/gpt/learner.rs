@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use muster_tensor::{Device, Tensor};
 use muster_trainer::chain::{
-    Activations, Chain, Contribution, GradientHook, Gradients, Kept, LateMetrics, Parameters,
-    Section, Shard,
+    Activations, Chain, Contribution, ForwardState, GradientHook, Gradients, LateMetrics,
+    Parameters, Section, Shard,
 };
 use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::Recompute;
@@ -204,7 +204,7 @@ struct BackwardState<'a> {
     saved: SavedActivations,
 }
 
-impl Kept for BackwardState<'_> {
+impl ForwardState for BackwardState<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
         let learner = self.learner;
         let stack = learner.stack(&self.range, parameters, learner.dropout(self.shard));
@@ -280,7 +280,7 @@ impl Chain for GptLearner {
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
-    ) -> Result<(Tensor<2>, Box<dyn Kept + 'a>), LearnerError> {
+    ) -> Result<(Tensor<2>, Box<dyn ForwardState + 'a>), LearnerError> {
         let tokens = self.validate_batch(shard.batch)?;
         let stack = self.stack(&range, parameters, self.dropout(shard));
         let (rows, saved) = stack.forward(tokens, input.map(|input| self.to_token_rows(input)));

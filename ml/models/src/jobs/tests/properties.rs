@@ -44,7 +44,7 @@ fn check_parsing(text: &str, overrides: &[Override]) -> Result<(), TestCaseError
             prop_assert_eq!(reparsed_spec.ok(), spec.as_ref().ok().cloned());
             match spec {
                 Ok(spec) => {
-                    let recipe = Recipe::of(&spec).unwrap();
+                    let recipe = Recipe::from_spec(&spec).unwrap();
                     let TrainSpec {
                         global_batch_size,
                         logical_shards,

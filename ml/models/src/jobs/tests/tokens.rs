@@ -41,7 +41,7 @@ fn identity_keys(spec: &JobSpec) -> String {
 #[test]
 fn text_samples_are_windows_of_bytes() {
     let spec = resolve(GPT_JOB).unwrap();
-    let recipe = Recipe::of(&spec).unwrap();
+    let recipe = Recipe::from_spec(&spec).unwrap();
     assert_eq!(
         (&recipe.data.shape[..], recipe.data.num_classes),
         (&[128][..], 256)
@@ -81,7 +81,7 @@ fn gpt_defaults_match_gpt2_124m() {
     let sizes = ["layers", "heads", "width", "context", "dropout"];
     let sizes = sizes.map(|key| get(&spec, &format!("model.{key}")));
     assert_eq!(sizes, ["12", "12", "768", "1024", "0.0"]);
-    assert_eq!(Recipe::of(&spec).unwrap().data.num_classes, 50257);
+    assert_eq!(Recipe::from_spec(&spec).unwrap().data.num_classes, 50257);
 }
 
 /// Keeps the identity of jobs that were stored before these keys existed.
@@ -123,7 +123,7 @@ fn activation_checkpointing_does_not_affect_the_identity() {
         resolve_setting("train.recompute=blocks"),
     );
     assert_eq!(baseline, resolve_setting("train.seed=0"));
-    let recipe = Recipe::of(&checkpointed).unwrap();
+    let recipe = Recipe::from_spec(&checkpointed).unwrap();
     assert_eq!(recipe.train.recompute, Recompute::Blocks);
     assert_eq!(checkpointed.work.identity, baseline.work.identity);
 }

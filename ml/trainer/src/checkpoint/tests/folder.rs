@@ -83,34 +83,37 @@ fn only_corrupt_or_deleted_files_count_as_damage() {
         publish(&subfolder, Step(7), content, &bytes[..].into()).expect("published")
     });
     let path = subfolder.join(&all[0].name);
-    let is_damage = || {
+    let is_corruption = || {
         let error = read_part(&subfolder, &all[0], &all).expect_err("unreadable file");
         let text = muster_cluster::error_chain(&error);
         assert!(text.contains(&all[0].name), "{text}");
-        error.is_damage()
+        error.is_corruption()
     };
     fs::write(&path, "short").expect("writable");
-    assert!(is_damage(), "wrong size");
+    assert!(is_corruption(), "wrong size");
     fs::write(
         &path,
         vec![7; usize::try_from(all[0].bytes).expect("small")],
     )
     .expect("writable");
-    assert!(is_damage(), "wrong hash");
+    assert!(is_corruption(), "wrong hash");
     fs::remove_file(&path).expect("removable");
-    assert!(is_damage(), "deleted while the other file exists");
+    assert!(is_corruption(), "deleted while the other file exists");
     std::os::unix::fs::symlink(&path, &path).expect("a link to itself");
-    assert!(!is_damage(), "an unresolvable link may be a local problem");
+    assert!(
+        !is_corruption(),
+        "an unresolvable link may be a local problem"
+    );
     fs::remove_file(&path).expect("removable");
     fs::remove_file(subfolder.join(&all[1].name)).expect("removable");
     assert!(
-        !is_damage(),
+        !is_corruption(),
         "an empty folder may be an unmounted file system"
     );
     fs::remove_dir(&subfolder).expect("removable");
-    assert!(!is_damage(), "no folder");
+    assert!(!is_corruption(), "no folder");
     fs::write(&subfolder, "").expect("writable");
-    assert!(!is_damage(), "a file in place of the folder");
+    assert!(!is_corruption(), "a file in place of the folder");
 }
 
 #[test]

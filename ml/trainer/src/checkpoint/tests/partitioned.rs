@@ -10,7 +10,7 @@ fn recorded_segments_of_version_1_are_read_and_written() {
     let mut snapshot = large_snapshot();
     let (arena, segment_layout) = (
         snapshot.arena.take().expect("the snapshot has an arena"),
-        Cut::new(snapshot.layout.len()),
+        SegmentLayout::new(snapshot.layout.len()),
     );
     // This segment covers the end of a weight and the start of a buffer.
     let segment = segments::all()

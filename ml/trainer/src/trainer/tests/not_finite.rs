@@ -82,7 +82,7 @@ fn stop_policy_reports_step_shard_samples_and_value_and_applies_nothing() {
         let rows = trainer.order.ids(step, shard);
         let rows: Vec<_> = rows.iter().map(|id| trainer.dataset.row(*id)).collect();
         assert!(rows.contains(&trainer.dataset.row(7)));
-        let fault = Fault::Contribution {
+        let fault = NonFiniteCause::Contribution {
             shard,
             description: format!("{word} in weight, element 1"),
             rows,
@@ -115,7 +115,7 @@ fn overflowing_sum_is_distinguished_from_a_non_finite_contribution() {
         overflowed[index] = f32::MAX + f32::MAX;
         let error = trainer.apply(&overflowed, &notes).expect_err("not finite");
         let description = format!("inf in {entry}");
-        let fault = Fault::Sum { description };
+        let fault = NonFiniteCause::Sum { description };
         let step = Step(2);
         let extreme_input = None;
         assert_eq!(
@@ -165,7 +165,7 @@ fn skipped_step_counts_but_leaves_parameters_and_optimizer_unchanged() {
     assert_eq!(report.means, healthy.means);
     assert!(report.grad_norm.is_nan());
     let skipped = report.skipped.expect("the step is skipped");
-    assert!(matches!(skipped, Fault::Contribution { shard: found, .. } if found == shard));
+    assert!(matches!(skipped, NonFiniteCause::Contribution { shard: found, .. } if found == shard));
     // The optimizer's update number advances with the step.
     let (sum, notes) = reduce_sequentially(&mut trainer);
     let mut arena = trainer

@@ -30,7 +30,7 @@ impl FaultyBulk {
                 revoker.revoke();
                 Ok(())
             }
-            Fault::Fail(what) => Err(BulkError::new(*what)),
+            Fault::Fail(detail) => Err(BulkError::new(*detail)),
         }
     }
 }
@@ -101,7 +101,7 @@ pub(in super::super) fn device_rank_crash_in_any_phase_is_reported_and_recovered
 /// Crashes rank 1 of four after `num_left` transfers. The others finish the step in a new
 /// generation.
 fn assert_crash_recovery(driver: Driver, mode: Mode, num_left: u32) {
-    let run = |start, end| Run::new(start, end);
+    let run = |start, end| IndexRange::new(start, end);
     let single_range = |start, end| vec![run(start, end)];
     let shards = [
         single_range(0, 2),
@@ -112,7 +112,7 @@ fn assert_crash_recovery(driver: Driver, mode: Mode, num_left: u32) {
     let survivors = on_test_ranks(
         test_ranks(driver, Generation(1), &devices(4)),
         |test_rank| {
-            let rank = test_rank.world().rank;
+            let rank = test_rank.membership().rank;
             let operation =
                 device_operation(&test_rank.device, rank, mode, 8, &shards, MULTI_BUCKET_LEN);
             if rank == RankId(1) {
@@ -153,13 +153,13 @@ fn assert_crash_recovery(driver: Driver, mode: Mode, num_left: u32) {
         vec![run(6, 8)],
     ];
     on_test_ranks(test_ranks(driver, Generation(2), &devices), |test_rank| {
-        let rank = test_rank.world().rank;
+        let rank = test_rank.membership().rank;
         let (mut group, mut device, _) = test_rank.join();
         let mut operation =
             device_operation(&device, rank, Mode::Canonical, 8, &shards, MULTI_BUCKET_LEN);
         assert_eq!(operation.holdings, holdings);
-        let retained = survivors[Membership::index(rank)].1.mine[0];
-        for subtree in &mut operation.mine {
+        let retained = survivors[Membership::index(rank)].1.local_sums[0];
+        for subtree in &mut operation.local_sums {
             if subtree.run == retained.run {
                 assert!(device.free(subtree.values));
                 *subtree = retained;
@@ -180,7 +180,7 @@ pub(in super::super) fn revocation_interrupts_blocked_device_transfers(driver: D
         on_test_ranks(
             test_ranks(driver, Generation(1), &devices(3)),
             |test_rank| {
-                let rank = test_rank.world().rank;
+                let rank = test_rank.membership().rank;
                 let (mut group, mut device, fabric) = test_rank.join();
                 let operation = device_operation(&device, rank, mode, 6, &shards, MULTI_BUCKET_LEN);
                 let mut running = group
@@ -222,7 +222,7 @@ pub(in super::super) fn timeout_interrupts_blocked_device_transfers(driver: Driv
         let mut ranks = test_ranks(driver, Generation(1), &devices(3));
         let _idle = ranks.remove(1);
         let errors = on_test_ranks(ranks, |test_rank| {
-            let rank = test_rank.world().rank;
+            let rank = test_rank.membership().rank;
             let (mut group, mut device, _) = test_rank.join();
             let operation =
                 device_operation(&device, rank, Mode::Canonical, 6, &shards, MULTI_BUCKET_LEN);
@@ -237,7 +237,7 @@ pub(in super::super) fn timeout_interrupts_blocked_device_transfers(driver: Driv
         let ranks = on_test_ranks(
             test_ranks(driver, Generation(2), &devices(3)),
             |test_rank| {
-                let rank = test_rank.world().rank;
+                let rank = test_rank.membership().rank;
                 let (mut group, mut device, fabric) = test_rank.join();
                 fabric.hold(RankId(1));
                 let operation =
@@ -250,7 +250,7 @@ pub(in super::super) fn timeout_interrupts_blocked_device_transfers(driver: Driv
                     Error::TimedOut { waiting_for } if waiting_for.is_empty() => Ok(()),
                     // Another rank timed out slightly earlier.
                     Error::PeerLost {
-                        reason: LossReason::GaveUp,
+                        reason: LossReason::Aborted,
                         ..
                     } => Ok(()),
                     other => Err(format!("{other:?}")),
@@ -269,7 +269,7 @@ pub(in super::super) fn library_failure_is_distinguished_from_a_lost_rank(driver
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(3)),
         |test_rank| {
-            let rank = test_rank.world().rank;
+            let rank = test_rank.membership().rank;
             let operation = device_operation(
                 &test_rank.device,
                 rank,
@@ -282,8 +282,8 @@ pub(in super::super) fn library_failure_is_distinguished_from_a_lost_rank(driver
                 let (mut group, mut device) = join_faulty(test_rank, 1, Fault::Fail(message));
                 group.group().barrier(TIMEOUT).expect("all ranks take part");
                 let error = group.all_reduce(operation, Vec::new(), &mut device, TIMEOUT);
-                let what = message.to_owned();
-                assert_eq!(error, Err(Error::Device { what }));
+                let detail = message.to_owned();
+                assert_eq!(error, Err(Error::Device { detail }));
                 return;
             }
             let (mut group, mut device, _) = test_rank.join();
@@ -291,7 +291,7 @@ pub(in super::super) fn library_failure_is_distinguished_from_a_lost_rank(driver
             let error = group.all_reduce(operation, Vec::new(), &mut device, TIMEOUT);
             match error.expect_err("rank 2 fails") {
                 Error::PeerLost { rank, reason } => {
-                    let is_expected = [LossReason::GaveUp, LossReason::Reported { by: RankId(0) }]
+                    let is_expected = [LossReason::Aborted, LossReason::Reported { by: RankId(0) }]
                         .contains(&reason)
                         || reason == LossReason::Reported { by: RankId(1) };
                     assert!(rank == RankId(2) && is_expected, "{rank} {reason:?}");
@@ -304,7 +304,7 @@ pub(in super::super) fn library_failure_is_distinguished_from_a_lost_rank(driver
     on_test_ranks(
         test_ranks(driver, Generation(2), &devices(3)),
         |test_rank| {
-            let rank = test_rank.world().rank;
+            let rank = test_rank.membership().rank;
             let operation = device_operation(
                 &test_rank.device,
                 rank,
@@ -343,7 +343,7 @@ pub(in super::super) fn unreleased_memory_is_reported_as_stuck(driver: Driver) {
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(2)),
         |test_rank| {
-            let rank = test_rank.world().rank;
+            let rank = test_rank.membership().rank;
             let (mut group, mut device, fabric) = test_rank.join();
             fabric.hold(RankId(1));
             fabric.make_stuck(RankId(0));
@@ -363,7 +363,7 @@ pub(in super::super) fn dropped_reduction_fails_the_group(driver: Driver) {
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(2)),
         |test_rank| {
-            let rank = test_rank.world().rank;
+            let rank = test_rank.membership().rank;
             let (mut group, mut device, _) = test_rank.join();
             let operation =
                 device_operation(&device, rank, Mode::Canonical, 6, &shards, MULTI_BUCKET_LEN);
@@ -379,7 +379,7 @@ pub(in super::super) fn dropped_reduction_fails_the_group(driver: Driver) {
             let error = running.finish(Vec::new(), &mut device);
             let expected = Error::PeerLost {
                 rank: RankId(0),
-                reason: LossReason::GaveUp,
+                reason: LossReason::Aborted,
             };
             assert_eq!(error, Err(expected));
         },
@@ -404,7 +404,7 @@ pub(in super::super) fn kernel_failure_is_a_device_error(driver: Driver) {
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(2)),
         |test_rank| {
-            let rank = test_rank.world().rank;
+            let rank = test_rank.membership().rank;
             let (mut group, mut device, _) = test_rank.join();
             let operation =
                 device_operation(&device, rank, Mode::Canonical, 6, &shards, MULTI_BUCKET_LEN);
@@ -416,11 +416,11 @@ pub(in super::super) fn kernel_failure_is_a_device_error(driver: Driver) {
             let error = group.all_reduce(operation, Vec::new(), kernels, TIMEOUT);
             let expected = match rank {
                 RankId(0) => Error::Device {
-                    what: "out of memory".to_owned(),
+                    detail: "out of memory".to_owned(),
                 },
                 _ => Error::PeerLost {
                     rank: RankId(0),
-                    reason: LossReason::GaveUp,
+                    reason: LossReason::Aborted,
                 },
             };
             assert_eq!(error, Err(expected));

@@ -57,7 +57,7 @@ impl TestDevice for FakeDevice<'_> {
     }
 
     fn connect(&mut self, group: &mut Group, _: Duration) -> Result<Option<Box<dyn Bulk>>, Error> {
-        let world = group.world();
+        let world = group.membership();
         if world.size == 1 {
             return Ok(None);
         }
@@ -159,16 +159,16 @@ fn wrong_sum_is_reported_with_its_index() {
     let wrong: Vec<String> = results
         .into_iter()
         .filter_map(|result| match result {
-            Err(CheckError::WrongResult { what }) => Some(what),
+            Err(CheckError::WrongResult { detail }) => Some(detail),
             _ => None,
         })
         .collect();
     // Rank 1 owns the last chunk, so the last element is wrong on both ranks.
     assert!(!wrong.is_empty());
-    for what in wrong {
+    for detail in wrong {
         assert!(
-            what.starts_with("element 999 of 1000 (Canonical) is 0.123"),
-            "{what}"
+            detail.starts_with("element 999 of 1000 (Canonical) is 0.123"),
+            "{detail}"
         );
     }
 }

@@ -44,16 +44,18 @@ fn exchange_results(
 ) -> Result<(), Error> {
     // Empty if the communicator is connected; otherwise `1` followed by the reason.
     let encoded =
-        local_result.map_or_else(|what| [b"1", what.as_bytes()].concat(), |()| Vec::new());
+        local_result.map_or_else(|detail| [b"1", detail.as_bytes()].concat(), |()| Vec::new());
     let remaining = deadline.map_or(Duration::MAX, |deadline| {
         deadline.saturating_duration_since(Instant::now())
     });
     let replies = group.all_gather(encoded, remaining)?;
-    for (rank, reply) in group.world().ranks().zip(&replies) {
-        if let Some((_, what)) = reply.split_first() {
-            let what = String::from_utf8_lossy(what);
+    for (rank, reply) in group.membership().ranks().zip(&replies) {
+        if let Some((_, detail)) = reply.split_first() {
+            let detail = String::from_utf8_lossy(detail);
             return Err(Error::Device {
-                what: format!("rank {rank} could not connect to the other ranks' devices: {what}"),
+                detail: format!(
+                    "rank {rank} could not connect to the other ranks' devices: {detail}"
+                ),
             });
         }
     }
@@ -78,7 +80,7 @@ fn await_ready(
             Ok(false) => group.watch(Duration::ZERO)?,
             Err(failure) => {
                 return match diagnose(group, &failure, deadline) {
-                    Error::Device { what } => Ok(Err(what)),
+                    Error::Device { detail } => Ok(Err(detail)),
                     error => Err(error),
                 };
             }
@@ -87,11 +89,11 @@ fn await_ready(
         if group.has_peer_started_next() {
             let since = *peer_ready_since.get_or_insert(now);
             if now.duration_since(since) >= STRAGGLER_TIMEOUT {
-                let what = format!(
+                let detail = format!(
                     "timed out {} s after another rank finished",
                     STRAGGLER_TIMEOUT.as_secs()
                 );
-                return Ok(Err(what));
+                return Ok(Err(detail));
             }
         }
         if deadline.is_some_and(|deadline| deadline <= now) {

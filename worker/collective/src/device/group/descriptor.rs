@@ -102,15 +102,15 @@ impl Descriptor {
 pub(super) fn check_all_equal(plan: &Plan, descriptors: &[Vec<u8>]) -> Result<(), Error> {
     let ours = Descriptor::from_plan(plan);
     for (rank, bytes) in plan.membership().ranks().zip(descriptors) {
-        let what = match Descriptor::from_bytes(bytes) {
+        let detail = match Descriptor::from_bytes(bytes) {
             Some(theirs) => ours.difference(&theirs),
             None => Some(format!(
                 "received {} bytes that are not a device reduction descriptor",
                 bytes.len()
             )),
         };
-        if let Some(what) = what {
-            return Err(Error::Protocol { rank, what });
+        if let Some(detail) = detail {
+            return Err(Error::Protocol { rank, detail });
         }
     }
     debug_assert_eq!(descriptors.len(), Membership::len(&plan.membership()));

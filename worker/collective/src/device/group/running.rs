@@ -22,12 +22,12 @@ pub(super) struct Plan {
     operation: DeviceOperation,
     schedule: Schedule,
     /// For each leaf, the region with this rank's sum, or `None` if another rank holds the leaf.
-    mine: Vec<Option<Region>>,
+    local_sums: Vec<Option<Region>>,
 }
 
 impl Plan {
     pub(super) fn new(membership: Membership, operation: DeviceOperation) -> Result<Self, Error> {
-        let invalid = |what: String| Error::Invalid { what };
+        let invalid = |detail: String| Error::Invalid { detail };
         let schedule = Schedule::new(
             membership.size,
             operation.num_shards,
@@ -36,13 +36,13 @@ impl Plan {
             &operation.holdings,
         );
         let schedule = schedule.map_err(invalid)?;
-        let mine = regions_by_leaf(&membership, &operation, &schedule).map_err(invalid)?;
+        let local_sums = regions_by_leaf(&membership, &operation, &schedule).map_err(invalid)?;
         check_regions(&membership, &operation, &schedule).map_err(invalid)?;
         Ok(Self {
             membership,
             operation,
             schedule,
-            mine,
+            local_sums,
         })
     }
 
@@ -73,7 +73,7 @@ impl Plan {
         let capacity = self.schedule.part_elements(self.membership.rank);
         let slot = self.slot(bucket);
         let mut num_received = 0;
-        let part = |mine: &Option<Region>| match mine {
+        let part = |local_sums: &Option<Region>| match local_sums {
             Some(values) => values.slice(chunk.clone()),
             None => {
                 let start = num_received * capacity;
@@ -81,7 +81,7 @@ impl Plan {
                 slot.slice(start..start + chunk.len())
             }
         };
-        self.mine.iter().map(part).collect()
+        self.local_sums.iter().map(part).collect()
     }
 
     fn ops(&self, bucket: usize, moves: Vec<Move>) -> Transfer {
@@ -95,8 +95,8 @@ impl Plan {
             } = movement;
             let is_sent = from == self.membership.rank;
             let values = match payload {
-                Payload::Total => self.operation.output.slice(range),
-                Payload::Leaf(leaf) => match self.mine.get(leaf).copied().flatten() {
+                Payload::TotalSum => self.operation.output.slice(range),
+                Payload::Leaf(leaf) => match self.local_sums.get(leaf).copied().flatten() {
                     Some(values) if is_sent => values.slice(range),
                     _ => parts[leaf],
                 },
@@ -112,7 +112,7 @@ impl Plan {
 
     /// Returns `range` of each of this rank's own sums.
     fn local_parts(&self, range: &Range<usize>) -> Vec<Region> {
-        let local_sums = self.mine.iter().flatten();
+        let local_sums = self.local_sums.iter().flatten();
         local_sums
             .map(|values| values.slice(range.clone()))
             .collect()
@@ -125,13 +125,13 @@ fn regions_by_leaf(
     operation: &DeviceOperation,
     schedule: &Schedule,
 ) -> Result<Vec<Option<Region>>, String> {
-    let mut mine: Vec<Option<Region>> = vec![None; schedule.leaves().len()];
-    for DeviceSubtree { run, values } in &operation.mine {
+    let mut local_sums: Vec<Option<Region>> = vec![None; schedule.leaves().len()];
+    for DeviceSubtree { run, values } in &operation.local_sums {
         let leaf = schedule.leaves().binary_search(&(*run, membership.rank));
         let leaf = leaf.map_err(|_| {
             format!("this rank supplied the sum of {run}, which is not in its holdings")
         })?;
-        if mine[leaf].replace(*values).is_some() {
+        if local_sums[leaf].replace(*values).is_some() {
             return Err(format!("this rank supplied the sum of {run} twice"));
         }
         let (len, expected) = (values.num_elements, operation.num_elements);
@@ -143,13 +143,13 @@ fn regions_by_leaf(
     }
     match schedule
         .leaves_held_by(membership.rank)
-        .find(|leaf| mine[*leaf].is_none())
+        .find(|leaf| local_sums[*leaf].is_none())
     {
         Some(leaf) => {
             let run = schedule.leaves()[leaf].0;
             Err(format!("this rank holds {run} but did not supply the sum"))
         }
-        None => Ok(mine),
+        None => Ok(local_sums),
     }
 }
 
@@ -173,7 +173,7 @@ fn check_regions(
             "the scratch memory has {len} elements: expected at least {needed}"
         ));
     }
-    let sums = operation.mine.iter().map(|subtree| subtree.values);
+    let sums = operation.local_sums.iter().map(|subtree| subtree.values);
     let regions: Vec<Region> = [output, scratch].into_iter().chain(sums).collect();
     for region in &regions {
         let bytes = region.num_elements.checked_mul(size_of::<f32>());
@@ -354,8 +354,8 @@ impl<'a> Running<'a> {
     fn transfer(&mut self, transfer: Transfer, kernels: &mut dyn Kernels) -> Result<Ticket, Error> {
         device_error(kernels.flush())?;
         let Some(bulk) = &mut self.group.bulk else {
-            let what = "this world has no device communicator".to_owned();
-            return Err(Error::Invalid { what });
+            let detail = "this world has no device communicator".to_owned();
+            return Err(Error::Invalid { detail });
         };
         let result = bulk.begin(transfer);
         result.map_err(|failure| self.group.diagnose(&failure, self.deadline))
@@ -380,13 +380,13 @@ impl<'a> Running<'a> {
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         if !self.is_finished && self.group.group.check_usable().is_ok() {
-            let what = "a reduction was dropped before it finished".to_owned();
-            self.group.fail(Error::Invalid { what });
+            let detail = "a reduction was dropped before it finished".to_owned();
+            self.group.fail(Error::Invalid { detail });
         }
     }
 }
 
 /// Converts a kernel failure into a device error.
 fn device_error(result: Result<(), String>) -> Result<(), Error> {
-    result.map_err(|what| Error::Device { what })
+    result.map_err(|detail| Error::Device { detail })
 }

@@ -69,8 +69,8 @@ impl TestDevice for Memory {
         let options = Options {
             host: LOCALHOST,
             token: Token(*b"vectors of tests"),
-            detect: Duration::from_secs(30),
-            refuses: false,
+            detect_timeout: Duration::from_secs(30),
+            opts_out: false,
         };
         // SAFETY: the regions refer to buffers that live as long as `self`, and only one thread
         // uses each at a time.
@@ -125,10 +125,10 @@ fn with_bulks(size: u32, drive: impl Fn(RankId, &mut HostBulk) + Sync) {
                 let options = Options {
                     host: LOCALHOST,
                     token: Token(*b"vectors of tests"),
-                    detect: Duration::from_secs(30),
-                    refuses: false,
+                    detect_timeout: Duration::from_secs(30),
+                    opts_out: false,
                 };
-                let rank = group.world().rank;
+                let rank = group.membership().rank;
                 // SAFETY: the buffers outlive the transfers, because the tests wait for them.
                 let bulk = unsafe { connect(&mut group, &options, Duration::from_secs(30)) };
                 drive(
@@ -201,15 +201,15 @@ fn unreachable_rank_fails_device_connect_but_group_stays_usable() {
         for mut group in groups {
             scope.spawn(move || {
                 // Rank 2 has a different token, so the others reject it.
-                let token = match group.world().rank {
+                let token = match group.membership().rank {
                     RankId(2) => Token(*b"another of tests"),
                     _ => Token(*b"vectors of tests"),
                 };
                 let options = Options {
                     host: LOCALHOST,
                     token,
-                    detect: Duration::from_secs(30),
-                    refuses: false,
+                    detect_timeout: Duration::from_secs(30),
+                    opts_out: false,
                 };
                 // SAFETY: nothing is transferred.
                 let result = unsafe { connect(&mut group, &options, Duration::from_secs(10)) };

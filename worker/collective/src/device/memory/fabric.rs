@@ -86,9 +86,9 @@ impl Fabric {
         self.update_port(rank, |port| port.is_held = false);
     }
 
-    /// Makes a rank's communication library fail with the message `what`.
-    pub fn fail(&self, rank: RankId, what: &str) {
-        self.update_port(rank, |port| port.failure = Some(BulkError::new(what)));
+    /// Makes a rank's communication library fail with the message `detail`.
+    pub fn fail(&self, rank: RankId, detail: &str) {
+        self.update_port(rank, |port| port.failure = Some(BulkError::new(detail)));
     }
 
     /// Makes a rank's abort leave its memory in use, as with an unresponsive device.

@@ -8,14 +8,14 @@ use crate::membership::Membership;
 use crate::testing::{bits, tree_sum};
 
 /// Returns each rank's holdings, given that rank `of[shard]` holds `shard`.
-fn holdings(size: u32, shard_holders: &[u32]) -> Vec<Vec<Run>> {
+fn holdings(size: u32, shard_holders: &[u32]) -> Vec<Vec<IndexRange>> {
     let num_shards = u32::try_from(shard_holders.len()).expect("the shard count fits in a u32");
     let held = |rank: u32| {
         let shards = (0..)
             .zip(shard_holders)
             .filter(|(_, holder)| **holder == rank);
-        let shards: Vec<Run> = shards
-            .map(|(shard, _)| Run::new(shard, shard + 1))
+        let shards: Vec<IndexRange> = shards
+            .map(|(shard, _)| IndexRange::new(shard, shard + 1))
             .collect();
         tree::cover(num_shards, &shards)
     };
@@ -89,7 +89,7 @@ proptest! {
                     .collect();
                 prop_assert_eq!(moves_at(&scatters, from), expected.clone());
                 prop_assert_eq!(moves_at(&scatters, to), expected);
-                let payload = Payload::Total;
+                let payload = Payload::TotalSum;
                 let total = Move { from, to, payload, range: schedule.chunk(bucket, from) };
                 let expected: Vec<Move> = [total]
                     .into_iter()
@@ -125,7 +125,7 @@ proptest! {
             }
         }
         let num_shards = u32::try_from(world.1.len()).expect("the shard count fits in a u32");
-        prop_assert_eq!(bits(&values[0]), bits(&tree_sum(Run::new(0, num_shards), 50)));
+        prop_assert_eq!(bits(&values[0]), bits(&tree_sum(IndexRange::new(0, num_shards), 50)));
         prop_assert!(values[1..].iter().all(Vec::is_empty), "every sum is used");
     }
 }
@@ -172,8 +172,8 @@ fn schedule_for_a_small_example() {
 
 #[test]
 fn invalid_schedules_are_rejected_with_a_reason() {
-    let full_holdings = vec![vec![Run::new(0, 2)]];
-    let error_for = |num_shards, num_elements, bucket, holdings: &[Vec<Run>]| {
+    let full_holdings = vec![vec![IndexRange::new(0, 2)]];
+    let error_for = |num_shards, num_elements, bucket, holdings: &[Vec<IndexRange>]| {
         Schedule::new(1, num_shards, num_elements, bucket, holdings)
             .expect_err("the schedule is invalid")
     };

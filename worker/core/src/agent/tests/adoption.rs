@@ -125,7 +125,7 @@ fn exit_while_disconnected_is_reported_and_forgotten_on_request() {
         [],
         "no replacement process is started"
     );
-    assert!(agent.is_tracking(&place(&key(1, 2))));
+    assert!(agent.is_tracking(&process_key(&key(1, 2))));
     last_outputs(&mut agent, [end_process(7)]);
-    assert!(!agent.is_tracking(&place(&key(1, 2))));
+    assert!(!agent.is_tracking(&process_key(&key(1, 2))));
 }

@@ -8,7 +8,7 @@ use muster_trainer::Head;
 
 use super::Control;
 use crate::applied_step::AppliedStep;
-use crate::feed::Ask;
+use crate::feed::FeedRequest;
 
 /// The maximum number of queued steps. A connection that delivers another one blocks.
 const MAX_STEPS: usize = 2;
@@ -41,7 +41,7 @@ pub enum Event {
         bytes: u64,
     },
     /// A part has arrived completely.
-    Whole {
+    PartComplete {
         /// The sender.
         from: ProcessId,
         /// The fetch attempt that requested the part.
@@ -57,7 +57,7 @@ pub enum Event {
         last: AppliedStep,
     },
     /// A process has sent every step that it has applied.
-    Level {
+    CaughtUp {
         /// The process.
         from: ProcessId,
         /// The number of steps that it has applied.
@@ -68,7 +68,7 @@ pub enum Event {
         /// The process.
         from: ProcessId,
         /// The refused request.
-        ask: Ask,
+        request: FeedRequest,
     },
 }
 
@@ -170,7 +170,7 @@ impl<L> Control<L> {
     }
 
     /// Records that a step has started to arrive.
-    pub fn step_begins(&mut self, step: u64) {
+    pub fn on_step_arriving(&mut self, step: u64) {
         self.mailbox.arriving_step = Some(step);
     }
 

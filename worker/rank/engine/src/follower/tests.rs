@@ -12,7 +12,7 @@ fn ids(numbers: &[u64]) -> BTreeSet<ProcessId> {
 }
 
 fn steps_request(peer: u64, from: u64) -> Output {
-    Output::Request(ProcessId(peer), Ask::Steps { from })
+    Output::Request(ProcessId(peer), FeedRequest::Steps { from })
 }
 
 impl Fixture {
@@ -86,12 +86,12 @@ impl Fixture {
 
     fn confirm_caught_up(&mut self, from: u64, step: u64) {
         let from = ProcessId(from);
-        assert_eq!(self.handle(Input::Level { from, step }), []);
+        assert_eq!(self.handle(Input::CaughtUp { from, step }), []);
     }
 
-    fn refuse(&mut self, from: u64, ask: Ask) -> Vec<Output> {
+    fn refuse(&mut self, from: u64, request: FeedRequest) -> Vec<Output> {
         let from = ProcessId(from);
-        self.handle(Input::Refused { from, ask })
+        self.handle(Input::Refused { from, request })
     }
 
     /// Creates a follower of ranks 1 and 2 that is at step 7, with rank 2 as its source.
@@ -121,7 +121,10 @@ fn ticket(attempt: u64, part: u8, parts: u8) -> Ticket {
 }
 
 fn state_request(peer: u64, attempt: u64, part: u8, parts: u8) -> Output {
-    Output::Request(ProcessId(peer), Ask::State(ticket(attempt, part, parts)))
+    Output::Request(
+        ProcessId(peer),
+        FeedRequest::State(ticket(attempt, part, parts)),
+    )
 }
 
 #[test]
@@ -173,17 +176,17 @@ fn switches_to_another_rank_when_the_source_is_lost() {
 fn fetches_the_state_again_when_no_rank_has_the_step() {
     let mut fixture = Fixture::following();
     assert_eq!(
-        fixture.refuse(2, Ask::Steps { from: 7 }),
+        fixture.refuse(2, FeedRequest::Steps { from: 7 }),
         [steps_request(1, 7)]
     );
     assert_eq!(
-        fixture.refuse(1, Ask::Steps { from: 7 }),
+        fixture.refuse(1, FeedRequest::Steps { from: 7 }),
         [state_request(2, 2, 0, 2), state_request(1, 2, 1, 2)]
     );
     assert_eq!(fixture.report.step, None);
     // Late parts from the first attempt are ignored.
     assert_eq!(fixture.deliver_part(1, 1, 7), []);
-    assert_eq!(fixture.refuse(1, Ask::State(ticket(1, 1, 2))), []);
+    assert_eq!(fixture.refuse(1, FeedRequest::State(ticket(1, 1, 2))), []);
     assert_eq!(fixture.deliver_part(1, 2, 9), []);
     let senders = vec![ProcessId(2), ProcessId(1)];
     assert_eq!(
@@ -199,7 +202,7 @@ fn lost_or_refusing_sender_starts_a_new_attempt() {
     fixture.connect(2);
     assert_eq!(fixture.disconnect(1), [state_request(2, 2, 0, 1)]);
     assert_eq!(
-        fixture.refuse(2, Ask::State(ticket(2, 0, 1))),
+        fixture.refuse(2, FeedRequest::State(ticket(2, 0, 1))),
         [state_request(2, 3, 0, 1)]
     );
     // No request goes to a rank that has left the world.

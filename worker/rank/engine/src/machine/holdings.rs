@@ -1,7 +1,7 @@
 //! A rank's holdings: the training state and the partial results that it has for the current step.
 //! They are reported to the coordinator after a failure, so that they need not be recomputed.
 
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 use muster_proto::{convert, v1};
 
 /// A description of one rank's holdings. The caller owns the actual vectors.
@@ -10,13 +10,13 @@ pub(super) struct Holdings {
     /// The number of applied steps, or `None` while there is no state.
     pub(super) step: Option<u64>,
     /// The shards (micro-batches) of the step that this rank has computed or is computing.
-    shards: Vec<Run>,
+    shards: Vec<IndexRange>,
     /// Whether the rank has the previous step's all-reduced gradient vector.
     has_reduced_vector: bool,
     /// Whether the evaluation after the last applied step is done.
     pub(super) is_evaluated: bool,
     /// The segments (slices) of the optimizer state that this rank holds, if that state is sharded.
-    pub(super) segments: Vec<Run>,
+    pub(super) segments: Vec<IndexRange>,
     /// Whether the rank is missing parameters that the last step changed.
     pub(super) lacks_parameters: bool,
 }
@@ -32,12 +32,12 @@ impl Holdings {
         };
     }
 
-    pub(super) fn shards(&self) -> &[Run] {
+    pub(super) fn shards(&self) -> &[IndexRange] {
         &self.shards
     }
 
     pub(super) fn add_shard(&mut self, shard: u32) {
-        self.shards.push(Run::new(shard, shard + 1));
+        self.shards.push(IndexRange::new(shard, shard + 1));
         self.shards = tree::union(&self.shards);
     }
 

@@ -34,7 +34,7 @@ pub struct RankPlan {
     pub first_step: u64,
     /// For a world that continues from a previous one, whether the evaluation after the last
     /// applied step is done. `None` if the world starts from a checkpoint or initial values.
-    pub healed: Option<bool>,
+    pub recovery_evaluated: Option<bool>,
     /// The step of the newest committed checkpoint, or 0 if there is none.
     pub committed: u64,
 }

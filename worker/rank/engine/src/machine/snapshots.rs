@@ -37,7 +37,7 @@ impl Snapshots {
         self.committed = self.committed.max(committed);
         // A new world proves that the coordinator is reachable.
         self.waiting.clear();
-        if plan.healed.is_some() {
+        if plan.recovery_evaluated.is_some() {
             let step = plan.first_step;
             self.last = committed.filter(|committed| *committed == step);
             let every = rules.checkpoint_every.max(1);

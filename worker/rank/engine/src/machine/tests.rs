@@ -23,7 +23,7 @@ const PLAN: RankPlan = RankPlan {
     rank: 0,
     size: 2,
     first_step: 0,
-    healed: None,
+    recovery_evaluated: None,
     committed: 0,
 };
 
@@ -135,7 +135,7 @@ fn recovery_plan(generation: u64, first_step: u64, committed: u64) -> RankPlan {
     RankPlan {
         generation,
         first_step,
-        healed: Some(false),
+        recovery_evaluated: Some(false),
         committed,
         ..PLAN
     }
@@ -247,7 +247,10 @@ fn closed_world_applies_nothing_and_reports_its_holdings() {
         "that world is closed"
     );
     assert!(machine.enter(recovery_plan(2, 1, 0)));
-    assert_eq!(machine.held_shards(), [Run::new(0, 1), Run::new(2, 3)]);
+    assert_eq!(
+        machine.held_shards(),
+        [IndexRange::new(0, 1), IndexRange::new(2, 3)]
+    );
     apply_step(&mut machine, false);
     assert_eq!((machine.step(), machine.held_shards()), (2, &[][..]));
 }
@@ -301,7 +304,7 @@ fn backlog_skips_all_checkpoints_except_the_final_one() {
         let mut checkpoints = Vec::new();
         if let Some(step) = acked {
             // An acknowledgement that only this rank knows has no effect.
-            machine.acked((9, false));
+            machine.on_acked((9, false));
             machine.on_acked_by_all((step, false));
         }
         for _ in 0..num_steps {
@@ -417,7 +420,7 @@ fn records_outlive_the_rank_that_sends_them() {
         machine.record(record(position));
     }
     assert_eq!(machine.take_records(), [], "rank 0 sends them");
-    machine.acked((1, false));
+    machine.on_acked((1, false));
     machine.close(2, cause("rank 0 is gone"));
     assert!(machine.enter(recovery_plan(3, 3, 0)));
     let remaining = [(2, false), (3, false), (3, true)].map(record);
@@ -427,7 +430,7 @@ fn records_outlive_the_rank_that_sends_them() {
     assert_eq!(machine.take_records(), [], "an evaluation is sent once");
     machine.record(record((4, false)));
     assert_eq!(machine.take_records(), [record((4, false))]);
-    machine.acked((5, false));
+    machine.on_acked((5, false));
     machine.record(record((5, false)));
     assert_eq!(
         machine.num_unacked(),

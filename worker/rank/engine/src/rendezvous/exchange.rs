@@ -11,7 +11,7 @@ use crate::control::Received;
 use crate::error::{RankError, failed};
 use crate::machine::Cause;
 use crate::process::task::{OutgoingTransfer, TransferRequest};
-use crate::process::{Links, Place, Process, part_range};
+use crate::process::{LifecyclePoint, Links, Process, part_range};
 use crate::wire::{PartHeader, StepHeader, decode_records, encode_records};
 
 /// One rank's side of the state transfer, after all ranks are connected.
@@ -34,7 +34,7 @@ impl<P: Process> Exchange<'_, P> {
         request: TransferRequest,
     ) -> Result<Option<Received>, RankError> {
         for (to, transfer) in outgoing {
-            self.process.at(Place::Give).await;
+            self.process.at(LifecyclePoint::Send).await;
             match transfer {
                 OutgoingTransfer::Reduced(last) => self.send_reduced(links, *to, last).await?,
                 OutgoingTransfer::OnRequest { index, count } => {
@@ -43,7 +43,7 @@ impl<P: Process> Exchange<'_, P> {
             }
         }
         let Some(need) = need else { return Ok(None) };
-        self.process.at(Place::Take).await;
+        self.process.at(LifecyclePoint::Receive).await;
         match need {
             Heal::Reduced { from } => {
                 let last = self.receive_reduced(links, *from).await?;

@@ -31,7 +31,9 @@ fn assignment(rank: u32, gather: bool) -> v1::Assignment {
 }
 
 fn plan(rank: u32) -> SegmentPlan {
-    SegmentPlan::of(&assignment(rank, false)).unwrap().unwrap()
+    SegmentPlan::from_assignment(&assignment(rank, false))
+        .unwrap()
+        .unwrap()
 }
 
 fn set(segments: impl IntoIterator<Item = u32>) -> BTreeSet<u32> {
@@ -39,13 +41,17 @@ fn set(segments: impl IntoIterator<Item = u32>) -> BTreeSet<u32> {
 }
 
 fn remaining_notice(runs: &[(u32, u32)]) -> Action {
-    let runs = runs.iter().map(|(start, end)| Run::new(*start, *end));
-    Action::Notify(Notice::Left(runs.collect()))
+    let runs = runs
+        .iter()
+        .map(|(start, end)| IndexRange::new(*start, *end));
+    Action::Notify(Notice::Retained(runs.collect()))
 }
 
 fn held_notice(runs: &[(u32, u32)]) -> Action {
-    let runs = runs.iter().map(|(start, end)| Run::new(*start, *end));
-    Action::Notify(Notice::Kept(runs.collect()))
+    let runs = runs
+        .iter()
+        .map(|(start, end)| IndexRange::new(*start, *end));
+    Action::Notify(Notice::Holding(runs.collect()))
 }
 
 /// Returns the actions after a step when no segment is released.
@@ -62,12 +68,12 @@ fn copied_segments_are_released_only_after_the_first_step() {
     let begin = [
         remaining_notice(&[(0, 3), (4, 16), (20, 21)]),
         Action::Free { all_but },
-        Action::Take {
+        Action::Receive {
             segment: 3,
             from: RankId(2),
         },
         held_notice(&[(0, 16), (20, 21)]),
-        Action::Give {
+        Action::Send {
             segment: 20,
             to: RankId(1),
         },
@@ -92,7 +98,7 @@ fn copied_segments_are_released_only_after_the_first_step() {
 
 #[test]
 fn departing_holder_keeps_sent_segments_until_the_first_step() {
-    let send = Action::Give {
+    let send = Action::Send {
         segment: 3,
         to: RankId(0),
     };
@@ -110,10 +116,12 @@ fn departing_holder_keeps_sent_segments_until_the_first_step() {
 
 #[test]
 fn missing_parameters_are_gathered_after_the_copies() {
-    let rank = SegmentPlan::of(&assignment(1, true)).unwrap().unwrap();
+    let rank = SegmentPlan::from_assignment(&assignment(1, true))
+        .unwrap()
+        .unwrap();
     let [gather, notify] = gather_actions();
     let begin = [
-        Action::Take {
+        Action::Receive {
             segment: 20,
             from: RankId(0),
         },
@@ -128,7 +136,10 @@ fn missing_parameters_are_gathered_after_the_copies() {
 
 #[test]
 fn segments_without_a_valid_holder_are_rejected() {
-    assert_eq!(SegmentPlan::of(&v1::Assignment::default()), Ok(None));
+    assert_eq!(
+        SegmentPlan::from_assignment(&v1::Assignment::default()),
+        Ok(None)
+    );
     let mut holders = assignment(0, false);
     holders.state_segments[7].shadow = Some(3);
     let mut moves = assignment(0, false);
@@ -136,7 +147,7 @@ fn segments_without_a_valid_holder_are_rejected() {
     let mut too_few = assignment(0, false);
     too_few.state_segments.pop();
     for invalid in [holders, moves, too_few] {
-        assert_eq!(SegmentPlan::of(&invalid), Err(BadSegments));
+        assert_eq!(SegmentPlan::from_assignment(&invalid), Err(BadSegments));
     }
 }
 
@@ -153,15 +164,15 @@ fn no_segment_is_released_in_a_closed_world() {
     };
     let mut machine = RankMachine::new(1);
     machine.on_prepared(rules, Some(0));
-    assert!(Notice::Kept(vec![Run::new(0, 32)]).update(&mut machine));
+    assert!(Notice::Holding(vec![IndexRange::new(0, 32)]).update(&mut machine));
     assert!(machine.enter(RankPlan {
         generation: 1,
         size: 2,
         ..RankPlan::default()
     }));
-    assert!(Notice::Left(vec![Run::new(0, 16)]).update(&mut machine));
+    assert!(Notice::Retained(vec![IndexRange::new(0, 16)]).update(&mut machine));
     machine.close(1, Cause::default());
-    assert!(!Notice::Left(vec![Run::new(0, 8)]).update(&mut machine));
+    assert!(!Notice::Retained(vec![IndexRange::new(0, 8)]).update(&mut machine));
 }
 
 #[test]

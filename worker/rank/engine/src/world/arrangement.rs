@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 
 use muster_cluster::ids::RankId;
 use muster_cluster::partition::{
-    self, Arrangement, Choice, Link, MemoryLimit, Model, Need, Setting, Timings,
+    self, Arrangement, Choice, Link, MemoryEstimate, MemoryLimit, Model, Timings, WorldResources,
 };
 use muster_proto::v1;
 use v1::rank_report::Report;
@@ -55,14 +55,14 @@ impl<P: Process> Work<P> {
         self.begin(ActivityKind::Connecting);
         let mut offers = self.offers(links).await?;
         let model = self.trainer.sizes().map_err(|error| rank_error(&error))?;
-        let mut setting = Setting {
+        let mut setting = WorldResources {
             ranks: offer::ranks(&offers, &world.steady_shards.concat()),
             holders: segments.holders().to_vec(),
             link: Link::FREE,
         };
         let min_ranks = self.fewest_ranks(&model, &setting, &offers);
         // A recovered world has steps to lose, so it tries to run with the available memory.
-        if world.plan.healed.is_none()
+        if world.plan.recovery_evaluated.is_none()
             && let Some(reason) = partition::shortage(&model, &setting, &self.spec.workers)
         {
             return Err(self.out_of_memory(world, min_ranks, reason));
@@ -80,10 +80,12 @@ impl<P: Process> Work<P> {
             min_ranks.map_or(world.plan.size, |min_ranks| min_ranks.min(world.plan.size));
         let partition = self.spec.workers.partition;
         let mut choice = partition::choose(&model, &timings, &setting, partition);
-        if choice.best.fill > Need::SAFE && world.plan.healed.is_some() {
+        if choice.best.utilization > MemoryEstimate::SAFE_UTILIZATION
+            && world.plan.recovery_evaluated.is_some()
+        {
             let mut final_setting = setting.clone();
             for (rank_id, rank) in segments.ranks().zip(&mut final_setting.ranks) {
-                rank.num_kept = final_setting
+                rank.num_segments = final_setting
                     .holders
                     .iter()
                     .map(|item| u32::from(item.has(rank_id)))
@@ -130,7 +132,7 @@ impl<P: Process> Work<P> {
             share: timings.share(&best.arrangement.field(local_rank).sections),
             waits_for_checkpoints: best.needs[local_rank.0 as usize].waits_for_checkpoints,
             is_memory_tight: best.needs[local_rank.0 as usize]
-                .fill(setting.ranks[local_rank.0 as usize].room)
+                .utilization(setting.ranks[local_rank.0 as usize].memory_limit)
                 > TIGHT_MEMORY_FRACTION,
             is_temporary: segments
                 .ranks()
@@ -165,8 +167,14 @@ impl<P: Process> Work<P> {
 
     /// Returns the minimum number of ranks with enough memory for the model. Uses the largest ranks
     /// first, and assumes that additional ones are like the smallest.
-    fn fewest_ranks(&self, model: &Model, setting: &Setting, offers: &[Offer]) -> Option<u32> {
-        let mut limits: Vec<MemoryLimit> = setting.ranks.iter().map(|rank| rank.room).collect();
+    fn fewest_ranks(
+        &self,
+        model: &Model,
+        setting: &WorldResources,
+        offers: &[Offer],
+    ) -> Option<u32> {
+        let mut limits: Vec<MemoryLimit> =
+            setting.ranks.iter().map(|rank| rank.memory_limit).collect();
         limits.sort_by_key(|limit| Reverse((limit.device_bytes, limit.host_bytes)));
         let is_one_pool = offers
             .iter()
@@ -190,7 +198,7 @@ impl<P: Process> Work<P> {
         &self,
         model: &Model,
         choice: &Choice,
-        setting: &Setting,
+        setting: &WorldResources,
         offers: &[Offer],
         world: &WorldPlan,
     ) -> Result<bool, RankError> {
@@ -198,7 +206,7 @@ impl<P: Process> Work<P> {
         let is_too_small = |rank: usize| {
             has_existing_ranks
                 && !offers[rank].has_timings
-                && choice.best.needs[rank].fill(setting.ranks[rank].room) > 1.0
+                && choice.best.needs[rank].utilization(setting.ranks[rank].memory_limit) > 1.0
         };
         if is_too_small(world.plan.rank as usize) {
             let reason = partition::shortage(model, setting, &self.spec.workers);
@@ -272,7 +280,7 @@ fn arrangement_to_proto(
     choice: &Choice,
     model: &Model,
     timings: &Timings,
-    setting: &Setting,
+    setting: &WorldResources,
     fewest_ranks: u32,
 ) -> v1::Arrangement {
     let best = &choice.best;
@@ -288,7 +296,7 @@ fn arrangement_to_proto(
         shards_end: field.shards.end,
         share: timings.share(&field.sections),
         need_bytes: need.host_bytes,
-        room_bytes: rank.room.host_bytes,
+        room_bytes: rank.memory_limit.host_bytes,
     });
     v1::Arrangement {
         name: best.arrangement.to_string(),

@@ -1,6 +1,6 @@
 //! Validates an assignment and converts it into the plan for a world.
 
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 use muster_proto::{convert, v1};
 
 use super::arrangement::AgreedArrangement;
@@ -14,8 +14,8 @@ use crate::work::Work;
 pub(super) struct WorldPlan {
     pub(super) plan: RankPlan,
     /// The shards that each rank contributes to the first step and to all later steps.
-    pub(super) first_step_shards: Vec<Vec<Run>>,
-    pub(super) steady_shards: Vec<Vec<Run>>,
+    pub(super) first_step_shards: Vec<Vec<IndexRange>>,
+    pub(super) steady_shards: Vec<Vec<IndexRange>>,
     /// The placement of optimizer state segments, or `None` if every rank keeps all of them.
     pub(super) segments: Option<SegmentPlan>,
     /// The arrangement of a partitioned model, once the ranks have agreed on it.
@@ -24,7 +24,7 @@ pub(super) struct WorldPlan {
 
 impl WorldPlan {
     /// Returns the shards that each rank contributes to `step`.
-    pub(super) fn shards_by_rank(&self, step: u64) -> &[Vec<Run>] {
+    pub(super) fn shards_by_rank(&self, step: u64) -> &[Vec<IndexRange>] {
         if step == self.plan.first_step {
             &self.first_step_shards
         } else {
@@ -36,15 +36,15 @@ impl WorldPlan {
 impl<P: Process> Work<P> {
     pub(super) fn plan_world(&self, assignment: &v1::Assignment) -> Result<WorldPlan, RankError> {
         let num_shards = self.spec.num_shards;
-        let runs = convert::runs_of(&assignment.layout).map_err(|error| failed(&error))?;
+        let runs = convert::decode_layout(&assignment.layout).map_err(|error| failed(&error))?;
         let size = u32::try_from(runs.len()).unwrap_or(u32::MAX);
-        if !tree::is_division(num_shards, &runs) || assignment.rank >= size {
+        if !tree::is_partition(num_shards, &runs) || assignment.rank >= size {
             return Err(RankError::Failed(format!(
                 "the assignment does not split {num_shards} shards correctly across {size} \
                  ranks"
             )));
         }
-        let steady_shards: Vec<Vec<Run>> = runs.into_iter().map(|run| vec![run]).collect();
+        let steady_shards: Vec<Vec<IndexRange>> = runs.into_iter().map(|run| vec![run]).collect();
         let first_step_shards = match &assignment.finish {
             None => steady_shards.clone(),
             Some(finish) => finish
@@ -53,17 +53,17 @@ impl<P: Process> Work<P> {
                 .map(|part| convert::runs(part.shards.clone()).map_err(|error| failed(&error)))
                 .collect::<Result<_, _>>()?,
         };
-        let segments = SegmentPlan::of(assignment).map_err(|error| failed(&error))?;
+        let segments = SegmentPlan::from_assignment(assignment).map_err(|error| failed(&error))?;
         Ok(WorldPlan {
             plan: RankPlan {
                 generation: assignment.generation,
                 rank: assignment.rank,
                 size,
                 first_step: assignment.first_step,
-                healed: assignment
+                recovery_evaluated: assignment
                     .finish
                     .as_ref()
-                    .map(|finish| finish.evaluated && !self.trainer.keeps_evaluations()),
+                    .map(|finish| finish.evaluated && !self.trainer.tracks_best()),
                 committed: assignment.committed_step,
             },
             first_step_shards,

@@ -36,7 +36,7 @@ impl<P: Process> Work<P> {
         let (values, note) = self.compute(ShardId(shard), None)?;
         let hash = audit::hash(&values, &note).map_err(|error| failed(&error))?;
         if let Vector::Host(values) = values {
-            self.pool.give(values);
+            self.pool.recycle(values);
         }
         Ok(hash)
     }

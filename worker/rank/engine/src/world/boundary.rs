@@ -13,7 +13,7 @@ use crate::control::ActivityKind;
 use crate::error::{RankError, failed, rank_error};
 use crate::machine::RankMachine;
 use crate::process::task::Purpose;
-use crate::process::{Links as _, Place, Process};
+use crate::process::{LifecyclePoint, Links as _, Process};
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
@@ -42,7 +42,7 @@ impl<P: Process> Work<P> {
                 None => self.trainer.snapshot(),
                 Some(plan) => Ok(self
                     .trainer
-                    .snapshot_of(has_params, &plan.owned())?
+                    .partial_snapshot(has_params, &plan.owned())?
                     .with_arena_hash(arena_hash)),
             };
             self.write(snapshot, files, purpose).await?;
@@ -94,7 +94,7 @@ impl<P: Process> Work<P> {
         } else {
             for chunk in plan.chunks(plan.rank, num_chunks) {
                 self.process.update(|control| control.check())?;
-                self.process.at(Place::Evaluate(chunk)).await;
+                self.process.at(LifecyclePoint::Evaluate(chunk)).await;
                 let metrics = self
                     .trainer
                     .evaluate_chunk(chunk)
@@ -121,7 +121,7 @@ impl<P: Process> Work<P> {
         chunks.values().for_each(|metrics| sum.add(metrics));
         let means = sum.means();
         self.trainer
-            .evaluated(&means)
+            .on_evaluation(&means)
             .map_err(|error| rank_error(&error))?;
         let evaluated = Record::Evaluated(v1::Evaluated {
             step: self.trainer.step().0,
@@ -130,7 +130,7 @@ impl<P: Process> Work<P> {
         let key = self.process.update(|control| control.key().clone());
         let record = self.record(evaluated, key);
         self.evaluation = Some(record.clone());
-        let stops_early = self.trainer.standing().early_end.is_some();
+        let stops_early = self.trainer.best_status().early_end.is_some();
         self.machine(|machine| {
             machine.record(record);
             machine.on_evaluated(means);
@@ -162,7 +162,7 @@ impl<P: Process> Work<P> {
             Some(agreed) => self.partitioned_hash(links, &agreed.segments).await?,
             None => self.trainer.arena_hash().map_err(|error| failed(&error))?,
         };
-        let standing = self.trainer.standing();
+        let standing = self.trainer.best_status();
         let best = standing.best.into_iter().flat_map(|best| {
             [
                 ("step", best.step as f64),

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use muster_cluster::ids::ShardId;
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 use muster_trainer::{ShardNote, Vector};
 
 use super::assignment::WorldPlan;
@@ -11,7 +11,7 @@ use crate::audit;
 use crate::control::ActivityKind;
 use crate::error::{RankError, failed, rank_error};
 use crate::machine::RankMachine;
-use crate::process::{FaultSite, Links as _, Place, Process};
+use crate::process::{FaultSite, LifecyclePoint, Links as _, Process};
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
@@ -20,7 +20,7 @@ impl<P: Process> Work<P> {
     /// the all-reduce start during the last shard.
     pub(super) async fn contribute(
         &mut self,
-        assigned: &[Run],
+        assigned: &[IndexRange],
         mut overlap: Option<(&mut P::Links, &WorldPlan)>,
     ) -> Result<(), RankError> {
         if self.trainer.step().0 >= self.rules.total_steps {
@@ -39,7 +39,7 @@ impl<P: Process> Work<P> {
             .last()
             .map(|run| run.end - 1)
             .filter(|last_shard| self.audited_shard() != Some(*last_shard));
-        for shard in missing.into_iter().flat_map(Run::shards) {
+        for shard in missing.into_iter().flat_map(IndexRange::shards) {
             let (step, now) = (self.trainer.step().0, self.process.now());
             let (may_begin, requested_range) = self.process.update(|control| {
                 control.begin(ActivityKind::Computing(shard), step, now);
@@ -54,7 +54,7 @@ impl<P: Process> Work<P> {
             if let Some(range) = requested_range {
                 self.provide_state(range)?;
             }
-            self.process.at(Place::Compute(shard)).await;
+            self.process.at(LifecyclePoint::Compute(shard)).await;
             let links = overlap
                 .take_if(|_| last_shard == Some(shard))
                 .map(|(links, world)| {
@@ -93,7 +93,7 @@ impl<P: Process> Work<P> {
             .trainer
             .contribute_with_hook(shard, &mut values, &mut on_gradient)
             .map_err(|error| rank_error(&error))?;
-        self.process.interfere(FaultSite::Contribution {
+        self.process.inject_fault(FaultSite::Contribution {
             step: self.trainer.step().0,
             is_audited: self.audited_shard() == Some(shard.0),
             values: &mut values,

@@ -10,16 +10,16 @@ mod staged;
 use std::time::Duration;
 
 use muster_cluster::ids::{RankId, ShardId};
-use muster_cluster::partition::{Field, Way};
+use muster_cluster::partition::{FetchStrategy, Field};
 use muster_trainer::chain::Chain;
-use muster_trainer::passage::{InEvaluation, Passage};
+use muster_trainer::passage::{EvaluationChunk, Passage};
 use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Error, LearnerError, Metrics, ShardNote};
 
 use super::arrangement::AgreedArrangement;
 use crate::control::ActivityKind;
 use crate::error::{RankError, rank_error};
-use crate::process::{Place, Process, wait_for};
+use crate::process::{LifecyclePoint, Process, wait_for};
 use crate::work::Work;
 
 /// The context in which a rank computes its field.
@@ -57,9 +57,9 @@ impl<P: Process> Work<P> {
             .iter()
             .map(|samples| Passage::new(runner.chain, samples))
             .collect();
-        let sums = match agreed.arrangement.way {
-            Way::Borrowed => runner.sum_sharded(passages).await?,
-            Way::Resident { lead } => {
+        let sums = match agreed.arrangement.strategy {
+            FetchStrategy::PerSection => runner.sum_sharded(passages).await?,
+            FetchStrategy::Resident { lead } => {
                 let held = runner.run_stage(passages, lead).await?;
                 self.release_if_tight(Some(agreed));
                 runner.deliver(&held).await?
@@ -89,9 +89,9 @@ impl<P: Process> Work<P> {
     ) -> Result<Vec<Metrics>, RankError> {
         let mut runner = FieldRunner::new(self, links, agreed)?;
         let chunks = agreed.chunks(runner.local_rank, self.trainer.num_eval_chunks());
-        match agreed.arrangement.way {
-            Way::Borrowed => runner.evaluate_sharded(&chunks).await,
-            Way::Resident { .. } => runner.evaluate_staged(&chunks).await,
+        match agreed.arrangement.strategy {
+            FetchStrategy::PerSection => runner.evaluate_sharded(&chunks).await,
+            FetchStrategy::Resident { .. } => runner.evaluate_staged(&chunks).await,
         }
     }
 
@@ -160,7 +160,7 @@ impl<'a, P: Process> FieldRunner<'a, P> {
     fn empty_sums(&self) -> IncomingSums {
         IncomingSums::new(
             self.chain.layout(),
-            self.work.trainer.kept(),
+            self.work.trainer.held_segments(),
             self.work.spec.num_shards,
         )
     }
@@ -186,14 +186,14 @@ impl<'a, P: Process> FieldRunner<'a, P> {
         })
     }
 
-    async fn read_chunk(&self, chunk: u32) -> Result<InEvaluation, RankError> {
-        self.work.process.at(Place::Evaluate(chunk)).await;
+    async fn read_chunk(&self, chunk: u32) -> Result<EvaluationChunk, RankError> {
+        self.work.process.at(LifecyclePoint::Evaluate(chunk)).await;
         let batch = self
             .work
             .trainer
             .validation_chunk(chunk)
             .map_err(|error| rank_error(&error))?;
-        Ok(InEvaluation::new(batch))
+        Ok(EvaluationChunk::new(batch))
     }
 
     /// Runs a computation for an evaluation chunk, unless the world is closed.

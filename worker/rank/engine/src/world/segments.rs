@@ -16,7 +16,7 @@ use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
 use muster_collective::Error;
 
 use crate::error::{RankError, failed};
-use crate::process::{FaultSite, Links as _, Place, Process};
+use crate::process::{FaultSite, LifecyclePoint, Links as _, Process};
 use crate::segments::{Action, SegmentPlan, rounds};
 use crate::work::Work;
 
@@ -27,7 +27,7 @@ const ROUND_ELEMENTS: usize = (64 << 20) / size_of::<f32>();
 impl<P: Process> Work<P> {
     /// Returns the segments of the optimizer state that this rank holds.
     pub(super) fn local_segments(&self) -> BTreeSet<u32> {
-        self.trainer.kept().into_iter().collect()
+        self.trainer.held_segments().into_iter().collect()
     }
 
     /// Runs the actions in order and stops at the first failure.
@@ -36,7 +36,7 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         mut actions: Vec<Action>,
     ) -> Result<(), RankError> {
-        self.process.interfere(FaultSite::Segments(&mut actions));
+        self.process.inject_fault(FaultSite::Segments(&mut actions));
         for action in actions {
             match action {
                 Action::Notify(notice) => {
@@ -45,9 +45,9 @@ impl<P: Process> Work<P> {
                         return Err(RankError::Closed);
                     }
                 }
-                Action::Free { all_but } => self.trainer.keep(&all_but),
-                Action::Give { segment, to } => self.send_segment(links, segment, to).await?,
-                Action::Take { segment, from } => {
+                Action::Free { all_but } => self.trainer.retain_segments(&all_but),
+                Action::Send { segment, to } => self.send_segment(links, segment, to).await?,
+                Action::Receive { segment, from } => {
                     self.receive_segment(links, segment, from).await?;
                 }
                 Action::Gather { senders } => self.gather(links, &senders).await?,
@@ -71,7 +71,7 @@ impl<P: Process> Work<P> {
         to: RankId,
     ) -> Result<(), RankError> {
         self.process.update(|control| control.check())?;
-        self.process.at(Place::Move).await;
+        self.process.at(LifecyclePoint::Move).await;
         let values = self
             .trainer
             .segment(segment)
@@ -98,7 +98,7 @@ impl<P: Process> Work<P> {
         from: RankId,
     ) -> Result<(), RankError> {
         self.process.update(|control| control.check())?;
-        self.process.at(Place::Move).await;
+        self.process.at(LifecyclePoint::Move).await;
         let num_values = self.trainer.num_segment_values(segment);
         let num_parameters = self.trainer.num_parameters(segment);
         let values = links.recv_vector(from, num_values).await;
@@ -106,7 +106,7 @@ impl<P: Process> Work<P> {
         let parameters = links.recv_vector(from, num_parameters).await;
         let parameters = parameters.map_err(|error| self.close_on_error(&error))?;
         self.trainer
-            .take_segment(segment, values)
+            .insert_segment(segment, values)
             .map_err(|error| failed(&error))?;
         self.trainer.set_parameters(segment, &parameters);
         Ok(())
@@ -119,7 +119,7 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         senders: &[Vec<u32>],
     ) -> Result<(), RankError> {
-        self.process.at(Place::Gather).await;
+        self.process.at(LifecyclePoint::Gather).await;
         let num_elements = |segment| self.trainer.num_parameters(segment);
         let rounds = rounds(senders, ROUND_ELEMENTS, num_elements);
         let local_rank = self.machine(|machine| machine.plan().rank) as usize;

@@ -7,12 +7,12 @@ use std::ops::Range;
 use muster_cluster::ids::RankId;
 use muster_collective::Error;
 use muster_trainer::chain::{Chain, Parameters};
-use muster_trainer::segments::Cut;
+use muster_trainer::segments::SegmentLayout;
 use muster_trainer::{arena_hash, passage};
 
 use crate::control::ActivityKind;
 use crate::error::{RankError, failed};
-use crate::process::{Links as _, Place, Process};
+use crate::process::{LifecyclePoint, Links as _, Process};
 use crate::segments::SegmentPlan;
 use crate::work::Work;
 
@@ -117,10 +117,10 @@ impl<P: Process> Work<P> {
             .collect())
     }
 
-    pub(super) fn protocol_error(&self, rank: RankId, what: &str) -> RankError {
+    pub(super) fn protocol_error(&self, rank: RankId, detail: &str) -> RankError {
         self.close_on_error(&Error::Protocol {
             rank,
-            what: what.to_owned(),
+            detail: detail.to_owned(),
         })
     }
 
@@ -133,12 +133,12 @@ impl<P: Process> Work<P> {
         chain: &dyn Chain,
         sections_for: impl Fn(RankId) -> Range<usize>,
     ) -> Result<Parameters, RankError> {
-        self.process.at(Place::Gather).await;
+        self.process.at(LifecyclePoint::Gather).await;
         self.begin(ActivityKind::Transferring);
         let (local_rank, entries) = (plan.rank(), chain.layout().entries());
-        let segment_layout = Cut::new(chain.layout().len());
+        let segment_layout = SegmentLayout::new(chain.layout().len());
         let mut local_parameters = BTreeMap::new();
-        for segment in plan.kept() {
+        for segment in plan.assigned_segments() {
             local_parameters.insert(
                 segment,
                 self.trainer
@@ -196,7 +196,7 @@ impl<P: Process> Work<P> {
                 .trainer
                 .parameters(segment)
                 .map_err(|error| failed(&error))?;
-            local.extend(arena_hash::of_segment(num_elements, segment, &parameters));
+            local.extend(arena_hash::hash_segment(num_elements, segment, &parameters));
         }
         self.begin(ActivityKind::Reducing);
         let gathered = links

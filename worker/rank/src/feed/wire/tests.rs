@@ -51,10 +51,10 @@ fn frames() -> Vec<Frame> {
         evaluation: Some(record.clone()),
     };
     vec![
-        Frame::Request(Ask::State(ticket)),
-        Frame::Request(Ask::Steps { from: 70 }),
-        Frame::Refused(Ask::State(ticket)),
-        Frame::Refused(Ask::Steps { from: 70 }),
+        Frame::Request(FeedRequest::State(ticket)),
+        Frame::Request(FeedRequest::Steps { from: 70 }),
+        Frame::Refused(FeedRequest::State(ticket)),
+        Frame::Refused(FeedRequest::Steps { from: 70 }),
         Frame::Part(PartHeader {
             attempt: 3,
             head,
@@ -68,7 +68,7 @@ fn frames() -> Vec<Frame> {
             context,
             notes: vec![note],
         }),
-        Frame::Level { step: 71 },
+        Frame::CaughtUp { step: 71 },
         Frame::Heartbeat,
     ]
 }
@@ -134,14 +134,14 @@ fn unknown_peers_and_corrupt_bytes_are_rejected() {
 #[test]
 fn a_ticket_with_an_impossible_part_is_refused() {
     for (part, parts) in [(0, 0), (2, 2), (0, MAX_PARTS + 1)] {
-        let ask = Ask::State(Ticket {
+        let request = FeedRequest::State(Ticket {
             process: ProcessId(9),
             attempt: 1,
             part,
             parts,
         });
         let mut bytes = Vec::new();
-        Frame::Request(ask).write(&mut bytes).unwrap();
+        Frame::Request(request).write(&mut bytes).unwrap();
         assert!(Frame::read(&mut &bytes[..], ProcessId(9)).is_err());
     }
 }

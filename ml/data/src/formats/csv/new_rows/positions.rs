@@ -7,7 +7,7 @@ use crate::encoding::detect_encoding;
 use crate::error::{DataError, quoted_list};
 use crate::formats::csv::cell::{fold_case, normalize_nfc, parse_number};
 use crate::formats::csv::inspect::{dialect, unsupported};
-use crate::formats::csv::preprocessing::{Field, Preparation};
+use crate::formats::csv::preprocessing::{Field, Preprocessing};
 use crate::formats::csv::records::Record;
 use crate::formats::csv::settings::{ParseSettings, Separator};
 use crate::formats::csv::write::open_records;
@@ -26,7 +26,7 @@ pub(super) struct Positions {
 
 pub(super) fn locate_columns(
     path: &Path,
-    model: &Preparation,
+    model: &Preprocessing,
 ) -> Result<(ParseSettings, Positions), DataError> {
     let to_error = |problem| DataError::unsuitable(path, problem);
     if let Some(problem) = unsupported::describe_file_type(&crate::head::read_head(path)?.0) {
@@ -77,7 +77,7 @@ pub(super) fn locate_columns(
 fn find_header(
     path: &Path,
     settings: &ParseSettings,
-    model: &Preparation,
+    model: &Preprocessing,
 ) -> Option<(u64, Positions)> {
     // Any data row could match numeric column names, so check only the first row in that case.
     let are_numbers = model
@@ -103,7 +103,7 @@ fn find_header(
         })
 }
 
-fn match_by_name(names: &[String], model: &Preparation) -> Result<Positions, String> {
+fn match_by_name(names: &[String], model: &Preprocessing) -> Result<Positions, String> {
     let mut by_folded_name: HashMap<String, Vec<usize>> = HashMap::new();
     for (position, name) in names
         .iter()
@@ -153,7 +153,7 @@ fn match_by_name(names: &[String], model: &Preparation) -> Result<Positions, Str
     })
 }
 
-fn match_by_position(width: usize, model: &Preparation) -> Result<Positions, String> {
+fn match_by_position(width: usize, model: &Preprocessing) -> Result<Positions, String> {
     let (positions, label) = (
         model.columns.iter().map(|column| column.index),
         model.label.index,

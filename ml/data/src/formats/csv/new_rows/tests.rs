@@ -20,12 +20,12 @@ fn build_samples(
     let hints = DataHints {
         missing: Some(missing),
         standardize: true,
-        ..DataHints::of(&FORMAT)
+        ..DataHints::for_format(&FORMAT)
     };
     let mut found = look::find(&source, &hints)?;
     if let Some(pretrained) = pretrained {
-        pretrained.preparation().unwrap().align_with_model(
-            &pretrained.facts().classes,
+        pretrained.preprocessing().unwrap().align_with_model(
+            &pretrained.table_stats().classes,
             &source,
             &mut found,
         )?;
@@ -45,7 +45,7 @@ fn build_samples(
 
 fn all_rows(samples: &Samples) -> (Vec<f32>, Vec<u32>) {
     let (mut features, mut labels) = (Vec::new(), Vec::new());
-    for row in 0..samples.training().len() + samples.held_out().len() {
+    for row in 0..samples.training().len() + samples.validation().len() {
         samples.read_row(row as u64, &mut features, &mut labels);
     }
     (features, labels)
@@ -54,10 +54,10 @@ fn all_rows(samples: &Samples) -> (Vec<f32>, Vec<u32>) {
 fn read_for_inference(trained: &Samples, text: &str) -> Result<(Vec<f32>, Vec<u32>), DataError> {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();
-    let mut rows = NewRows::open(
+    let mut rows = InferenceRows::open(
         file.path(),
-        trained.preparation().unwrap(),
-        &trained.facts().classes,
+        trained.preprocessing().unwrap(),
+        &trained.table_stats().classes,
     )?;
     let (mut features, mut labels) = (Vec::new(), Vec::new());
     while let Some(row) = rows.read(&mut features)? {

@@ -132,7 +132,7 @@ fn header_is_detected_for_any_column_names() {
         let found = inspect(&text);
         let columns = found.columns.iter().map(|column| column.name.as_str());
         assert_eq!(columns.take(3).collect::<Vec<_>>(), names, "{description}");
-        assert_eq!((found.number, found.num_classes), (60, 3), "{description}");
+        assert_eq!((found.count, found.num_classes), (60, 3), "{description}");
     }
 }
 
@@ -212,7 +212,7 @@ fn none_and_minus_are_classes_among_similar_values() {
     let sign = |row: usize| ["+", "-"][row % 2];
     let signs = rows(|row| format!("{},{},{}", sign(row), sign(row / 2), sign(row / 4)));
     assert_eq!(
-        inspect(&signs).number,
+        inspect(&signs).count,
         60,
         "a row of only minus signs is counted"
     );

@@ -11,9 +11,9 @@ fn checkpoint_file_is_reported_once_its_records_are_durable() {
     machine.on_part_written(part(2));
     machine.record(record((3, false)));
     assert_eq!(machine.take_reports(), []);
-    machine.acked((2, false));
+    machine.on_acked((2, false));
     assert_eq!(machine.take_reports(), [], "its evaluation is not durable");
-    machine.acked((2, true));
+    machine.on_acked((2, true));
     assert_eq!(machine.take_reports(), [Report::CheckpointPart(part(2))]);
     assert_eq!(machine.take_reports(), [], "each report is sent once");
     assert_eq!(machine.num_unacked(), 1);
@@ -32,7 +32,7 @@ fn completion_is_reported_once_the_final_checkpoint_is_committed() {
     machine.on_done(done(5));
     machine.record(record((5, true)));
     assert_eq!(machine.take_reports(), [], "its evaluation is not durable");
-    machine.acked((5, true));
+    machine.on_acked((5, true));
     assert_eq!(machine.take_reports(), [Report::Done(done(5))]);
 }
 
@@ -52,9 +52,9 @@ fn failing_rank_sends_all_records_before_reporting_the_failure() {
     machine.on_failed(failed());
     assert_eq!(machine.take_reports(), []);
     assert_eq!(machine.take_records(), positions.map(record));
-    machine.acked((1, false));
+    machine.on_acked((1, false));
     assert_eq!(machine.take_reports(), []);
-    machine.acked((2, false));
+    machine.on_acked((2, false));
     assert_eq!(machine.take_reports(), [Report::Failed(failed())]);
 
     // A rank that has run no step reports the failure immediately.

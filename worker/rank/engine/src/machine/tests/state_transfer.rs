@@ -23,7 +23,7 @@ fn records_are_inherited_with_the_state() {
     for position in [(1, false), (2, false), (3, false)] {
         source.record(record(position));
     }
-    source.acked((1, false));
+    source.on_acked((1, false));
     let mut joiner = RankMachine::new(0);
     joiner.on_prepared(RULES, None);
     assert!(joiner.enter(RankPlan {
@@ -49,7 +49,7 @@ fn sharded_state_is_partial_until_parameters_are_gathered() {
     };
     let mut machine = RankMachine::new(1);
     machine.on_prepared(rules, Some(0));
-    machine.set_segments(vec![Run::new(0, 16)]);
+    machine.set_segments(vec![IndexRange::new(0, 16)]);
     assert!(machine.enter(PLAN));
     for is_gathered in [true, false] {
         assert!(machine.begin_apply());
@@ -71,7 +71,7 @@ fn sharded_state_is_partial_until_parameters_are_gathered() {
     assert!(machine.enter(recovery_plan(2, 5, 0)));
     assert!(machine.begin_apply());
     machine.on_state_received(5);
-    machine.set_segments(vec![Run::new(3, 4)]);
+    machine.set_segments(vec![IndexRange::new(3, 4)]);
     machine.close(2, Cause::default());
     let holdings = closed_holdings(&mut machine);
     let segments = vec![v1::Shards { start: 3, end: 4 }];
@@ -85,11 +85,11 @@ fn sharded_state_is_partial_until_parameters_are_gathered() {
 fn rank_keeps_every_segment_that_it_has_reported() {
     let mut machine = RankMachine::new(1);
     machine.on_prepared(RULES, Some(0));
-    machine.set_segments(vec![Run::new(0, 32)]);
+    machine.set_segments(vec![IndexRange::new(0, 32)]);
     assert!(machine.enter(PLAN));
-    assert!(machine.try_retain_segments(vec![Run::new(0, 16)]));
+    assert!(machine.try_retain_segments(vec![IndexRange::new(0, 16)]));
     machine.close(1, Cause::default());
-    assert!(!machine.try_retain_segments(vec![Run::new(0, 8)]));
+    assert!(!machine.try_retain_segments(vec![IndexRange::new(0, 8)]));
     let segments = vec![v1::Shards { start: 0, end: 16 }];
     assert_eq!(closed_holdings(&mut machine).kept, segments);
 }

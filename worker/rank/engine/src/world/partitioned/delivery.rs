@@ -5,22 +5,22 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use muster_cluster::tree::{self, Run};
+use muster_cluster::tree::{self, IndexRange};
 use muster_trainer::sums::{self, IncomingSums};
 
 use super::FieldRunner;
 use super::staged::StageSums;
 use crate::control::ActivityKind;
 use crate::error::RankError;
-use crate::process::{Place, Process};
+use crate::process::{LifecyclePoint, Process};
 use crate::routes::Piece;
 use crate::world::transfers::Transfers;
 
 /// A stage's sums, by entry and subtree.
-struct LocalSums(BTreeMap<(usize, Run), Arc<Vec<f32>>>);
+struct LocalSums(BTreeMap<(usize, IndexRange), Arc<Vec<f32>>>);
 
 impl LocalSums {
-    fn get(&self, piece: &Piece, run: Run) -> &[f32] {
+    fn get(&self, piece: &Piece, run: IndexRange) -> &[f32] {
         &self.0[&(piece.entry, run)][piece.range_in_entry.clone()]
     }
 }
@@ -35,25 +35,28 @@ impl<P: Process> FieldRunner<'_, P> {
                 .map(|sum| ((*entry, sum.run), sum.values))
         });
         let (local, mut sums) = (LocalSums(subtrees.collect()), self.empty_sums());
-        let (routes, all_shards) = (&self.agreed.routes, Run::new(0, self.work.spec.num_shards));
+        let (routes, all_shards) = (
+            &self.agreed.routes,
+            IndexRange::new(0, self.work.spec.num_shards),
+        );
         self.work.begin(ActivityKind::Reducing);
         for round in &routes.rounds {
             let totals = self.reduce_round(round, &local).await?;
-            self.work.process.at(Place::Sum).await;
+            self.work.process.at(LifecyclePoint::Sum).await;
             let mut incoming = Vec::new();
             for piece in round
                 .iter()
                 .filter(|piece| piece.reducer != self.local_rank)
             {
                 if routes.has_total(piece, self.local_rank) {
-                    sums.keep(piece.start, local.get(piece, all_shards));
+                    sums.store(piece.start, local.get(piece, all_shards));
                 } else if routes.receivers(piece).any(|rank| rank == self.local_rank) {
                     incoming.push((piece, vec![0.0; piece.range_in_entry.len()]));
                 }
             }
             let mut transfers = Transfers::default();
             for (piece, total) in &totals {
-                sums.keep(piece.start, total);
+                sums.store(piece.start, total);
                 sums.count(piece.start, total);
                 routes
                     .receivers(piece)
@@ -64,15 +67,15 @@ impl<P: Process> FieldRunner<'_, P> {
             }
             self.work.transfer(self.links, transfers).await?;
             for (piece, total) in &incoming {
-                sums.keep(piece.start, total);
+                sums.store(piece.start, total);
             }
         }
         for counted in self
             .work
-            .all_gather_words(self.links, &sums.counted())
+            .all_gather_words(self.links, &sums.partial_norm())
             .await?
         {
-            sums.learn(&counted);
+            sums.merge_partial_norm(&counted);
         }
         Ok(sums)
     }
@@ -115,7 +118,7 @@ impl<P: Process> FieldRunner<'_, P> {
             .into_iter()
             .map(|(key, _, values)| (key, values))
             .collect();
-        let all_shards = Run::new(0, self.work.spec.num_shards);
+        let all_shards = IndexRange::new(0, self.work.spec.num_shards);
         let totals = round
             .iter()
             .filter(|piece| piece.reducer == self.local_rank)

@@ -17,8 +17,8 @@ use muster_trainer::{Metrics, Vector};
 use super::FieldRunner;
 use crate::control::ActivityKind;
 use crate::error::{RankError, failed};
-use crate::held::Held;
-use crate::process::{Links as _, Place, Process, StepSum};
+use crate::held::PartialSums;
+use crate::process::{LifecyclePoint, Links as _, Process, StepSum};
 
 impl<P: Process> FieldRunner<'_, P> {
     pub(super) async fn sum_sharded(
@@ -29,7 +29,7 @@ impl<P: Process> FieldRunner<'_, P> {
         for passage in &passages {
             self.work
                 .process
-                .at(Place::Compute(passage.shard().0))
+                .at(LifecyclePoint::Compute(passage.shard().0))
                 .await;
         }
         for section in 0..last {
@@ -50,7 +50,7 @@ impl<P: Process> FieldRunner<'_, P> {
                 .map(|entry| chain.layout().entries()[*entry].len())
                 .sum();
             // Sections differ in length, so vectors are not kept for reuse.
-            let mut held = Held::new(
+            let mut held = PartialSums::new(
                 self.work.spec.num_shards,
                 len,
                 Pool::without_spares(),
@@ -83,13 +83,13 @@ impl<P: Process> FieldRunner<'_, P> {
     /// section has few holders and using only their links would be slower.
     async fn sum_section(
         &mut self,
-        held: &Held,
+        held: &PartialSums,
         entries: &BTreeSet<usize>,
         sums: &mut IncomingSums,
     ) -> Result<(), RankError> {
         let (work, num_shards) = (self.work, self.work.spec.num_shards);
         work.begin(ActivityKind::Reducing);
-        work.process.at(Place::Sum).await;
+        work.process.at(LifecyclePoint::Sum).await;
         let fields = self.agreed.arrangement.fields.iter();
         let sum = StepSum {
             step: work.trainer.step(),
@@ -115,7 +115,7 @@ impl<P: Process> FieldRunner<'_, P> {
         {
             let values;
             (values, rest) = rest.split_at(entry.len());
-            sums.keep(entry.offset, values);
+            sums.store(entry.offset, values);
             sums.count(entry.offset, values);
         }
         Ok(())

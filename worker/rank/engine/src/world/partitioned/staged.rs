@@ -13,7 +13,7 @@ use muster_trainer::passage::{self, Passage, Rows};
 use super::FieldRunner;
 use crate::control::ActivityKind;
 use crate::error::{RankError, failed};
-use crate::process::{Links as _, Place, Process};
+use crate::process::{LifecyclePoint, Links as _, Process};
 use crate::routes::summed_entries;
 
 /// The sums over a stage's shards, keyed by entry.
@@ -98,7 +98,7 @@ impl<P: Process> FieldRunner<'_, P> {
         self.receive_rows(previous, &mut passage.rows).await?;
         self.work
             .process
-            .at(Place::Compute(passage.shard().0))
+            .at(LifecyclePoint::Compute(passage.shard().0))
             .await;
         let rows = self.compute(passage.shard(), || {
             passage.forward(sections, parameters)?;
@@ -116,7 +116,7 @@ impl<P: Process> FieldRunner<'_, P> {
         self.receive_rows(next, &mut passage.rows).await?;
         self.work
             .process
-            .at(Place::Backward(passage.shard().0))
+            .at(LifecyclePoint::Backward(passage.shard().0))
             .await;
         let rows = self.compute(passage.shard(), || {
             passage.backward(parameters);

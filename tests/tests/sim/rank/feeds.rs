@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use muster_cluster::ids::ProcessId;
 use muster_rank_engine::control::{Event, ReceivedPart};
-use muster_rank_engine::feed::{Ask, Item};
+use muster_rank_engine::feed::{FeedRequest, Item};
 
 use super::super::env::Env;
 use super::super::net::{MS, Message, Node, RANK_LATENCY, StreamId, Time, Timer};
@@ -44,14 +44,14 @@ impl Rank {
                     // A process does not listen until it is ready.
                     return env.net.close(node, stream);
                 };
-                shared.feed.connected(stream.0);
+                shared.feed.add_follower(stream.0);
                 drop(shared);
                 self.feeds.followers.insert(stream);
                 env.net.send(node, stream, Message::FeedWelcome);
             }
             Message::FeedRequested(request) => {
                 if let Some(mut shared) = self.shared() {
-                    shared.feed.asked(stream.0, request);
+                    shared.feed.on_request(stream.0, request);
                 }
             }
             message => {
@@ -81,7 +81,7 @@ impl Rank {
                     records: part.records,
                     acked: part.acked,
                 };
-                let complete_event = Event::Whole {
+                let complete_event = Event::PartComplete {
                     from,
                     attempt,
                     part,
@@ -89,8 +89,8 @@ impl Rank {
                 self.enqueue(complete_event, env);
             }
             Message::FeedStep(last) => self.enqueue(Event::Step { from, last }, env),
-            Message::FeedCaughtUp { step } => self.enqueue(Event::Level { from, step }, env),
-            Message::FeedRefused(ask) => self.enqueue(Event::Refused { from, ask }, env),
+            Message::FeedCaughtUp { step } => self.enqueue(Event::CaughtUp { from, step }, env),
+            Message::FeedRefused(request) => self.enqueue(Event::Refused { from, request }, env),
             _ => {}
         }
     }
@@ -108,7 +108,7 @@ impl Rank {
         let is_step = match self.feeds.arriving.front() {
             Some(Event::Step { last, .. }) => {
                 if let Some(mut shared) = self.shared() {
-                    shared.control.step_begins(last.step);
+                    shared.control.on_step_arriving(last.step);
                 }
                 true
             }
@@ -151,7 +151,7 @@ impl Rank {
     pub(super) fn on_feed_closed(&mut self, stream: StreamId, env: &mut Env) -> bool {
         if self.feeds.followers.remove(&stream) {
             if let Some(mut shared) = self.shared() {
-                shared.feed.gone(stream.0);
+                shared.feed.remove_follower(stream.0);
             }
             return true;
         }
@@ -195,7 +195,12 @@ impl Rank {
         env.net.watch_for_silence(stream);
     }
 
-    pub(super) fn send_feed_request(&self, process: ProcessId, request: Ask, env: &mut Env) {
+    pub(super) fn send_feed_request(
+        &self,
+        process: ProcessId,
+        request: FeedRequest,
+        env: &mut Env,
+    ) {
         if let Some((_, Some(stream))) = self.feeds.followed.get(&process) {
             env.net
                 .send(self.node(), *stream, Message::FeedRequested(request));
@@ -219,7 +224,7 @@ impl Rank {
                 let message = match item {
                     Item::Part(part) => Message::FeedPart(part),
                     Item::Step(last) => Message::FeedStep((*last).clone()),
-                    Item::Level { step } => Message::FeedCaughtUp { step },
+                    Item::CaughtUp { step } => Message::FeedCaughtUp { step },
                     Item::Refused(request) => Message::FeedRefused(request),
                 };
                 env.net.send(node, stream, message);
