@@ -162,7 +162,7 @@ kill -9 "$(pgrep -n -P "$job_process,$(pgrep -d, -P $job_process)" -f "muster ra
 wait $job_process
 status=$?
 cat "$3"
-grep -q "(world 2," "$3" && exit $status
+grep -q "(generation 2," "$3" && exit $status
 echo "no second world began"
 exit 1
 SH

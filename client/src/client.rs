@@ -79,7 +79,7 @@ impl Client {
         let mut request = Request::new(message);
         if self.allows_stale {
             let flag = MetadataValue::from_static("1");
-            request.metadata_mut().insert(leader::STALE, flag);
+            request.metadata_mut().insert(leader::ALLOW_STALE_KEY, flag);
         }
         request
     }

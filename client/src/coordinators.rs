@@ -1,11 +1,11 @@
 //! Retries and failover. Each call goes to the presumed leader, and is retried on other
-//! coordinators until one responds or the timeout expires. [`Route`] chooses the next address.
+//! coordinators until one responds or the timeout expires. [`LeaderResolver`] chooses the next address.
 
 use std::net::{IpAddr, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use muster_proto::leader::{self, Next, Route};
+use muster_proto::leader::{self, LeaderResolver, Retry};
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::v1::operators_client::OperatorsClient;
 use tonic::transport::Channel;
@@ -31,7 +31,7 @@ pub(crate) struct Coordinators {
 /// The route to the leader, and a connection to one coordinator.
 #[derive(Clone, Debug)]
 struct Connection {
-    route: Route,
+    route: LeaderResolver,
     /// The most recent channel and its address.
     open: Option<(String, Channel)>,
 }
@@ -65,7 +65,7 @@ impl Coordinators {
         timeout: Duration,
         hint: String,
     ) -> Result<Self, Error> {
-        let route = Route::new(addresses).map_err(Error::BadAddress)?;
+        let route = LeaderResolver::new(addresses).map_err(Error::BadAddress)?;
         Ok(Self {
             connection: Arc::new(Mutex::new(Connection { route, open: None })),
             timeout,
@@ -114,7 +114,7 @@ impl Coordinators {
         let mut reasons = Vec::new();
         loop {
             let remaining = self.timeout.saturating_sub(start.elapsed());
-            let attempt_timeout = if connection.route.has_others() {
+            let attempt_timeout = if connection.route.has_fallback() {
                 remaining.min(longest_attempt)
             } else {
                 remaining
@@ -149,8 +149,8 @@ impl Coordinators {
                 reasons.push((address, root_cause(&status)));
             }
             let delay = match connection.route.record_error(&status) {
-                Next::AtOnce => Duration::ZERO,
-                Next::AfterDelay => RETRY_DELAY,
+                Retry::Immediately => Duration::ZERO,
+                Retry::AfterDelay => RETRY_DELAY,
             };
             if start.elapsed() + delay >= self.timeout {
                 return Err(Error::NoAnswer {

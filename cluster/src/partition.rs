@@ -29,7 +29,9 @@ mod time;
 use std::fmt;
 use std::ops::Range;
 
-pub use choice::{Candidate, Choice, bytes, choose, seconds, shortage};
+pub use choice::{
+    Candidate, Choice, choose, explain_memory_shortage, format_bytes, format_duration,
+};
 pub use memory::MemoryEstimate;
 pub use order::{Op, order};
 pub use simulate::{ScheduleError, SimulationResult, StageCost, simulate};
@@ -159,7 +161,7 @@ pub enum FetchStrategy {
     Resident {
         /// The number of shards by which a stage runs ahead of the next. A lead of 2 hides the
         /// link's transfer time.
-        lead: u32,
+        lookahead: u32,
     },
 }
 
@@ -207,7 +209,7 @@ impl Timings {
     /// measurements. The result is good enough to split a model, but does not predict the step
     /// time.
     #[must_use]
-    pub fn by_size(model: &Model) -> Self {
+    pub fn estimate_from_size(model: &Model) -> Self {
         let time = |section: &SectionSize| {
             let forward_s = (section.parameter_bytes + 1) as f64 * 1e-9;
             SectionTime {
@@ -253,7 +255,7 @@ impl WorldResources {
         num_shards: u32,
         redundancy: Redundancy,
     ) -> Option<Self> {
-        let ranges = tree::runs(num_shards, num_ranks)?;
+        let ranges = tree::split_evenly(num_shards, num_ranks)?;
         let holders = initial_holders(redundancy, Partition::Auto, ranges.len());
         let ranks = (0u32..).map(RankId).zip(ranges).map(|(rank, shards)| Rank {
             memory_limit,

@@ -52,7 +52,7 @@ pub struct Move {
 
 /// Merges segment numbers into the fewest contiguous ranges, in order.
 #[must_use]
-pub fn runs(segments: impl IntoIterator<Item = u32>) -> Vec<IndexRange> {
+pub fn to_ranges(segments: impl IntoIterator<Item = u32>) -> Vec<IndexRange> {
     let ranges = segments
         .into_iter()
         .map(|segment| IndexRange::new(segment, segment + 1));

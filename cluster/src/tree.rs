@@ -162,7 +162,7 @@ pub fn fold<T>(
 ///
 /// Returns `None` if `num_ranks` is zero or exceeds the number of shards.
 #[must_use]
-pub fn runs(num_shards: u32, num_ranks: u32) -> Option<Vec<IndexRange>> {
+pub fn split_evenly(num_shards: u32, num_ranks: u32) -> Option<Vec<IndexRange>> {
     if num_ranks == 0 || num_ranks > num_shards {
         return None;
     }
@@ -270,7 +270,7 @@ mod tests {
             let root = IndexRange::new(0, num_shards);
             let expected = fold(root, &mut single, &mut add).expect("all shards are present");
 
-            let held: Vec<IndexRange> = runs(num_shards, num_ranks)
+            let held: Vec<IndexRange> = split_evenly(num_shards, num_ranks)
                 .expect("no more ranks than shards")
                 .into_iter()
                 .flat_map(|range| subtrees(num_shards, range))

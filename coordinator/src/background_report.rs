@@ -1,6 +1,6 @@
 //! Reports that background threads and tasks send to the driver.
 
-use muster_coordinator_core::consensus::{Mark, ReplicaId};
+use muster_coordinator_core::consensus::{ReplicaId, SnapshotMeta};
 
 use crate::event_files::EventFilesError;
 use crate::snapshots::SnapshotError;
@@ -14,7 +14,7 @@ pub(crate) enum BackgroundReport {
     /// Writing the event files failed.
     EventFilesFailed(EventFilesError),
     /// A snapshot write finished. Holds the snapshot's log position and its file size in bytes.
-    SnapshotWritten(Result<(Mark, u64), SnapshotError>),
+    SnapshotWritten(Result<(SnapshotMeta, u64), SnapshotError>),
     /// The connection to a member failed.
     Unreachable(ReplicaId),
     /// A snapshot transfer to a member finished; `delivered` is true if the snapshot arrived.

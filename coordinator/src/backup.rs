@@ -12,7 +12,9 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use muster_cluster::command::ResolveJob;
-use muster_coordinator_core::consensus::{HardState, Mark, Membership, Recovered, ReplicaId};
+use muster_coordinator_core::consensus::{
+    HardState, Membership, Recovered, ReplicaId, SnapshotMeta,
+};
 use muster_coordinator_core::{MarkedSnapshot, Snapshot};
 use muster_proto::v1;
 use serde::{Deserialize, Serialize};
@@ -254,7 +256,7 @@ pub fn restore(
     let initial_members: Vec<ReplicaId> = identity.initial_members.keys().copied().collect();
     let snapshot = snapshot.in_group(identity.cluster_id, &identity.initial_members);
     snapshots::write(&snapshots, info.index, &snapshot)?;
-    let mark = Mark {
+    let mark = SnapshotMeta {
         index: info.index,
         term: info.term,
         membership: Membership::from_voters(initial_members),

@@ -425,7 +425,7 @@ impl Clients for ClientsService {
 
 /// Whether the client accepts a stale read, which is served from this coordinator's local state.
 fn is_stale<T>(request: &Request<T>) -> bool {
-    request.metadata().contains_key(leader::STALE)
+    request.metadata().contains_key(leader::ALLOW_STALE_KEY)
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]

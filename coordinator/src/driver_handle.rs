@@ -109,7 +109,7 @@ impl Leadership {
         if self.is_leader {
             return Ok(());
         }
-        Err(leader::not_leading(self.leader_address.as_deref()))
+        Err(leader::not_leader(self.leader_address.as_deref()))
     }
 }
 
@@ -203,7 +203,7 @@ impl Handle {
             .wait_for(|current| !current.is_leader || current.epoch != epoch)
             .await;
         match leadership_lost {
-            Ok(current) => leader::not_leading(current.leader_address.as_deref()),
+            Ok(current) => leader::not_leader(current.leader_address.as_deref()),
             Err(_) => DriverStopped.into(),
         }
     }

@@ -12,7 +12,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
 use muster_cluster::command::ResolveJob;
-use muster_coordinator_core::consensus::Mark;
+use muster_coordinator_core::consensus::SnapshotMeta;
 use muster_coordinator_core::{MarkedSnapshot, Snapshot};
 
 use crate::event_files::EventFiles;
@@ -158,7 +158,7 @@ impl Snapshotter {
     pub(crate) fn spawn(
         folder: PathBuf,
         event_files: EventFiles,
-        on_written: impl Fn(Result<(Mark, u64), SnapshotError>) + Send + 'static,
+        on_written: impl Fn(Result<(SnapshotMeta, u64), SnapshotError>) + Send + 'static,
     ) -> io::Result<Self> {
         let (sender, receiver) = channel();
         thread::Builder::new()
@@ -183,7 +183,7 @@ fn run(
     folder: &Path,
     event_files: &EventFiles,
     requests: &Receiver<SnapshotRequest>,
-    on_written: impl Fn(Result<(Mark, u64), SnapshotError>),
+    on_written: impl Fn(Result<(SnapshotMeta, u64), SnapshotError>),
 ) {
     while let Ok(request) = requests.recv() {
         let captured = match request {

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use muster_coordinator_core::consensus::{Entry, HardState, Mark, Recovered};
+use muster_coordinator_core::consensus::{Entry, HardState, Recovered, SnapshotMeta};
 use raft_engine::{Command, Config, LogBatch, ReadableSize};
 
 pub(crate) use error::RECOVERY_HINT;
@@ -165,7 +165,7 @@ impl Store {
         &mut self,
         entries: &[Entry],
         hard_state: Option<HardState>,
-        restore: Option<&Mark>,
+        restore: Option<&SnapshotMeta>,
     ) -> Result<(), StoreError> {
         let (last, start) = match restore {
             Some(mark) => (mark.index, mark.index),
@@ -210,7 +210,7 @@ impl Store {
 
     /// Sets the log's base snapshot, which must already be durable and cover entries in the log.
     /// Those entries remain until [`Store::discard`]. The change is durable after [`Store::sync`].
-    pub fn set_snapshot(&mut self, mark: &Mark) {
+    pub fn set_snapshot(&mut self, mark: &SnapshotMeta) {
         // A newer snapshot may have been received in the meantime.
         if mark.index > self.head.start.index {
             self.head.start = mark.clone();

@@ -183,7 +183,7 @@ async fn minority_rejects_linearizable_reads_and_membership_changes() {
         .list_jobs(v1::ListJobsRequest::default())
         .await
         .unwrap_err();
-    assert!(muster_proto::leader::is_not_leading(&read), "{read:?}");
+    assert!(muster_proto::leader::is_not_leader(&read), "{read:?}");
     assert!(read.message().contains("majority"), "{read:?}");
     let change = v1::ChangeGroupRequest {
         change: Some(v1::change_group_request::Change::Remove(1)),

@@ -247,7 +247,7 @@ impl RankTime {
         [
             ("useful", self.useful_s),
             ("recovery", self.healing_s),
-            ("waiting for a world", self.waiting_for_world_s),
+            ("waiting for ranks", self.waiting_for_world_s),
             ("waiting for a checkpoint", self.waiting_for_checkpoint_s),
             ("data", self.data_s),
             ("queued", self.queued_s),

@@ -1,6 +1,6 @@
 //! Leader discovery for clients and workers. A follower rejects a call and includes the leader's
 //! address if it knows it; the caller then follows that redirect or tries the next address. A
-//! [`Route`] chooses the address, and the caller handles sockets and delays.
+//! [`LeaderResolver`] chooses the address, and the caller handles sockets and delays.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use crate::address;
 const LEADER_KEY: &str = "muster-leader";
 
 /// The request metadata key that allows a stale read.
-pub const STALE: &str = "muster-stale";
+pub const ALLOW_STALE_KEY: &str = "muster-stale";
 
 /// Returns the status with which a follower rejects a call, including the leader's address if
 /// known.
 #[must_use]
-pub fn not_leading(leader: Option<&str>) -> Status {
+pub fn not_leader(leader: Option<&str>) -> Status {
     let text = match leader {
         Some(leader) => format!("this coordinator is not the leader; the leader is {leader}"),
         None => {
@@ -37,7 +37,7 @@ pub fn not_leading(leader: Option<&str>) -> Status {
 
 /// Whether a status is a rejection by a coordinator that is not the leader.
 #[must_use]
-pub fn is_not_leading(status: &Status) -> bool {
+pub fn is_not_leader(status: &Status) -> bool {
     status.metadata().contains_key(LEADER_KEY)
 }
 
@@ -55,9 +55,9 @@ pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timing of the next attempt, which goes to the route's current address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
-pub enum Next {
+pub enum Retry {
     /// Immediately, because that address was reported as the leader.
-    AtOnce,
+    Immediately,
     /// After a delay, because no leader is known yet.
     AfterDelay,
 }
@@ -66,7 +66,7 @@ pub enum Next {
 /// address that was not configured, but only configured addresses are kept: if the redirect fails,
 /// they are tried again.
 #[derive(Clone, Debug)]
-pub struct Route {
+pub struct LeaderResolver {
     configured: Vec<String>,
     /// The index of the configured address to call if there is no redirect.
     index: usize,
@@ -77,7 +77,7 @@ pub struct Route {
     rejected_by: Vec<String>,
 }
 
-impl Route {
+impl LeaderResolver {
     /// Creates a route that starts at the first address.
     ///
     /// # Errors
@@ -107,7 +107,7 @@ impl Route {
 
     /// Whether another coordinator is available if the current one does not respond.
     #[must_use]
-    pub fn has_others(&self) -> bool {
+    pub fn has_fallback(&self) -> bool {
         self.configured.len() > 1 || self.redirect.is_some()
     }
 
@@ -116,7 +116,7 @@ impl Route {
     /// # Errors
     /// Returns an error if a coordinator redirected to an invalid address.
     pub fn endpoint(&self) -> Result<Endpoint, String> {
-        if self.has_others() {
+        if self.has_fallback() {
             address::failover_endpoint(self.current())
         } else {
             address::endpoint(self.current())
@@ -124,8 +124,8 @@ impl Route {
     }
 
     /// Records that the call to the current coordinator failed with this status.
-    pub fn record_error(&mut self, status: &Status) -> Next {
-        if is_not_leading(status) {
+    pub fn record_error(&mut self, status: &Status) -> Retry {
+        if is_not_leader(status) {
             self.record_rejection(redirect_address(status).as_deref())
         } else {
             self.record_failure()
@@ -133,18 +133,18 @@ impl Route {
     }
 
     /// Records that the current coordinator is not the leader, with its redirect if there is one.
-    pub fn record_rejection(&mut self, leader: Option<&str>) -> Next {
+    pub fn record_rejection(&mut self, leader: Option<&str>) -> Retry {
         self.rejected_by.push(self.current().to_owned());
         let untried = leader.filter(|leader| !self.rejected_by.iter().any(|tried| tried == leader));
         let Some(leader) = untried else {
             return self.record_failure();
         };
         self.redirect = Some(leader.to_owned());
-        Next::AtOnce
+        Retry::Immediately
     }
 
     /// Records that the current coordinator is unreachable or unresponsive.
-    pub fn record_failure(&mut self) -> Next {
+    pub fn record_failure(&mut self) -> Retry {
         let next = |index: usize| (index + 1) % self.configured.len();
         let mut index = next(self.index);
         // Skip this address: a redirect has just tried it.
@@ -153,7 +153,7 @@ impl Route {
         }
         (self.index, self.redirect) = (index, None);
         self.rejected_by.clear();
-        Next::AfterDelay
+        Retry::AfterDelay
     }
 
     /// Records that the current coordinator is the leader, and forgets earlier rejections.
@@ -166,8 +166,8 @@ impl Route {
 mod tests {
     use super::*;
 
-    fn route(configured: &[&str]) -> Route {
-        Route::new(configured.iter().map(ToString::to_string).collect()).unwrap()
+    fn route(configured: &[&str]) -> LeaderResolver {
+        LeaderResolver::new(configured.iter().map(ToString::to_string).collect()).unwrap()
     }
 
     #[test]
@@ -176,35 +176,35 @@ mod tests {
         let mut tried = Vec::new();
         for _ in 0..4 {
             tried.push(route.current().to_owned());
-            assert_eq!(route.record_failure(), Next::AfterDelay);
+            assert_eq!(route.record_failure(), Retry::AfterDelay);
         }
         assert_eq!(tried, ["a:1", "b:1", "c:1", "a:1"]);
-        assert_eq!(route.record_rejection(None), Next::AfterDelay);
+        assert_eq!(route.record_rejection(None), Retry::AfterDelay);
         assert_eq!(route.current(), "c:1");
     }
 
     #[test]
     fn redirect_is_followed_immediately_and_kept() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
-        assert_eq!(route.record_rejection(Some("c:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("c:1")), Retry::Immediately);
         assert_eq!(route.current(), "c:1");
         route.record_success();
         assert_eq!(route.current(), "c:1");
-        assert_eq!(route.record_failure(), Next::AfterDelay);
+        assert_eq!(route.record_failure(), Retry::AfterDelay);
         assert_eq!(route.current(), "b:1");
     }
 
     #[test]
     fn redirect_to_unlisted_address_keeps_configured_ones() {
         let mut route = route(&["a:1", "b:1"]);
-        assert_eq!(route.record_rejection(Some("x:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("x:1")), Retry::Immediately);
         assert_eq!(route.current(), "x:1");
-        assert_eq!(route.record_failure(), Next::AfterDelay);
+        assert_eq!(route.record_failure(), Retry::AfterDelay);
         assert_eq!(route.current(), "b:1");
-        assert_eq!(route.record_rejection(Some("x:1")), Next::AtOnce);
-        assert_eq!(route.record_rejection(Some("y:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("x:1")), Retry::Immediately);
+        assert_eq!(route.record_rejection(Some("y:1")), Retry::Immediately);
         assert_eq!(route.current(), "y:1");
-        assert_eq!(route.record_rejection(None), Next::AfterDelay);
+        assert_eq!(route.record_rejection(None), Retry::AfterDelay);
         assert_eq!(route.current(), "a:1");
     }
 
@@ -214,8 +214,8 @@ mod tests {
         let mut tried = Vec::new();
         for _ in 0..4 {
             tried.push(route.current().to_owned());
-            assert_eq!(route.record_rejection(Some("b:1")), Next::AtOnce);
-            assert_eq!(route.record_failure(), Next::AfterDelay);
+            assert_eq!(route.record_rejection(Some("b:1")), Retry::Immediately);
+            assert_eq!(route.record_failure(), Retry::AfterDelay);
         }
         assert_eq!(tried, ["a:1", "c:1", "a:1", "c:1"]);
     }
@@ -223,67 +223,70 @@ mod tests {
     #[test]
     fn redirect_loop_moves_on_to_third_coordinator() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
-        assert_eq!(route.record_rejection(Some("b:1")), Next::AtOnce);
-        assert_eq!(route.record_rejection(Some("a:1")), Next::AfterDelay);
+        assert_eq!(route.record_rejection(Some("b:1")), Retry::Immediately);
+        assert_eq!(route.record_rejection(Some("a:1")), Retry::AfterDelay);
         assert_eq!(route.current(), "c:1");
     }
 
     #[test]
     fn self_redirect_is_retried_after_a_delay() {
         let mut route = route(&["a:1"]);
-        assert_eq!(route.record_rejection(Some("a:1")), Next::AfterDelay);
+        assert_eq!(route.record_rejection(Some("a:1")), Retry::AfterDelay);
         assert_eq!(route.current(), "a:1");
     }
 
     #[test]
     fn redirect_to_earlier_address_is_followed_after_a_delay_has_passed() {
         let mut route = route(&["a:1", "b:1"]);
-        assert_eq!(route.record_rejection(None), Next::AfterDelay);
+        assert_eq!(route.record_rejection(None), Retry::AfterDelay);
         assert_eq!(route.current(), "b:1");
-        assert_eq!(route.record_rejection(Some("a:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("a:1")), Retry::Immediately);
         route.record_success();
-        assert_eq!(route.record_rejection(Some("b:1")), Next::AtOnce);
+        assert_eq!(route.record_rejection(Some("b:1")), Retry::Immediately);
     }
 
     #[test]
     fn status_distinguishes_redirect_from_failure() {
         let mut route = route(&["a:1", "b:1", "c:1"]);
-        assert_eq!(route.record_error(&not_leading(Some("c:1"))), Next::AtOnce);
+        assert_eq!(
+            route.record_error(&not_leader(Some("c:1"))),
+            Retry::Immediately
+        );
         assert_eq!(route.current(), "c:1");
         assert_eq!(
             route.record_error(&Status::unavailable("shutting down")),
-            Next::AfterDelay
+            Retry::AfterDelay
         );
         assert_eq!(route.current(), "b:1");
     }
 
     #[test]
     fn has_others_with_several_addresses_or_a_redirect() {
-        assert!(route(&["a:1", "b:1"]).has_others());
+        assert!(route(&["a:1", "b:1"]).has_fallback());
         let mut route = route(&["a:1"]);
-        assert!(!route.has_others());
+        assert!(!route.has_fallback());
         let _ = route.record_rejection(Some("no address"));
-        assert!(route.has_others() && route.endpoint().is_err());
+        assert!(route.has_fallback() && route.endpoint().is_err());
     }
 
     #[test]
     fn route_rejects_empty_list_and_invalid_address() {
-        assert!(Route::new(Vec::new()).is_err());
-        let reason = Route::new(vec!["a:1".to_owned(), "b".to_owned()]).unwrap_err();
+        assert!(LeaderResolver::new(Vec::new()).is_err());
+        let reason = LeaderResolver::new(vec!["a:1".to_owned(), "b".to_owned()]).unwrap_err();
         assert!(reason.starts_with("b: missing port"), "{reason}");
     }
 
     #[test]
     fn rejection_carries_the_leader_address() {
-        let with_leader = not_leading(Some("10.0.0.2:4600"));
-        assert!(is_not_leading(&with_leader) && with_leader.code() == Code::Unavailable);
+        let with_leader = not_leader(Some("10.0.0.2:4600"));
+        assert!(is_not_leader(&with_leader) && with_leader.code() == Code::Unavailable);
         assert_eq!(
             redirect_address(&with_leader).as_deref(),
             Some("10.0.0.2:4600")
         );
-        let without_leader = not_leading(None);
-        assert!(is_not_leading(&without_leader));
+        let without_leader = not_leader(None);
+        assert!(is_not_leader(&without_leader));
         assert_eq!(redirect_address(&without_leader), None);
-        assert!(!is_not_leading(&Status::unavailable("shutting down")));
+        assert!(!is_not_leader(&Status::unavailable("shutting down")));
     }
 }

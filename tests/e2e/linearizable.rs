@@ -247,7 +247,9 @@ impl Client {
                 let mut request = Request::new(v1::ShowJobRequest { job });
                 if self.allow_stale {
                     let enabled = "1".parse().unwrap();
-                    request.metadata_mut().insert(leader::STALE, enabled);
+                    request
+                        .metadata_mut()
+                        .insert(leader::ALLOW_STALE_KEY, enabled);
                 }
                 let view = member.show_job(request).await?.into_inner();
                 Ok(Response::Status(Job {

@@ -200,7 +200,7 @@ fn job_logs_contain_events_and_rank_output() {
             .contains("completed")
     );
     let full_log = cluster.run_ok(&["logs", "digits-mlp"]);
-    let first = full_log.find("job started (world 1, 1 rank)");
+    let first = full_log.find("job started (generation 1, 1 rank)");
     let last = full_log.find("digits-mlp completed at step 40");
     assert!(first.is_some() && first < last, "{full_log}");
     // `--rank` shows only that rank's lines.

@@ -1,11 +1,11 @@
 //! The worker's link to the leader: one connection for orders and reports and another for records
-//! and logs, so that neither blocks the other. If either one closes, both are reopened. [`Route`]
+//! and logs, so that neither blocks the other. If either one closes, both are reopened. [`LeaderResolver`]
 //! tracks which coordinator is the leader.
 
 use std::time::{Duration, Instant};
 
 use muster_cluster::error_chain;
-use muster_proto::leader::{self, Next, Route};
+use muster_proto::leader::{self, LeaderResolver, Retry};
 use muster_proto::v1;
 use muster_proto::v1::workers_client::WorkersClient;
 use tokio::sync::mpsc;
@@ -35,7 +35,7 @@ const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// Stays connected to the leader until `cancel` is cancelled.
 pub(crate) async fn maintain_connection(
-    mut route: Route,
+    mut route: LeaderResolver,
     host: HostOptions,
     events: EventSender,
     cancel: CancellationToken,
@@ -71,7 +71,7 @@ pub(crate) async fn maintain_connection(
             // the port while its own coordinator was down.
             let _ = events.send(TaskEvent::PermissionDenied(status.message().to_owned()));
         }
-        if route.record_error(&status) == Next::AtOnce {
+        if route.record_error(&status) == Retry::Immediately {
             tracing::info!(
                 "connecting to {}, which {address} reports as the leader",
                 route.current()
@@ -98,7 +98,7 @@ pub(crate) async fn maintain_connection(
 /// Opens both connections and returns when one of them closes. Returns `Err` if they could not be
 /// opened. In both cases the status contains the reason.
 async fn connect(
-    route: &Route,
+    route: &LeaderResolver,
     host: &HostOptions,
     events: &EventSender,
 ) -> Result<Status, Status> {
@@ -106,7 +106,7 @@ async fn connect(
     let clients = Clients {
         control: client(&endpoint).await?,
         bulk: client(&endpoint).await?,
-        accept_timeout: if route.has_others() {
+        accept_timeout: if route.has_fallback() {
             leader::ATTEMPT_TIMEOUT
         } else {
             ACCEPT_TIMEOUT

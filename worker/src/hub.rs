@@ -304,7 +304,7 @@ impl Hub {
                     self.handle_input(if is_new {
                         Input::RankConnected(key)
                     } else {
-                        Input::RankReturned(key)
+                        Input::RankReconnected(key)
                     });
                 }
             }

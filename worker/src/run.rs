@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use muster_cluster::text::counted;
-use muster_proto::leader::Route;
+use muster_proto::leader::LeaderResolver;
 use muster_proto::v1;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -35,7 +35,7 @@ use crate::{coordinator_link, host, rank_listener};
 /// # Errors
 /// Returns an error if the worker cannot start or is rejected.
 pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
-    let route = Route::new(options.join.clone()).map_err(Error::BadAddress)?;
+    let route = LeaderResolver::new(options.join.clone()).map_err(Error::BadAddress)?;
     let state = options.state.display();
     let folder = StateFolder::open(&options.state)
         .await

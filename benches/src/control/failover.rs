@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use muster_proto::leader::{self, Next, Route};
+use muster_proto::leader::{self, LeaderResolver, Retry};
 use tonic::Status;
 
 use super::group::Group;
@@ -124,7 +124,7 @@ struct Caller {
 
 #[derive(Clone)]
 struct Connection {
-    route: Route,
+    route: LeaderResolver,
     /// The address and client of the most recent connection.
     open: Option<(String, Client)>,
 }
@@ -148,7 +148,7 @@ impl Connection {
 
 impl Caller {
     fn new(group: &Group) -> Result<Self, String> {
-        let route = Route::new(group.addresses())?;
+        let route = LeaderResolver::new(group.addresses())?;
         Ok(Self {
             system: group.system,
             connection: Arc::new(Mutex::new(Connection { route, open: None })),
@@ -180,7 +180,7 @@ impl Caller {
                     Status::unavailable("the request timed out")
                 }
             };
-            if connection.route.record_error(&status) == Next::AfterDelay {
+            if connection.route.record_error(&status) == Retry::AfterDelay {
                 tokio::time::sleep(RETRY_WAIT).await;
             }
         }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use muster_proto::leader::{Next, Route};
+use muster_proto::leader::{LeaderResolver, Retry};
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::{address, v1};
 use serde_json::Value;
@@ -101,13 +101,13 @@ async fn train(muster: &Path, steps: usize, num_kills: usize) -> Result<Outcome,
     if !exit_status.success() {
         return Err(format!("`muster submit` failed with {exit_status}"));
     }
-    let mut route = Route::new(up.addresses.clone())?;
+    let mut route = LeaderResolver::new(up.addresses.clone())?;
     let mut job = FollowedJob::new(num_kills);
     while !job.is_finished {
         let Err(status) = job.follow(&route, &up).await else {
             continue;
         };
-        if route.record_error(&status) == Next::AfterDelay {
+        if route.record_error(&status) == Retry::AfterDelay {
             tokio::time::sleep(RETRY_WAIT).await;
         }
     }
@@ -138,7 +138,7 @@ impl FollowedJob {
     }
 
     /// Streams events from one member, and kills the leader when a kill is due.
-    async fn follow(&mut self, route: &Route, up: &Up) -> Result<(), Status> {
+    async fn follow(&mut self, route: &LeaderResolver, up: &Up) -> Result<(), Status> {
         let channel = route
             .endpoint()
             .map_err(Status::unavailable)?

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use muster_proto::leader::{Next, Route};
+use muster_proto::leader::{LeaderResolver, Retry};
 use muster_proto::v1::workers_client::WorkersClient;
 use muster_proto::{address, v1};
 use tokio::sync::{mpsc, watch};
@@ -153,7 +153,7 @@ async fn connect(
             counters: Arc::clone(counters),
             is_assigned: AtomicBool::new(false),
         };
-        let route = Route::new(group.addresses())?;
+        let route = LeaderResolver::new(group.addresses())?;
         let mut shutdown = shutdown.clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -255,7 +255,7 @@ struct Worker {
 
 impl Worker {
     /// Connects to the leader, and reconnects whenever the stream closes.
-    async fn run_with_reconnects(self, mut route: Route) {
+    async fn run_with_reconnects(self, mut route: LeaderResolver) {
         let mut backoff = MIN_BACKOFF;
         loop {
             let connect_start = Instant::now();
@@ -275,7 +275,7 @@ impl Worker {
                 }
             }
             let Err(status) = result else { return };
-            if route.record_error(&status) == Next::AfterDelay {
+            if route.record_error(&status) == Retry::AfterDelay {
                 tokio::time::sleep(backoff).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
             }

@@ -215,7 +215,7 @@ fn describe(kind: &What) -> Option<String> {
             let ranks = if *world_size == 1 { "rank" } else { "ranks" };
             // The reason is a complete sentence that already names the step.
             Some(format!(
-                "{reason} (world {generation}, {world_size} {ranks})"
+                "{reason} (generation {generation}, {world_size} {ranks})"
             ))
         }
         What::Partition { name, reason, .. } => Some(format!("partition: {name} ({reason})")),

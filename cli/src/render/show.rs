@@ -1,6 +1,6 @@
 //! Formats job and worker views as aligned text. `muster-client` formats them as JSON.
 
-use muster_cluster::partition::bytes;
+use muster_cluster::partition::format_bytes;
 use muster_proto::event::RankTime;
 use muster_proto::v1;
 
@@ -230,8 +230,8 @@ fn arrangement(arrangement: &v1::Arrangement) -> String {
         vec![
             rank.to_string(),
             field.sections.clone(),
-            bytes(field.need_bytes),
-            bytes(field.room_bytes),
+            format_bytes(field.need_bytes),
+            format_bytes(field.room_bytes),
         ]
     };
     let rows: Vec<Vec<String>> = arrangement.fields.iter().enumerate().map(row).collect();

@@ -146,7 +146,7 @@ class Job {
       el("h2", {}, "Ranks"), table("Ranks", ["Rank", "Worker", "Device", "State", "Shards", "Step time", "Notes"], ranks, "No ranks are running"),
       ranks.length ? el("p", { class: "legend" }, "Step time:", ...[["compute", "--a"], ["update", "--c"], ["blocking other ranks", "--bad"]]
         .map(([name, color]) => el("span", { style: `--color: var(${color})` }, name))) : undefined,
-      el("h2", {}, "Worlds"), table("Worlds", ["#World", "#From step", "#Ranks", "Reason"], worlds, "No worlds yet"),
+      el("h2", {}, "Generations"), table("Generations", ["#Generation", "#From step", "#Ranks", "Reason"], worlds, "Not started yet"),
     ]);
   }
 

@@ -72,7 +72,7 @@ impl Gauges {
 ///
 /// # Errors
 /// Returns an error if the Prometheus library rejects a name.
-pub fn text(
+pub fn render(
     jobs: Option<&[v1::JobView]>,
     nodes: Option<&[v1::NodeView]>,
     group: &GroupStatus,
@@ -266,7 +266,7 @@ fn add_machines(
 ///
 /// # Errors
 /// Returns an error if the Prometheus library rejects a name.
-pub fn worker_text(worker: &str, machine: &v1::MachineUse) -> Result<String, prometheus::Error> {
+pub fn render_worker(worker: &str, machine: &v1::MachineUse) -> Result<String, prometheus::Error> {
     let gauges = Gauges(Registry::new());
     add_machines(&gauges, &[(worker.to_owned(), machine)])?;
     gauges.encode()

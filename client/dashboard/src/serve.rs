@@ -376,7 +376,7 @@ async fn prometheus(State(app): State<App>) -> Result<Response, ApiError> {
         tokio::join!(client.jobs(), client.nodes(), GroupStatus::ask(client));
     // If there is no leader, the coordinator metrics still report that.
     let (jobs, nodes) = (jobs.ok(), nodes.ok().map(|reply| reply.nodes));
-    let text = metrics::text(jobs.as_deref(), nodes.as_deref(), &group?);
+    let text = metrics::render(jobs.as_deref(), nodes.as_deref(), &group?);
     let text =
         text.map_err(|error| ApiError(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response())

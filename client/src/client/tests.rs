@@ -36,7 +36,7 @@ struct FakeCoordinator {
 
 /// Returns the status with which a follower rejects a call.
 fn not_leader_status(leader: &str) -> Status {
-    leader::not_leading((!leader.is_empty()).then_some(leader))
+    leader::not_leader((!leader.is_empty()).then_some(leader))
 }
 
 impl FakeCoordinator {
@@ -44,7 +44,7 @@ impl FakeCoordinator {
         let leader = self.leader.borrow();
         if *leader == self.address
             || metadata
-                .get(leader::STALE)
+                .get(leader::ALLOW_STALE_KEY)
                 .is_some_and(|stale| stale == "1")
         {
             return Ok(());

@@ -1,6 +1,6 @@
 //! The inputs and outputs of a replica. The `replica` module turns inputs into outputs.
 
-use crate::types::{Change, Entry, HardState, Mark, Membership, ReplicaId};
+use crate::types::{Change, Entry, HardState, Membership, ReplicaId, SnapshotMeta};
 
 /// An event for a replica to handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub enum Input {
     /// that point, except for the entries kept for replicas that lag slightly.
     Snapshotted {
         /// The value of [`Replica::mark`](crate::Replica::mark) when the snapshot was taken.
-        mark: Mark,
+        mark: SnapshotMeta,
         /// The number of entries before the end of the snapshot to keep in the log.
         num_kept: u64,
     },
@@ -85,7 +85,7 @@ pub enum Output {
         hard_state: Option<HardState>,
         /// If set, replace the log with the received, durable snapshot that ends at this mark
         /// before writing the entries. Usually `None`.
-        restore: Option<Mark>,
+        restore: Option<SnapshotMeta>,
     },
     /// A prefix of the log can be deleted.
     Discard {
@@ -96,7 +96,7 @@ pub enum Output {
     /// that replaced the log with this snapshot is durable.
     Restore {
         /// The end of the snapshot and the membership at that point.
-        mark: Mark,
+        mark: SnapshotMeta,
     },
     /// A peer lags too far to catch up from the log. Send it the latest snapshot, deliver the
     /// message, then report [`Input::SnapshotSent`].

@@ -3,7 +3,7 @@
 //! 1. [`Replica`]: the state machine, which handles [`Input`]s and emits [`Output`]s.
 //! 2. [`Options`]: a replica's id and timeouts.
 //! 3. The plain data types of the API: [`Entry`], [`HardState`], [`Recovered`], [`ReplicaId`],
-//!    [`Membership`], [`Change`], and [`Mark`] (the log position at which a snapshot ends).
+//!    [`Membership`], [`Change`], and [`SnapshotMeta`] (the log position at which a snapshot ends).
 //!
 //! This is the only crate that imports raft-rs. It uses no clock, thread, socket or disk. The
 //! caller supplies ticks, messages and write completions, and receives requests to persist, send
@@ -27,5 +27,5 @@ pub use error::Error;
 pub use io::{Input, Output};
 pub use replica::{Peer, Replica, Role, Status};
 pub use types::{
-    Change, Entry, EntryKind, HardState, Mark, Membership, Options, Recovered, ReplicaId,
+    Change, Entry, EntryKind, HardState, Membership, Options, Recovered, ReplicaId, SnapshotMeta,
 };

@@ -7,7 +7,7 @@
 use raft::eraftpb;
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
-use crate::types::{Entry, EntryKind, HardState, Mark, Membership, Recovered, ReplicaId};
+use crate::types::{Entry, EntryKind, HardState, Membership, Recovered, ReplicaId, SnapshotMeta};
 
 /// The log entries, plus the hard state and snapshot position that raft-rs needs.
 pub(crate) struct Log {
@@ -16,7 +16,7 @@ pub(crate) struct Log {
     entries: Vec<eraftpb::Entry>,
     hard_state: eraftpb::HardState,
     /// The end of the latest durable snapshot.
-    snapshot: Mark,
+    snapshot: SnapshotMeta,
 }
 
 impl Log {
@@ -45,7 +45,7 @@ impl Log {
     }
 
     /// Returns the end of the latest snapshot.
-    pub(crate) fn snapshot_mark(&self) -> &Mark {
+    pub(crate) fn snapshot_mark(&self) -> &SnapshotMeta {
         &self.snapshot
     }
 
@@ -66,7 +66,7 @@ impl Log {
     }
 
     /// Replaces the whole log with a received snapshot.
-    pub(crate) fn restore(&mut self, mark: Mark) {
+    pub(crate) fn restore(&mut self, mark: SnapshotMeta) {
         self.base = (mark.index, mark.term);
         self.entries.clear();
         self.snapshot = mark;
@@ -74,7 +74,7 @@ impl Log {
 
     /// Drops the entries covered by a new snapshot, except for the last `num_kept`. Returns the
     /// index of the last dropped entry.
-    pub(crate) fn compact(&mut self, mark: Mark, num_kept: u64) -> Option<u64> {
+    pub(crate) fn compact(&mut self, mark: SnapshotMeta, num_kept: u64) -> Option<u64> {
         if mark.index <= self.snapshot.index {
             return None;
         }

@@ -22,7 +22,9 @@ use crate::check::{self, Rejection};
 use crate::error::Error;
 use crate::io::{Input, Output};
 use crate::log::{self, Log};
-use crate::types::{Entry, EntryKind, HardState, Mark, Membership, Options, Recovered, ReplicaId};
+use crate::types::{
+    Entry, EntryKind, HardState, Membership, Options, Recovered, ReplicaId, SnapshotMeta,
+};
 use proposals::QueuedProposals;
 use reads::PendingReads;
 pub use status::{Peer, Role, Status};
@@ -51,7 +53,7 @@ pub struct Replica {
     proposals: BTreeMap<u64, (u64, u64)>,
     reads: PendingReads,
     /// The last applied entry and the membership at that point.
-    applied: Mark,
+    applied: SnapshotMeta,
     announced: Announced,
     num_refused: u64,
     is_broken: bool,
@@ -73,7 +75,7 @@ struct PendingBatch {
     /// Messages to send once the batch is durable.
     messages: Vec<Message>,
     /// The snapshot to restore once the batch is durable.
-    snapshot_to_restore: Option<Mark>,
+    snapshot_to_restore: Option<SnapshotMeta>,
 }
 
 impl Replica {
@@ -202,7 +204,7 @@ impl Replica {
     /// Returns the last applied entry and the membership at that point. A snapshot of the current
     /// state ends at this mark.
     #[must_use]
-    pub fn mark(&self) -> &Mark {
+    pub fn mark(&self) -> &SnapshotMeta {
         &self.applied
     }
 

@@ -92,7 +92,7 @@ pub enum Change {
 
 /// The end of a snapshot: a log position and the membership at that position.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Mark {
+pub struct SnapshotMeta {
     /// The index of the last entry in the snapshot, or 0 if the replica has no log yet.
     pub index: u64,
     /// The term of that entry.
@@ -101,7 +101,7 @@ pub struct Mark {
     pub membership: Membership,
 }
 
-impl Mark {
+impl SnapshotMeta {
     /// Returns the start of a new group's log. The log starts after a first entry that no replica
     /// ever receives, so every replica that joins later starts from a snapshot and learns the
     /// group's initial members.
@@ -122,7 +122,7 @@ pub struct Recovered {
     pub hard_state: HardState,
     /// The position after which entries are applied: the end of the latest snapshot, or the group's
     /// genesis. A replica that is about to join a group uses the default value.
-    pub start: Mark,
+    pub start: SnapshotMeta,
     /// Consecutive log entries, starting directly after `start` or earlier.
     pub entries: Vec<Entry>,
 }
@@ -131,7 +131,7 @@ impl Recovered {
     /// Returns the initial state for a replica of a new group.
     #[must_use]
     pub fn genesis(voters: impl IntoIterator<Item = ReplicaId>) -> Self {
-        let start = Mark::genesis(voters);
+        let start = SnapshotMeta::genesis(voters);
         Self {
             hard_state: HardState {
                 term: start.term,

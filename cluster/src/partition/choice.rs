@@ -16,7 +16,7 @@ pub struct Candidate {
     /// The assignment of work to ranks.
     pub arrangement: Arrangement,
     /// The peak memory of each rank.
-    pub needs: Vec<MemoryEstimate>,
+    pub memory_estimates: Vec<MemoryEstimate>,
     /// The highest memory utilization of any rank, as a fraction.
     pub utilization: f64,
     /// The estimated step time.
@@ -37,17 +37,18 @@ pub struct Choice {
 pub fn choose(
     model: &Model,
     timings: &Timings,
-    setting: &WorldResources,
+    resources: &WorldResources,
     partition: Partition,
 ) -> Choice {
-    let mut ranked: Vec<Candidate> = candidates(model, timings, setting, partition).collect();
+    let mut ranked: Vec<Candidate> = candidates(model, timings, resources, partition).collect();
     for candidate in &mut ranked {
-        candidate.step_s = time::step_s(model, timings, setting, &candidate.arrangement);
+        candidate.step_s = time::step_s(model, timings, resources, &candidate.arrangement);
     }
-    let risk = |candidate: &Candidate| candidate.utilization.max(MemoryEstimate::SAFE_UTILIZATION);
+    let clamped_utilization =
+        |candidate: &Candidate| candidate.utilization.max(MemoryEstimate::SAFE_UTILIZATION);
     ranked.sort_by(|candidate, other| {
-        risk(candidate)
-            .total_cmp(&risk(other))
+        clamped_utilization(candidate)
+            .total_cmp(&clamped_utilization(other))
             .then(candidate.step_s.total_cmp(&other.step_s))
     });
     let best = ranked.remove(0);
@@ -61,10 +62,10 @@ pub fn choose(
 fn candidates(
     model: &Model,
     timings: &Timings,
-    setting: &WorldResources,
+    resources: &WorldResources,
     partition: Partition,
 ) -> impl Iterator<Item = Candidate> {
-    let size = setting.ranks.len();
+    let size = resources.ranks.len();
     let deepest = size.min(model.sections.len()).min(MAX_STAGES as usize);
     let depths = match partition {
         Partition::Segments => 0..0,
@@ -74,30 +75,30 @@ fn candidates(
     };
     // Deep pipelines of similar depth perform similarly, so only some depths are tried.
     let last = depths.end.saturating_sub(1);
-    let is_tried = |depth: &usize| {
+    let should_try = |depth: &usize| {
         *depth <= 4 || *depth == last || depth.is_power_of_two() || size.is_multiple_of(*depth)
     };
     let counts: BTreeSet<usize> = depths
-        .filter(is_tried)
+        .filter(should_try)
         .map(|depth| (size / depth.max(1)).max(size.div_ceil(deepest)))
         .collect();
     let staged = counts.into_iter().rev().map(move |count| {
-        let with_lead = |lead| {
+        let with_lead = |lookahead| {
             let arrangement = pipelines::arrange(
                 model,
                 timings,
-                setting,
+                resources,
                 count,
-                FetchStrategy::Resident { lead },
+                FetchStrategy::Resident { lookahead },
             );
-            Candidate::new(model, setting, arrangement)
+            Candidate::new(model, resources, arrangement)
         };
         // More shards in flight are worth the extra memory, but not a worse split.
-        let (with_lead_two, with_lead_one) = (with_lead(2), with_lead(1));
-        let is_affordable = with_lead_two.utilization <= MemoryEstimate::SAFE_UTILIZATION
-            && with_lead_two.arrangement.fields == with_lead_one.arrangement.fields;
+        let (with_lookahead_two, with_lead_one) = (with_lead(2), with_lead(1));
+        let is_affordable = with_lookahead_two.utilization <= MemoryEstimate::SAFE_UTILIZATION
+            && with_lookahead_two.arrangement.fields == with_lead_one.arrangement.fields;
         if is_affordable {
-            with_lead_two
+            with_lookahead_two
         } else {
             with_lead_one
         }
@@ -105,24 +106,24 @@ fn candidates(
     let per_section = matches!(partition, Partition::Segments | Partition::Auto).then(|| {
         Candidate::new(
             model,
-            setting,
-            pipelines::data_parallel(model, setting, FetchStrategy::PerSection),
+            resources,
+            pipelines::data_parallel(model, resources, FetchStrategy::PerSection),
         )
     });
     per_section.into_iter().chain(staged)
 }
 
 impl Candidate {
-    fn new(model: &Model, setting: &WorldResources, arrangement: Arrangement) -> Self {
-        let mut needs = Vec::new();
+    fn new(model: &Model, resources: &WorldResources, arrangement: Arrangement) -> Self {
+        let mut memory_estimates = Vec::new();
         for ranks in &arrangement.pipelines {
             for (stage, &rank) in ranks.iter().enumerate() {
                 let field = arrangement.field(rank);
-                needs.push((
+                memory_estimates.push((
                     rank,
                     estimate_memory(
                         model,
-                        setting,
+                        resources,
                         rank,
                         field,
                         arrangement.strategy,
@@ -131,16 +132,17 @@ impl Candidate {
                 ));
             }
         }
-        needs.sort_by_key(|(rank, _)| *rank);
-        let needs: Vec<MemoryEstimate> = needs.into_iter().map(|(_, need)| need).collect();
-        let utilizations = needs
+        memory_estimates.sort_by_key(|(rank, _)| *rank);
+        let memory_estimates: Vec<MemoryEstimate> =
+            memory_estimates.into_iter().map(|(_, need)| need).collect();
+        let utilizations = memory_estimates
             .iter()
-            .zip(&setting.ranks)
+            .zip(&resources.ranks)
             .map(|(need, rank)| need.utilization(rank.memory_limit));
         Self {
             utilization: utilizations.fold(0.0, f64::max),
             arrangement,
-            needs,
+            memory_estimates,
             step_s: 0.0,
         }
     }
@@ -153,8 +155,12 @@ impl Candidate {
 
     /// Describes the rank with the highest memory utilization, such as
     /// `1.20 GB of the 990 MB available to rank 2`.
-    fn describe_peak_memory(&self, setting: &WorldResources) -> String {
-        let mut ranks = self.needs.iter().zip(&setting.ranks).enumerate();
+    fn describe_peak_memory(&self, resources: &WorldResources) -> String {
+        let mut ranks = self
+            .memory_estimates
+            .iter()
+            .zip(&resources.ranks)
+            .enumerate();
         let peak =
             ranks.find(|(_, (need, rank))| need.utilization(rank.memory_limit) >= self.utilization);
         let (rank_index, (need, rank)) = peak.expect("invariant: some rank has the maximum fill");
@@ -170,8 +176,8 @@ impl Candidate {
         };
         format!(
             "{} of the {} available {owner} {rank_index}",
-            bytes(need),
-            bytes(limit)
+            format_bytes(need),
+            format_bytes(limit)
         )
     }
 }
@@ -179,7 +185,7 @@ impl Candidate {
 impl Choice {
     /// Explains in one sentence why this arrangement was chosen.
     #[must_use]
-    pub fn reason(&self, setting: &WorldResources) -> String {
+    pub fn reason(&self, resources: &WorldResources) -> String {
         let best = &self.best;
         let summary = match self.others.is_empty() {
             _ if !best.fits() => "attempted despite insufficient memory",
@@ -189,14 +195,14 @@ impl Choice {
             }
             false => "the fastest layout that fits",
         };
-        let mut reason = format!("{summary}: about {} per step", seconds(best.step_s));
-        if setting.ranks.len() > 1 {
+        let mut reason = format!("{summary}: about {} per step", format_duration(best.step_s));
+        if resources.ranks.len() > 1 {
             reason += &format!(
                 " over links of {}/s",
-                bytes(setting.link.bytes_per_s as u64)
+                format_bytes(resources.link.bytes_per_s as u64)
             );
         }
-        reason += &format!(", using {}", best.describe_peak_memory(setting));
+        reason += &format!(", using {}", best.describe_peak_memory(resources));
         for other in self.others.iter().take(3) {
             let name = &other.arrangement;
             reason += &match other.utilization > MemoryEstimate::SAFE_UTILIZATION {
@@ -204,7 +210,7 @@ impl Choice {
                     "; {name} would use {:.0} % of a rank's memory",
                     100.0 * other.utilization
                 ),
-                false => format!("; {name} would take {}", seconds(other.step_s)),
+                false => format!("; {name} would take {}", format_duration(other.step_s)),
             };
         }
         reason
@@ -229,14 +235,14 @@ impl Model {
     }
 
     fn fits(&self, workers: &WorkersSpec, size: u32, limit: MemoryLimit) -> bool {
-        let setting = WorldResources::uniform(size, limit, self.num_shards, workers.redundancy);
+        let resources = WorldResources::uniform(size, limit, self.num_shards, workers.redundancy);
         let state_bytes = (1 + self.num_vectors) * self.parameter_bytes();
         if state_bytes / u64::from(size) > limit.host_bytes {
             return false;
         }
-        let timings = Timings::by_size(self);
-        setting.is_some_and(|setting| {
-            candidates(self, &timings, &setting, workers.partition)
+        let timings = Timings::estimate_from_size(self);
+        resources.is_some_and(|resources| {
+            candidates(self, &timings, &resources, workers.partition)
                 .any(|candidate| candidate.utilization <= MemoryEstimate::SAFE_UTILIZATION)
         })
     }
@@ -245,14 +251,18 @@ impl Model {
 /// Explains in one sentence why a model does not fit in a world's memory and what would help.
 /// Returns `None` if it fits.
 #[must_use]
-pub fn shortage(model: &Model, setting: &WorldResources, workers: &WorkersSpec) -> Option<String> {
-    let timings = Timings::by_size(model);
-    let layouts = candidates(model, &timings, setting, workers.partition);
+pub fn explain_memory_shortage(
+    model: &Model,
+    resources: &WorldResources,
+    workers: &WorkersSpec,
+) -> Option<String> {
+    let timings = Timings::estimate_from_size(model);
+    let layouts = candidates(model, &timings, resources, workers.partition);
     let smallest = layouts
         .min_by(|a, b| a.utilization.total_cmp(&b.utilization))
         .filter(|smallest| !smallest.fits())?;
-    let limit = setting.min_memory();
-    let size = u32::try_from(setting.ranks.len()).unwrap_or(u32::MAX);
+    let limit = resources.min_memory();
+    let size = u32::try_from(resources.ranks.len()).unwrap_or(u32::MAX);
     let mut remedies = Vec::new();
     let auto = WorkersSpec {
         partition: Partition::Auto,
@@ -267,11 +277,11 @@ pub fn shortage(model: &Model, setting: &WorldResources, workers: &WorkersSpec) 
             "on {fewest} ranks with this much memory each (workers.{key} = {fewest})"
         ));
     }
-    let without_shadows = WorkersSpec {
+    let without_redundancy = WorkersSpec {
         redundancy: Redundancy::None,
         ..*workers
     };
-    if model.fits(&without_shadows, size, limit) {
+    if model.fits(&without_redundancy, size, limit) {
         remedies.push("with workers.redundancy = \"none\"".to_owned());
     }
     let suggestion = match remedies.is_empty() {
@@ -284,13 +294,13 @@ pub fn shortage(model: &Model, setting: &WorldResources, workers: &WorkersSpec) 
     Some(format!(
         "the model does not fit on {size} {ranks}: with {} it needs {}; {suggestion}",
         smallest.arrangement,
-        smallest.describe_peak_memory(setting)
+        smallest.describe_peak_memory(resources)
     ))
 }
 
 /// Formats a size in kB, MB or GB.
 #[must_use]
-pub fn bytes(number: u64) -> String {
+pub fn format_bytes(number: u64) -> String {
     match number {
         0..1_000_000 => format!("{:.0} kB", number as f64 / 1e3),
         1_000_000..1_000_000_000 => format!("{:.0} MB", number as f64 / 1e6),
@@ -300,7 +310,7 @@ pub fn bytes(number: u64) -> String {
 
 /// Formats a duration in milliseconds or seconds.
 #[must_use]
-pub fn seconds(time_s: f64) -> String {
+pub fn format_duration(time_s: f64) -> String {
     match time_s {
         ..0.01 => format!("{:.1} ms", time_s * 1e3),
         0.01..1.0 => format!("{:.0} ms", time_s * 1e3),

@@ -61,28 +61,28 @@ struct Phase {
 /// Estimates the peak memory of a rank that is stage `stage` of `depth`.
 pub(super) fn estimate_memory(
     model: &Model,
-    setting: &WorldResources,
+    resources: &WorldResources,
     rank: RankId,
     field: &Field,
     strategy: FetchStrategy,
     [stage, depth]: [usize; 2],
 ) -> MemoryEstimate {
-    let resources = setting.ranks[rank.0 as usize];
+    let rank_resources = resources.ranks[rank.0 as usize];
     let segment = model.parameter_bytes() / u64::from(NUM_SEGMENTS);
-    let held_bytes = segment * u64::from(resources.num_segments);
-    let owned = setting
+    let held_bytes = segment * u64::from(rank_resources.num_segments);
+    let owned = resources
         .holders
         .iter()
         .filter(|holders| holders.owner == rank);
     let checkpoint = (1 + model.num_vectors) * segment * owned.count() as u64;
     let phases = match strategy {
         FetchStrategy::PerSection => per_section_phases(model, field.shards, held_bytes),
-        FetchStrategy::Resident { lead } => {
+        FetchStrategy::Resident { lookahead } => {
             let in_flight = |stage| {
                 field
                     .shards
                     .num_shards()
-                    .min(num_ahead(stage, depth, lead) + 1)
+                    .min(num_ahead(stage, depth, lookahead) + 1)
             };
             resident_phases(
                 model,
@@ -93,7 +93,7 @@ pub(super) fn estimate_memory(
         }
     };
     let max_over = |part: fn(&Phase) -> u64| phases.iter().map(part).max().unwrap_or_default();
-    let (work, device_bytes) = match resources.memory_limit.device_bytes {
+    let (work, device_bytes) = match rank_resources.memory_limit.device_bytes {
         None => (
             max_over(|phase| phase.compute_bytes + phase.host_only_bytes),
             0,
@@ -115,7 +115,7 @@ pub(super) fn estimate_memory(
     };
     let overlapped = estimate(work + checkpoint, false);
     if overlapped.host_bytes as f64
-        <= MemoryEstimate::SAFE_UTILIZATION * resources.memory_limit.host_bytes as f64
+        <= MemoryEstimate::SAFE_UTILIZATION * rank_resources.memory_limit.host_bytes as f64
     {
         overlapped
     } else {

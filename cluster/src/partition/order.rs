@@ -20,14 +20,21 @@ pub enum Op {
 }
 
 /// Returns the number of forward passes by which a stage runs ahead of its next backward pass.
-pub(super) fn num_ahead(stage: usize, depth: usize, lead: u32) -> u32 {
-    u32::try_from(depth - 1 - stage).map_or(u32::MAX, |num_later| num_later.saturating_mul(lead))
+pub(super) fn num_ahead(stage: usize, depth: usize, lookahead: u32) -> u32 {
+    u32::try_from(depth - 1 - stage)
+        .map_or(u32::MAX, |num_later| num_later.saturating_mul(lookahead))
 }
 
-/// Returns the schedule of stage `stage` of `depth`, if each stage runs `lead` shards ahead of the
+/// Returns the schedule of stage `stage` of `depth`, if each stage runs `lookahead` shards ahead of the
 /// next.
 #[must_use]
-pub fn order(stage: usize, depth: usize, shards: IndexRange, lead: u32, is_tied: bool) -> Vec<Op> {
+pub fn order(
+    stage: usize,
+    depth: usize,
+    shards: IndexRange,
+    lookahead: u32,
+    is_tied: bool,
+) -> Vec<Op> {
     let interleave = |first: fn(ShardId) -> Op, second: fn(ShardId) -> Op, num_ahead: u32| {
         let mut leading = shards.shards().map(ShardId).map(first);
         let mut ops: Vec<Op> = leading.by_ref().take(num_ahead as usize).collect();
@@ -38,11 +45,15 @@ pub fn order(stage: usize, depth: usize, shards: IndexRange, lead: u32, is_tied:
         ops
     };
     if stage + 1 < depth {
-        interleave(Op::Forward, Op::Backward, num_ahead(stage, depth, lead))
+        interleave(
+            Op::Forward,
+            Op::Backward,
+            num_ahead(stage, depth, lookahead),
+        )
     } else if is_tied && depth > 1 {
         // Mirror the first stage's schedule, which sends a shard's tied gradient before the next
         // activations.
-        interleave(Op::Backward, Op::Tie, num_ahead(0, depth, lead))
+        interleave(Op::Backward, Op::Tie, num_ahead(0, depth, lookahead))
     } else {
         shards.shards().map(ShardId).map(Op::Backward).collect()
     }

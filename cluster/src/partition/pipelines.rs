@@ -11,14 +11,14 @@ use crate::tree::IndexRange;
 /// Returns the arrangement in which every rank passes its own shards through all sections.
 pub(super) fn data_parallel(
     model: &Model,
-    setting: &WorldResources,
+    resources: &WorldResources,
     strategy: FetchStrategy,
 ) -> Arrangement {
-    let fields = setting.ranks.iter().map(|rank| Field {
+    let fields = resources.ranks.iter().map(|rank| Field {
         sections: 0..model.sections.len(),
         shards: rank.shards,
     });
-    let ranks = (0u32..).map(RankId).take(setting.ranks.len());
+    let ranks = (0u32..).map(RankId).take(resources.ranks.len());
     Arrangement {
         strategy,
         fields: fields.collect(),
@@ -31,15 +31,15 @@ pub(super) fn data_parallel(
 pub(super) fn arrange(
     model: &Model,
     timings: &Timings,
-    setting: &WorldResources,
+    resources: &WorldResources,
     num_pipelines: usize,
     strategy: FetchStrategy,
 ) -> Arrangement {
-    let mut arrangement = data_parallel(model, setting, strategy);
-    if num_pipelines == setting.ranks.len() {
+    let mut arrangement = data_parallel(model, resources, strategy);
+    if num_pipelines == resources.ranks.len() {
         return arrangement;
     }
-    let (ranks, speeds) = (ranks_by_segments(setting), setting.speeds());
+    let (ranks, speeds) = (ranks_by_segments(resources), resources.speeds());
     let pipeline = |first: usize| {
         ranks[first..]
             .iter()
@@ -64,7 +64,7 @@ pub(super) fn arrange(
     for ranks in &arrangement.pipelines {
         let num_shards: u32 = ranks
             .iter()
-            .map(|rank| setting.ranks[rank.0 as usize].shards.num_shards())
+            .map(|rank| resources.ranks[rank.0 as usize].shards.num_shards())
             .sum();
         let shards = IndexRange::new(start, start + num_shards);
         start = shards.end;
@@ -84,8 +84,15 @@ pub(super) fn arrange(
                     shards,
                 },
             );
-            estimate_memory(model, setting, rank, &field, strategy, [stage, ranks.len()])
-                .utilization(setting.ranks[rank.0 as usize].memory_limit)
+            estimate_memory(
+                model,
+                resources,
+                rank,
+                &field,
+                strategy,
+                [stage, ranks.len()],
+            )
+            .utilization(resources.ranks[rank.0 as usize].memory_limit)
         };
         let sizes = [model.sections.len(), ranks.len()];
         let fits = |stage, sections: &Range<usize>| {
@@ -110,11 +117,11 @@ pub(super) fn arrange(
 
 /// Orders the ranks by the segments that they hold, because a stage that holds its own parameters
 /// needs no transfer.
-fn ranks_by_segments(setting: &WorldResources) -> Vec<RankId> {
-    let mut ranks: Vec<RankId> = (0u32..).map(RankId).take(setting.ranks.len()).collect();
+fn ranks_by_segments(resources: &WorldResources) -> Vec<RankId> {
+    let mut ranks: Vec<RankId> = (0u32..).map(RankId).take(resources.ranks.len()).collect();
     ranks.sort_by_cached_key(|&rank| {
         let (mut sum, mut count) = (0, 0);
-        for (segment, holders) in (0u32..).zip(&setting.holders) {
+        for (segment, holders) in (0u32..).zip(&resources.holders) {
             let weight = u32::from(holders.has(rank)) + 2 * u32::from(holders.owner == rank);
             (sum, count) = (sum + weight * segment, count + weight);
         }

@@ -11,9 +11,9 @@ use crate::job::spec::WorkersSpec;
 
 const MB: u64 = 1_000_000;
 
-fn schedules(depth: usize, shards: IndexRange, lead: u32, is_tied: bool) -> Vec<Vec<Op>> {
+fn schedules(depth: usize, shards: IndexRange, lookahead: u32, is_tied: bool) -> Vec<Vec<Op>> {
     (0..depth)
-        .map(|stage| order(stage, depth, shards, lead, is_tied))
+        .map(|stage| order(stage, depth, shards, lookahead, is_tied))
         .collect()
 }
 
@@ -30,9 +30,9 @@ fn equal_stages(depth: usize) -> Vec<StageCost> {
 #[test]
 fn pipeline_bubble_of_equal_stages_matches_the_formula() {
     for (depth, num_shards) in [(1, 4), (2, 16), (4, 4), (4, 16), (8, 3), (8, 64)] {
-        for (lead, is_tied) in [(1, false), (1, true), (2, false), (2, true)] {
+        for (lookahead, is_tied) in [(1, false), (1, true), (2, false), (2, true)] {
             let shards = IndexRange::new(5, 5 + num_shards);
-            let schedules = schedules(depth, shards, lead, is_tied);
+            let schedules = schedules(depth, shards, lookahead, is_tied);
             let result = simulate(
                 &schedules,
                 &equal_stages(depth),
@@ -60,9 +60,9 @@ fn lead_of_two_hides_link_time_except_at_both_ends_of_a_step() {
             bytes_per_s: 2.0,
         },
     );
-    let time = |lead| {
+    let time = |lookahead| {
         simulate(
-            &schedules(2, shards, lead, false),
+            &schedules(2, shards, lookahead, false),
             &equal_stages(2),
             shards,
             false,
@@ -126,7 +126,7 @@ fn blocks(parameter_mb: &[u64], num_shards: u32) -> Model {
     }
 }
 
-fn setting(model: &Model, size: u32, memory_mb: u64, link_mb_per_s: f64) -> WorldResources {
+fn resources(model: &Model, size: u32, memory_mb: u64, link_mb_per_s: f64) -> WorldResources {
     let limit = MemoryLimit {
         host_bytes: memory_mb * MB,
         device_bytes: None,
@@ -140,10 +140,15 @@ fn setting(model: &Model, size: u32, memory_mb: u64, link_mb_per_s: f64) -> Worl
     }
 }
 
-fn describe_choice(model: &Model, setting: &WorldResources, partition: Partition) -> String {
-    let arrangement = choose(model, &Timings::by_size(model), setting, partition)
-        .best
-        .arrangement;
+fn describe_choice(model: &Model, resources: &WorldResources, partition: Partition) -> String {
+    let arrangement = choose(
+        model,
+        &Timings::estimate_from_size(model),
+        resources,
+        partition,
+    )
+    .best
+    .arrangement;
     let fields = arrangement
         .fields
         .iter()
@@ -157,7 +162,7 @@ fn bandwidth_and_memory_determine_the_arrangement() {
     let auto = |memory_mb, link| {
         describe_choice(
             &model,
-            &setting(&model, 4, memory_mb, link),
+            &resources(&model, 4, memory_mb, link),
             Partition::Auto,
         )
     };
@@ -178,7 +183,7 @@ fn bandwidth_and_memory_determine_the_arrangement() {
 #[test]
 fn slow_or_low_memory_rank_gets_fewer_sections() {
     let (model, two_stages) = (blocks(&[100; 24], 16), Partition::Stages(Some(2)));
-    let mut slow = setting(&model, 2, 64_000, 1000.0);
+    let mut slow = resources(&model, 2, 64_000, 1000.0);
     let mut low_memory = slow.clone();
     (slow.ranks[0].shards, slow.ranks[1].shards) = (IndexRange::new(0, 4), IndexRange::new(4, 16));
     assert_eq!(
@@ -196,7 +201,7 @@ fn slow_or_low_memory_rank_gets_fewer_sections() {
 fn leftover_ranks_deepen_a_pipeline() {
     let (model, two_stages) = (blocks(&[100; 6], 10), Partition::Stages(Some(2)));
     let layout_for =
-        |size| describe_choice(&model, &setting(&model, size, 64_000, 1000.0), two_stages);
+        |size| describe_choice(&model, &resources(&model, size, 64_000, 1000.0), two_stages);
     assert_eq!(layout_for(1), "1 stage: 0..6x0..10");
     assert!(layout_for(3).starts_with("3 stages"), "{}", layout_for(3));
     assert!(
@@ -218,7 +223,8 @@ fn out_of_memory_message_suggests_what_would_fit() {
             partition,
             device: DeviceSpec::Cpu,
         };
-        shortage(&model, &setting(&model, 4, memory_mb, 1000.0), &workers).unwrap_or_default()
+        explain_memory_shortage(&model, &resources(&model, 4, memory_mb, 1000.0), &workers)
+            .unwrap_or_default()
     };
     assert_eq!(message(7_000, Partition::Auto), "");
     expect!["the model does not fit on 4 ranks: with 1 stage it needs 14.33 GB of the 7.00 GB available to rank 0; it would fit on 16 ranks with this much memory each (workers.min = 16)"].assert_eq(&message(7_000, Partition::Stages(Some(1))));
@@ -231,17 +237,17 @@ proptest! {
     fn every_schedule_terminates_within_its_planned_memory(
         costs in prop::collection::vec((0.0..9.0, 0.0..9.0, 0u64..9), 1..9),
         num_shards in 1u32..40,
-        lead in 1u32..3,
+        lookahead in 1u32..3,
         is_tied: bool,
     ) {
         let cost = |(forward_s, backward_s, input_bytes)| StageCost { forward_s, backward_s, input_bytes };
         let costs: Vec<_> = costs.into_iter().map(cost).collect();
         let (depth, shards) = (costs.len(), IndexRange::new(0, num_shards));
         let link = Link { latency_s: 1.0, bytes_per_s: 1.0 };
-        let result = simulate(&schedules(depth, shards, lead, is_tied), &costs, shards, is_tied, link)?;
+        let result = simulate(&schedules(depth, shards, lookahead, is_tied), &costs, shards, is_tied, link)?;
         for (stage, in_flight) in result.max_in_flight.into_iter().enumerate() {
             let bounding_stage = if stage + 1 == depth { 0 } else { stage };
-            prop_assert!(in_flight <= order::num_ahead(bounding_stage, depth, lead) as usize + 1);
+            prop_assert!(in_flight <= order::num_ahead(bounding_stage, depth, lookahead) as usize + 1);
         }
     }
 
@@ -255,9 +261,9 @@ proptest! {
     ) {
         let model = blocks(&sections, size + more_shards);
         let partition = stages.map_or(Partition::Auto, |stages| Partition::Stages(Some(stages)));
-        let setting = setting(&model, size, memory_mb, 100.0);
-        let choice = choose(&model, &Timings::by_size(&model), &setting, partition);
-        prop_assert!(choice.reason(&setting).contains(" per step"));
+        let resources = resources(&model, size, memory_mb, 100.0);
+        let choice = choose(&model, &Timings::estimate_from_size(&model), &resources, partition);
+        prop_assert!(choice.reason(&resources).contains(" per step"));
         for candidate in choice.others.iter().chain([&choice.best]) {
             prop_assert!(choice.best.fits() || !candidate.fits());
             let arrangement = &candidate.arrangement;

@@ -15,26 +15,28 @@ use crate::segments::{Holders, NUM_SEGMENTS};
 pub(super) fn step_s(
     model: &Model,
     timings: &Timings,
-    setting: &WorldResources,
+    resources: &WorldResources,
     arrangement: &Arrangement,
 ) -> f64 {
     let estimator = StepEstimator {
         model,
         timings,
-        setting,
+        resources,
         arrangement,
-        speeds: setting.speeds(),
+        speeds: resources.speeds(),
     };
     let compute_s = match arrangement.strategy {
         FetchStrategy::PerSection => estimator.per_section_s(),
-        FetchStrategy::Resident { lead } => estimator.pipelines_s(lead) + estimator.exchanges_s(),
+        FetchStrategy::Resident { lookahead } => {
+            estimator.pipelines_s(lookahead) + estimator.exchanges_s()
+        }
     };
     // Each rank copies the gradient sums of its segments into place, scans them, and then updates.
-    let update_times = setting.ranks.iter().map(|rank| {
+    let update_times = resources.ranks.iter().map(|rank| {
         let share = f64::from(rank.num_segments) / f64::from(NUM_SEGMENTS);
         (timings.update_s + 3.0 * timings.copy_s) * share * rank.oversubscription
     });
-    compute_s + setting.link.latency_s + longest(update_times)
+    compute_s + resources.link.latency_s + longest(update_times)
 }
 
 fn longest(times: impl Iterator<Item = f64>) -> f64 {
@@ -44,7 +46,7 @@ fn longest(times: impl Iterator<Item = f64>) -> f64 {
 struct StepEstimator<'a> {
     model: &'a Model,
     timings: &'a Timings,
-    setting: &'a WorldResources,
+    resources: &'a WorldResources,
     arrangement: &'a Arrangement,
     speeds: Vec<f64>,
 }
@@ -67,7 +69,7 @@ impl StepEstimator<'_> {
     }
 
     fn oversubscription(&self, rank: RankId) -> f64 {
-        self.setting.ranks[rank.0 as usize].oversubscription
+        self.resources.ranks[rank.0 as usize].oversubscription
     }
 
     fn no_traffic(&self) -> Traffic {
@@ -75,7 +77,7 @@ impl StepEstimator<'_> {
     }
 
     fn sending_s(&self, traffic: &Traffic) -> f64 {
-        let link = self.setting.link;
+        let link = self.resources.link;
         link.latency_s + longest(traffic.0.iter().flatten().copied()) / link.bytes_per_s
     }
 
@@ -87,7 +89,7 @@ impl StepEstimator<'_> {
         let byte_ranges = [[offset(sections.start), offset(sections.end)], [0.0, tied]];
         let len = self.model.parameter_bytes() as f64 / f64::from(NUM_SEGMENTS);
         let bytes_by_holder = (0u32..)
-            .zip(&self.setting.holders)
+            .zip(&self.resources.holders)
             .map(|(segment, holders)| {
                 let start = f64::from(segment) * len;
                 let overlaps =
@@ -97,10 +99,10 @@ impl StepEstimator<'_> {
         bytes_by_holder.filter(|(_, bytes)| *bytes > 0.0).collect()
     }
 
-    fn pipelines_s(&self, lead: u32) -> f64 {
+    fn pipelines_s(&self, lookahead: u32) -> f64 {
         let pipelines = || self.arrangement.pipelines.iter();
         let results: Vec<SimulationResult> = pipelines()
-            .map(|ranks| self.simulate_pipeline(ranks, lead))
+            .map(|ranks| self.simulate_pipeline(ranks, lookahead))
             .collect();
         let time_s = longest(results.iter().map(|result| result.time_s));
         // Ranks that share CPU cores compute more slowly, but an idle rank yields its share to the
@@ -114,13 +116,13 @@ impl StepEstimator<'_> {
         time_s.max(slowed_times.sum::<f64>() / self.speeds.len() as f64)
     }
 
-    fn simulate_pipeline(&self, ranks: &[RankId], lead: u32) -> SimulationResult {
+    fn simulate_pipeline(&self, ranks: &[RankId], lookahead: u32) -> SimulationResult {
         let (shards, is_tied) = (
             self.arrangement.field(ranks[0]).shards,
             self.model.tied_bytes > 0,
         );
         let schedules: Vec<_> = (0..ranks.len())
-            .map(|stage| order(stage, ranks.len(), shards, lead, is_tied))
+            .map(|stage| order(stage, ranks.len(), shards, lookahead, is_tied))
             .collect();
         let costs = ranks.iter().map(|rank| {
             let sections = &self.arrangement.field(*rank).sections;
@@ -133,7 +135,7 @@ impl StepEstimator<'_> {
             }
         });
         let costs: Vec<_> = costs.collect();
-        simulate(&schedules, &costs, shards, is_tied, self.setting.link)
+        simulate(&schedules, &costs, shards, is_tied, self.resources.link)
             .expect("invariant: generated schedules are valid")
     }
 
@@ -165,11 +167,11 @@ impl StepEstimator<'_> {
             .iter()
             .map(|traffic| self.sending_s(traffic))
             .sum();
-        copying_s + sending_s + self.setting.link.latency_s
+        copying_s + sending_s + self.resources.link.latency_s
     }
 
     fn per_section_s(&self) -> f64 {
-        let (link, size) = (self.setting.link, self.speeds.len() as f64);
+        let (link, size) = (self.resources.link, self.speeds.len() as f64);
         let times = self.timings.sections.iter();
         let shard_s: f64 = times.map(|time| time.forward_s + time.backward_s).sum();
         let shards = |rank| self.arrangement.field(rank).shards;

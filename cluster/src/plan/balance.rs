@@ -22,7 +22,7 @@ const PERSISTENCE_PERIODS: u64 = 5;
 /// (`None`) is assumed to be as slow as the slowest other one.
 pub(super) fn assign(num_shards: u32, shard_us: &[Option<u32>]) -> Vec<IndexRange> {
     let size = u32::try_from(shard_us.len()).unwrap_or(u32::MAX);
-    let equal = tree::runs(num_shards, size)
+    let equal = tree::split_evenly(num_shards, size)
         .expect("workers.max is checked to be at most num_shards, and min to be at least 1");
     let slowest = shard_us.iter().flatten().copied().max();
     let Some(slowest) = slowest.filter(|slowest| *slowest > 0) else {
@@ -209,7 +209,7 @@ mod tests {
             prop_assert_eq!(ranges.len(), shard_us.len());
             let slowest = shard_us.iter().flatten().max().copied().unwrap_or(1).max(1);
             let shard_us: Vec<u64> = shard_us.iter().map(|shard_us| u64::from(shard_us.unwrap_or(slowest).max(1))).collect();
-            let equal = tree::runs(size + extra_shards, size).unwrap();
+            let equal = tree::split_evenly(size + extra_shards, size).unwrap();
             prop_assert!(step_time(&ranges, &shard_us) <= step_time(&equal, &shard_us));
         }
 

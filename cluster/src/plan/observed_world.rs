@@ -279,7 +279,7 @@ mod tests {
 
     fn world(generation: u64, processes: &[u64]) -> World {
         let size = u32::try_from(processes.len()).unwrap();
-        let ranges = crate::tree::runs(8, size).unwrap();
+        let ranges = crate::tree::split_evenly(8, size).unwrap();
         let ranks = processes.iter().zip(ranges);
         let ranks = ranks.map(|(process, shards)| placement(ProcessId(*process), "a", shards));
         World {

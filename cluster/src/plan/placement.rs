@@ -261,7 +261,7 @@ pub(super) fn place_world(
         reason += &unused_workers(&pools, best);
     }
 
-    let ranges = tree::runs(job.spec.num_shards, num_free.min(max))
+    let ranges = tree::split_evenly(job.spec.num_shards, num_free.min(max))
         .expect("workers.max is checked to be at most num_shards, and min to be at least 1");
     let devices = best.workers.iter();
     let devices = devices.flat_map(|worker| worker.devices().map(|device| (worker.name, device)));

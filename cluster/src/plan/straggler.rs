@@ -162,7 +162,7 @@ mod tests {
     /// updating).
     fn measured_world(paces: &[(u32, u32, u32)], num_steps: u32) -> (World, Speed) {
         let size = u32::try_from(paces.len()).unwrap();
-        let ranges = crate::tree::runs(8, size).unwrap();
+        let ranges = crate::tree::split_evenly(8, size).unwrap();
         let processes = (1..).map(ProcessId);
         let ranks = processes.clone().zip(ranges);
         let ranks = ranks.map(|(process, shards)| placement(process, "w", shards));

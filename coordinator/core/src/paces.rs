@@ -169,7 +169,7 @@ mod tests {
 
     fn world(processes: &[u64]) -> World {
         let size = u32::try_from(processes.len()).unwrap();
-        let runs = tree::runs(8, size).unwrap();
+        let runs = tree::split_evenly(8, size).unwrap();
         let ranks = processes
             .iter()
             .zip(runs)

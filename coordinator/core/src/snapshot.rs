@@ -8,7 +8,7 @@ use std::sync::Arc;
 use muster_cluster::command::ResolveJob;
 use muster_cluster::ids::JobName;
 use muster_cluster::state::ClusterState;
-use muster_consensus::{Mark, ReplicaId};
+use muster_consensus::{ReplicaId, SnapshotMeta};
 use muster_proto::{convert, v1};
 
 use crate::archive::{Archive, job_to_proto};
@@ -33,7 +33,7 @@ pub struct Snapshot {
 #[derive(Clone, Debug)]
 pub struct MarkedSnapshot {
     /// The last entry that the snapshot covers.
-    pub mark: Mark,
+    pub mark: SnapshotMeta,
     /// The state after that entry.
     pub snapshot: Snapshot,
 }

@@ -111,7 +111,7 @@ impl Driver {
             Reply::NotLeading(leader) => {
                 let address =
                     leader.and_then(|leader| self.components.peers.member_address(leader));
-                Err(leader::not_leading(address.as_deref()))
+                Err(leader::not_leader(address.as_deref()))
             }
             Reply::Unavailable(reason) => Err(Status::unavailable(reason)),
             Reply::Refused(reason) => Err(Status::failed_precondition(reason)),

@@ -17,7 +17,7 @@
 use std::collections::BTreeSet;
 
 use muster_coordinator_core::consensus::{
-    Entry, EntryKind, HardState, Mark, Membership, ReplicaId,
+    Entry, EntryKind, HardState, Membership, ReplicaId, SnapshotMeta,
 };
 use protobuf::well_known_types::BytesValue;
 
@@ -40,7 +40,7 @@ pub(super) struct Head {
     pub(super) last: u64,
     pub(super) hard_state: HardState,
     /// The position of the log's base snapshot, or the default value if there is none.
-    pub(super) start: Mark,
+    pub(super) start: SnapshotMeta,
 }
 
 impl Head {
@@ -51,7 +51,7 @@ impl Head {
             num_batches: 0,
             last: 0,
             hard_state: HardState::default(),
-            start: Mark::default(),
+            start: SnapshotMeta::default(),
         }
     }
 }
@@ -141,7 +141,7 @@ pub(super) fn decode_entry(index: u64, value: &BytesValue) -> Result<Entry, Stri
 /// Encodes the head.
 pub(super) fn encode_head(head: &Head) -> Vec<u8> {
     let HardState { term, vote, commit } = head.hard_state;
-    let Mark {
+    let SnapshotMeta {
         index,
         term: start_term,
         membership: Membership { voters, learners },
@@ -193,7 +193,7 @@ pub(super) fn decode_head(value: &[u8]) -> Result<Head, String> {
         num_batches,
         last,
         hard_state,
-        start: Mark {
+        start: SnapshotMeta {
             index,
             term,
             membership: Membership { voters, learners },

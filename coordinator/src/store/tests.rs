@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use muster_coordinator_core::consensus::{
-    Entry, EntryKind, HardState, Mark, Membership, Recovered, ReplicaId,
+    Entry, EntryKind, HardState, Membership, Recovered, ReplicaId, SnapshotMeta,
 };
 use tempfile::TempDir;
 

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 use std::{io, thread};
 
-use muster_coordinator_core::consensus::{Entry, HardState, Mark};
+use muster_coordinator_core::consensus::{Entry, HardState, SnapshotMeta};
 
 use super::{Store, StoreError};
 
@@ -28,7 +28,7 @@ pub struct Batch {
     /// The new hard state, or `None` to keep the current one.
     pub hard_state: Option<HardState>,
     /// The position of a received snapshot that replaces the log, if any.
-    pub restore: Option<Mark>,
+    pub restore: Option<SnapshotMeta>,
 }
 
 /// A request to the thread. Requests are processed in order.
@@ -36,7 +36,7 @@ pub struct Batch {
 enum StoreRequest {
     Append(Batch),
     /// Set the log's base snapshot to the one at this position.
-    SetSnapshot(Mark),
+    SetSnapshot(SnapshotMeta),
     /// Remove the entries up to this index.
     Discard(u64),
 }
@@ -52,7 +52,7 @@ pub enum StoreReport {
     /// The log's new base snapshot is durably recorded.
     SnapshotSet {
         /// The snapshot's log position.
-        mark: Mark,
+        mark: SnapshotMeta,
     },
     /// The store failed and the thread has exited. This is reported once. Only batches that were
     /// reported as durable can be relied on.
@@ -133,7 +133,7 @@ impl StoreThread {
     ///
     /// # Errors
     /// Returns an error if the thread has exited.
-    pub fn set_snapshot(&self, mark: Mark) -> Result<(), Stopped> {
+    pub fn set_snapshot(&self, mark: SnapshotMeta) -> Result<(), Stopped> {
         self.request(StoreRequest::SetSnapshot(mark))
     }
 

@@ -328,7 +328,7 @@ impl Cluster {
         let mut request = tonic::Request::new(v1::ListJobsRequest::default());
         request
             .metadata_mut()
-            .insert(leader::STALE, "1".parse().unwrap());
+            .insert(leader::ALLOW_STALE_KEY, "1".parse().unwrap());
         let jobs = self.client(id).list_jobs(request).await;
         jobs.unwrap().into_inner().jobs
     }

@@ -236,7 +236,7 @@ impl SampleShape {
 /// writes a checkpoint. The estimate determines how many ranks fit on a machine; it never causes a
 /// job to be rejected.
 #[must_use]
-pub fn rank_bytes(spec: &JobSpec) -> u64 {
+pub fn estimate_rank_memory(spec: &JobSpec) -> u64 {
     /// Fixed overhead of the executable, its threads and their allocations.
     const BASE_BYTES: u64 = 56 << 20;
     /// The number of parameter-sized vectors: the parameters, a shard's gradient (per layer and

@@ -44,5 +44,5 @@ pub use family::{Computing, Family, SampleShape, Takes};
     reason = "keeps the former name of `resolve_job` available"
 )]
 pub use jobs::understand;
-pub use jobs::{check, rank_bytes, resolve_job, schema};
+pub use jobs::{check, estimate_rank_memory, resolve_job, schema};
 pub use smoke::{KernelCheck, OperationCheck, check_kernels, smoke};

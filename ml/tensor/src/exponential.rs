@@ -54,7 +54,7 @@ mod tests {
         let inputs = (0..=u32::MAX).step_by(499).map(f32::from_bits);
         for x in inputs.filter(|x| (MIN_INPUT..88.72).contains(x)) {
             let error = f64::from(exp(x)) / f64::from(x).exp() - 1.0;
-            assert!(error.abs() <= f32::EPSILON.into(), "{x}: {error}");
+            assert!(error.abs() <= f64::from(f32::EPSILON), "{x}: {error}");
         }
         let extremes = [f32::NEG_INFINITY, -88.0, 0.0, 88.73, f32::INFINITY].map(exp);
         assert_eq!(extremes, [0.0, 0.0, 1.0, f32::INFINITY, f32::INFINITY]);

@@ -80,11 +80,11 @@ mod tests {
 
     #[test]
     fn default_split_of_ten_thousand_ranks_needs_two_entries() {
-        let runs = tree::runs(16_384, 10_000).unwrap();
+        let runs = tree::split_evenly(16_384, 10_000).unwrap();
         let encoded = layout(&runs);
         assert_eq!(encoded.len(), 2);
         assert_eq!(decode_layout(&encoded), Ok(runs));
-        let equal = tree::runs(10_000, 10_000).unwrap();
+        let equal = tree::split_evenly(10_000, 10_000).unwrap();
         assert_eq!(layout(&equal).len(), 1);
     }
 

@@ -56,7 +56,7 @@ pub(super) struct ControlPlane {
     /// The id of the first read after the last fault.
     first_read_after_faults: Option<u64>,
     /// Whether that read or a later one has been answered.
-    has_read_after_faults: bool,
+    read_completed_after_faults: bool,
 }
 
 impl ControlPlane {
@@ -72,7 +72,7 @@ impl ControlPlane {
         let size = size.unwrap_or(random_size);
         let has_spare = is_random_size && (size > 1 || rng.chance(30));
         let num_slots = u32::try_from(size).unwrap_or(1) + u32::from(has_spare);
-        let zero_or_below = |rng: &mut Rng, limit: u64| {
+        let zero_or_random = |rng: &mut Rng, limit: u64| {
             if rng.chance(50) { rng.below(limit) } else { 0 }
         };
         let thresholds = if rng.chance(70) {
@@ -89,7 +89,7 @@ impl ControlPlane {
             slots: (1..=num_slots).collect(),
             settings: Settings {
                 thresholds,
-                max_skew_ms: zero_or_below(&mut rng, 2_000),
+                max_skew_ms: zero_or_random(&mut rng, 2_000),
             },
             faults: if has_spare || size > 1 {
                 faults::sample_fault_types(&mut rng)
@@ -99,9 +99,9 @@ impl ControlPlane {
             mean_fault_interval: rng.between(50 * MS, 1_500 * MS),
             first_fault_at: rng.between(200 * MS, 2_000 * MS),
             datagram_faults: DatagramFaults {
-                loss_percent: zero_or_below(&mut rng, 25),
-                duplicate_percent: zero_or_below(&mut rng, 20),
-                delay_percent: zero_or_below(&mut rng, 20),
+                loss_percent: zero_or_random(&mut rng, 25),
+                duplicate_percent: zero_or_random(&mut rng, 20),
+                delay_percent: zero_or_random(&mut rng, 20),
             },
             pending_faults: Vec::new(),
             members: BTreeMap::new(),
@@ -110,7 +110,7 @@ impl ControlPlane {
             replacement: None,
             last_read_id: READ_ID_BASE,
             first_read_after_faults: None,
-            has_read_after_faults: false,
+            read_completed_after_faults: false,
             rng,
         }
     }
@@ -367,7 +367,7 @@ impl Sim {
                     .check_read(read.0, &process.state_machine);
             }
             if let Some(first) = self.control.first_read_after_faults {
-                self.control.has_read_after_faults |=
+                self.control.read_completed_after_faults |=
                     ready_reads.iter().any(|read| read.0 >= first);
             }
             for (reply_to, reply) in replies {
@@ -436,6 +436,6 @@ impl Sim {
             && membership.voters.iter().all(is_caught_up)
             && membership.voters.iter().all(is_registered)
             && self.control.members.len() as u64 == self.control.size
-            && self.control.has_read_after_faults
+            && self.control.read_completed_after_faults
     }
 }

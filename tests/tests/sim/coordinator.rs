@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use muster_cluster::command::Command;
-use muster_coordinator_core::consensus::{Change, Mark, ReplicaId};
+use muster_coordinator_core::consensus::{Change, ReplicaId, SnapshotMeta};
 use muster_coordinator_core::coordinator::{Options, TICK_MS, Thresholds};
 use muster_coordinator_core::{
     Coordinator, Input, MarkedSnapshot, Now, Output, Reply, ReplyTo, Session,
@@ -46,7 +46,7 @@ pub(crate) struct Settings {
 /// A snapshot that is being written to disk.
 #[derive(Debug)]
 struct UnwrittenSnapshot {
-    mark: Mark,
+    mark: SnapshotMeta,
     file: Vec<u8>,
     num_lines: usize,
 }
@@ -394,7 +394,7 @@ impl CoordinatorProcess {
             .set_random_timer(self.node(), (MS, 60 * MS), Timer::SnapshotWritten);
     }
 
-    fn on_restored(&mut self, mark: &Mark, env: &mut Env) {
+    fn on_restored(&mut self, mark: &SnapshotMeta, env: &mut Env) {
         env.log(format_args!(
             "{} restored the snapshot at entry {}",
             self.id, mark.index

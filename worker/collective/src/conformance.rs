@@ -166,7 +166,7 @@ fn on_ranks<T: Send>(groups: Vec<Group>, work: impl Fn(Group) -> T + Sync) -> Ve
 /// Builds the operation for `group`'s rank, with contributions from [`shard_values`].
 fn operation(group: &Group, step: u64, num_shards: u32, num_elements: usize) -> Operation {
     let world = group.membership();
-    let runs = tree::runs(num_shards, world.size).expect("no more ranks than shards");
+    let runs = tree::split_evenly(num_shards, world.size).expect("no more ranks than shards");
     let mut accumulator = Accumulator::new(num_shards, num_elements, group.pool());
     push(&mut accumulator, runs[world.rank.0 as usize].shards());
     Operation {

@@ -43,7 +43,7 @@ pub enum Input {
     /// A process that has not received an assignment yet has connected with its token.
     RankConnected(v1::RankKey),
     /// A process has reconnected with its token after losing its connection. Holds its current key.
-    RankReturned(v1::RankKey),
+    RankReconnected(v1::RankKey),
     /// A report has arrived from a process.
     FromRank(v1::RankReport),
     /// A process exited or could not be started.
@@ -146,9 +146,10 @@ impl Process {
     /// Whether an order applies to the process's current world or to its whole history.
     fn accepts(&self, key: &v1::RankKey, order: &Order) -> bool {
         let is_dismissal = matches!(order, Order::Dismiss(_));
-        let outlives_worlds = is_dismissal || matches!(order, Order::Committed(_) | Order::Stop(_));
+        let spans_generations =
+            is_dismissal || matches!(order, Order::Committed(_) | Order::Stop(_));
         let is_match = key.generation == self.key.generation
-            || outlives_worlds && key.history == self.key.history;
+            || spans_generations && key.history == self.key.history;
         is_match && (is_dismissal || self.exited.is_none())
     }
 
@@ -237,7 +238,7 @@ impl Agent {
                 self.processes.insert(process_key(&process.key), process);
             }
             Input::RankConnected(key) => self.on_rank_connected(&key, outputs),
-            Input::RankReturned(key) => self.on_rank_reconnected(key, outputs),
+            Input::RankReconnected(key) => self.on_rank_reconnected(key, outputs),
             Input::FromRank(report) => self.on_report(report, outputs),
             Input::Exited(exited) => self.on_exited(exited, outputs),
             Input::Shutdown => {

@@ -41,7 +41,7 @@ impl FakeCoordinator {
             return Ok(());
         }
         self.num_rejected.fetch_add(1, Ordering::Relaxed);
-        Err(leader::not_leading(
+        Err(leader::not_leader(
             (!leader.is_empty()).then_some(leader.as_str()),
         ))
     }
@@ -113,7 +113,7 @@ impl Group {
         let addresses = addresses.iter().map(ToString::to_string).collect();
         let (events, receiver) = mpsc::unbounded_channel();
         self.events = Some(receiver);
-        let route = Route::new(addresses).unwrap();
+        let route = LeaderResolver::new(addresses).unwrap();
         tokio::spawn(maintain_connection(
             route,
             HostOptions::default(),
@@ -162,7 +162,7 @@ async fn worker_finds_the_leader_and_follows_leader_changes() {
     let rejected_before = num_rejected.load(Ordering::Relaxed);
 
     leader.send_replace(c.clone());
-    orders.send(Err(leader::not_leading(Some(&c)))).unwrap();
+    orders.send(Err(leader::not_leader(Some(&c)))).unwrap();
     let (accepted_by, orders) = group.next_accepted().await;
     assert_eq!(accepted_by, c);
     assert_eq!(num_rejected.load(Ordering::Relaxed), rejected_before);

@@ -206,7 +206,7 @@ pub(crate) async fn serve_metrics(
     let worker = worker.to_owned();
     // The metric names are fixed and valid, so encoding is not expected to fail.
     let encode_metrics =
-        move || metrics::worker_text(&worker, &machine.borrow()).unwrap_or_default();
+        move || metrics::render_worker(&worker, &machine.borrow()).unwrap_or_default();
     let admits = Arc::new(|stream: &_| muster_coordinator::check_user(Users::All, stream));
     tokio::spawn(async move {
         if let Err(error) = muster_dashboard::serve_metrics(listener, admits, encode_metrics).await

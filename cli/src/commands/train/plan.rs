@@ -7,7 +7,8 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_cluster::job::spec::{DeviceSpec, Partition, Redundancy, WorkersSpec};
 use muster_cluster::partition::{
-    self, Candidate, Choice, Link, MemoryLimit, Model, Timings, WorldResources, bytes, seconds,
+    self, Candidate, Choice, Link, MemoryLimit, Model, Timings, WorldResources, format_bytes,
+    format_duration,
 };
 use muster_worker::memory::Memory;
 use serde_json::{Value, json};
@@ -91,7 +92,7 @@ impl Plan {
             eprint_line(&format!(
                 "as configured, each rank holds the whole model and needs about {}; with \
                  workers.partition = \"auto\":",
-                bytes(muster_models::rank_bytes(spec))
+                format_bytes(muster_models::estimate_rank_memory(spec))
             ));
         }
 
@@ -113,27 +114,27 @@ impl Plan {
             host_bytes: self.memory.unwrap_or(free_bytes / u64::from(num_sharing)),
             device_bytes: self.gpu_memory,
         };
-        let mut setting = WorldResources::uniform(
+        let mut resources = WorldResources::uniform(
             workers.max,
             memory_limit,
             spec.num_shards,
             workers.redundancy,
         )
         .expect("invariant: a job has a shard for each rank");
-        setting.link = Link {
+        resources.link = Link {
             latency_s: LATENCY_S,
             bytes_per_s: self.link as f64,
         };
-        for rank in &mut setting.ranks {
+        for rank in &mut resources.ranks {
             rank.oversubscription =
                 (f64::from(num_sharing) / f64::from((cores / threads).max(1))).max(1.0);
         }
         let is_timed = timings.is_some();
-        let timings = timings.unwrap_or_else(|| Timings::by_size(&model));
-        let choice = partition::choose(&model, &timings, &setting, workers.partition);
+        let timings = timings.unwrap_or_else(|| Timings::estimate_from_size(&model));
+        let choice = partition::choose(&model, &timings, &resources, workers.partition);
         let report = PlanReport {
             model: &model,
-            setting: &setting,
+            resources: &resources,
             choice,
             is_timed,
         };
@@ -145,7 +146,7 @@ impl Plan {
             ),
             false => print_lines([report.text()]),
         };
-        partition::shortage(&model, &setting, &workers)
+        partition::explain_memory_shortage(&model, &resources, &workers)
             .map_or(Ok(ExitCode::SUCCESS), |reason| Err(Failure::failed(reason)))
     }
 }
@@ -172,7 +173,7 @@ fn can_be_profiled(model: &Model, free_bytes: u64) -> bool {
 
 struct PlanReport<'a> {
     model: &'a Model,
-    setting: &'a WorldResources,
+    resources: &'a WorldResources,
     choice: Choice,
     is_timed: bool,
 }
@@ -184,29 +185,34 @@ impl PlanReport<'_> {
 
     fn text(&self) -> String {
         let memory = |host: u64, device: u64| match device {
-            0 => bytes(host),
-            _ => format!("{} host, {} GPU", bytes(host), bytes(device)),
+            0 => format_bytes(host),
+            _ => format!("{} host, {} GPU", format_bytes(host), format_bytes(device)),
         };
         let (model, best, memory_limit) =
-            (self.model, &self.choice.best, self.setting.min_memory());
+            (self.model, &self.choice.best, self.resources.min_memory());
         let mut text = format!(
             "parameters: {}; ranks: {}, each with {}; links: {}/s\n\n",
-            bytes(model.parameter_bytes()),
-            self.setting.ranks.len(),
+            format_bytes(model.parameter_bytes()),
+            self.resources.ranks.len(),
             memory(
                 memory_limit.host_bytes,
                 memory_limit.device_bytes.unwrap_or_default()
             ),
-            bytes(self.setting.link.bytes_per_s as u64),
+            format_bytes(self.resources.link.bytes_per_s as u64),
         );
         let candidates = self.candidates().map(|candidate| {
             let peak = |part: fn(&partition::MemoryEstimate) -> u64| {
-                candidate.needs.iter().map(part).max().unwrap_or_default()
+                candidate
+                    .memory_estimates
+                    .iter()
+                    .map(part)
+                    .max()
+                    .unwrap_or_default()
             };
             vec![
                 candidate.arrangement.to_string(),
                 if self.is_timed {
-                    seconds(candidate.step_s)
+                    format_duration(candidate.step_s)
                 } else {
                     "not measured".to_owned()
                 },
@@ -219,7 +225,12 @@ impl PlanReport<'_> {
             &candidates.collect::<Vec<_>>(),
         );
         if best.fits() {
-            let ranks = best.arrangement.fields.iter().zip(&best.needs).enumerate();
+            let ranks = best
+                .arrangement
+                .fields
+                .iter()
+                .zip(&best.memory_estimates)
+                .enumerate();
             let ranks = ranks.map(|(rank, (field, need))| {
                 vec![
                     rank.to_string(),
@@ -244,7 +255,7 @@ impl PlanReport<'_> {
     }
 
     fn json(&self, candidate: &Candidate) -> Value {
-        let ranks = candidate.arrangement.fields.iter().zip(&candidate.needs).map(|(field, need)| {
+        let ranks = candidate.arrangement.fields.iter().zip(&candidate.memory_estimates).map(|(field, need)| {
             json!({
                 "sections": self.model.names(&field.sections), "shards": [field.shards.start, field.shards.end],
                 "need_bytes": need.host_bytes, "gpu_need_bytes": need.device_bytes,

@@ -22,7 +22,7 @@ fn summary_shows_the_final_state_and_results() {
          validation  accuracy 97.50 %, loss 0.1000\n\
          time        2.0 s, 110 steps run, 55 steps/s, goodput 0.90, 1 rank lost\n\
          rank time   4.0 s: useful 90.0 % (3.6 s), recovery 7.5 % (0.3 s), \
-         waiting for a world 2.5 % (0.1 s), waiting for a checkpoint 0.0 % (0.0 s), \
+         waiting for ranks 2.5 % (0.1 s), waiting for a checkpoint 0.0 % (0.0 s), \
          data 0.0 % (0.0 s), queued 0.0 % (0.0 s)\n\
          hashes      parameters 0123456789ab, samples fedcba987654\n\
          checkpoint  /c\n\
@@ -67,11 +67,11 @@ fn notable_events_get_one_line_each() {
         ),
         (
             r#""event":"generation","generation":1,"world_size":1,"from_step":0,"reason":"job started""#,
-            "job started (world 1, 1 rank)",
+            "job started (generation 1, 1 rank)",
         ),
         (
             r#""event":"generation","generation":2,"world_size":3,"from_step":50,"reason":"worker-1 joined at step 50""#,
-            "worker-1 joined at step 50 (world 2, 3 ranks)",
+            "worker-1 joined at step 50 (generation 2, 3 ranks)",
         ),
         (
             r#""event":"evaluated","step":50,"metrics":{"loss":0.25,"accuracy":0.5}"#,
@@ -203,5 +203,5 @@ fn program_reports_restarts_but_not_its_first_start() {
         )))
     };
     assert!(lines(1).is_empty());
-    assert_eq!(lines(2), ["why (world 2, 2 ranks)"]);
+    assert_eq!(lines(2), ["why (generation 2, 2 ranks)"]);
 }

@@ -75,7 +75,7 @@ fn job_is_shown_with_its_ranks_checkpoints_and_worlds() {
          identity abc\n\
          submitted by ada\n\
          rank time 10.0 s: useful 75.0 % (7.5 s), recovery 0.0 % (0.0 s), \
-         waiting for a world 0.0 % (0.0 s), waiting for a checkpoint 0.0 % (0.0 s), \
+         waiting for ranks 0.0 % (0.0 s), waiting for a checkpoint 0.0 % (0.0 s), \
          data 0.0 % (0.0 s), queued 25.0 % (2.5 s)\n\
          worker b is excluded from the job: rank 1 computed wrong results\n\
          \n\

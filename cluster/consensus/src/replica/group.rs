@@ -5,7 +5,7 @@ use raft::eraftpb;
 
 use super::Replica;
 use crate::io::Output;
-use crate::types::{Change, Mark};
+use crate::types::{Change, SnapshotMeta};
 use crate::{change, log};
 
 impl Replica {
@@ -37,7 +37,7 @@ impl Replica {
 
     pub(super) fn on_snapshot_taken(
         &mut self,
-        mark: Mark,
+        mark: SnapshotMeta,
         num_kept: u64,
         outputs: &mut Vec<Output>,
     ) {
@@ -92,9 +92,9 @@ impl Replica {
     }
 
     /// Returns the mark of a received snapshot, or `None` if `snapshot` is empty.
-    pub(super) fn snapshot_mark(&self, snapshot: &eraftpb::Snapshot) -> Option<Mark> {
+    pub(super) fn snapshot_mark(&self, snapshot: &eraftpb::Snapshot) -> Option<SnapshotMeta> {
         let metadata = snapshot.get_metadata();
-        (metadata.index > 0).then(|| Mark {
+        (metadata.index > 0).then(|| SnapshotMeta {
             index: metadata.index,
             term: metadata.term,
             membership: log::membership_from_raft(metadata.get_conf_state()).unwrap_or_default(),
@@ -103,7 +103,7 @@ impl Replica {
 
     /// Replaces the state with a snapshot. Local proposals at indexes covered by the snapshot are
     /// forgotten, because it is impossible to determine whether they were applied.
-    pub(super) fn restore(&mut self, mark: Mark, outputs: &mut Vec<Output>) {
+    pub(super) fn restore(&mut self, mark: SnapshotMeta, outputs: &mut Vec<Output>) {
         self.applied = mark.clone();
         self.proposals = self.proposals.split_off(&(mark.index + 1));
         self.node.advance_apply_to(mark.index);

@@ -8,7 +8,9 @@ use super::tests::{
     recovered, start,
 };
 use super::{Options, Replica};
-use crate::{Entry, EntryKind, Error, Input, Mark, Membership, Output, Recovered, ReplicaId};
+use crate::{
+    Entry, EntryKind, Error, Input, Membership, Output, Recovered, ReplicaId, SnapshotMeta,
+};
 
 #[test]
 fn corrupt_recovered_state_is_rejected() {
@@ -58,7 +60,7 @@ fn corrupt_recovered_state_is_rejected() {
         Error::Membership { index: 1 }
     );
     let snapshot = |index, term, entries| Recovered {
-        start: Mark {
+        start: SnapshotMeta {
             index,
             term,
             membership: Membership::default(),

@@ -1,7 +1,7 @@
 //! Startup validation of a replica's options and recovered log.
 
 use crate::error::Error;
-use crate::types::{Entry, EntryKind, HardState, Mark, Options, Recovered, ReplicaId};
+use crate::types::{Entry, EntryKind, HardState, Options, Recovered, ReplicaId, SnapshotMeta};
 use crate::{change, check};
 
 pub(super) fn check_options(options: &Options) -> Result<(), Error> {
@@ -80,8 +80,8 @@ pub(super) fn check_recovered(recovered: &Recovered) -> Result<(), Error> {
     Ok(())
 }
 
-fn check_start(start: &Mark, recovered: &Recovered) -> Result<(), Error> {
-    let Mark {
+fn check_start(start: &SnapshotMeta, recovered: &Recovered) -> Result<(), Error> {
+    let SnapshotMeta {
         index,
         term,
         membership,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_consensus::{Mark, ReplicaId};
+use muster_consensus::{ReplicaId, SnapshotMeta};
 
 use crate::snapshot::Snapshot;
 
@@ -37,7 +37,7 @@ impl Default for Thresholds {
 pub(super) struct Snapshots {
     pub(super) thresholds: Thresholds,
     /// The last entry covered by the latest snapshot.
-    pub(super) mark: Mark,
+    pub(super) mark: SnapshotMeta,
     /// The file size of the latest snapshot.
     pub(super) num_bytes: u64,
     /// The total size of the entries applied since the latest snapshot.
@@ -51,7 +51,7 @@ pub(super) struct Snapshots {
 }
 
 impl Snapshots {
-    pub(super) fn new(mark: Mark, num_bytes: u64) -> Self {
+    pub(super) fn new(mark: SnapshotMeta, num_bytes: u64) -> Self {
         Self {
             thresholds: Thresholds::default(),
             mark,

@@ -2,7 +2,7 @@
 
 use muster_cluster::apply::Answer;
 use muster_cluster::command::{Command, RequestId};
-use muster_consensus::{Change, Entry, HardState, Mark, Membership, ReplicaId};
+use muster_consensus::{Change, Entry, HardState, Membership, ReplicaId, SnapshotMeta};
 use muster_proto::event::Event;
 use muster_proto::v1;
 
@@ -94,7 +94,7 @@ pub enum Input {
     /// The snapshot from an [`Output::Snapshot`] is durable, and the log starts after it.
     Snapshotted {
         /// The last entry that the snapshot covers.
-        mark: Mark,
+        mark: SnapshotMeta,
         /// The size of the snapshot file.
         num_bytes: u64,
     },
@@ -125,7 +125,7 @@ pub enum Output {
         /// The term, vote and commit index, if they changed.
         hard_state: Option<HardState>,
         /// A snapshot that replaces the entire log before these entries. Usually `None`.
-        restore: Option<Mark>,
+        restore: Option<SnapshotMeta>,
     },
     /// Reply to a client.
     Reply {
@@ -180,7 +180,7 @@ pub enum Output {
     /// A received snapshot has replaced the state. Install the job event streams that came with it.
     Restored {
         /// The last entry that the snapshot covers.
-        mark: Mark,
+        mark: SnapshotMeta,
     },
     /// Serve an [`Input::Read`] from the state, which includes every entry acknowledged before the
     /// read.

@@ -1,7 +1,7 @@
 //! Taking snapshots, sending them to other members, and restoring received ones. The `snapshot`
 //! module defines the encoding, and the IO layer stores the files.
 
-use muster_consensus::{Mark, ReplicaId};
+use muster_consensus::{ReplicaId, SnapshotMeta};
 
 use super::{Coordinator, Output, Thresholds};
 use crate::snapshot::{MarkedSnapshot, Snapshot};
@@ -84,7 +84,7 @@ impl Coordinator {
 
     pub(super) fn on_snapshot_written(
         &mut self,
-        mark: Mark,
+        mark: SnapshotMeta,
         num_bytes: u64,
         outputs: &mut Vec<Output>,
     ) {
@@ -100,7 +100,7 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn restore(&mut self, mark: Mark, outputs: &mut Vec<Output>) {
+    pub(super) fn restore(&mut self, mark: SnapshotMeta, outputs: &mut Vec<Output>) {
         let Some(snapshot) = self.snapshots.received.take() else {
             let reason = format!("the snapshot of entry {} was not received", mark.index);
             outputs.push(Output::Broken { reason });

@@ -2,7 +2,7 @@
 //! contents determine the sequence, so the writer only has to report its progress.
 
 use muster_coordinator_core::consensus::{
-    Entry, EntryKind, HardState, Mark, Membership, Recovered, ReplicaId,
+    Entry, EntryKind, HardState, Membership, Recovered, ReplicaId, SnapshotMeta,
 };
 
 use crate::store::{Store, StoreError};
@@ -46,9 +46,9 @@ pub(super) enum Op {
     Append {
         entries: Vec<Entry>,
         hard_state: Option<HardState>,
-        restore: Option<Mark>,
+        restore: Option<SnapshotMeta>,
     },
-    SetSnapshot(Mark),
+    SetSnapshot(SnapshotMeta),
     Discard(u64),
     Sync,
 }
@@ -201,9 +201,9 @@ impl Workload {
         }
     }
 
-    fn mark(&mut self, index: u64) -> Mark {
+    fn mark(&mut self, index: u64) -> SnapshotMeta {
         let mut ids = |bound| (0..self.random.below(bound)).map(ReplicaId).collect();
-        Mark {
+        SnapshotMeta {
             index,
             term: 1,
             membership: Membership {

@@ -3,8 +3,8 @@
 use super::super::SizeLimits;
 use super::*;
 
-fn mark(index: u64, term: u64) -> Mark {
-    Mark {
+fn mark(index: u64, term: u64) -> SnapshotMeta {
+    SnapshotMeta {
         index,
         term,
         membership: Membership {

@@ -354,8 +354,8 @@ fn largest_gpt2_is_accepted_and_its_memory_estimate_covers_its_state() {
         .num_parameters;
     assert_eq!(num_parameters, 1_557_611_200 + 47 * 1600);
     // At least the parameters, the gradients and two optimizer moments.
-    assert!(rank_bytes(&xl) > 16 * num_parameters);
-    assert!(rank_bytes(&gpt2(12, 12, 768)) < rank_bytes(&xl) / 10);
+    assert!(estimate_rank_memory(&xl) > 16 * num_parameters);
+    assert!(estimate_rank_memory(&gpt2(12, 12, 768)) < estimate_rank_memory(&xl) / 10);
 }
 
 #[test]
@@ -366,7 +366,7 @@ fn rank_memory_estimate_is_close_to_measurements() {
                 steps = 20\n[optimizer]\nkind = \"adamw\"\nlearning_rate = 0.001\n";
     for (width, measured_mib) in [(1000_u32, 121), (2000, 334), (3000, 650)] {
         let spec = resolve(&text.replace("WIDTH", &width.to_string())).unwrap();
-        let estimate_mib = rank_bytes(&spec) >> 20;
+        let estimate_mib = estimate_rank_memory(&spec) >> 20;
         let is_close = estimate_mib.abs_diff(measured_mib) < measured_mib / 10;
         assert!(is_close, "{estimate_mib} MiB");
     }

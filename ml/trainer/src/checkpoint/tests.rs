@@ -323,7 +323,7 @@ fn malformed_files_are_rejected_without_panicking() {
             "{length} bytes"
         );
     }
-    // Corrupting any header byte either causes an error or leaves shapes and names unchanged.
+    // Corrupting any header byte may or may not be detected here, but must not panic.
     for index in 0..params.len().min(700) {
         for mask in [0x01, 0x20, 0x80] {
             let mut altered = params.clone();

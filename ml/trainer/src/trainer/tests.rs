@@ -180,7 +180,7 @@ fn reduce_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<Sh
     };
     let mut notes = Vec::new();
     let mut held = BTreeMap::new();
-    for run in tree::runs(NUM_SHARDS, num_ranks).expect("no more ranks than shards") {
+    for run in tree::split_evenly(NUM_SHARDS, num_ranks).expect("no more ranks than shards") {
         for subtree in tree::subtrees(NUM_SHARDS, run) {
             let mut leaf = |node: IndexRange| {
                 (node.num_shards() == 1).then(|| {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use muster_coordinator_core::Snapshot;
-use muster_coordinator_core::consensus::{Entry, HardState, Mark, Recovered, ReplicaId};
+use muster_coordinator_core::consensus::{Entry, HardState, Recovered, ReplicaId, SnapshotMeta};
 use muster_proto::event::Event;
 
 use crate::job::resolver;
@@ -23,10 +23,10 @@ pub(crate) enum Write {
         batch: u64,
         entries: Vec<Entry>,
         hard_state: Option<HardState>,
-        restore: Option<Mark>,
+        restore: Option<SnapshotMeta>,
     },
     /// Moves the start of the log to just after the snapshot with this mark.
-    LogStart(Mark),
+    LogStart(SnapshotMeta),
     /// Discards the entries up to this index.
     Discard(u64),
 }
@@ -37,7 +37,7 @@ pub(crate) struct Disk {
     /// The initial members, including this one. Empty if this member joins an existing group.
     pub(crate) initial_members: Vec<u64>,
     hard_state: HardState,
-    start: Mark,
+    start: SnapshotMeta,
     log: Vec<Entry>,
     snapshots: BTreeMap<u64, Vec<u8>>,
     pub(crate) events: Vec<EventLine>,
@@ -109,7 +109,7 @@ impl Disk {
     /// Returns the snapshot that precedes the log, or `None` if the log holds all entries.
     pub(crate) fn snapshot(&self) -> Result<Option<Snapshot>, String> {
         let index = self.start.index;
-        if index <= Mark::genesis([]).index {
+        if index <= SnapshotMeta::genesis([]).index {
             return Ok(None);
         }
         let file = self.file(index);

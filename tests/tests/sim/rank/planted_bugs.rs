@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_cluster::segments::runs;
+use muster_cluster::segments::to_ranges;
 use muster_rank_engine::segments::{Action, Notice};
 
 use super::super::env::PlantedBug;
@@ -27,7 +27,7 @@ pub(super) fn apply_bug(bug: PlantedBug, assigned: &BTreeSet<u32>, actions: &mut
                 return;
             };
             let position = last + 1 + usize::from(matches!(actions[last], Action::Receive { .. }));
-            let notice = Notice::Retained(runs(assigned.iter().copied()));
+            let notice = Notice::Retained(to_ranges(assigned.iter().copied()));
             let all_but = assigned.clone();
             let early_release = [Action::Notify(notice), Action::Free { all_but }];
             actions.splice(position..position, early_release);

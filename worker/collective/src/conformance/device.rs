@@ -76,7 +76,7 @@ fn on_test_ranks<T: Send>(
 
 /// Assigns a contiguous range of shards to each rank.
 fn runs(num_shards: u32, size: u32) -> Vec<Vec<IndexRange>> {
-    let runs = tree::runs(num_shards, size).expect("no more ranks than shards");
+    let runs = tree::split_evenly(num_shards, size).expect("no more ranks than shards");
     runs.into_iter().map(|run| vec![run]).collect()
 }
 

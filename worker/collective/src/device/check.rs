@@ -165,7 +165,7 @@ struct ShardAssignment {
 impl ShardAssignment {
     fn initial(size: u32) -> Self {
         let num_shards = size * 2;
-        let runs = tree::runs(num_shards, size).unwrap_or_default();
+        let runs = tree::split_evenly(num_shards, size).unwrap_or_default();
         let holdings = runs.into_iter().map(|run| tree::subtrees(num_shards, run));
         Self {
             num_shards,

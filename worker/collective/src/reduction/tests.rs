@@ -50,7 +50,7 @@ fn subtree(run: IndexRange, num_elements: usize) -> Subtree {
 
 /// Assigns contiguous shard ranges, as the planner does.
 fn contiguous(num_shards: u32, size: u32) -> Vec<Vec<IndexRange>> {
-    let runs = tree::runs(num_shards, size).expect("no more ranks than shards");
+    let runs = tree::split_evenly(num_shards, size).expect("no more ranks than shards");
     runs.into_iter()
         .map(|run| tree::subtrees(num_shards, run))
         .collect()

@@ -15,11 +15,11 @@
 
 use muster_cluster::{Generation, History, RankId};
 
-use super::seal::{BODY_BYTES, HANDSHAKE_BYTES, Seal, Token};
+use super::seal::{BODY_BYTES, HANDSHAKE_BYTES, HandshakeCodec, Token};
 use crate::frame::Refusal;
 use crate::membership::Membership;
 
-const SEAL: Seal = Seal {
+const HANDSHAKE_CODEC: HandshakeCodec = HandshakeCodec {
     magic: *b"MSTRHAND",
     version: 1,
     context: "muster collective handshake v1",
@@ -80,13 +80,13 @@ impl Handshake {
         for (offset, number) in [(20, self.from.0), (24, self.to.0), (28, self.size)] {
             body[offset..offset + 4].copy_from_slice(&number.to_le_bytes());
         }
-        SEAL.sign(body, token)
+        HANDSHAKE_CODEC.sign(body, token)
     }
 
     /// Decodes a possibly incomplete handshake. Returns `None` if `bytes` is a valid prefix, and
     /// rejects invalid input as early as possible.
     pub(crate) fn decode(bytes: &[u8], token: Token) -> Result<Option<Self>, Refusal> {
-        let Some(body) = SEAL.verify(bytes, token)? else {
+        let Some(body) = HANDSHAKE_CODEC.verify(bytes, token)? else {
             return Ok(None);
         };
         let u32_at = |offset: usize| {

@@ -34,7 +34,7 @@ impl fmt::Debug for Token {
 
 /// Signs and verifies the handshakes of one protocol. No other protocol accepts them.
 #[derive(Clone, Copy, Debug)]
-pub struct Seal {
+pub struct HandshakeCodec {
     /// The magic number that identifies the protocol.
     pub magic: [u8; 8],
     /// The version of the protocol.
@@ -43,7 +43,7 @@ pub struct Seal {
     pub context: &'static str,
 }
 
-impl Seal {
+impl HandshakeCodec {
     /// Encodes and signs a handshake.
     #[must_use]
     pub fn sign(&self, body: [u8; BODY_BYTES], token: Token) -> [u8; HANDSHAKE_BYTES] {

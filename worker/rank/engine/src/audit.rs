@@ -143,7 +143,7 @@ mod tests {
     use muster_cluster::tree;
 
     fn shards_by_rank(num_shards: u32, size: u32) -> Vec<Vec<IndexRange>> {
-        let runs = tree::runs(num_shards, size).expect("no more ranks than shards");
+        let runs = tree::split_evenly(num_shards, size).expect("no more ranks than shards");
         runs.into_iter().map(|run| vec![run]).collect()
     }
 

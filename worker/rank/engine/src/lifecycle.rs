@@ -105,7 +105,7 @@ async fn prepare<P: Process>(
     };
     let state = has_state.then(|| trainer.step().0);
     let held_segments = if is_sharded {
-        segments::runs(trainer.held_segments())
+        segments::to_ranges(trainer.held_segments())
     } else {
         Vec::new()
     };

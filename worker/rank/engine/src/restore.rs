@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::job::spec::WorkersSpec;
-use muster_cluster::partition::{WorldResources, shortage};
+use muster_cluster::partition::{WorldResources, explain_memory_shortage};
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_cluster::state::FileRef;
 use muster_proto::v1;
@@ -97,7 +97,7 @@ fn check_memory<P: Process>(
     if segment_bytes * u64::from(setting.ranks[0].num_segments) <= limit.host_bytes / 10 * 9 {
         return Ok(());
     }
-    let Some(reason) = shortage(&model, &setting, workers) else {
+    let Some(reason) = explain_memory_shortage(&model, &setting, workers) else {
         return Ok(());
     };
     Err(match model.fewest_ranks(workers, |_| limit) {

@@ -224,7 +224,7 @@ impl SegmentPlan {
             } else if to == self.rank {
                 local.insert(segment);
                 actions.push(Action::Receive { segment, from });
-                let retained = segments::runs(local.iter().copied());
+                let retained = segments::to_ranges(local.iter().copied());
                 actions.push(Action::Notify(Notice::Holding(retained)));
             }
         }
@@ -267,7 +267,7 @@ fn release_all_but(retained: &BTreeSet<u32>, local: &BTreeSet<u32>) -> Vec<Actio
     if local.is_subset(retained) {
         return Vec::new();
     }
-    let remaining = segments::runs(local.intersection(retained).copied());
+    let remaining = segments::to_ranges(local.intersection(retained).copied());
     let all_but = retained.clone();
     vec![
         Action::Notify(Notice::Retained(remaining)),

@@ -24,7 +24,7 @@ use std::io::{self, Read, Write};
 
 use muster_cluster::ids::ProcessId;
 use muster_collective::tcp::Token;
-use muster_collective::tcp::seal::{BODY_BYTES, HANDSHAKE_BYTES, Seal};
+use muster_collective::tcp::seal::{BODY_BYTES, HANDSHAKE_BYTES, HandshakeCodec};
 use muster_rank_engine::feed::{FeedRequest, MAX_PARTS, Ticket};
 use muster_rank_engine::wire::{PartHeader, StepHeader, read_array, read_u64};
 
@@ -34,7 +34,7 @@ const PIECE_VALUES: usize = 1 << 20;
 /// The maximum payload size of a frame.
 const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 
-const SEAL: Seal = Seal {
+const HANDSHAKE_CODEC: HandshakeCodec = HandshakeCodec {
     magic: *b"MSTRFEED",
     version: 2,
     context: "muster feed handshake v1",
@@ -91,7 +91,7 @@ impl Handshake {
         for (offset, number) in [(8, self.history), (16, self.from), (24, self.to)] {
             body[offset..offset + 8].copy_from_slice(&number.to_le_bytes());
         }
-        SEAL.sign(body, token)
+        HANDSHAKE_CODEC.sign(body, token)
     }
 
     /// Reads a handshake. Other protocols are rejected as soon as the first bytes arrive.
@@ -99,10 +99,11 @@ impl Handshake {
         let mut bytes = [0; HANDSHAKE_BYTES];
         let (first, rest) = bytes.split_at_mut(PREFIX_BYTES);
         stream.read_exact(first)?;
-        SEAL.verify(first, token)
+        HANDSHAKE_CODEC
+            .verify(first, token)
             .map_err(|_| WireError::UnknownProtocol)?;
         stream.read_exact(rest)?;
-        let body = SEAL
+        let body = HANDSHAKE_CODEC
             .verify(&bytes, token)
             .map_err(|_| WireError::WrongPeer)?;
         let body = body.ok_or(WireError::Malformed)?;

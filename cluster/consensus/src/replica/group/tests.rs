@@ -189,7 +189,7 @@ fn log_is_compacted_after_a_snapshot_and_restarts_from_it() {
     }
     let mark = replica.mark().clone();
     assert_eq!((mark.index, mark.term), (11, 1));
-    let future_mark = Mark {
+    let future_mark = SnapshotMeta {
         index: 99,
         ..mark.clone()
     };
@@ -239,7 +239,7 @@ fn joining_replica_restores_a_snapshot_first() {
     let outputs = handle(&mut replica, from_peer(&snapshot));
     let mut membership = Membership::from_voters([PEER]);
     membership.learners.insert(ME);
-    let mark = Mark {
+    let mark = SnapshotMeta {
         index: 40,
         term: 2,
         membership,

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::super::Replica;
-use crate::{Entry, HardState, Mark, Recovered};
+use crate::{Entry, HardState, Recovered, SnapshotMeta};
 
 /// An applied entry: index, term and data.
 pub(super) type Applied = (u64, u64, Vec<u8>);
 
 /// A batch waiting to be persisted.
-pub(super) type Batch = (u64, Vec<Entry>, Option<HardState>, Option<Mark>);
+pub(super) type Batch = (u64, Vec<Entry>, Option<HardState>, Option<SnapshotMeta>);
 
 /// A simulated machine. Its disk survives a crash, but its memory does not.
 #[derive(Default)]

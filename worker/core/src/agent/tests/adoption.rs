@@ -13,7 +13,7 @@ fn agent_with_adopted_process(key: v1::RankKey) -> Agent {
 fn reconnected_process_is_registered_with_its_resent_reports() {
     let mut agent = agent_with_adopted_process(key(1, 2));
     let inputs = [
-        Input::RankReturned(key(2, 0)),
+        Input::RankReconnected(key(2, 0)),
         report(key(2, 0), ready("127.0.0.1:4000")),
         report(key(2, 0), part(5)),
     ];
@@ -41,7 +41,7 @@ fn assignment_lost_with_a_daemon_is_resent() {
     // The earlier daemon recorded forwarding generation 3, but the process never received it.
     let mut agent = agent_with_adopted_process(key(3, 1));
     last_outputs(&mut agent, [Input::Connected]);
-    let sent = last_outputs(&mut agent, [Input::RankReturned(key(2, 0))]);
+    let sent = last_outputs(&mut agent, [Input::RankReconnected(key(2, 0))]);
     let started = v1::RankStarted {
         key: Some(key(2, 0)),
         pid: 77,
@@ -62,7 +62,7 @@ fn process_that_reconnects_late_receives_queued_messages() {
     let mut agent = agent_with_adopted_process(key(2, 0));
     last_outputs(&mut agent, [Input::Connected, assignment(key(3, 1))]);
     assert_eq!(last_outputs(&mut agent, [order(key(3, 1), stop())]), []);
-    let sent = last_outputs(&mut agent, [Input::RankReturned(key(2, 0))]);
+    let sent = last_outputs(&mut agent, [Input::RankReconnected(key(2, 0))]);
     let stop = ToRank::Order(order_message(key(3, 1), stop()));
     assert_eq!(
         sent,

@@ -63,7 +63,8 @@ impl<P: Process> Work<P> {
         let min_ranks = self.fewest_ranks(&model, &setting, &offers);
         // A recovered world has steps to lose, so it tries to run with the available memory.
         if world.plan.recovery_evaluated.is_none()
-            && let Some(reason) = partition::shortage(&model, &setting, &self.spec.workers)
+            && let Some(reason) =
+                partition::explain_memory_shortage(&model, &setting, &self.spec.workers)
         {
             return Err(self.out_of_memory(world, min_ranks, reason));
         }
@@ -130,8 +131,9 @@ impl<P: Process> Work<P> {
                 &held_segments,
             ),
             share: timings.share(&best.arrangement.field(local_rank).sections),
-            waits_for_checkpoints: best.needs[local_rank.0 as usize].waits_for_checkpoints,
-            is_memory_tight: best.needs[local_rank.0 as usize]
+            waits_for_checkpoints: best.memory_estimates[local_rank.0 as usize]
+                .waits_for_checkpoints,
+            is_memory_tight: best.memory_estimates[local_rank.0 as usize]
                 .utilization(setting.ranks[local_rank.0 as usize].memory_limit)
                 > TIGHT_MEMORY_FRACTION,
             is_temporary: segments
@@ -206,10 +208,11 @@ impl<P: Process> Work<P> {
         let is_too_small = |rank: usize| {
             has_existing_ranks
                 && !offers[rank].has_timings
-                && choice.best.needs[rank].utilization(setting.ranks[rank].memory_limit) > 1.0
+                && choice.best.memory_estimates[rank].utilization(setting.ranks[rank].memory_limit)
+                    > 1.0
         };
         if is_too_small(world.plan.rank as usize) {
-            let reason = partition::shortage(model, setting, &self.spec.workers);
+            let reason = partition::explain_memory_shortage(model, setting, &self.spec.workers);
             return Err(RankError::Fault(reason.unwrap_or_else(|| {
                 "this rank does not have enough memory for its part of the model".to_owned()
             })));
@@ -288,7 +291,7 @@ fn arrangement_to_proto(
         .arrangement
         .fields
         .iter()
-        .zip(&best.needs)
+        .zip(&best.memory_estimates)
         .zip(&setting.ranks);
     let fields = fields.map(|((field, need), rank)| v1::Field {
         sections: model.names(&field.sections),

@@ -59,8 +59,8 @@ impl<P: Process> Work<P> {
             .collect();
         let sums = match agreed.arrangement.strategy {
             FetchStrategy::PerSection => runner.sum_sharded(passages).await?,
-            FetchStrategy::Resident { lead } => {
-                let held = runner.run_stage(passages, lead).await?;
+            FetchStrategy::Resident { lookahead } => {
+                let held = runner.run_stage(passages, lookahead).await?;
                 self.release_if_tight(Some(agreed));
                 runner.deliver(&held).await?
             }

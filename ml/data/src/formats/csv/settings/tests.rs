@@ -25,7 +25,7 @@ fn default_is_empty_and_other_settings_round_trip() {
 }
 
 #[test]
-fn invalid_reading_suggests_a_fix() {
+fn invalid_parse_settings_error_suggests_a_fix() {
     for text in ["{", "{\"newer\":1}", "{\"separator\":\"/\"}"] {
         let problem = deserialize::<ParseSettings>(text).expect_err("invalid settings");
         assert!(

@@ -27,7 +27,7 @@ impl<P: Process> FieldRunner<'_, P> {
     pub(super) async fn run_stage(
         &mut self,
         passages: Vec<Passage<'_>>,
-        lead: u32,
+        lookahead: u32,
     ) -> Result<StageSums, RankError> {
         let (process, chain) = (&self.work.process, self.chain);
         let (ranks, stage) = self.agreed.arrangement.stage_of(self.local_rank);
@@ -45,7 +45,7 @@ impl<P: Process> FieldRunner<'_, P> {
             stage,
             ranks.len(),
             self.field.shards,
-            lead,
+            lookahead,
             !tied.is_empty(),
         ) {
             let (Op::Forward(shard) | Op::Backward(shard) | Op::Tie(shard)) = op;
