@@ -4,9 +4,9 @@
 //! never stale. When the cache grows too large, the least recently used entries are evicted. If the
 //! folder is not writable, each process keeps the entry in a private temporary file.
 //!
-//! A process locks the files that it writes or uses, and locked files are never evicted. Otherwise
-//! another machine that shares the folder would lose its mapped pages, and a file could be unlinked
-//! while it is being written.
+//! A process locks the files that it writes or uses, and locked files are never evicted. Without
+//! the locks, eviction could remove a file that is still being written, or one that another machine
+//! has mapped from a shared folder.
 
 use std::env;
 use std::fs::{self, File, OpenOptions};
@@ -19,7 +19,8 @@ use memmap2::{Mmap, MmapMut};
 use rustix::fs::{FlockOperation, flock, statvfs};
 use rustix::io::Errno;
 
-/// The cache uses at most `1 / SHARE` of its file system, not counting the newest entry.
+/// The cache uses at most `1 / DISK_SHARE_DIVISOR` of its file system, not counting the newest
+/// entry.
 const DISK_SHARE_DIVISOR: u64 = 10;
 
 /// The name prefix of temporary files.

@@ -16,8 +16,9 @@ use crate::error::{DataError, quoted};
 /// The number of bytes decoded at a time.
 const CHUNK_BYTES: usize = 1 << 16;
 
-/// Detects a file's encoding from its byte-order mark, the zero bytes of UTF-16, or its validity as
-/// UTF-8, and otherwise picks the most likely code page. Reads the whole file unless it is UTF-16.
+/// Detects a file's encoding. Checks for a byte-order mark, for the zero bytes of UTF-16, and for
+/// valid UTF-8. If none applies, picks the most likely code page. Reads the whole file unless it is
+/// UTF-16.
 ///
 /// # Errors
 /// Returns an error if the file is unreadable, is not text, or is UTF-8 except for a few bytes. In
@@ -158,7 +159,7 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     })
 }
 
-/// Looks up an encoding by the name recorded in a job's `data.reading`.
+/// Looks up an encoding by the name recorded in a job's parse settings (`data.reading`).
 ///
 /// # Errors
 /// Returns an error if the name is unknown.
@@ -177,7 +178,8 @@ fn is_control(byte: u8) -> bool {
     byte < 0x20 && !b"\t\n\x0b\x0c\r\x1b".contains(&byte)
 }
 
-/// Detects UTF-16 by its zero bytes: most Western characters have one, always on the same side.
+/// Detects UTF-16 by its zero bytes. Most Western characters contain a zero byte, which is always
+/// first or always second, depending on the byte order.
 fn detect_utf16_without_bom(head: &[u8]) -> Option<&'static Encoding> {
     let pairs = head.as_chunks::<2>().0;
     let zeros = |side: usize| pairs.iter().filter(|pair| pair[side] == 0).count();

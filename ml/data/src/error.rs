@@ -87,8 +87,8 @@ pub enum DataError {
 pub(crate) type MapWriteError<'a> = &'a dyn Fn(io::Error) -> DataError;
 
 impl DataError {
-    /// Whether inspection failed in a way that setting `data.label` may fix. This is true for the
-    /// errors of [`crate::look::find`] whose message mentions that key.
+    /// Whether inspection failed in a way that setting `data.label` may fix. An error from
+    /// [`crate::look::find`] is of this kind if its message mentions that key.
     #[must_use]
     pub fn concerns_label(&self) -> bool {
         matches!(self, Self::BadLabel { .. })

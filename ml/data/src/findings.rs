@@ -9,7 +9,8 @@ use crate::error::DataError;
 /// The results of inspecting a data file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Inspection {
-    /// The value for the job's `data.reading`. Empty if the format's default settings apply.
+    /// The detected parse settings, serialized for the job's `data.reading` key. Empty if the
+    /// format's defaults apply.
     pub reading: String,
     /// The number of values in one sample of a table.
     pub num_features: usize,
@@ -33,8 +34,8 @@ pub struct Inspection {
     /// The maximum feature value, if all features look like pixels.
     #[serde(rename = "brightest")]
     pub max_pixel_value: Option<u8>,
-    /// The reason that the file is unusable for training, with the offending line (0 if there is
-    /// none).
+    /// The offending line number and the reason, if the file is unusable for training. The line
+    /// number is 0 if no single line is at fault.
     #[serde(rename = "fault")]
     pub unusable_reason: Option<(u64, String)>,
 }

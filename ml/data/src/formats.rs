@@ -3,7 +3,7 @@
 //! to samples.
 //!
 //! To add a format, write a module that defines a [`Format`] and add it to the list. If the format
-//! has its own hints, also add fields to [`DataHints`].
+//! has its own hints (job keys that guide file inspection), also add fields to [`DataHints`].
 //!
 //! Code shared by several formats is in the crate's top-level modules.
 
@@ -36,7 +36,8 @@ pub struct Format {
     pub name: &'static str,
     /// A short description for `muster job-reference`.
     pub about: &'static str,
-    /// The keys that the format adds to `[data]`. Keys marked `Decides::Nothing` are hints.
+    /// The keys that the format adds to `[data]`. The hints among them are marked
+    /// `Decides::Nothing`, which means that the key does not directly affect results.
     pub keys: &'static [Key],
     /// See [`Format::is_tokens`].
     pub(crate) has_tokens: bool,
@@ -54,8 +55,9 @@ pub struct Format {
 /// The name of a key in `[data]`, and the reason that its value is invalid.
 pub(crate) type KeyError = (&'static str, String);
 
-/// Marks a key as a hint, which guides the inspection of the data file. A hint does not affect the
-/// job's identity, because `data.reading` records its outcome.
+/// Marks a key as a hint, which guides the inspection of the data file. A hint is left out of the
+/// job's settings fingerprint, because the parse settings in `data.reading` already record its
+/// outcome.
 pub(crate) const fn hint(key: Key) -> Key {
     key.or_nothing().decides(Decides::Nothing)
 }
@@ -99,8 +101,8 @@ impl Eq for Format {}
 
 /// The job settings that guide the inspection of a data file. Every hint is optional.
 ///
-/// The JSON form is hashed into the names of cached findings, so a new field must be omitted when
-/// it is unset.
+/// The JSON form is hashed into the names of cached inspection results, so a new field must be
+/// omitted when it is unset.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct DataHints {
     /// The format to read the file as.

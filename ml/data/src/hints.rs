@@ -1,5 +1,5 @@
-//! Parsing and validation of hints: the job keys that guide the inspection of a data file. After
-//! the inspection, `data.reading` records their outcome.
+//! Parsing and validation of hints: the job keys that guide the inspection of a data file. The
+//! inspection produces parse settings, which the job stores in `data.reading`.
 
 use std::path::Path;
 
@@ -59,8 +59,8 @@ pub fn validate_hints(resolved: &mut Resolved<'_>, data_digest: &str) {
         );
         key_errors.push((key.name, message));
     }
-    // The column named "2" may differ from column 2. The job table stores strings unquoted, so add
-    // quotes to distinguish them.
+    // The column named "2" may differ from column 2. The job's resolved settings store strings
+    // unquoted, so add quotes to distinguish the two.
     let quoted = |key: &'static Key| match value(key) {
         Some(Value::Text(text)) if text.parse::<f64>().is_ok() => {
             Some((key_path(key.name), format!("{text:?}")))

@@ -1,9 +1,9 @@
 //! Inspection of a data file's layout and contents, which runs once before a job is submitted. Each
 //! format implements its own detection ([`crate::formats`]). No other step uses heuristics.
 //!
-//! The job stores the results (`data.reading`, `data.shape`, `data.num_classes`), so every rank
-//! reads the same samples. An ambiguous file is rejected with an error that names the key which
-//! resolves the ambiguity.
+//! The job stores the results, so every rank reads the same samples: the parse settings in
+//! `data.reading`, and the dimensions in `data.shape` and `data.num_classes`. If a file is
+//! ambiguous, the error names the key that the user must set.
 
 use std::io::Write as _;
 use std::path::Path;

@@ -209,8 +209,9 @@ fn append_window<T: Copy + Into<u32>>(
     targets.extend(tokens[start + 1..=end].iter().map(|&token| token.into()));
 }
 
-/// Returns the name of the cache entry for the samples. It depends on every setting that affects
-/// them. The shape of token data is not one, because tokens are split into windows when read.
+/// Returns the name of the cache entry for the samples. The name depends on every setting that
+/// affects the entry's contents. It ignores the shape of token data, because tokens are split into
+/// windows only when they are read.
 fn cache_entry_name(spec: &DataSpec) -> String {
     // Destructure every field, so that a new one cannot be overlooked.
     let DataSpec {

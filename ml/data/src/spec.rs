@@ -1,5 +1,5 @@
-//! The `[data]` section of a job file, and [`DataSpec`], which ranks read from the job's table of
-//! resolved settings.
+//! The `[data]` section of a job file, and [`DataSpec`], its parsed form. Ranks read the spec from
+//! a [`Table`], which maps each job key to its resolved value.
 
 use std::ops::Bound::Excluded;
 use std::path::PathBuf;
@@ -35,8 +35,8 @@ pub struct DataSpec {
 }
 
 impl DataSpec {
-    /// Reads the spec from a job's table. The coordinator adds the file's digest, and for tokens
-    /// the shape, to that table when it resolves the job.
+    /// Reads the spec from a job's resolved settings. These include keys that the coordinator adds:
+    /// the file's digest and, for tokens, the shape.
     ///
     /// # Errors
     /// Returns an error if a key is missing or this build does not support the format.

@@ -38,8 +38,8 @@ impl TableStats {
 /// The feature means, and the standard deviations if features are standardized.
 pub(crate) type Statistics = (Vec<f64>, Vec<f64>);
 
-/// Returns the model input for a feature: replaces NaN (missing) with the mean, and standardizes if
-/// there is a deviation.
+/// Returns the model input for a feature. Replaces NaN (a missing value) with the mean, and
+/// standardizes the result if a standard deviation is given.
 pub(crate) fn preprocess_feature(feature: f32, mean: f64, deviation: Option<f64>) -> f32 {
     let value = if feature.is_nan() {
         mean
@@ -131,7 +131,8 @@ impl<'a> RowFile<'a> {
         Ok((means, deviations.collect()))
     }
 
-    /// Replaces missing features with the mean, and standardizes those that have a deviation.
+    /// Replaces missing values with the mean. Also standardizes the features if standard deviations
+    /// are given.
     pub(crate) fn fill_and_scale(&self, (means, deviations): &Statistics) -> io::Result<()> {
         self.for_each_row(true, |_, features, _| {
             for (index, (feature, mean)) in features.iter_mut().zip(means).enumerate() {

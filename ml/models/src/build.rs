@@ -1,4 +1,5 @@
-//! Builds the learner for a job on the device assigned to its rank.
+//! Builds a job's learner on the device assigned to its rank. A learner is a model together with
+//! its loss and gradient computation.
 
 use muster_tensor::Device as Tensors;
 use muster_trainer::job::Table;
@@ -11,7 +12,7 @@ use crate::family::{Computing, SampleShape};
 use crate::jobs::check_keys_are_known;
 use crate::limits;
 
-/// Builds the learner that `recipe` describes.
+/// Builds the learner for `recipe`, the job's parsed training settings.
 ///
 /// # Errors
 /// Returns an error that names the job key if the model is incompatible with the sample shape. Also

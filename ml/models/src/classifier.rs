@@ -1,5 +1,8 @@
 //! The [`Learner`] for a [`Network`]. It validates batches, runs the forward and backward passes,
-//! and sums the metrics. Each family defines its network in `families/`.
+//! and sums the metrics. Each model family defines its network in `families/`.
+//!
+//! A network is a sequence of sections (groups of layers). With pipeline parallelism, a rank runs
+//! only a range of them.
 
 use std::ops::Range;
 
@@ -192,9 +195,9 @@ impl Scores {
     }
 }
 
-/// A range of sections whose forward pass was not recorded, so the backward pass recomputes it
-/// (activation checkpointing). Otherwise a device would hold the recorded operations of many shards
-/// at once.
+/// A range of sections whose forward pass was not recorded for autodiff. The backward pass runs the
+/// forward pass again (activation checkpointing). Otherwise a device would hold the recorded
+/// operations of many shards at once.
 struct RecomputedSections<'a> {
     learner: &'a ClassifierLearner,
     range: Range<usize>,

@@ -1,5 +1,6 @@
 //! Parameter initialization. Values come from Muster's own random number generator and are seeded
-//! only by the job's seed and the parameter's name, so they do not depend on the layout order.
+//! only by the job's seed and the parameter's name, so they do not depend on the order of the
+//! parameters.
 
 use muster_trainer::rng::ParamRng;
 use muster_trainer::{Entry, Group, Layout};

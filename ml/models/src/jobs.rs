@@ -29,8 +29,8 @@ pub fn schema() -> &'static Schema {
 /// Parses and validates a submission.
 ///
 /// `existing` is the stored job with the same name, if any. If the data file and data settings are
-/// unchanged, that job's `data.reading` is reused, because a newer build may infer more from the
-/// same file.
+/// unchanged, that job's detected parse settings (`data.reading`) are reused, because a newer build
+/// may detect different ones for the same file.
 ///
 /// # Errors
 /// Returns an error if the job file cannot be parsed, or in the same cases as [`check`].
@@ -136,8 +136,8 @@ fn check_with_reading(
     )
 }
 
-/// Rejects a stored job that has an unknown key that affects the results. Such a job was submitted
-/// through a newer build.
+/// Rejects a stored job if an unknown key affects its results. Such a job was submitted through a
+/// newer build. `table` holds the job's resolved settings.
 pub(crate) fn check_keys_are_known(table: &Table) -> Result<(), TableError> {
     let affects_results = |effect| matches!(effect, Decides::State | Decides::Steps);
     let mut relevant = table
@@ -239,8 +239,9 @@ impl SampleShape {
 pub fn estimate_rank_memory(spec: &JobSpec) -> u64 {
     /// Fixed overhead of the executable, its threads and their allocations.
     const BASE_BYTES: u64 = 56 << 20;
-    /// The number of parameter-sized vectors: the parameters, a shard's gradient (per layer and
-    /// flattened), local and received partial sums, and copies for a checkpoint and for standbys.
+    /// The number of parameter-sized vectors. It counts the parameters, a shard's gradient (per
+    /// layer and flattened), and local and received partial sums. It also counts the copies for a
+    /// checkpoint and for standbys, which replicate the state before they join the job.
     const NUM_VECTORS: u64 = 13;
     let Ok(recipe) = Recipe::from_spec(spec) else {
         return BASE_BYTES;

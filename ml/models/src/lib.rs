@@ -1,5 +1,6 @@
-//! The built-in model families and their job file schema. This crate turns a job into a
-//! [`Learner`](muster_trainer::Learner). It does not deal with ranks, steps or optimizer updates.
+//! The built-in model families (architectures) and their job file schema. This crate turns a job
+//! into a [`Learner`](muster_trainer::Learner), which computes a model's loss and gradients. It
+//! does not deal with ranks, steps or optimizer updates.
 //!
 //! 1. `family`: the [`Family`] trait. [`families`]: the registry, and one module per family with
 //!    its options, layers and forward pass. `gpt` has its own learner with a manual backward

@@ -1,5 +1,7 @@
 //! Building blocks for classifier networks: parameters, layers, sections (groups of layers that are
 //! never split across ranks), and the state of a forward pass.
+//!
+//! Layers register their parameters in the layout, an ordered list with one entry per tensor.
 
 use std::cell::OnceCell;
 use std::fmt;
@@ -319,9 +321,10 @@ const MOMENTUM: f64 = 0.1;
 
 /// Batch normalization with `weight`, `bias`, and the buffers `running_mean` and `running_var`.
 ///
-/// During training, statistics are computed per logical shard, so results do not depend on which
-/// rank computes which shard. Each shard's contribution includes its updated buffer values, the
-/// step averages them over all shards, and evaluation uses the result.
+/// During training, statistics are computed per logical shard (a fixed slice of the batch), so
+/// results do not depend on which rank computes which shard. Each shard returns its updated buffer
+/// values along with its gradient. The step averages those values over all shards, and evaluation
+/// uses the averages.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchNorm {
     parameters: [Parameter<1>; 2],

@@ -1,5 +1,5 @@
 //! Maps a model's parameters to and from the tensors in a model file, in either Muster's or
-//! PyTorch's naming and shapes.
+//! PyTorch's naming and shapes. The model's layout lists its parameters, with one entry per tensor.
 
 use std::collections::BTreeMap;
 

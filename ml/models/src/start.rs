@@ -1,5 +1,6 @@
 //! Fine-tuning: validates the `model.from` and `model.rename` keys, and selects the parameters to
-//! load from the saved model. `frozen` contains the learner for such a job.
+//! load from the saved model. The `frozen` module wraps a learner to load those parameters and to
+//! freeze layers.
 
 mod frozen;
 

@@ -1,7 +1,10 @@
 //! Checks that a model split into pipeline stages gives bitwise-identical gradients, metrics and
-//! evaluations. Every family is split at each possible point, and into single sections. Each stage
-//! has only its own parameters, and activations are copied between stages as they would be between
-//! machines.
+//! evaluations. A model is a `Chain` of sections (groups of layers), and can be split between any
+//! two sections. Every model family is tested with each two-stage split, and with one stage per
+//! section.
+//!
+//! Each stage has only its own part of the arena (the flat parameter buffer). Activations are
+//! copied between stages as they would be between machines.
 
 mod common;
 

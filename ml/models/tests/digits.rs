@@ -26,8 +26,8 @@ fn few_epochs_lower_the_loss_and_recognise_most_digits() {
     assert!(validation["accuracy"] > 0.9, "{validation:?}");
 }
 
-/// The thresholds are below the results of eight runs, because rounding differs between CPUs and
-/// can change a few predictions. Each of the 359 validation images is worth 0.3%.
+/// The thresholds are lower than the accuracies measured in eight runs, because rounding differs
+/// between CPUs and can change a few predictions. Each of the 359 validation images is worth 0.3%.
 #[test]
 fn cnn_reaches_its_documented_accuracy() {
     let (reports, validation) = train(&job("job.toml", &[]));

@@ -1,5 +1,6 @@
 //! Tests for the GPT learner: parameter names, initialization, per-token metrics, causality, bf16
-//! accuracy, and errors instead of panics for invalid batches.
+//! accuracy, and errors instead of panics for invalid batches. An `Arena` is the flat buffer that
+//! holds all parameters.
 
 mod common;
 
@@ -80,8 +81,8 @@ fn initialization_matches_gpt2() {
             name if name.ends_with("c_proj.weight") => 0.02 / 4.0,
             _ => 0.02,
         };
-        // The standard deviation of n normal draws has a relative error below 5/sqrt(2n), except
-        // once in a million. The smallest weight has n = 768.
+        // The sample standard deviation of n normal draws has a relative error below 5/sqrt(2n),
+        // except about once in a million runs. The smallest weight has n = 768.
         assert!(
             (std_dev - expected).abs() <= 0.13 * expected,
             "{}: {std_dev}, expected {expected}",
@@ -153,8 +154,8 @@ fn attention_is_causal() {
     };
     let mut other = tokens.clone();
     other[11] = (other[11] + 1) % VOCABULARY;
-    // The effect of changing the first eleven labels depends only on the tokens that those
-    // positions attend to.
+    // Changing the first eleven labels changes the loss by some amount. That amount must not depend
+    // on the twelfth token, because the earlier positions cannot attend to it.
     let mut labels = batch.labels.clone();
     labels[..11]
         .iter_mut()

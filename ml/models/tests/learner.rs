@@ -1,5 +1,6 @@
 //! Tests for the classifier learner: parameter names, initialization, deterministic dropout,
-//! metrics, and errors instead of panics for invalid batches.
+//! metrics, and errors instead of panics for invalid batches. An `Arena` is the flat buffer that
+//! holds all parameters.
 
 mod common;
 

@@ -1,6 +1,7 @@
 //! Compares a job on a device with the same job on the host. The losses must stay close, and
 //! results on the device must be bitwise identical for any number of ranks. The device is CubeCL's
-//! CPU runtime, which runs the same kernels as a GPU. `muster doctor` checks them on a real GPU.
+//! CPU runtime, which runs the same kernels as a GPU. `muster doctor` checks the kernels on a real
+//! GPU.
 
 #![cfg(feature = "cube-cpu")]
 
@@ -31,8 +32,8 @@ fn trainer(recipe: &Recipe, device: &Device) -> Trainer {
         .expect("the model and data match the job")
 }
 
-/// Runs `num_steps` steps and returns their losses. Each step is reduced as `num_ranks` ranks would
-/// reduce it, with the vectors kept on the trainer's device.
+/// Runs `num_steps` steps and returns their losses. Gradients are summed in the order that
+/// `num_ranks` ranks would use, and stay on the trainer's device.
 fn losses(trainer: &mut Trainer, num_shards: u32, num_ranks: u32, num_steps: u64) -> Vec<f64> {
     let mut losses = Vec::new();
     for _ in 0..num_steps {
@@ -139,7 +140,7 @@ fn state_round_trips_between_device_and_host() {
         .load_state(receiver.head(), &parts)
         .expect("a complete state");
     assert_eq!(hashes(&restored_trainer), hashes(&sender));
-    // Drop a segment of the optimizer state, then restore it.
+    // The optimizer state is divided into 32 segments. Drop four of them, then restore one.
     let retained = (0..16).chain(20..32).collect();
     let segment = restored_trainer
         .segment(17)

@@ -1,5 +1,6 @@
 //! Compares training steps with steps recorded from PyTorch. `testdata/record_torch_step.py`
-//! records them and documents the file's contents.
+//! records them and documents the file's contents. An arena is the flat buffer that holds all
+//! parameters.
 
 mod common;
 

@@ -34,7 +34,7 @@ const KEYS: [Key; 1] = [Key::whole("vocabulary", 256, 1 << 20, "256")
     .about("The vocabulary size; token ids range from 0 to this value minus 1.")];
 
 /// The parse settings of a text file. The default is UTF-8, with the file's bytes as tokens. The
-/// job stores the settings as a string (`data.reading`), which is part of its identity.
+/// job stores the settings as a string in `data.reading`, and cannot resume if that string changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct ParseSettings {

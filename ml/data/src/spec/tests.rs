@@ -41,7 +41,8 @@ fn spec_is_read_for_tables_and_tokens() {
     };
     assert_eq!(DataSpec::from_table(&table), Ok(spec.clone()));
     assert_eq!(is_tokens(&table), Ok(false));
-    // The default format is not part of a job's identity, because stored jobs may predate the key.
+    // Keys marked `Decides::State` are hashed into the job's identity (its settings fingerprint).
+    // The default format is left out, because stored jobs may predate that key.
     let identity_keys = table
         .iter()
         .filter(|(_, entry)| entry.decides == Decides::State);
@@ -125,7 +126,8 @@ fn hint_pairs_differ_only_if_the_hints_differ() {
     assert_ne!(hint_values(""), hint_values("missing = \"mean\""));
 }
 
-/// The JSON form of hints is hashed into the names of cached findings, so it must stay stable.
+/// The JSON form of the hints (the keys that guide file inspection) is hashed into cache entry
+/// names, so it must stay stable.
 #[test]
 fn hints_json_is_stable() {
     let json = |keys: &str| {

@@ -10,10 +10,10 @@
 //! - Attention scores: autodiff keeps four score-sized tensors for the softmax; this code keeps
 //!   one.
 //! - Logits: they are computed in chunks, so no tensor has size batch x context x vocabulary.
-//! - The embedding gradient: many positions add to the same row, and a device would add them in a
-//!   nondeterministic order (see `embedding`).
+//! - The embedding gradient: many positions add to the same row. This code adds them in a fixed
+//!   order, whereas a device's order would be nondeterministic (see `embedding`).
 //!
-//! It also makes the saved activations and every mixed precision cast explicit.
+//! The manual pass also makes the saved activations and every mixed precision cast explicit.
 //!
 //! 1. `config`, `weights`: dimensions, parameter names, initial values, and each section's tensors.
 //! 2. `learner`: the model as a chain of sections (the embedding, each block, and the head).

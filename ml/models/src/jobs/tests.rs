@@ -1,5 +1,8 @@
 //! Tests for parsing and resolving valid job files. Invalid files are covered in [`errors`], and
 //! arbitrary input in [`properties`].
+//!
+//! Resolving a job file validates it and fills in defaults. The result is a `JobSpec`, whose `work`
+//! field holds the training settings. `work.table` maps each key to its resolved value.
 
 mod errors;
 mod identity;
@@ -117,7 +120,13 @@ fn get<'a>(spec: &'a JobSpec, key: &str) -> &'a str {
     spec.work.table.get(key).unwrap_or_default()
 }
 
-/// Formats a job's table with one line per key, including what the key affects.
+/// Formats a job's resolved settings, one per line, as `key = value (effect)`. The effect is the
+/// key's `Decides` variant, which says what changing the key does:
+///
+/// - `State`: invalidates the saved training state, so the job cannot resume.
+/// - `Steps`: changes the results of future steps, but the job can resume.
+/// - `Course`: changes only when the job stops or what it reports.
+/// - `Nothing`: has none of these effects.
 fn format_table(spec: &JobSpec) -> String {
     let lines = spec.work.table.iter();
     lines
@@ -332,6 +341,8 @@ fn every_listed_choice_resolves() {
     for name in ["auto", "cpu", "cuda", "cuda:0", "cuda:7"] {
         let spec = resolve_with(MINIMAL_JOB, &[&format!("workers.device={name}")]).unwrap();
         assert_eq!(spec.workers.device.to_string(), name);
+        // The device is not a training setting, so `work` must not change. It is part of the
+        // numerics class instead: the build and the kind of hardware that run the job.
         let other = resolve(MINIMAL_JOB).unwrap();
         assert_eq!(
             spec.work, other.work,
@@ -372,7 +383,9 @@ fn rank_memory_estimate_is_close_to_measurements() {
     }
 }
 
-/// A newer build may infer more from a data file than the build that started the job.
+/// `data.reading` holds the parse settings that were detected for the data file, such as the
+/// separator. A newer build may detect different settings for the same file. A resubmitted job
+/// therefore keeps its original value, unless the data file or another `[data]` key has changed.
 #[test]
 fn resubmission_reuses_the_existing_jobs_data_reading() {
     let submission = |draft: String| Submission {

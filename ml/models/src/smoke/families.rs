@@ -1,5 +1,6 @@
-//! Compares a family's full forward and backward pass on a device with the host. This tests its
-//! manually derived gradients, gathers and buffers as training uses them.
+//! Runs a model family's full forward and backward pass on a device and on the host, and compares
+//! the results. This tests the manually derived gradients, gathers and buffers as training uses
+//! them.
 
 use muster_tensor::{Device, Tensor};
 use muster_trainer::job::Table;
@@ -9,8 +10,8 @@ use muster_trainer::{Arena, Batch, Inputs};
 use super::{OperationCheck, catch_panic, relative_error, to_host};
 use crate::{Computing, SampleShape, build_model, options};
 
-/// Covers about a dozen layers that each sum in a different order: a few hundred rounding errors of
-/// 6e-8, amplified by normalization over few values.
+/// The tolerance for about a dozen layers, each of which sums in a different order on the device.
+/// That gives a few hundred rounding errors of 6e-8, which normalization over few values amplifies.
 const TOLERANCE: f64 = 2e-4;
 
 /// A test model that runs in milliseconds, and a batch for it.

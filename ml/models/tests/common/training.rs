@@ -1,5 +1,5 @@
-//! Single-process training for tests. Shard gradients are summed in the canonical reduction tree,
-//! so the results match those of any cluster.
+//! Single-process training for tests. Shard gradients are summed in the same fixed tree order as on
+//! a cluster, so the results match those of any cluster.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -70,7 +70,8 @@ pub(super) fn inspect(head: &Head<'_>, options: &Options<'_>) -> Result<Inspecti
     let mut table = table;
     let mixed_columns = table.mixed_columns();
     if !mixed_columns.is_empty() {
-        // The first pass skips the distinct numbers of most columns, as a large file has millions.
+        // Profile again to collect the distinct numbers of the mixed columns. The first pass skips
+        // them for most columns, because a large file has millions.
         let tracks_numbers =
             |index: usize| candidates.contains(index) || mixed_columns.contains(&index);
         table = columns::profile(path, &dialect, &settings, tracks_numbers, width_problem)?;
@@ -165,8 +166,8 @@ fn unsuitable_columns(
     features.iter().copied().filter(is_unsuitable).collect()
 }
 
-/// Returns the maximum value if the features look like pixels: all are bytes, and at least half of
-/// them come close to the maximum.
+/// Returns the maximum value if the features look like pixels: all values fit in a byte, and at
+/// least half of the features come close to the maximum.
 fn max_pixel_value(table: &Table, features: &[usize]) -> Option<u8> {
     let columns = || features.iter().map(|index| &table.columns[*index]);
     let max = columns().map(|column| column.max).fold(0.0, f64::max);

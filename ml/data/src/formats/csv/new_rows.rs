@@ -38,7 +38,7 @@ pub struct InferenceRows<'a> {
 pub enum Row {
     /// The row's features were appended.
     Read,
-    /// The row has a missing value, and the model was trained with such rows dropped.
+    /// The row was skipped because it has a missing value. Training skipped such rows too.
     Dropped,
 }
 

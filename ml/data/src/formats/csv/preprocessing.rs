@@ -91,7 +91,8 @@ impl Preprocessing {
     /// model's order of categories and `classes`, and its means and standard deviations.
     ///
     /// # Errors
-    /// Returns an error if a feature would take the position of a different one.
+    /// Returns an error if the table's columns conflict with the model's, for example if they are
+    /// in a different order.
     pub fn align_with_model(
         &self,
         classes: &[String],

@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use super::options::Fill;
 
-/// The maximum length of `data.reading` in bytes. A job's text is limited to 1 MiB, and escaping a
-/// quote there takes two bytes.
+/// The maximum length of `data.reading` in bytes. This is half of the 1 MiB limit on a job file,
+/// because escaping can double the length.
 pub(super) const MAX_SETTINGS_BYTES: usize = 1 << 19;
 
-/// The settings for converting a table to samples: the inspection results and the job's hints. The
-/// job stores the non-default fields as a string (`data.reading`), which is part of its identity.
+/// The settings for converting a table to samples, derived from file inspection and the job's
+/// `[data]` keys. The job stores the non-default fields as a string in `data.reading`, and cannot
+/// resume if that string changes.
 ///
 /// [`ParseSettings::default`] is comma-separated UTF-8 without a header: numeric features followed
 /// by a 0-based class index.

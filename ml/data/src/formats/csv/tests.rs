@@ -1,5 +1,8 @@
-//! Tests with tables as saved by hand, on Windows and by spreadsheets. Each is either read like the
-//! clean table or rejected with a reason.
+//! Tests with tables that were typed by hand, saved on Windows or exported from spreadsheets. Each
+//! table must either be read like its clean equivalent or be rejected with a reason.
+//!
+//! Inspection returns the detected parse settings in `reading`, as JSON. The string is empty if the
+//! defaults apply.
 
 mod dialects;
 

@@ -97,9 +97,8 @@ pub(super) fn inspect(
     })
 }
 
-/// Infers the only plausible integer type, and returns it with the statistics of the ids. Wide ids
-/// read as a narrower type alternate with zeros, and narrow ids read as a wider type are far too
-/// large.
+/// Infers the only plausible integer type, and returns it with the statistics of the ids. If the
+/// type is too narrow, every other value is zero. If it is too wide, the values are far too large.
 fn infer_type(path: &Path, vocabulary: Option<i64>) -> Result<(TokenType, IdStats), DataError> {
     // Ids are non-negative, so u32 and i32 are equivalent.
     let types = [TokenType::U16, TokenType::U32, TokenType::I64];
@@ -140,7 +139,8 @@ fn infer_type(path: &Path, vocabulary: Option<i64>) -> Result<(TokenType, IdStat
     }
 }
 
-/// Returns the widest type for which most lower halves are large and all upper halves are tiny.
+/// Returns the widest type whose values look like token ids: the upper half of every value is near
+/// zero, and the lower half usually is not.
 fn widest_plausible_type(path: &Path) -> Result<TokenType, DataError> {
     /// A u32 with an upper half this large is outside any vocabulary.
     const MAX_UPPER_HALF: u64 = 16;

@@ -44,7 +44,7 @@ impl TokenType {
 }
 
 /// The parse settings of a token file. The default is u16 without a header. The job stores the
-/// settings as a string (`data.reading`), which is part of its identity.
+/// settings as a string in `data.reading`, and cannot resume if that string changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct ParseSettings {

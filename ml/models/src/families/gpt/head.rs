@@ -37,7 +37,7 @@ impl RowMetrics {
             .flatten()
             .fold(0.0, |sum, loss| sum + f64::from(*loss));
         let rows = margins.iter().flatten().zip(predictions.iter().flatten());
-        // A NaN gap does not equal 0, so it never counts as correct.
+        // A NaN margin does not equal 0, so it never counts as correct.
         let correct = rows
             .zip(labels)
             .filter(|((margin, prediction), label)| **margin == 0.0 && prediction == label);

@@ -1,5 +1,6 @@
-//! The GPT learner as a chain of sections: the embedding (section 0), one section per transformer
-//! block, and the output head.
+//! The GPT learner, which computes the model's loss and gradients. The model is a chain of
+//! sections, the units that pipeline parallelism assigns to ranks: the embedding (section 0), one
+//! section per transformer block, and the output head.
 
 use std::ops::Range;
 
@@ -107,7 +108,7 @@ impl GptLearner {
         self.sections.len() - 1
     }
 
-    /// Returns the stack for a range of sections that excludes the head.
+    /// Returns the [`Stack`] that runs a range of sections. The range must not include the head.
     fn stack<'a>(
         &'a self,
         range: &Range<usize>,
@@ -194,8 +195,8 @@ fn build_sections(config: &GptConfig) -> Vec<Section> {
         .collect()
 }
 
-/// State kept between the forward and backward passes of a range of sections that excludes the
-/// head.
+/// State kept between the forward and backward passes of a range of sections. The range does not
+/// include the head.
 struct BackwardState<'a> {
     learner: &'a GptLearner,
     range: Range<usize>,

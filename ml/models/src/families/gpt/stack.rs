@@ -1,6 +1,6 @@
-//! Forward and backward passes through a stack of consecutive GPT sections (the embedding and
-//! blocks, but not the head). Implements activation checkpointing, which decides what stays in
-//! memory between the two passes.
+//! Forward and backward passes through a stack of consecutive GPT sections. A section here is the
+//! embedding or one transformer block; the output head is handled separately. Also implements
+//! activation checkpointing, which decides what stays in memory between the two passes.
 
 use muster_tensor::{Indices, Tensor};
 use muster_trainer::chain::{Contribution, GradientHook, Gradients};

@@ -1,5 +1,6 @@
-//! GPT parameters: their names, shapes, layout indices and initial values, and the tensors of each
-//! section.
+//! GPT parameters: their names, shapes and initial values, and the tensors of the embedding, the
+//! blocks and the output head. The layout is the ordered list of all parameter tensors, and a
+//! layout index is a position in that list.
 
 use std::ops::Range;
 

@@ -14,7 +14,8 @@ fn sigmoid(x: f64) -> f64 {
     1.0 / (1.0 + (-x).exp())
 }
 
-/// Returns the mean cross-entropy of labelled samples of shape `[steps, features]`.
+/// Returns the mean cross-entropy of labelled samples of shape `[steps, features]`. `arena` is the
+/// flat parameter buffer.
 fn loss(arena: &[f64], samples: &[(Vec<Vec<f64>>, usize)]) -> f64 {
     let features = samples[0].0[0].len();
     let (input, rest) = arena.split_at(features * 4 * HIDDEN);

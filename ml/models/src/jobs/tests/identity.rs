@@ -1,5 +1,8 @@
-//! Tests for a job's identity (the digest of the settings that affect its results): which keys
-//! change it, which changes allow resuming, and that it is stable across builds.
+//! Tests for a job's identity, which is the digest of the settings that affect its results. They
+//! check which keys change the identity, which changes allow resuming, and that the identity is
+//! stable across builds.
+//!
+//! A `Work` holds the identity together with the job's resolved settings (`table`).
 
 use std::path::Path;
 

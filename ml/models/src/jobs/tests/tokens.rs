@@ -1,4 +1,5 @@
-//! Tests for language model jobs and their related keys.
+//! Tests for language model jobs and their related keys, including the effect of those keys on a
+//! job's identity (the digest of the settings that affect its results).
 
 use expect_test::expect;
 
@@ -26,7 +27,8 @@ kind = "adamw"
 learning_rate = 0.001
 "#;
 
-/// Formats the keys that affect a job's results, excluding the optimizer and schedule.
+/// Formats the keys that affect a job's results, excluding the optimizer and schedule. Such keys
+/// are marked `Decides::State` or `Decides::Steps`.
 fn identity_keys(spec: &JobSpec) -> String {
     let entries = spec.work.table.iter();
     let relevant = entries.filter(|(key, entry)| {
@@ -84,7 +86,8 @@ fn gpt_defaults_match_gpt2_124m() {
     assert_eq!(Recipe::from_spec(&spec).unwrap().data.num_classes, 50257);
 }
 
-/// Keeps the identity of jobs that were stored before these keys existed.
+/// Default values are left out of the identity, so that a job stored before these keys existed
+/// keeps its identity.
 #[test]
 fn newer_keys_affect_the_identity_only_with_non_default_values() {
     let resolve_setting = |settings: &str| resolve_with(GPT_JOB, &[settings]).unwrap().work;

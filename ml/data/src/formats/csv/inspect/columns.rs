@@ -12,7 +12,8 @@ use crate::formats::csv::records::Record;
 use crate::formats::csv::settings::{ParseSettings, Separator};
 use crate::formats::csv::write;
 
-/// A column with more distinct strings is not a feature: it holds names, tickets or addresses.
+/// The maximum number of distinct strings in a feature. A column with more holds identifiers, such
+/// as names, ticket numbers or addresses.
 pub(super) const MAX_DISTINCT_STRINGS: usize = 1000;
 /// A column that mixes strings and numbers is categorical if it has at most this many distinct
 /// values.
@@ -20,7 +21,7 @@ const MAX_MIXED_CATEGORIES: usize = 20;
 /// The maximum number of classes.
 pub(super) const MAX_CLASSES: usize = 1 << 16;
 
-/// The line number and field text of the first occurrence of something in a column.
+/// The line number and text of the first field of some kind in a column, if there is one.
 pub(super) type Occurrence = Option<(u64, String)>;
 
 /// The profile of a column. The `num_*` fields count rows.
@@ -123,7 +124,8 @@ pub(super) fn profile(
     Ok(Table { rows, columns })
 }
 
-/// Whether a quoted field contains entire rows, because an unclosed quote ran on to a later one.
+/// Whether a quoted field contains entire rows. This happens if an unclosed quote pairs up with a
+/// quote in a later row.
 fn contains_rows(text: &str, separator: Separator, width: usize) -> bool {
     if !text.contains('\n') || width < 3 {
         return false;

@@ -54,7 +54,8 @@ struct SplitRows {
 
 impl SplitRows {
     fn is_better_than(&self, other: &Self) -> bool {
-        // Space-separated numbers with decimal commas also split evenly at commas, but into halves.
+        // Space-separated numbers with decimal commas also split evenly at commas, but that cuts
+        // each number in two. Prefer white space in such a tie.
         let are_decimals = self.separator == Separator::Whitespace
             && self.number_fraction > other.number_fraction
             && self.comma_fraction >= 0.5;
@@ -103,8 +104,8 @@ pub(in crate::formats::csv) fn detect(
     }
     let rows = split.rows.iter().filter(|(line, _)| *line >= text_start);
     let rows: Vec<_> = rows.collect();
-    // Lines before the first complete row are a title, unless one is a data row with the wrong
-    // number of fields. The full pass over the file rejects such a row.
+    // Lines before the first complete row are a title, unless one of them is a data row with the
+    // wrong number of fields. The full pass over the file rejects such a row.
     let is_malformed_row = |fields: &[String]| {
         let numbers = fields.iter().filter(|field| {
             parse_number(field, true)
@@ -304,11 +305,13 @@ fn is_number(field: &str) -> bool {
 ///   row has.
 fn is_header(first: &[String], data_rows: &[&[String]]) -> bool {
     let mut num_texts = 0;
-    // The counted strings that appear in no other row.
+    // The first row's strings that head a numeric column and do not recur in that column.
     let mut names: HashSet<&String> = HashSet::new();
-    // Whether one of the row's strings recurs in the same column, as a class label usually does.
+    // Whether a field of the first row recurs in its non-numeric column, as a class label usually
+    // does.
     let mut value_recurs = false;
-    // The number of columns whose strings repeat in the other rows, except for the first row's.
+    // The number of non-numeric columns with few distinct values in which the first row has a
+    // string.
     let mut num_novel_strings = 0;
     // The number of columns in which only the first row has no decimal point.
     let mut num_decimals = 0;
@@ -370,7 +373,7 @@ fn is_header(first: &[String], data_rows: &[&[String]]) -> bool {
         || header_numbers.len() > 3 && last_field_is_unique
         || header_numbers.len() > 7;
     match (num_texts, header_numbers.len()) {
-        // Two different typos in the same row are unlikely.
+        // Two different strings above numeric columns are unlikely to both be typos.
         (2.., _) if names.len() == num_texts => true,
         (1.., _) if has_row_names => true,
         _ if value_recurs => false,

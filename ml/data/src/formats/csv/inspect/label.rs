@@ -23,7 +23,8 @@ const LABEL_NAMES: [&str; 9] = [
     "diagnosis",
 ];
 
-/// Weaker matches, used only if the columns have no order that could suggest another label.
+/// Less reliable names for the label column. They are used only for JSON Lines, where the label
+/// cannot be chosen by position.
 const WEAK_LABEL_NAMES: [&str; 5] = ["kind", "type", "category", "result", "y"];
 
 /// The candidates for the label column, determined before the full pass over the rows.
@@ -207,8 +208,9 @@ pub(super) fn choose(
         .iter()
         .rposition(|column| !column.is_empty() && !column.is_constant_text())
         .unwrap_or(0);
-    // If the job sets the number of classes, the first column must have exactly that many, and the
-    // last column must not be a valid class shared by all rows.
+    // If the job sets the number of classes, the first column is a candidate only if it has exactly
+    // that many distinct values. It is also ruled out if the last column has the same nonzero class
+    // index in every row.
     let may_be_first = options.num_classes.is_none_or(|expected| {
         let column = &table.columns[last];
         let is_class = column.values.len() == 1 && has_class_indices(column, expected);

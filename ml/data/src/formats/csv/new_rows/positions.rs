@@ -1,4 +1,5 @@
-//! Matching of a model's columns to a new table: by name if both have names, otherwise by position.
+//! Matching of a model's input columns to the columns of a new table. Columns are matched by name
+//! if both sides have names, and otherwise by position.
 
 use std::collections::HashMap;
 use std::path::Path;

@@ -8,7 +8,8 @@ use crate::{DataHints, DataSpec, Samples, digest_file, look};
 const TREES: &str =
     "height,soil,species\n1.5,clay,oak\n,sand,fir\n3.25,,oak\n4,sand,fir\n2,sand,oak\n7,clay,fir\n";
 
-/// Builds the samples of a job, optionally one that fine-tunes a model trained on `earlier`.
+/// Builds the samples of a job. If `pretrained` is set, the job fine-tunes a model that was trained
+/// on those samples.
 fn build_samples(
     text: &str,
     missing: Fill,

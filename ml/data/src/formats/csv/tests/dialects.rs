@@ -21,7 +21,7 @@ fn tree_table() -> String {
     })
 }
 
-/// Returns the `trees` table with numeric classes.
+/// Returns [`tree_table`] with numeric classes.
 fn numeric_table() -> String {
     let text = tree_table();
     let text = text.replace("oak", "0").replace("elm", "1");
@@ -216,7 +216,7 @@ fn none_and_minus_are_classes_among_similar_values() {
         60,
         "a row of only minus signs is counted"
     );
-    // In a numeric column, both are missing values.
+    // In a numeric column, `None` is a missing value.
     let text = numeric_table().replacen("0.5,", "None,", 1);
     let problem = error_text(&text, &hints());
     assert!(
