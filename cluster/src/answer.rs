@@ -1,4 +1,6 @@
 //! The results of commands: an effect, or a refusal whose message explains what to do.
+//!
+//! A world is a job's current process group, and a generation is the number of a world.
 
 use crate::ids::{Generation, History, JobName, Step, WorkerName};
 use crate::job::Change;
@@ -13,7 +15,7 @@ pub enum Effect {
     Queued {
         /// The job's name, as given in its job file.
         job: JobName,
-        /// The step that its first world starts from: that of its newest checkpoint, or 0.
+        /// The step at which the job starts: the step of its newest checkpoint, or 0.
         from: Step,
     },
     /// The job had already completed. Nothing changed.
@@ -154,7 +156,8 @@ pub enum Refusal {
         /// The job's current generation.
         current: Generation,
     },
-    /// The manifest belongs to another history, or is not newer than the last committed step.
+    /// The checkpoint manifest is not newer than the last committed step, or belongs to another
+    /// history. The history is an id that increases at each rollback or resubmission.
     #[error(
         "rejected the manifest for step {step} of history {history}: job {job} is at step \
          {committed} of history {current}"

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::answer::{Answer, Effect, Refusal};
 use crate::ids::RequestId;
 
-/// The lower and upper bounds on the number of answers that eviction leaves in the cache.
+/// The cache keeps at least `MIN_ANSWERS` answers, even expired ones, and at most `MAX_ANSWERS`.
 const MIN_ANSWERS: usize = 4096;
 const MAX_ANSWERS: usize = 1 << 16;
 
-/// The time for which an answer is kept, measured by log timestamps. Clients stop retrying long
-/// before it expires.
+/// The time for which an answer is kept, measured by log timestamps. Clients stop retrying much
+/// sooner.
 const RETENTION_MS: u64 = 120_000;
 
 /// A cached answer. A refusal is stored as its message.

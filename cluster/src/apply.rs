@@ -1,5 +1,8 @@
-//! Applies commands to the replicated state. This is total and deterministic: the same commands in
-//! the same order produce the same state on every replica, and a refusal is a normal result.
+//! Applies commands to the replicated state. The same commands in the same order produce the same
+//! state on every replica. An invalid command returns a refusal and never panics.
+//!
+//! A world is a job's current process group. A history is an id that increases at each rollback or
+//! resubmission.
 
 mod stored_text;
 mod submit;
@@ -195,8 +198,8 @@ impl ClusterState {
         let stamp_ms = self.stamp_ms;
         let class = self.class_of(&world).cloned();
         let job = self.job_mut(name)?;
-        // The state may have changed since the plan was made. A job that ended and was submitted
-        // again is in a later history, which a stale plan must not revert.
+        // The state may have changed since the plan was made. Resubmitting a job advances its
+        // history, and a stale plan must not undo that.
         let is_valid = if world.finish.is_some() {
             job.is_valid_recovery(&world)
         } else {
@@ -210,8 +213,8 @@ impl ClusterState {
                 current: job.generation,
             });
         }
-        // A lost rank may explain the lack of progress. Such a world counts towards `poison`
-        // instead.
+        // A world that lost a rank does not count as a world without progress. `poison` tracks
+        // repeated rank failures instead.
         let all_continue = job.world.as_ref().is_some_and(|old| {
             let mut ranks = old.ranks.iter();
             world.finish.is_none() || ranks.all(|rank| world.has(rank.process))

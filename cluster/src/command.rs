@@ -1,5 +1,7 @@
 //! The commands that change the replicated state. Each is one log entry, timestamped by the leader
 //! that proposed it.
+//!
+//! A world is a job's current process group, and a generation is the number of a world.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -106,8 +108,8 @@ pub enum Command {
         /// The evidence of incorrect results, in one sentence.
         reason: String,
     },
-    /// Declares, on behalf of an operator, that the unreachable ranks of a job's world and their
-    /// state are permanently lost.
+    /// Declares that a job's unreachable ranks and their state are permanently lost. Sent by an
+    /// operator.
     AbandonState {
         /// A job that has a world. Other jobs have no state to abandon.
         job: JobName,
@@ -116,8 +118,8 @@ pub enum Command {
     CommitManifest {
         /// The job whose ranks wrote the files.
         job: JobName,
-        /// The checkpoint's files and hashes. Refused if its history is not the job's, or if its
-        /// step is not greater than the last committed one.
+        /// The checkpoint's files and hashes. Refused if the job has since rolled back or been
+        /// resubmitted, or if the step is not greater than the last committed step.
         manifest: Manifest,
     },
     /// Discards a committed checkpoint that turned out to be corrupt, unless it is the job's only
@@ -179,8 +181,8 @@ pub const RULES: u32 = 2;
 /// A job as a client submits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Submission {
-    /// The canonical text of the draft. This field and the next three are empty in the log, which
-    /// stores the spec instead.
+    /// The canonical text of the job file (the draft). This field and the next three are empty in
+    /// the log, which stores the spec instead.
     pub draft: String,
     /// The folder against which relative paths in the draft are resolved.
     pub base_dir: PathBuf,

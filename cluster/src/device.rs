@@ -1,6 +1,7 @@
-//! Compute devices: as a job requests them, as a rank is assigned one, and as a worker registers
-//! them, with the properties that affect numerical results. Workers discover their devices, and
-//! [`crate::plan`] assigns them to ranks.
+//! Compute devices: a job's request ([`DeviceSpec`]), a rank's device ([`Device`]) and a worker's
+//! GPUs ([`Gpu`]). Devices in the same [`NumericsClass`] have the same build and hardware kind, and
+//! so compute identical results. Workers discover their devices, and [`crate::plan`] assigns them
+//! to ranks.
 
 use std::fmt;
 use std::str::FromStr;

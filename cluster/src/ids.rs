@@ -26,12 +26,11 @@ macro_rules! number {
 }
 
 number!(
-    /// The number of a job's line of committed steps. It increases when the job falls back to a
-    /// checkpoint or is submitted again.
+    /// An id that increases each time a job rolls back to a checkpoint or is submitted again.
     History(u64), "h"
 );
 number!(
-    /// The number of a world, used as a fencing token against older worlds.
+    /// The number of a world (a job's process group), used as a fencing token against older worlds.
     Generation(u64), "g"
 );
 number!(

@@ -8,9 +8,9 @@
 //!                              the text that a client submits
 //! ```
 //!
-//! The contents of a job file are defined by a [`schema`] of [`key`]s, to which each part of Muster
-//! contributes its own. This crate defines only the control plane's keys and knows nothing about
-//! models, optimizers or data formats. It opens no files: the caller supplies the text.
+//! A [`schema`] lists the [`key`]s that a job file accepts. Each part of Muster adds its keys to
+//! the schema. This crate defines only the control plane's keys and knows nothing about models,
+//! optimizers or data formats. It opens no files: the caller supplies the text.
 
 mod closest_match;
 pub mod draft;

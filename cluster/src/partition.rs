@@ -1,6 +1,6 @@
 //! Distributes the work of a step over the ranks of a partitioned model (sharded parameters or
-//! pipeline parallelism). A step is a grid of logical shards by model sections, and each rank
-//! computes one rectangle of that grid, its [`Field`].
+//! pipeline parallelism). A step is a grid of logical shards (micro-batches) by model sections
+//! (groups of layers). Each rank computes one rectangle of that grid, called its [`Field`].
 //!
 //! ```text
 //!                 sections 0..3     3..7     7..9
@@ -48,8 +48,8 @@ pub struct Model {
     /// The sections in execution order, which is also their order in the flat parameter buffer.
     /// Never empty.
     pub sections: Vec<SectionSize>,
-    /// The size of the leading parameters of the first section that the last section also uses
-    /// (tied weights).
+    /// The size of the tied weights, which the first and last sections share. They are stored at
+    /// the start of the first section.
     pub tied_bytes: u64,
     /// The number of state vectors that the optimizer keeps.
     pub num_vectors: u64,
@@ -70,7 +70,8 @@ pub struct SectionSize {
     pub saved_bytes: u64,
     /// The additional memory that it holds during the backward pass of its stage.
     pub recorded_bytes: u64,
-    /// The temporary memory, on top of both, while this section is being computed.
+    /// The temporary memory needed while this section is computed, in addition to `saved_bytes` and
+    /// `recorded_bytes`.
     pub temporary_bytes: u64,
     /// The memory needed to evaluate one chunk of samples.
     pub evaluation_bytes: u64,
@@ -98,7 +99,7 @@ pub struct SectionTime {
     pub both_s: f64,
 }
 
-/// The ranks of a world and the network between them.
+/// The ranks of a world (the job's current process group) and the network between them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WorldResources {
     /// The ranks in order. Never empty.
@@ -159,7 +160,7 @@ pub enum FetchStrategy {
     PerSection,
     /// Fetch all parameters at the start of a step.
     Resident {
-        /// The number of shards by which a stage runs ahead of the next. A lead of 2 hides the
+        /// The number of shards by which a stage runs ahead of the next. A lookahead of 2 hides the
         /// link's transfer time.
         lookahead: u32,
     },
@@ -196,8 +197,8 @@ impl Model {
         }
     }
 
-    /// Returns the size of the tied parameters that a range of sections needs in addition to its
-    /// own.
+    /// Returns the size of the tied weights if `sections` includes the last section but not the
+    /// first, which stores them. Returns 0 otherwise.
     fn extra_tied_bytes(&self, sections: &Range<usize>) -> u64 {
         let needs_tied = sections.start > 0 && sections.end == self.sections.len();
         self.tied_bytes * u64::from(needs_tied)

@@ -177,7 +177,7 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
 }
 
 impl Plan {
-    /// Records in `observed_world` the time since which each decision for the job has held.
+    /// Records in `observed_world` when each of the job's current decisions was first made.
     pub fn record_in(&self, observed_world: &mut ObservedWorld, job: &JobName, now_ms: u64) {
         if let Some(Closing::Now(_)) = self.closing.get(job) {
             observed_world.closing_since_ms.get_or_insert(now_ms);

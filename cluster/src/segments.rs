@@ -8,7 +8,7 @@ use crate::tree::{self, IndexRange};
 /// change, because sharded checkpoints have one file per segment.
 pub const NUM_SEGMENTS: u32 = 32;
 
-/// The ranks of a world that keep one segment up to date.
+/// The ranks that keep one segment up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holders {
     /// The rank that sends the segment's parameters to the others and writes the segment to
@@ -25,8 +25,9 @@ impl Holders {
         self.owner == rank || self.shadow == Some(rank)
     }
 
-    /// Returns the holder from which rank `to` gets the segment's parameters: itself if it is a
-    /// holder, and otherwise the owner for even ranks and the shadow for odd ones.
+    /// Returns the rank that supplies the segment's parameters to rank `to`. A holder uses its own
+    /// copy. Other ranks use the owner if their number is even, and the shadow (if any) if it is
+    /// odd.
     #[must_use]
     pub fn source_for(&self, to: RankId) -> RankId {
         match self.shadow {
@@ -37,9 +38,9 @@ impl Holders {
     }
 }
 
-/// A transfer of a segment and its parameters at the start of a world. The sender keeps its copy
-/// until all ranks have run the first step. If the world closes earlier, the next one is planned
-/// from the segments that the ranks report.
+/// A transfer of a segment and its parameters at the start of a world (a new process group). The
+/// sender keeps its copy until all ranks have run the first step. If the world closes earlier, the
+/// next one is planned from the segments that the ranks report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
     /// The segment's number, below [`NUM_SEGMENTS`].

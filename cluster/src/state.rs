@@ -24,8 +24,8 @@ pub use world::{Finish, Heal, Part, Placement, Poison, Seat, World};
 /// The cluster state that survives the loss of a coordinator.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterState {
-    /// The jobs by name. Clones of the state share unchanged jobs. The state's owner may remove
-    /// ended jobs, but must restore one before applying a command that refers to it.
+    /// The jobs by name. Clones of the state share unchanged jobs. The caller may remove ended
+    /// jobs, but must restore a job before applying a command that refers to it.
     pub jobs: BTreeMap<JobName, Arc<Job>>,
     /// The jobs that have not ended.
     pub(crate) open: BTreeSet<JobName>,
@@ -76,8 +76,7 @@ pub struct Job {
     pub spec: JobSpec,
     /// The job's lifecycle phase.
     pub phase: Phase,
-    /// The number of the job's line of committed steps. It increases on a fallback or a
-    /// resubmission.
+    /// An id that increases at each rollback to a checkpoint and at each resubmission.
     pub history: History,
     /// The generation of the newest world; 0 before the first.
     pub generation: Generation,
@@ -97,8 +96,8 @@ pub struct Job {
     pub manifests: Vec<Manifest>,
     /// The checkpoints from before a fresh start, kept until the job commits a new one.
     pub aside: Option<Found>,
-    /// The settings of the last world, as returned by [`Table::settings`], if they have changed
-    /// since.
+    /// The settings that the job last ran with (see [`Table::settings`]). `None` unless they have
+    /// changed since.
     pub ran_with: Option<Table>,
     /// Every world of the job, oldest first.
     pub ledger: Vec<LedgerEntry>,
@@ -221,9 +220,9 @@ impl Job {
         self.standbys.clear();
     }
 
-    /// Returns whether `world` validly starts from the last checkpoint with new processes. If it
-    /// replaces another world, the job falls back to a new history, so each history has exactly one
-    /// such world.
+    /// Returns whether `world` is a valid restart from the last checkpoint with new processes.
+    /// Replacing a running world this way is a rollback and needs a new history, so each history
+    /// has exactly one such start.
     pub(crate) fn is_valid_restart(&self, world: &World) -> bool {
         let history = if self.has_world() {
             self.history.next()
@@ -257,9 +256,9 @@ impl Job {
             })
     }
 
-    /// Returns whether `world` validly continues from the in-memory state of the current world: its
-    /// ranks are current ranks or standbys, and each has a [`Part`]. Its first step may be one that
-    /// only failed ranks had applied, because repeating a step gives bitwise-identical results.
+    /// Returns whether `world` is a valid recovery from the in-memory state of the current world.
+    /// Its ranks must be current ranks or standbys, each with a [`Part`]. The world may repeat a
+    /// step that only failed ranks had applied, because the results are bitwise identical.
     pub(crate) fn is_valid_recovery(&self, world: &World) -> bool {
         let mut members = BTreeSet::new();
         let has_all_parts = |finish: &Finish| finish.parts.len() == world.ranks.len();

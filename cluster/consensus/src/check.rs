@@ -58,8 +58,8 @@ pub(crate) fn check(raft: &Raft<Log>, from: ReplicaId, bytes: &[u8]) -> Result<M
             | MessageType::MsgRequestVoteResponse
             | MessageType::MsgRequestPreVoteResponse
     );
-    // Only responses are checked: the sender of a request may have joined the group through an
-    // entry that has not arrived here yet.
+    // Check the sender's membership only for responses. The sender of a request may have joined the
+    // group through an entry that has not arrived here yet.
     if is_response && raft.prs().get(from.0).is_none() {
         return Err(Invalid(
             "response from a replica that is not a member of the group",
@@ -157,8 +157,8 @@ fn check_snapshot(raft: &Raft<Log>, message: &Message) -> Result<(), Rejection> 
     Ok(())
 }
 
-/// Returns whether raft-rs will act on this message from a leader. Messages from older terms are
-/// answered based on their term alone.
+/// Returns whether raft-rs will act on this message from a leader. For a message from an older
+/// term, raft-rs reads only the term.
 fn is_from_current_leader(raft: &Raft<Log>, message: &Message) -> Result<bool, Rejection> {
     if message.term == raft.term {
         if raft.state == StateRole::Leader {

@@ -8,8 +8,8 @@ pub enum Input {
     /// One tick of the caller's clock has elapsed.
     Tick,
     /// A request to append data to the log. Results in one [`Output::Apply`] or [`Output::Dropped`]
-    /// with the same `request`. Neither is emitted if the replica cannot learn the outcome: after a
-    /// restart, after [`Output::Broken`], or until the log reaches the proposal's index again.
+    /// with the same `request`. Neither is emitted after a restart or after [`Output::Broken`]. If
+    /// the proposal is overwritten, the result is delayed until the log reaches its index again.
     Propose {
         /// The caller's request id. Not replicated.
         request: u64,
@@ -40,7 +40,7 @@ pub enum Input {
     },
     /// A request to transfer leadership. Has no effect if the target does not respond.
     Transfer {
-        /// The intended leader. The request is ignored unless this replica is a voter.
+        /// The intended leader. The request is ignored unless the target is a voter.
         to: ReplicaId,
     },
     /// A snapshot of the applied entries through `mark` is durable. The log can be compacted up to
@@ -83,8 +83,8 @@ pub enum Output {
         entries: Vec<Entry>,
         /// The new hard state, or `None` if it is unchanged.
         hard_state: Option<HardState>,
-        /// If set, replace the log with the received, durable snapshot that ends at this mark
-        /// before writing the entries. Usually `None`.
+        /// The end of a received snapshot that is already durable. If set, replace the log with
+        /// that snapshot before writing the entries. Usually `None`.
         restore: Option<SnapshotMeta>,
     },
     /// A prefix of the log can be deleted.
@@ -162,8 +162,8 @@ pub enum Output {
         /// The leader of that term, if known to this replica.
         leader: Option<ReplicaId>,
         /// Whether this replica is the leader and has applied all entries committed by earlier
-        /// leaders, so that decisions can be based on its state. Becomes true some time after
-        /// `leader` first names this replica.
+        /// leaders. Only then is its state current enough for decisions. Becomes true some time
+        /// after `leader` first names this replica.
         is_me: bool,
     },
     /// A Raft safety guarantee was violated. The replica ignores all further input.

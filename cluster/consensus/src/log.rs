@@ -1,7 +1,7 @@
 //! The in-memory log, which implements the raft-rs `Storage` trait.
 //!
-//! The log holds every entry after its base that was passed to the caller's store, whether or not
-//! it is durable yet. The caller persists the entries, and raft-rs tracks which ones are durable
+//! The log holds the entries after the compaction point (`base`), including those that are not
+//! durable yet. The caller persists the entries, and raft-rs tracks which ones are durable
 //! (`on_persist_ready`).
 
 use raft::eraftpb;

@@ -43,9 +43,9 @@ pub struct Replica {
     options: Options,
     /// Batches that are being written to disk, oldest first.
     pending: VecDeque<PendingBatch>,
-    /// A hard state that has not been included in a batch yet. A new commit index alone does not
-    /// justify a sync, because it can be learned again, so it waits for the next batch. The
-    /// exception is a commit index that covers a membership change.
+    /// A hard state that has not been included in a batch yet. A change to the commit index alone
+    /// waits for the next batch, because a lost commit index can be learned again. The exception is
+    /// a commit index that covers a membership change.
     unsaved: Option<HardState>,
     /// Proposals waiting to be appended to the log as one batch.
     queued: QueuedProposals,
@@ -285,8 +285,8 @@ impl Replica {
             self.process_ready(outputs);
         }
         self.complete_reads(outputs);
-        // raft-rs picks a random timeout on every role change. Override it, before anything reads
-        // it, with one derived from the seed and the term, so that runs are reproducible.
+        // raft-rs picks a random timeout on every role change. To keep runs reproducible, replace
+        // it before use with a timeout derived from the seed and the term.
         let ticks = election_timeout(&self.options, self.node.raft.term);
         self.node.raft.set_randomized_election_timeout(ticks);
         self.announce(outputs);
@@ -307,9 +307,9 @@ impl Replica {
         if let Some(hard_state) = ready.hs() {
             self.unsaved = Some(log::hard_state_from_raft(hard_state));
         }
-        // A membership change takes effect when it is committed, so that commit must be durable. A
-        // replica that lost it would request votes from the old members, of which too few may
-        // remain.
+        // A membership change takes effect when it is committed, so that commit must be durable.
+        // Otherwise a restarted replica would request votes from the old members, and too few of
+        // them may remain.
         let is_config_change = |entry: &eraftpb::Entry| entry.entry_type != EntryType::EntryNormal;
         let must_sync = ready.must_sync()
             || self.unsaved.is_some() && ready.committed_entries().iter().any(is_config_change);
@@ -359,8 +359,8 @@ impl Replica {
                     request = Some(number);
                 } else {
                     // The proposal is certain to be lost only once another entry is committed at
-                    // its index. Until then, a replica that holds it could become leader and commit
-                    // it.
+                    // its index. Until then, a replica that still has the proposal could become
+                    // leader and commit it.
                     let reason = "a new leader overwrote the proposal; try again".to_owned();
                     outputs.push(Output::Dropped {
                         request: number,

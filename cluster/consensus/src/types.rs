@@ -84,7 +84,7 @@ impl Membership {
 pub enum Change {
     /// Adds a replica that receives the log but does not vote yet.
     AddLearner(ReplicaId),
-    /// Makes a learner that has caught up a voter.
+    /// Promotes a caught-up learner to voter.
     Promote(ReplicaId),
     /// Removes a replica from the group.
     Remove(ReplicaId),
@@ -102,9 +102,9 @@ pub struct SnapshotMeta {
 }
 
 impl SnapshotMeta {
-    /// Returns the start of a new group's log. The log starts after a first entry that no replica
-    /// ever receives, so every replica that joins later starts from a snapshot and learns the
-    /// group's initial members.
+    /// Returns the start of a new group's log. Entry 1 is a placeholder that is never sent. A
+    /// replica that joins later must therefore start from a snapshot, which lists the group's
+    /// members.
     #[must_use]
     pub fn genesis(voters: impl IntoIterator<Item = ReplicaId>) -> Self {
         Self {

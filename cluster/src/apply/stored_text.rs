@@ -1,9 +1,9 @@
 //! Sentences that `apply` writes into the replicated state. They are a stored format.
 //!
-//! A replica generates them again whenever it replays the log. The reason for a world is hashed
-//! into the ledger, so a different wording would give an existing job a different ledger hash.
-//! Never change them; a new wording needs a new version of the rules. Nothing here uses a
-//! `Display` implementation, so that error messages can be reworded freely.
+//! A replica generates them again whenever it replays the log. The reason for each new world
+//! (process group) is hashed into the job's ledger, so a different wording would change the ledger
+//! hash of an existing job. Never change them; a new wording needs a new version of the rules.
+//! Nothing here uses a `Display` implementation, so that error messages can be reworded freely.
 
 use crate::job::Change;
 use crate::job::table::Entry;

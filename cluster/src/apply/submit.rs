@@ -1,6 +1,6 @@
 //! Handles a submission: creates a job, resumes one (possibly with different settings), starts one
-//! over, or does nothing because the job is running or complete. Jobs are compared by their tables,
-//! without interpreting the keys.
+//! over, or does nothing because the job is running or complete. Jobs are compared by their tables
+//! (resolved settings), without interpreting the keys.
 
 mod first_rules;
 
@@ -14,7 +14,8 @@ use crate::job::JobSpec;
 use crate::job::spec::{StopSpec, WorkersSpec};
 use crate::state::{ClusterState, Found, Job, OutcomeKind, Phase};
 
-/// The history assigned to checkpoints that another log committed. This log never uses the number.
+/// The history id for adopted checkpoints, such as those that another cluster committed. A job's
+/// own history ids start at 1, so they never collide with this one.
 const FOREIGN_HISTORY: History = History(0);
 
 impl ClusterState {
@@ -42,8 +43,8 @@ impl ClusterState {
             return Ok(Effect::Queued { job: name, from });
         };
         let changes = job.spec.work.table.changed(&spec.work.table);
-        // A job without a checkpoint may be submitted with the settings of other checkpoints: those
-        // set aside by a fresh start, or those found in its folder. It then resumes from them.
+        // A job without a checkpoint can adopt checkpoints that match the submitted settings. The
+        // candidates are those set aside by a fresh start and those found in the job's folder.
         let starts_over = job.manifests.is_empty() && (job.is_over() || has_no_process);
         let checkpoints = match starts_over && !is_fresh {
             true => {
@@ -71,7 +72,7 @@ impl ClusterState {
                 if job.spec.work.identity != spec.work.identity {
                     return Err(Refusal::OtherSettings { job: name, changes });
                 }
-                // A running world keeps the state layout and the device kind that it started with.
+                // Running ranks keep the state layout and the device kind that they started with.
                 let WorkersSpec {
                     redundancy,
                     partition,
@@ -165,7 +166,8 @@ fn is_changed(old: &JobSpec, new: &JobSpec) -> bool {
     *old != new
 }
 
-/// Returns whether a job that ran until `old` has also run all the steps that `new` requires.
+/// Returns whether a job that stopped at `step` under the stop condition `old` also satisfies the
+/// stop condition `new`.
 fn has_enough_steps(old: StopSpec, new: StopSpec, step: Step) -> bool {
     match (old, new) {
         (StopSpec::Epochs(old), StopSpec::Epochs(new)) => new <= old,
@@ -189,7 +191,8 @@ impl Job {
     }
 
     /// Prepares the job for different settings. Its checkpoints keep the digest of the settings
-    /// that produced them, and the reason for its next world lists the changes.
+    /// that produced them, and the old settings are saved so that the next start can report the
+    /// changes.
     fn prepare_settings_change(&mut self) {
         self.label_checkpoints();
         if self.ran_with.is_none() {

@@ -1,7 +1,7 @@
 //! A job as written: the keys and values of a TOML file, with `--set` overrides merged.
 //!
-//! A draft contains only keys that the schema defines, with values of an accepted type and their
-//! source locations. Ranges and other constraints are checked when the draft is resolved
+//! A draft contains only keys that the schema defines. Each value has an accepted type and a source
+//! location. Ranges and other constraints are checked when the draft is resolved
 //! ([`super::resolve`]).
 
 mod overrides;
@@ -255,7 +255,7 @@ impl Value {
         }
     }
 
-    /// Formats the value for a table: as TOML, but strings are unquoted.
+    /// Formats the value for the table of resolved settings: as TOML, but strings are unquoted.
     pub(super) fn to_text(&self) -> String {
         match self {
             Value::Text(text) => text.clone(),

@@ -62,7 +62,7 @@ pub enum Default {
     Absent(&'static str),
 }
 
-/// The effect of a key's value on a job.
+/// The part of a job that is affected when a key changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decides {
     /// Defines the job's state. A different value makes a different job.
@@ -90,10 +90,11 @@ pub struct Key {
     pub about: &'static str,
     /// The effect of the key's value.
     pub decides: Decides,
-    /// Whether jobs were stored before this key existed. If so, its default value counts as
-    /// [`Decides::Nothing`], so that those jobs keep their identity.
+    /// Whether the key was added after jobs had already been stored. If so, its default value
+    /// counts as [`Decides::Nothing`], so that the settings fingerprint of those jobs does not
+    /// change.
     pub is_later: bool,
-    /// A value that makes the job's state incompatible with every other value, regardless of
+    /// A special value: a job cannot resume if the key changes to or from it, regardless of
     /// [`Key::decides`].
     pub incompatible: Option<&'static str>,
 }
@@ -205,8 +206,8 @@ impl Key {
         self
     }
 
-    /// Marks `value`, in its table form, as making the job's state incompatible with every other
-    /// value.
+    /// Forbids resuming a job if the key changes to or from `value`. Write a string value without
+    /// quotes.
     #[must_use]
     pub const fn incompatible_at(mut self, value: &'static str) -> Self {
         self.incompatible = Some(value);
@@ -241,7 +242,7 @@ impl Default {
         }
     }
 
-    /// Returns the default or the example in its table form, in which strings are unquoted.
+    /// Returns the default or the example, with strings unquoted.
     pub(super) fn value(self) -> &'static str {
         self.text().trim_matches('"')
     }

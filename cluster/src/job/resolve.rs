@@ -1,6 +1,6 @@
-//! Resolves a draft into a table with all defaults filled in. Each value is validated here against
-//! its own key. Callers check the constraints between values and report them through the same error
-//! list.
+//! Resolves a draft (a parsed job file) into a table of settings with all defaults filled in. Each
+//! value is validated here against its own key. Callers check the constraints between values and
+//! report them through the same error list.
 
 use std::fmt;
 use std::ops::Bound::{self, Excluded, Included};
@@ -156,7 +156,7 @@ impl Resolver<'_, '_> {
         self.resolved.table.set(&path, text, decides);
     }
 
-    /// Validates a value, and returns its table form or an error message.
+    /// Validates a value, and returns the text to store in the table, or an error message.
     fn validate(
         &self,
         path: &str,

@@ -194,8 +194,8 @@ impl Schema {
     }
 }
 
-/// Writes a key with its description. The description is prefixed with the alternatives that have
-/// the key (`owners`) and followed by the accepted values (`names`).
+/// Writes a key with its description. `owners` are the alternatives that have the key, printed
+/// before the description. `names` are the accepted values, printed after it.
 fn write_key(out: &mut String, key: &Key, names: &[&str], owners: &[&str], is_required: bool) {
     let owners = match owners {
         [] => String::new(),

@@ -36,7 +36,7 @@ pub struct JobSpec {
     /// The checkpoint policy.
     pub checkpoint: CheckpointSpec,
     /// The maximum number of times that all ranks restart together after some of them exit early.
-    /// `None` if the ranks hold the training state, so that the next world resumes from it.
+    /// `None` if the job instead recovers from the training state that the surviving ranks hold.
     pub restarts: Option<u32>,
     /// The settings that the ranks interpret.
     pub work: Work,
@@ -86,8 +86,8 @@ pub struct WorkersSpec {
 pub enum Redundancy {
     /// Every rank holds the entire state, so any surviving rank can continue.
     Full,
-    /// Two ranks hold each segment. The job continues as long as one holder of each segment
-    /// survives.
+    /// Two ranks hold each segment (one of 32 slices of the state). The job continues as long as
+    /// one holder of each segment survives.
     Shadow,
     /// One rank holds each segment. After any rank failure, the job falls back to the last
     /// checkpoint.
@@ -103,8 +103,8 @@ pub enum Partition {
     /// A rank holds only the parameters of its optimizer state segments, and fetches the others
     /// while it computes with them (like ZeRO-3 or FSDP).
     Segments,
-    /// Parameters are sharded as in `Segments`, and ranks form pipelines with this many stages, or
-    /// with the fastest number for `None`.
+    /// Parameters are sharded as in `Segments`, and ranks form pipelines with this many stages.
+    /// `None` selects the fastest number of stages.
     Stages(Option<u32>),
     /// The fastest `Segments` or `Stages` layout that fits in memory, including single-stage
     /// pipelines.
@@ -281,8 +281,8 @@ impl JobSpec {
         })
     }
 
-    /// Returns whether standbys replay the steps while they wait to join a world. This requires
-    /// that every rank holds the entire state.
+    /// Returns whether standbys (processes waiting to join the job) replicate each step while they
+    /// wait. This requires that every rank holds the entire state.
     #[must_use]
     pub fn standbys_follow(&self) -> bool {
         !self.workers.redundancy.is_sharded()

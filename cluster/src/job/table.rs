@@ -227,8 +227,8 @@ impl TableError {
     }
 }
 
-/// Returns the identity of a job: BLAKE3, in hex, over the length-prefixed keys and values in
-/// order. `keys` holds the settings that affect the results.
+/// Returns the identity (settings fingerprint) of a job: BLAKE3, in hex, over the length-prefixed
+/// keys and values in order. `keys` holds the settings that affect the results.
 #[must_use]
 pub fn identity(keys: &BTreeMap<&str, &str>) -> String {
     let mut hasher = blake3::Hasher::new();

@@ -107,7 +107,7 @@ fn stored_table_gets_defaults_for_later_keys() {
     assert!(stored.changed(&complete_table).is_empty());
     schema().sections[1].complete(&mut stored);
     assert_eq!(stored, complete_table);
-    // Other keys have always existed, so a table without one is corrupt and stays incomplete.
+    // An original key is not filled in, because a stored table that lacks one is corrupt.
     stored.remove("toy.speed");
     schema().sections[1].complete(&mut stored);
     assert_eq!(stored.get("toy.speed"), None);

@@ -1,5 +1,9 @@
-//! Chooses the fastest arrangement (assignment of work to ranks) that the job allows and that fits
-//! in memory, and explains the choice.
+//! Chooses how to parallelize a model over a world (the job's current process group), and explains
+//! the choice to the user.
+//!
+//! An arrangement is a parallel layout: either pipelines of one or more stages, or data parallelism
+//! with sharded parameters (like FSDP). This module lists the arrangements that the job allows,
+//! estimates the memory and step time of each, and picks the fastest one that fits.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +17,12 @@ use crate::segments::NUM_SEGMENTS;
 /// An arrangement with its estimated cost.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Candidate {
-    /// The assignment of work to ranks.
+    /// The parallel layout: the layers and shards that each rank computes.
     pub arrangement: Arrangement,
     /// The peak memory of each rank.
     pub memory_estimates: Vec<MemoryEstimate>,
-    /// The highest memory utilization of any rank, as a fraction.
+    /// The highest ratio of needed to available memory on any rank. Above 1, the arrangement does
+    /// not fit.
     pub utilization: f64,
     /// The estimated step time.
     pub step_s: f64,
@@ -26,7 +31,8 @@ pub struct Candidate {
 /// The arrangement chosen for a world, and the alternatives.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Choice {
-    /// The fastest arrangement that fits in memory or, if none fits, the one that comes closest.
+    /// The fastest arrangement that fits in memory with a safety margin. If there is none, this is
+    /// the arrangement with the lowest memory utilization.
     pub best: Candidate,
     /// The other arrangements that the job allows, best first.
     pub others: Vec<Candidate>,
@@ -44,6 +50,8 @@ pub fn choose(
     for candidate in &mut ranked {
         candidate.step_s = time::step_s(model, timings, resources, &candidate.arrangement);
     }
+    // All candidates within the safety margin tie on memory, so step time orders them. The
+    // remaining candidates come last, ordered by memory utilization.
     let clamped_utilization =
         |candidate: &Candidate| candidate.utilization.max(MemoryEstimate::SAFE_UTILIZATION);
     ranked.sort_by(|candidate, other| {
@@ -58,7 +66,7 @@ pub fn choose(
     }
 }
 
-/// Returns the arrangements that a job allows, without step times. There is always at least one.
+/// Returns the arrangements that `partition` allows, at least one. Their `step_s` is left at 0.
 fn candidates(
     model: &Model,
     timings: &Timings,
@@ -66,6 +74,8 @@ fn candidates(
     partition: Partition,
 ) -> impl Iterator<Item = Candidate> {
     let size = resources.ranks.len();
+    // The depth of a pipeline is its number of stages. Each stage needs one rank and at least one
+    // section (group of layers) of the model.
     let deepest = size.min(model.sections.len()).min(MAX_STAGES as usize);
     let depths = match partition {
         Partition::Segments => 0..0,
@@ -78,6 +88,8 @@ fn candidates(
     let should_try = |depth: &usize| {
         *depth <= 4 || *depth == last || depth.is_power_of_two() || size.is_multiple_of(*depth)
     };
+    // Convert each depth to a number of pipelines. Leftover ranks make some pipelines deeper, so
+    // use enough pipelines that none exceeds `deepest`.
     let counts: BTreeSet<usize> = depths
         .filter(should_try)
         .map(|depth| (size / depth.max(1)).max(size.div_ceil(deepest)))
@@ -93,7 +105,8 @@ fn candidates(
             );
             Candidate::new(model, resources, arrangement)
         };
-        // More shards in flight are worth the extra memory, but not a worse split.
+        // The lookahead is the number of shards (micro-batches) by which a stage runs ahead of the
+        // next. Use 2 if that fits in memory and leaves the stage boundaries unchanged.
         let (with_lookahead_two, with_lead_one) = (with_lead(2), with_lead(1));
         let is_affordable = with_lookahead_two.utilization <= MemoryEstimate::SAFE_UTILIZATION
             && with_lookahead_two.arrangement.fields == with_lead_one.arrangement.fields;
@@ -103,6 +116,8 @@ fn candidates(
             with_lead_one
         }
     });
+    // The FSDP-like candidate: every rank runs the whole model and fetches the parameters of one
+    // section at a time.
     let per_section = matches!(partition, Partition::Segments | Partition::Auto).then(|| {
         Candidate::new(
             model,
@@ -147,13 +162,13 @@ impl Candidate {
         }
     }
 
-    /// Returns whether every rank has enough memory for its estimated need.
+    /// Returns whether the estimated peak memory fits on every rank, without a safety margin.
     #[must_use]
     pub fn fits(&self) -> bool {
         self.utilization <= 1.0
     }
 
-    /// Describes the rank with the highest memory utilization, such as
+    /// Describes the memory use of the rank with the highest utilization, such as
     /// `1.20 GB of the 990 MB available to rank 2`.
     fn describe_peak_memory(&self, resources: &WorldResources) -> String {
         let mut ranks = self
@@ -219,21 +234,24 @@ impl Choice {
 
 impl Model {
     /// Returns the minimum number of ranks on which the model fits with a safety margin, or `None`
-    /// if no number suffices. `limit` maps a world size to the memory of each rank.
+    /// if no number suffices. `limit(n)` is the memory available to each of `n` ranks.
     pub fn fewest_ranks(
         &self,
         workers: &WorkersSpec,
         limit: impl Fn(u32) -> MemoryLimit,
     ) -> Option<u32> {
-        // At this size each rank holds at most one segment, so more ranks do not help.
+        // The state is split into `NUM_SEGMENTS` slices with at most two copies each, so further
+        // ranks would hold none of it. Each rank also needs at least one shard.
         let max_ranks = self.num_shards.min(2 * NUM_SEGMENTS);
         let fits = |size: &u32| self.fits(workers, *size, limit(*size));
-        // Large worlds are slow to evaluate, so scan them only if the largest one fits.
+        // Estimates for many ranks are slow, so search above 8 only if the model fits on
+        // `max_ranks`.
         (1..=8)
             .find(fits)
             .or_else(|| (9..=Some(max_ranks).filter(fits)?).find(fits))
     }
 
+    /// Returns whether any allowed arrangement fits on `size` identical ranks with a safety margin.
     fn fits(&self, workers: &WorkersSpec, size: u32, limit: MemoryLimit) -> bool {
         let resources = WorldResources::uniform(size, limit, self.num_shards, workers.redundancy);
         let state_bytes = (1 + self.num_vectors) * self.parameter_bytes();
@@ -248,8 +266,7 @@ impl Model {
     }
 }
 
-/// Explains in one sentence why a model does not fit in a world's memory and what would help.
-/// Returns `None` if it fits.
+/// Returns a one-sentence out-of-memory message with suggested fixes, or `None` if the model fits.
 #[must_use]
 pub fn explain_memory_shortage(
     model: &Model,

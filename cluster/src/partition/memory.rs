@@ -1,5 +1,5 @@
-//! Estimates the peak memory that a rank needs for its field (its shards and model sections).
-//! `docs/partitions.md` explains the formulas.
+//! Estimates the peak memory that a rank needs for its field: the shards (micro-batches) and model
+//! sections that it computes. `docs/partitions.md` explains the formulas.
 
 use std::ops::Range;
 
@@ -58,7 +58,7 @@ struct Phase {
     host_only_bytes: u64,
 }
 
-/// Estimates the peak memory of a rank that is stage `stage` of `depth`.
+/// Estimates the peak memory of the rank that runs `stage` in a pipeline of `depth` stages.
 pub(super) fn estimate_memory(
     model: &Model,
     resources: &WorldResources,
@@ -124,8 +124,8 @@ pub(super) fn estimate_memory(
 }
 
 /// Returns the phases of a pipeline stage: computing, sending gradient sums to the segment holders,
-/// and evaluating. `in_flight` counts the shards of this stage, and `in_flight_at_first` those of
-/// the first stage.
+/// and evaluating. `in_flight` is the number of shards in flight at this stage, and
+/// `in_flight_at_first` is the number at the first stage.
 fn resident_phases(
     model: &Model,
     field: &Field,
@@ -158,8 +158,8 @@ fn resident_phases(
     ]
 }
 
-/// Returns the phases of a rank that passes all its shards through one section at a time: computing
-/// and summing, or evaluating, for each section.
+/// Returns the phases of a rank that runs one section at a time. Each section has two phases:
+/// computing and summing gradients, and evaluating.
 fn per_section_phases(model: &Model, shards: IndexRange, sums: u64) -> Vec<Phase> {
     let sections = model.sections.iter();
     let bytes_per_shard: u64 = sections
@@ -192,8 +192,8 @@ pub(super) fn parameters(model: &Model, sections: &Range<usize>) -> u64 {
     sizes.map(|section| section.parameter_bytes).sum::<u64>() + model.extra_tied_bytes(sections)
 }
 
-/// Returns the maximum number of partial sums held while a shard is computed, and the number left
-/// at the end.
+/// Returns two counts of partial gradient sums: the most that a rank holds while it computes a
+/// shard, and the number left after its last shard.
 pub(super) fn num_sums(model: &Model, shards: IndexRange) -> [u64; 2] {
     let subtrees = tree::subtrees(model.num_shards, shards);
     let num_pending = (0..)

@@ -4,18 +4,19 @@
 use crate::ids::ShardId;
 use crate::tree::IndexRange;
 
-/// An operation of a stage on one shard. Messages between two stages arrive in order, and sending
-/// does not block.
+/// An operation of a stage on one shard (micro-batch). Messages between two stages arrive in order,
+/// and sending does not block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Op {
     /// Receives activations from the previous stage and sends its output to the next. The last
     /// stage has no separate forward pass.
     Forward(ShardId),
-    /// Receives a gradient from the next stage and sends its own to the previous one. The last
-    /// stage receives activations instead and runs both passes. The first stage sends its gradient
-    /// for tied parameters to the last.
+    /// Receives a gradient from the next stage and sends the input gradient to the previous stage.
+    /// The last stage receives activations instead and runs both passes. The first stage sends its
+    /// gradient for tied parameters to the last stage.
     Backward(ShardId),
-    /// Receives the first stage's gradient for tied parameters and adds it to the last stage's own.
+    /// Receives the first stage's gradient for tied parameters and adds it to the last stage's
+    /// gradient.
     Tie(ShardId),
 }
 
@@ -25,8 +26,8 @@ pub(super) fn num_ahead(stage: usize, depth: usize, lookahead: u32) -> u32 {
         .map_or(u32::MAX, |num_later| num_later.saturating_mul(lookahead))
 }
 
-/// Returns the schedule of stage `stage` of `depth`, if each stage runs `lookahead` shards ahead of the
-/// next.
+/// Returns the schedule of one stage in a pipeline of `depth` stages. Each stage runs `lookahead`
+/// shards ahead of the next.
 #[must_use]
 pub fn order(
     stage: usize,
@@ -51,8 +52,8 @@ pub fn order(
             num_ahead(stage, depth, lookahead),
         )
     } else if is_tied && depth > 1 {
-        // Mirror the first stage's schedule, which sends a shard's tied gradient before the next
-        // activations.
+        // The first stage sends a shard's tied gradient before its next activations. Receive them
+        // in the same order.
         interleave(Op::Backward, Op::Tie, num_ahead(0, depth, lookahead))
     } else {
         shards.shards().map(ShardId).map(Op::Backward).collect()

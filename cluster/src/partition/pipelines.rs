@@ -1,5 +1,5 @@
-//! Groups a world's ranks into pipelines, and splits the model over each pipeline so that its
-//! slowest stage is as fast as memory allows.
+//! Groups ranks into pipelines, and splits the model's sections (groups of layers) into stages. The
+//! split makes the slowest stage as fast as memory allows.
 
 use std::ops::Range;
 
@@ -115,8 +115,8 @@ pub(super) fn arrange(
     arrangement
 }
 
-/// Orders the ranks by the segments that they hold, because a stage that holds its own parameters
-/// needs no transfer.
+/// Orders the ranks by the position of their segments (slices of the parameters) in the model. A
+/// rank then tends to get the stage whose parameters it already holds, which saves a transfer.
 fn ranks_by_segments(resources: &WorldResources) -> Vec<RankId> {
     let mut ranks: Vec<RankId> = (0u32..).map(RankId).take(resources.ranks.len()).collect();
     ranks.sort_by_cached_key(|&rank| {

@@ -44,8 +44,8 @@ pub enum ScheduleError {
     Deadlock(usize, Op),
 }
 
-/// The messages from one stage to another, each with the operation that sent it and its arrival
-/// time.
+/// The message queue from one stage to another. Each entry holds the sending operation and the
+/// arrival time.
 #[derive(Default)]
 struct Channel {
     messages: VecDeque<(Op, f64)>,

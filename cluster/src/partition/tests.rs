@@ -52,7 +52,7 @@ fn pipeline_bubble_of_equal_stages_matches_the_formula() {
 }
 
 #[test]
-fn lead_of_two_hides_link_time_except_at_both_ends_of_a_step() {
+fn lookahead_of_two_hides_link_time_except_at_both_ends_of_a_step() {
     let (shards, link) = (
         IndexRange::new(0, 16),
         Link {

@@ -81,8 +81,8 @@ impl StepEstimator<'_> {
         link.latency_s + longest(traffic.0.iter().flatten().copied()) / link.bytes_per_s
     }
 
-    /// Returns the holders of the parameters of a range of sections, each with the number of bytes
-    /// that it holds.
+    /// Finds the segments (fixed slices of the parameters) that overlap `sections`. Returns the
+    /// holders of each segment and the size of the overlap in bytes.
     fn holders(&self, sections: &Range<usize>) -> Vec<(Holders, f64)> {
         let offset = |section| parameters(self.model, &(0..section)) as f64;
         let tied = self.model.extra_tied_bytes(sections) as f64;
@@ -139,8 +139,9 @@ impl StepEstimator<'_> {
             .expect("invariant: generated schedules are valid")
     }
 
-    /// Returns the time to send parameters to the stages, gradient sums to the owners, and totals
-    /// to the shadows.
+    /// Returns the time for three transfers: parameters to the stages, partial gradient sums to
+    /// each segment's owner, and the total gradient to its shadow (the rank with the redundant
+    /// copy).
     fn exchanges_s(&self) -> f64 {
         let [mut fetched, mut sums, mut totals] = [(); 3].map(|()| self.no_traffic());
         let num_pipelines = self.arrangement.pipelines.len() as f64;

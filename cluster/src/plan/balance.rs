@@ -1,5 +1,5 @@
-//! Balances shards across the ranks of a world, so that a slower rank gets fewer. The assignment
-//! affects the duration of a step but not its results.
+//! Balances shards across the ranks of a world (the job's current process group), so that a slower
+//! rank gets fewer. The assignment affects the duration of a step but not its results.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -112,10 +112,11 @@ fn is_worthwhile(rebalanced_us: u64, current_us: u64) -> bool {
     rebalanced_us * 100 <= current_us * WORTHWHILE_PERCENT
 }
 
-/// Returns whether rebalancing could be worthwhile, using the lower bound of divisible shards.
+/// Returns whether rebalancing could be worthwhile in the best case, in which shards can be split
+/// into fractions.
 fn may_be_worthwhile(num_shards: u32, shard_us: &[u64], current_us: u64) -> bool {
-    // The combined shards per 1,000 seconds. Times are clamped to at least one microsecond per
-    // shard.
+    // The total throughput of all ranks, in shards per 1,000 seconds. Times are clamped to at least
+    // one microsecond per shard.
     let rate: u64 = shard_us
         .iter()
         .map(|shard_us| 1_000_000_000 / shard_us.max(&1))

@@ -97,8 +97,8 @@ impl Devices {
         }
     }
 
-    /// Removes a worker's devices of this kind that are in the matching pools. Returns whether
-    /// there were any.
+    /// Removes a worker's free devices of this kind whose pool satisfies `is_match`. Returns
+    /// whether there were any.
     pub(super) fn reserve(
         &mut self,
         worker: &WorkerName,
@@ -124,8 +124,8 @@ impl Devices {
         had_any
     }
 
-    /// Adds back the devices that a job occupies, before it gets a world of new processes. Skips
-    /// devices that their workers have since lost.
+    /// Marks a job's devices as free before all its processes are replaced. Skips devices that no
+    /// longer exist on their worker.
     pub(super) fn release(&mut self, state: &ClusterState, job: &Job) {
         for (worker, device) in job.occupied_devices() {
             match device {
@@ -147,8 +147,8 @@ impl Devices {
     }
 }
 
-/// A group of devices that one world can use together: they share a numerics class, and their
-/// workers can reach each other.
+/// A group of devices that one world (a job's process group) can use together. They share a
+/// numerics class (the same build and hardware kind), and their workers can reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Pool<'a> {
     pub(super) class: &'a NumericsClass,

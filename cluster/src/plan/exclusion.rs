@@ -7,8 +7,8 @@ use crate::device::Device;
 use crate::ids::{JobName, WorkerName};
 use crate::state::{Job, Placement, World};
 
-/// Returns the command that excludes the next worker, if a rank that closed its world reported a
-/// suspect.
+/// Returns a command that excludes one more worker, if a rank has reported incorrect results from
+/// it.
 pub(super) fn next(running: &RunningJob<'_>) -> Option<Command> {
     let world = running.job.world.as_ref()?;
     let closed = running.observed_world?.closed.values();

@@ -11,7 +11,7 @@ use crate::tree::{self, IndexRange};
 const MAX_SOURCES: usize = 4;
 
 /// Plans the step for a world of `survivors` followed by `num_joining` ranks without a state.
-/// Existing contributions are reused, and the missing shards are spread evenly.
+/// Gradients that were already computed are reused, and the missing shards are spread evenly.
 pub(super) fn plan_finish(
     survivors: &[&Closed],
     num_joining: usize,
@@ -24,8 +24,8 @@ pub(super) fn plan_finish(
     let mut parts = reuse_computed(survivors, step, num_shards);
     parts.resize(size, Part::default());
     assign_missing(&mut parts, num_shards);
-    // With a sharded optimizer state, a source sends little more than its step, so one source
-    // suffices.
+    // With a sharded optimizer state, the transfer holds little more than the step number, so one
+    // source suffices.
     let max_sources = if is_sharded { 1 } else { MAX_SOURCES };
     plan_catch_up(&mut parts, survivors, step, max_sources);
     let is_evaluated = |closed: &&Closed| closed.step == Some(step) && closed.evaluated;
@@ -57,8 +57,8 @@ pub(super) fn usable_segments<'a>(survivors: &[&'a Closed], step: Step) -> Vec<&
     survivors.iter().map(segments).collect()
 }
 
-/// Assigns each shard of `step` that survivors have already computed to the lowest rank that has
-/// it.
+/// Assigns each already computed shard of `step` to the lowest surviving rank that has its
+/// gradient.
 fn reuse_computed(survivors: &[&Closed], step: Step, num_shards: u32) -> Vec<Part> {
     let mut assigned: Vec<IndexRange> = Vec::new();
     let parts = survivors.iter().map(|closed| {

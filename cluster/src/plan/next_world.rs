@@ -1,5 +1,5 @@
-//! Plans the world (set of ranks) that recovers a closed one: chooses its ranks, or explains why it
-//! must wait. `finish` plans the first step of those ranks.
+//! Plans the world (process group) that replaces a closed one: chooses its ranks, or explains why
+//! it must wait. A standby is a process waiting to join. `finish` plans the world's first step.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub(super) struct NextWorld<'a> {
     pub(super) statuses: Vec<RankStatus<'a>>,
     /// The ranks that can continue, in rank order. At least one has a state.
     pub(super) survivors: Vec<Survivor<'a>>,
-    /// The highest step that any survivor has reached.
+    /// The highest step that any survivor has reached. A survivor at this step is "up to date".
     pub(super) step: Step,
     /// The reason why the world was closed.
     pub(super) reason: String,
@@ -119,7 +119,7 @@ impl<'a> NextWorld<'a> {
         })
     }
 
-    /// Returns the reason for the world of these members.
+    /// Describes why the new world starts, and which ranks join or leave.
     fn describe(&self, members: &Members<'a>) -> String {
         let (running, ranks) = (self.running, &self.closed_world.ranks);
         let staying = || {
@@ -187,8 +187,8 @@ impl<'a> NextWorld<'a> {
         });
         let closed: Vec<&Closed> = survivors.iter().map(|survivor| survivor.closed).collect();
         let mut finish = plan_finish(&closed, joining.len(), self.step, &job.spec);
-        // A world below the memory minimum exists only to stop the job. Its ranks need their memory
-        // for the checkpoint, not for replicas.
+        // A world with too few ranks to fit the model exists only to stop the job. Its ranks need
+        // their memory for the checkpoint, not for replicas.
         let redundancy = match finish.parts.len() < self.running.fewest_ranks() {
             true => Redundancy::None,
             false => job.spec.workers.redundancy,
@@ -230,7 +230,7 @@ impl<'a> NextWorld<'a> {
             Vec::new()
         };
         let max = max.max(self.remove_draining(&mut survivors, min.saturating_sub(joining.len())));
-        // Ranks at the step are the last to be dropped. The remaining ranks keep their order,
+        // Up-to-date ranks are the last to be dropped. The remaining ranks keep their order,
         // because the lowest one has records that the coordinator has not acknowledged yet.
         let must_leave =
             |survivor: &Survivor<'_>| self.running.must_leave(&survivor.placement.seat.worker);
@@ -294,7 +294,7 @@ impl<'a> NextWorld<'a> {
             .filter(|survivor| selected.iter().all(|other| other.rank != survivor.rank))
             .copied()
             .collect();
-        // Ranks at the step come first, because they may have the reduced gradient that others need
+        // Up-to-date ranks come first, because they may have the reduced gradient that others need
         // to catch up.
         others.sort_by_key(|survivor| (!self.is_at_step(survivor), survivor.rank));
         for survivor in others {
@@ -310,11 +310,10 @@ impl<'a> NextWorld<'a> {
         leaving
     }
 
-    /// Returns the standbys that may join. Normally these are the ones that already follow the
-    /// job's steps. Standbys that still need the state, which makes the other ranks wait, also join
-    /// if the world would otherwise be too small, or if a rank failed and the state is small.
-    /// Without the latter rule, a world would keep shrinking when ranks fail faster than standbys
-    /// catch up.
+    /// Returns the standbys that may join, normally those that have already replicated the state.
+    /// Other standbys stall the ranks during the transfer, so they join only if the world is too
+    /// small, or if a rank failed and the state is small. The second case keeps a world from
+    /// shrinking when ranks fail faster than standbys catch up.
     fn choose_joining(&self, min: usize) -> Vec<ProcessId> {
         if !matches!(self.running.job.phase, Phase::Running) {
             return Vec::new();
@@ -351,8 +350,8 @@ impl<'a> NextWorld<'a> {
     }
 
     /// Removes the survivors on workers that the job must leave, provided that at least `min`
-    /// others stay. Returns the number of ranks that the next world must allow, regardless of its
-    /// maximum.
+    /// others stay. Returns the world size needed to hand over the state, which overrides
+    /// `workers.max`, or 0 if no handover is needed.
     fn remove_draining(&self, survivors: &mut Vec<Survivor<'a>>, min: usize) -> usize {
         let stays =
             |survivor: &Survivor<'_>| !self.running.must_leave(&survivor.placement.seat.worker);
@@ -366,7 +365,7 @@ impl<'a> NextWorld<'a> {
             survivors.retain(stays);
             return 0;
         }
-        // Every rank at the step must leave. One stays for another world to hand over its state.
+        // Every up-to-date rank must leave. One stays for another world to hand over its state.
         let last = survivors.iter().find(|survivor| self.is_at_step(survivor));
         let last = last.map(|survivor| survivor.rank);
         survivors.retain(|survivor| stays(survivor) || Some(survivor.rank) == last);
@@ -404,8 +403,8 @@ impl<'a> NextWorld<'a> {
         disconnected
     }
 
-    /// Returns the index of the survivor with the most broken links. Never picks the only survivor
-    /// at the step.
+    /// Returns the index of the survivor with the most broken links. Never picks the only
+    /// up-to-date survivor.
     fn worst_connected(&self, survivors: &[Survivor<'_>]) -> Option<usize> {
         let cannot_reach = |survivor: &Survivor<'_>, other: &Survivor<'_>| {
             survivor.closed.lost.contains(&other.rank)
@@ -505,8 +504,7 @@ impl<'a> NextWorld<'a> {
     }
 }
 
-/// Returns the reason why a program failed permanently: the failure of its last world, with the
-/// number of consecutive attempts.
+/// Returns a job's final error message: the last failure, with the number of consecutive attempts.
 pub(super) fn last_failure(message: &str, num_worlds: u32) -> String {
     match num_worlds {
         1 => message.to_owned(),

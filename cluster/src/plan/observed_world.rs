@@ -20,9 +20,9 @@ pub struct ObservedWorld {
     pub gone: BTreeMap<RankId, String>,
     /// The ranks that have closed this world, with their reports.
     pub closed: BTreeMap<RankId, Closed>,
-    /// The time since which the ranks owe a report, because they were ordered to close immediately
-    /// or one of them has closed. An order to close after the step does not set it, because that
-    /// takes as long as the step.
+    /// The start of the wait for the ranks' reports: when they were ordered to close immediately,
+    /// or when the first rank closed. An order to close after the step does not start the wait,
+    /// because a step may take long.
     pub closing_since_ms: Option<u64>,
     /// The reason why the world can neither continue nor be recovered; usually `None`.
     pub broken: Option<String>,
@@ -30,8 +30,7 @@ pub struct ObservedWorld {
     pub progressed: bool,
     /// The highest number of applied steps in the step records, which may arrive late or never.
     pub applied: Option<Step>,
-    /// The time since which the job has had enough workers for its next world while waiting for
-    /// more.
+    /// The time at which the job had enough workers for its next world and began to wait for more.
     pub gathering_since_ms: Option<u64>,
     /// The progress of each standby.
     pub standbys: BTreeMap<ProcessId, Standby>,
@@ -48,7 +47,8 @@ pub struct ObservedWorld {
     pub program_failure: Option<ProgramFailure>,
     /// The samples of the shards suspected of crashing ranks, once a rank has reported them.
     pub suspect: Option<Suspect>,
-    /// For a partitioned model, the shards of each rank's field, once the ranks have reported them.
+    /// For a partitioned model, the shards that each rank computes, once the ranks have reported
+    /// them.
     pub shards: Vec<IndexRange>,
     /// For a partitioned model, the minimum number of ranks on which it fits in memory; 0 if
     /// unknown.
@@ -64,7 +64,7 @@ pub struct Suspect {
     pub rows: BTreeMap<u32, Vec<u64>>,
 }
 
-/// The report of a rank that closed its world.
+/// The report that a rank sends when it closes its world (stops training in it).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Closed {
     /// The reason for closing the world, in one sentence.
@@ -154,8 +154,8 @@ impl ObservedWorld {
         }
     }
 
-    /// Returns the initial observations for `new`, the successor of `old`, carrying over everything
-    /// that is still true of the processes.
+    /// Returns the initial observations for `new`, the world that succeeds `old`. Observations of
+    /// processes carry over if they still apply.
     #[must_use]
     pub fn follow(&self, old: Option<&World>, new: &World, now_ms: u64) -> ObservedWorld {
         let mut next = ObservedWorld {
@@ -201,9 +201,9 @@ impl ObservedWorld {
         next
     }
 
-    /// Returns the failure counts after `world`. If it was a world of new processes that applied no
-    /// step, its ranks that exited on their own are added. Its other ranks were terminated as a
-    /// consequence and do not count.
+    /// Returns the startup failure counts after `world` has ended. If its processes were all new
+    /// and applied no step, each rank that exited by itself counts as a failure. Ranks that were
+    /// terminated as a consequence do not count.
     pub(super) fn failures_after(
         &self,
         world: &World,
@@ -225,8 +225,8 @@ impl ObservedWorld {
         after.failures
     }
 
-    /// Returns the ranks of `new` that exited while it was being planned, because those exits are
-    /// not reported again.
+    /// Returns the ranks of `new` that exited while `new` was being planned. Workers do not report
+    /// those exits again.
     fn exits_in(&self, old: &World, new: &World) -> BTreeMap<RankId, String> {
         let ranks = self.gone.iter().filter_map(|(rank, cause)| {
             let placement = old.ranks.get(rank.0 as usize)?;

@@ -1,6 +1,6 @@
-//! Gang scheduling: finds devices in one numerics class for all ranks of a world at once, or
-//! explains why the job must wait. `plan` and `reservations` decide the order in which jobs are
-//! served.
+//! Gang scheduling: finds devices for all ranks of a world (a job's process group) at once, or
+//! explains why the job must wait. The devices must share a numerics class: the same build and
+//! hardware kind. `plan` and `reservations` decide the order in which jobs are served.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ pub(super) struct WorldRequest<'a> {
     pub(super) job: &'a Job,
     /// The reason why the job needs a new world.
     pub(super) reason: String,
-    /// The time since which the job has had enough workers while waiting for more.
+    /// The time at which the job had enough workers and began to wait for more.
     pub(super) since: Option<u64>,
     /// The observations of the job's last world.
     pub(super) observed_world: Option<&'a ObservedWorld>,

@@ -1,6 +1,6 @@
-//! Detects poison shards: a shard of one step that crashes every rank that computes it. Random
-//! failures usually hit ranks with different shards, or with shards that a survivor has computed
-//! since.
+//! Detects poison shards. A poison shard is a slice of one step's batch that crashes every rank
+//! that computes it. Random failures look different: they hit different shards each time, or a
+//! surviving rank later computes the shard without crashing.
 
 use super::observed_world::ObservedWorld;
 use super::rank_status::{RankStatus, RunningJob};
@@ -8,13 +8,13 @@ use crate::ids::Step;
 use crate::state::{Job, Outcome, Poison, World};
 use crate::tree::{self, IndexRange};
 
-/// A job fails after this many consecutive worlds have lost a rank that was assigned the same shard
-/// of the same step.
+/// A job fails after this many consecutive worlds (process groups) have lost a rank on the same
+/// shard of the same step.
 pub const MAX_POISONED_WORLDS: u32 = 5;
 
 /// Returns the suspected shards after `world` has lost ranks at `step`, if any. `computed` are the
 /// shards of that step that survivors computed without crashing. Falling back to an earlier step
-/// does not clear a shard, because the steps before it are merely repeated.
+/// does not clear the suspicion, because the job has yet to get past the failing step.
 pub(super) fn next(
     running: &RunningJob<'_>,
     world: &World,

@@ -29,8 +29,8 @@ pub(super) enum RankStatus<'a> {
     Closed(&'a Closed),
     /// The rank's worker is disconnected, which does not prove a failure yet.
     Silent,
-    /// The rank is unreachable. The others need not wait if they have the state without it, but it
-    /// may still return with its state.
+    /// The rank is unreachable. It may still return with its state, but the other ranks need not
+    /// wait if they have the complete state.
     Unreachable(String),
     /// The rank has failed or was abandoned.
     Gone(String),
@@ -97,8 +97,8 @@ impl<'a> RunningJob<'a> {
             (Presence::SilentForMs(ms), _) if ms > self.timeouts.fallback_after_ms => {
                 RankStatus::Gone(format!("no heartbeat from its worker for {} s", ms / 1000))
             }
-            // Once others have closed the world, this rank cannot complete a step in it, and is
-            // fenced off if it returns.
+            // Once other ranks have closed the world, this rank cannot complete another step. If it
+            // returns, it is fenced off.
             (Presence::SilentForMs(ms), _)
                 if any_rank_closed
                     && self.effective_silence_ms(rank, ms) > self.timeouts.detect_ms =>
@@ -113,9 +113,9 @@ impl<'a> RunningJob<'a> {
         }
     }
 
-    /// Returns how much of a silence of `ms` counts against a rank in a world that others have
-    /// closed. All of it counts if one of them also lost the rank. Otherwise only the time since
-    /// the close counts: the rank worked until then, and its silent worker may reconnect shortly.
+    /// Returns the part of a worker's silence of `ms` that counts towards the rank's timeout. The
+    /// whole silence counts if a peer also lost contact with the rank. Otherwise only the time
+    /// since the world began to close counts, because the rank worked until then.
     fn effective_silence_ms(&self, rank: RankId, ms: u64) -> u64 {
         let Some(observed_world) = self.observed_world else {
             return ms;
@@ -184,13 +184,13 @@ impl<'a> RunningJob<'a> {
             || matches!(self.presence(&placement.seat), Presence::Restarted)
     }
 
-    /// Returns the standbys that are initialized, oldest first.
+    /// Returns the standbys (processes waiting to join) that are initialized, oldest first.
     pub(super) fn ready_standbys(&self) -> Vec<ProcessId> {
         let standbys = self.usable_standbys();
         standbys.map(|(process, _)| process).collect()
     }
 
-    /// Returns the initialized standbys that do not follow the job's steps yet, so their
+    /// Returns the initialized standbys that do not replicate the job's steps yet. Their
     /// connectivity is unknown.
     pub(super) fn not_following(&self) -> Vec<ProcessId> {
         let standbys = self.usable_standbys();
@@ -199,7 +199,7 @@ impl<'a> RunningJob<'a> {
     }
 
     /// Returns the standbys that can join the `staying` ranks without delay, oldest first. They
-    /// follow the job's steps, and can reach those ranks and each other.
+    /// replicate the job's steps, and can reach those ranks and each other.
     pub(super) fn joinable_standbys(&self, staying: &BTreeSet<ProcessId>) -> Vec<ProcessId> {
         if !self.job.spec.standbys_follow() {
             return self.ready_standbys();

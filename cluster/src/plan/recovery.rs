@@ -139,8 +139,8 @@ fn failure_reason(
             RankStatus::Closed(closed) => Some(closed),
             _ => None,
         });
-        // Prefer a rank that lost a peer over one that was ordered to close. Among the rest prefer
-        // the shortest reason, because an order to close repeats the original reason with a prefix.
+        // Prefer the report of a rank that lost a peer. Break ties by the shortest reason, because
+        // a rank that was ordered to close repeats the original reason with a prefix.
         let first = closed.min_by_key(|closed| (closed.lost.is_empty(), closed.why.len()));
         first.map(|closed| closed.why.clone())
     };
@@ -186,7 +186,7 @@ fn reconfiguration_reason(
     imbalance.map(|imbalance| imbalance.reason)
 }
 
-/// Returns the step at which a world's ranks failed, for use when none is left to report it.
+/// Returns the step at which a world failed. Used when no rank is left to report the step.
 fn last_step(running: &RunningJob<'_>, world: &World) -> Option<Step> {
     let observed_world = running.observed_world?;
     let applied = observed_world

@@ -62,14 +62,14 @@ impl<'a> Reservations<'a> {
         }
     }
 
-    /// Returns the devices available to a job without a world.
+    /// Returns the devices available to a job that has no world (running process group).
     pub(super) fn unreserved(&self) -> &Devices {
         self.unreserved.as_ref().unwrap_or(&self.free)
     }
 
-    /// Returns the devices available to a job that occupies some and needs more to continue. Such a
-    /// job skips the queue: no other job can use its devices meanwhile, so queueing it could
-    /// deadlock two jobs.
+    /// Returns all free devices, including reserved ones. A running job that needs more devices to
+    /// continue may use them. Otherwise two jobs could deadlock, each holding devices that the
+    /// other needs.
     pub(super) fn free(&self) -> &Devices {
         &self.free
     }
@@ -137,8 +137,8 @@ impl<'a> Reservations<'a> {
         }
     }
 
-    /// Lets a running job choose one more standby. A job that is short of ranks chooses from all
-    /// free devices, and any other job from the unreserved ones.
+    /// Lets a running job choose one more standby. A standby is a process that waits to join. A job
+    /// that is short of ranks may use any free device. Other jobs may use only unreserved devices.
     pub(super) fn choose_standby(
         &mut self,
         is_short_of_ranks: impl FnOnce() -> bool,

@@ -1,6 +1,6 @@
-//! Starts and stops the standbys of a running job: processes that will join its next world, and hot
-//! spares. A seat is a worker and one of its devices. `recovery` and `next_world` decide when they
-//! join.
+//! Starts and stops the standbys of a running job. A standby is a process that waits to join the
+//! job's next world (process group), either as a new rank or as a hot spare. `recovery` and
+//! `next_world` decide when standbys join.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -196,8 +196,8 @@ impl<'a> FreedDevices<'a> {
         Self { num_slots, gpus }
     }
 
-    /// Returns the number of free or freed devices of a class and kind on a worker, and the first
-    /// of them.
+    /// Counts a worker's free or freed devices of this numerics class and kind. Returns the count
+    /// and the first such device.
     fn available_on(
         &self,
         free: &Devices,

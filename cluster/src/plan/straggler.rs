@@ -11,19 +11,20 @@ use crate::state::World;
 pub struct Pace {
     /// The time to compute one shard; 0 if unknown.
     pub computing_us: u32,
-    /// The mean time that the other ranks wait for this one in a reduction that all have started.
+    /// The mean time that the other ranks wait for this rank during a gradient reduction, once
+    /// every rank has started it.
     pub reducing_us: u32,
     /// The time to apply the update.
     pub updating_us: u32,
 }
 
-/// The leader's measurements of a world's speed.
+/// The leader's measurements of the speed of a world (the job's current process group).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Speed {
     /// The timings of each process, including those measured in earlier worlds.
     pub paces: BTreeMap<ProcessId, Pace>,
-    /// The median duration of recent steps. Until this world's first step, the value of the
-    /// previous world.
+    /// The median duration of recent steps. Carried over from the previous world until this world's
+    /// first step.
     pub step_us: u32,
     /// The number of measured steps in this world.
     pub num_steps: u32,

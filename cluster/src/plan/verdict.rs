@@ -1,5 +1,5 @@
-//! The planner's decisions about a single job: keep running, close the world, wait, recover or fall
-//! back to a checkpoint.
+//! The planner's decisions about a single job: keep running, close the world (the job's current
+//! process group), wait, recover or fall back to a checkpoint.
 
 use std::collections::BTreeSet;
 
@@ -50,8 +50,8 @@ impl std::fmt::Display for Wait {
     }
 }
 
-/// Decides how the remaining ranks close the world: after the step if all others closed that way,
-/// and immediately otherwise.
+/// Decides how the remaining ranks close the world: after the current step if no rank has failed or
+/// closed mid-step, and immediately otherwise.
 pub(super) fn closing(statuses: &[RankStatus<'_>], reason: String) -> Closing {
     let is_orderly = |status: &RankStatus<'_>| match status {
         RankStatus::Closed(closed) => closed.paused,

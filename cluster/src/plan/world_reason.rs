@@ -1,12 +1,12 @@
-//! Composes the reason for a world (set of ranks) that continues from a closed one. Users see it as
-//! an event, so it states each fact once and names the step once.
+//! Composes the message that explains why a new world (process group) replaces a closed one. Users
+//! see the message as an event, so it states each fact once and names the step once.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::ids::{RankId, Step, WorkerName};
 
-/// The facts about a new world that its reason states.
+/// The facts that go into the message.
 pub(super) struct WorldReason<'a> {
     /// The reason why the previous world was closed, as reported.
     pub(super) cause: &'a str,
@@ -26,7 +26,8 @@ pub(super) struct WorldReason<'a> {
 }
 
 impl WorldReason<'_> {
-    /// Returns the clause that explains the new world, unless the joining ranks explain it alone.
+    /// Returns the clause that gives the cause, or `None` if listing the joining ranks is
+    /// explanation enough.
     fn explanation(&self) -> Option<String> {
         let clause = |workers: &[&WorkerName], singular: &str, plural: &str| {
             let names: Vec<String> = tally(workers).map(|(name, _)| name.to_string()).collect();

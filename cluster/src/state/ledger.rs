@@ -9,7 +9,7 @@ use crate::ids::{Generation, History, Step};
 /// The record of one world at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LedgerEntry {
-    /// The line of committed steps that the world continued.
+    /// The job's history id, which increases at each rollback or resubmission.
     pub history: History,
     /// The generation of the world.
     pub generation: Generation,

@@ -8,9 +8,9 @@ use crate::job::Table;
 /// The files of a checkpoint: the state after `step` steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
-    /// The line of committed steps that the checkpoint belongs to.
+    /// The job's history id, which increases at each rollback or resubmission.
     pub history: History,
-    /// The world that wrote the checkpoint.
+    /// The number of the world (process group) that wrote the checkpoint.
     pub generation: Generation,
     /// The number of steps applied to the state.
     pub step: Step,
@@ -24,7 +24,8 @@ pub struct Manifest {
     pub optimizer_hash: String,
     /// The running hash of the samples that were read, in hex.
     pub trace: String,
-    /// The job identity recorded in the files; empty if it equals the job's current identity.
+    /// The settings fingerprint recorded in the files; empty if it equals the job's current
+    /// fingerprint.
     pub identity: String,
 }
 

@@ -9,12 +9,12 @@ use crate::tree::IndexRange;
 /// The ranks of a job at one time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct World {
-    /// The line of committed steps that the world continues.
+    /// The job's history id, which increases at each rollback or resubmission.
     pub history: History,
     /// The number of this world within the job, used as a fencing token against older worlds.
     pub generation: Generation,
-    /// The first step that the world runs. Unless the world recovers another one, it starts from
-    /// the checkpoint at that step, or from the initial parameters at step 0.
+    /// The first step that the world runs. A world of new processes loads the checkpoint at that
+    /// step, or the initial parameters at step 0.
     pub first_step: Step,
     /// The placement of each rank.
     pub ranks: Vec<Placement>,
@@ -40,8 +40,8 @@ pub struct Placement {
     pub process: ProcessId,
     /// The location of the process.
     pub seat: Seat,
-    /// The rank's logical shards. In a world that recovers another one, they apply from the second
-    /// step on.
+    /// The rank's logical shards. After a recovery, they apply from the world's second step on;
+    /// [`Finish`] assigns the shards of the first step.
     pub shards: IndexRange,
 }
 
@@ -87,16 +87,15 @@ pub enum Heal {
         /// The rank that has the reduced gradient.
         from: RankId,
     },
-    /// The rank receives the entire state. If the optimizer state is sharded, its values are
-    /// excluded.
+    /// The rank receives the entire state, except for any sharded optimizer state.
     State {
         /// The ranks that each send an equal part of the state.
         from: Vec<RankId>,
     },
 }
 
-/// A series of consecutive rank failures at one step, in which every failed rank was assigned these
-/// shards.
+/// The shards suspected of crashing ranks: at one step, the ranks that were assigned them failed
+/// repeatedly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Poison {
     /// The step that keeps failing.

@@ -11,7 +11,8 @@ use crate::job::spec::WorkersSpec;
 use crate::state::{ClusterState, OutcomeKind, Phase};
 
 impl ClusterState {
-    /// Handles a submission. One with a different identity is refused, whichever settings differ.
+    /// Handles a submission. Refuses any change to the job's identity (the fingerprint of the
+    /// settings that affect results).
     pub(super) fn submit_by_first_rules(&mut self, is_fresh: bool, spec: JobSpec) -> Answer {
         let name = spec.name.clone();
         let Some(job) = self.jobs.get_mut(&name).map(Arc::make_mut) else {

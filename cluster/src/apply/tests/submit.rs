@@ -213,7 +213,7 @@ fn job_without_known_checkpoints_resumes_from_found_ones() {
         submit_found(&[LOWER_RATE], found_checkpoints(&[], &[10, 20, 30]), false);
     assert_eq!(answer, queued(30));
     let job_state = &state.jobs[&job("a")];
-    // Only `checkpoint.keep` are adopted, in a history that precedes all others.
+    // Only the newest `checkpoint.keep` checkpoints are adopted. They get the lowest history id.
     let steps: Vec<_> = job_state
         .manifests
         .iter()

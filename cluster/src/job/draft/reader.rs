@@ -1,5 +1,5 @@
-//! Reads a TOML document and overrides into a draft, checking keys and types and recording source
-//! locations.
+//! Reads a TOML document and overrides into a draft (a parsed job file), checking keys and types
+//! and recording source locations.
 
 use std::ops::Range;
 

@@ -313,8 +313,8 @@ impl Cluster {
         }
     }
 
-    /// Checks that a deliberately closed world is followed by one with different ranks or shards.
-    /// Otherwise it would be closed for the same reason after every step.
+    /// Checks that a planned reconfiguration changes the ranks or shards. Otherwise the leader
+    /// would close the world (process group) again after every step.
     fn check_close_has_effect(&self, name: &JobName, reason: &str) -> Result<(), TestCaseError> {
         let job_state = &self.state.jobs[name];
         let world = job_state

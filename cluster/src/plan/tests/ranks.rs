@@ -1,5 +1,6 @@
-//! A small model of a job's ranks: each rank's step and its contributions to that step. The ranks
-//! of a world differ by at most one step, and compute only their assigned shards.
+//! A small model of a job's ranks: each rank's step and the gradients that it has computed for that
+//! step. The ranks of a world (process group) differ by at most one step, and compute only their
+//! assigned shards.
 
 use std::collections::BTreeMap;
 
@@ -54,8 +55,8 @@ impl Ranks {
             .collect();
     }
 
-    /// Advances a world in which no rank has failed or closed. Brings one rank up to date or, if
-    /// all are, completes the step on some or all ranks. Returns whether a step was applied.
+    /// Advances a world in which no rank has failed or closed. If a rank lags, brings it up to
+    /// date. Otherwise completes the step on some or all ranks. Returns whether a step was applied.
     pub(super) fn run(&mut self, name: &JobName, job: &Job, random: u32) -> bool {
         let Some(world) = &job.world else {
             return false;
@@ -110,7 +111,7 @@ impl Ranks {
                     is_partial: is_sharded,
                 };
             } else {
-                // The rank has sent all its contributions and waits for the sum.
+                // The rank has sent all its gradients and waits for the sum.
                 state.shards = shards;
                 state.has_reduced = false;
             }

@@ -2,8 +2,9 @@
 //!
 //! A block lists events, one per line. The results follow `----`: the answer to each command, and
 //! then the planner's decisions. Decisions are applied immediately, until the planner has no more.
-//! The interpreter stands in for the leader's observations: it tracks which workers are silent,
-//! since when a job could have had a world, and since when ranks owe a report.
+//! The interpreter stands in for the leader's observations: it tracks which workers are silent, how
+//! long a job has waited for more workers, and how long ranks have taken to report. A world is a
+//! job's current process group.
 //!
 //! ```text
 //! at 500                              sets the leader's clock to 500 ms

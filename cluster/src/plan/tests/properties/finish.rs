@@ -1,4 +1,5 @@
-//! Checks the plan of a recovering world against arbitrary reports from the previous world.
+//! Checks the recovery plan of a new world (process group) against arbitrary reports from the
+//! previous world's ranks.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +11,8 @@ use crate::segments::Move;
 use crate::state::{Finish, Heal, Part, World};
 use crate::tree::{self, IndexRange};
 
-/// Checks that no contribution is lost or repeated, and that each rank receives its state from a
-/// rank that has it.
+/// Checks that no shard's gradient is lost or repeated, and that each rank receives its state from
+/// a rank that has it.
 pub(super) fn check_finish(
     step: Step,
     reports: &[Closed],

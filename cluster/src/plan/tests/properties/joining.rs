@@ -20,7 +20,7 @@ pub(super) fn random_standby(random: u32, job_state: &Job) -> Standby {
     }
 }
 
-/// Checks that `rank` may join `world`: either it follows the job's steps and reaches all other
+/// Checks that `rank` may join `world`: either it replicates the job's steps and reaches all other
 /// ranks, or the world would be too small without it.
 pub(super) fn check(
     draining: &BTreeSet<WorkerName>,
@@ -54,7 +54,7 @@ pub(super) fn check(
         let reach = || reaches(rank, other) || reaches(other, rank);
         other == rank || is_unproven(rank) || is_unproven(other) || reach()
     });
-    // A standby that would delay the other ranks joins only if they are too few.
+    // A standby that would delay the other ranks joins only if there are too few ranks without it.
     let is_needed = staying.by_ref().count() <= job_state.spec.workers.min as usize;
     prop_assert!(follows || is_needed);
     Ok(())
