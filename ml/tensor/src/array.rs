@@ -103,8 +103,7 @@ impl Array {
         self.to_vec()
     }
 
-    /// Returns the elements for in-place updates, if they are contiguous and fill an unshared
-    /// buffer.
+    /// Returns the elements as a mutable slice, if they are contiguous and fill an unshared buffer.
     fn unique_mut(&mut self) -> Option<&mut [f32]> {
         let fills_buffer = self.layout.is_contiguous() && self.len() == self.values.len();
         let values = Arc::get_mut(&mut self.values).filter(|_| fills_buffer)?;

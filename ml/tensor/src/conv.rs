@@ -139,9 +139,9 @@ fn scratch_slice(scratch: &mut Vec<f32>, len: usize) -> &mut [f32] {
     &mut scratch[..len]
 }
 
-/// Calls `work` with each tile, the index of its first image, and the part of `out` that starts at
-/// that image. `out` has `len` values per image. A tile is never split across threads, and all
-/// tiles of an image run on the same thread.
+/// Calls `work` for each tile. The other arguments include the index of the tile's first image and
+/// the part of `out` that starts at that image. `out` has `len` values per image. All tiles of an
+/// image run on the same thread, and a tile is never split across threads.
 fn for_each_tile(
     sizes: &ConvSizes,
     out: &mut [f32],

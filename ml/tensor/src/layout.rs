@@ -132,8 +132,8 @@ pub(crate) fn common_shape(left: Dims, right: Dims) -> Dims {
     shape
 }
 
-/// A joint row-major traversal of `N` arrays with the same shape, in the longest possible
-/// constant-stride runs.
+/// A row-major traversal of `N` arrays of the same shape in lockstep. It visits the elements in
+/// *runs*: the longest stretches over which every array has a constant stride.
 #[derive(Debug)]
 pub(crate) struct StridedRuns<const N: usize> {
     /// The size of each dimension and its stride in each array, innermost first.

@@ -43,8 +43,8 @@ impl TracedArray {
         Self { array, node }
     }
 
-    /// Wraps the output of an operation with several inputs. `first` is the node of an input that
-    /// depends on a parameter, if there is one.
+    /// Wraps the output of an operation with several inputs. `first` is the tape node of the first
+    /// input that depends on a parameter, or `None` if no input does.
     fn from_inputs(
         array: Array,
         first: Option<Node>,

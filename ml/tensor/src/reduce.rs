@@ -1,7 +1,8 @@
 //! Reductions along a dimension: sums, means, maxima and softmax.
 //!
-//! The order of additions affects rounding. Adjacent elements are summed in [`LANES`] parallel
-//! lanes, and other elements sequentially. The choice depends only on the shape and strides.
+//! The order of additions affects rounding. Elements that are adjacent in memory are summed in
+//! [`LANES`] parallel lanes; all others are summed sequentially. The choice depends only on the
+//! shape and strides.
 
 use crate::array::{Array, vectorized};
 use crate::exponential::exp;

@@ -78,7 +78,7 @@ impl Node {
             };
             match step {
                 Entry::Step(step) => step(gradient, &mut gradients),
-                // Every use of a leaf was recorded after it, so its gradient is complete here.
+                // Every use of a leaf comes later on the tape, so its gradient is complete here.
                 Entry::Leaf(name) => {
                     if let Some(name) = name {
                         on_gradient(name, &gradient);

@@ -3,7 +3,7 @@
 
 use rayon::prelude::*;
 
-/// The number of multiplications from which the work outweighs the cost of waking other threads.
+/// The minimum number of multiplications that justifies the cost of waking other threads.
 const PARALLEL_THRESHOLD: usize = 192 * 192 * 192;
 
 /// Returns the number of compute threads in this process.

@@ -1,4 +1,5 @@
-//! Local accumulation: sums the shards that a rank computes into aligned subtrees, one at a time.
+//! Sums the gradients that one rank computes, before the all-reduce. Each logical shard (a fixed
+//! slice of the batch) yields one gradient vector, called its *contribution*.
 //!
 //! The caller decides which shards a rank computes, and which it recomputes after a peer is lost.
 
@@ -9,15 +10,16 @@ use muster_cluster::tree::{self, IndexRange};
 
 use crate::values::{Pool, Subtree, Summand};
 
-/// Sums a rank's shards into the fewest subtrees of the canonical tree over `0..num_shards`.
+/// Sums a rank's shards along the canonical tree: the binary tree over `0..num_shards` that fixes
+/// the order of additions. Keeps one partial sum for each largest complete subtree.
 ///
 /// Shards may be pushed in any order, with gaps. Two sums are added (right into left) as soon as
 /// they are the two children of one node, so the result depends only on the tree, not on the
 /// arrival order. If shards are pushed in ascending order, only about `log2(num_shards)` vectors
 /// are live at a time instead of one per shard.
 ///
-/// A step's sums outlive the all-reduce and the world that use them. When a rank fails, the
-/// survivors push the missing shards and repeat the all-reduce in a new generation.
+/// The partial sums survive a failed all-reduce. When a rank fails, the surviving ranks push the
+/// missing shards and repeat the all-reduce in a new process group.
 ///
 /// Vectors are in host memory unless the caller supplies a different [`Summand`].
 #[derive(Debug)]
@@ -48,14 +50,14 @@ pub enum PushError {
         /// The subtree that includes the shard.
         subtree: IndexRange,
     },
-    /// The contribution's length differs from that of the arena (the flat parameter vector).
+    /// The contribution's length differs from the number of parameters.
     #[error("the contribution of shard {shard} has {len} elements: expected {expected}")]
     Length {
         /// The shard that was pushed.
         shard: ShardId,
         /// The length of the contribution.
         len: usize,
-        /// The length of the arena.
+        /// The number of parameters.
         expected: usize,
     },
 }
@@ -91,7 +93,7 @@ impl<V: Summand> Accumulator<V> {
     ///
     /// # Errors
     /// Returns an error, and adds nothing, if the shard is out of range or was already pushed, or
-    /// if the length differs from the arena's.
+    /// if `values` has the wrong length.
     pub fn push(&mut self, shard: ShardId, values: V) -> Result<(), PushError> {
         let num_shards = self.num_shards;
         if shard.0 >= num_shards {
@@ -178,7 +180,7 @@ impl<V: Summand> Accumulator<V> {
         }
     }
 
-    /// Returns whether the sums at `index` and `at + 1` are the two children of one node.
+    /// Returns whether the sums at `index` and `index + 1` are the two children of one node.
     fn are_siblings(&self, index: usize) -> bool {
         let Some([left, right]) = self.sums.get(index..index + 2) else {
             return false;

@@ -1,10 +1,10 @@
 //! Partitioning of the arena (the flat parameter vector) for an all-reduce.
 //!
-//! The arena is split into *stripes*, and each stripe into one *piece* per rank. That rank is the
-//! piece's *owner* and computes its sum. Pieces are sent individually, so every part of the arena
-//! loads all links equally.
+//! The arena is split into *stripes*, and each stripe into one *piece* (or chunk) per rank. That
+//! rank is the piece's *owner* and computes its sum. Pieces are sent individually, so every part of
+//! the arena loads all links equally.
 //!
-//! The partitioning does not affect the results: every element is summed in tree order.
+//! The partitioning does not affect the results: every element is summed in the same fixed order.
 
 use std::ops::Range;
 
@@ -13,9 +13,8 @@ use muster_cluster::RankId;
 /// Chunks start at a multiple of this many elements (4 KiB), so that no two owners share a page.
 const BLOCK_ELEMENTS: usize = 1024;
 
-/// The length of a full piece, 256 KiB. A piece is small enough to stay in a core's cache while it
-/// is summed and to overlap with the next transfer, and large enough to amortize its header and
-/// checksum.
+/// The length of a full piece, 256 KiB. A piece is small enough to be summed in a core's cache
+/// while the next one is transferred. It is large enough to amortize its header and checksum.
 pub(crate) const PIECE_ELEMENTS: usize = 64 * 1024;
 
 /// The partitioning of an arena of `num_elements` among `num_owners` ranks.
@@ -45,7 +44,8 @@ impl Chunks {
         bound(stripe)..bound(stripe.saturating_add(1))
     }
 
-    /// Returns the element range of `owner` when chunks are aligned to `block_elements`.
+    /// Splits the elements into one chunk per rank, aligned to `block_elements`, and returns the
+    /// chunk of `owner`.
     pub(crate) fn aligned_chunk(&self, owner: RankId, block_elements: usize) -> Range<usize> {
         let num_blocks = self.num_elements.div_ceil(block_elements) as u128;
         let bound = |owner: u32| {

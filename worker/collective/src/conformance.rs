@@ -1,7 +1,7 @@
 //! The conformance suite, which runs against every transport.
 //!
-//! Tests wait for states, never for fixed times. Operations that should succeed get [`TIMEOUT`].
-//! Operations that should fail immediately get it too, and must return well before it expires.
+//! Tests wait for states, never for fixed times. Every operation that should succeed or fail
+//! immediately gets the long [`TIMEOUT`]. An immediate failure must occur well before it expires.
 
 mod device;
 mod losses;
@@ -36,7 +36,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The upper bound for "immediately" on a machine that is busy with other tests.
 const IMMEDIATE_LIMIT: Duration = Duration::from_secs(10);
 
-/// A transport under test: creates the groups of a world with the given size and generation.
+/// A transport under test. Creates one [`Group`] per rank for a world (a process group) with the
+/// given size and generation number.
 type Driver = fn(u32, Generation) -> Vec<Group>;
 
 fn memory_world(size: u32, generation: Generation) -> Vec<Group> {
@@ -133,9 +134,9 @@ use vectors::{
     vectors_of_any_length_arrive_bitwise_identical, wrong_vector_length_is_a_protocol_error,
 };
 
-/// Checks a timing-dependent property with increasing timeouts. Each is four times the previous
-/// one, up to ten seconds, and the property must hold for at least one. On a slow machine, a rank
-/// that stalls for longer than the timeout is indistinguishable from a failed one.
+/// Checks a timing-dependent property with increasing timeouts, and passes as soon as the property
+/// holds. The timeout quadruples on each attempt, up to ten seconds. Retries are needed because a
+/// rank that stalls on a slow machine is indistinguishable from a failed rank.
 fn with_growing_timeout(shortest: Duration, property: impl Fn(Duration) -> Result<(), String>) {
     let timeouts = std::iter::successors(Some(shortest), |timeout| Some(*timeout * 4));
     let mut failures = Vec::new();
@@ -163,7 +164,7 @@ fn on_ranks<T: Send>(groups: Vec<Group>, work: impl Fn(Group) -> T + Sync) -> Ve
     })
 }
 
-/// Builds the operation for `group`'s rank, with contributions from [`shard_values`].
+/// Builds the operation for `group`'s rank, with test gradients from [`shard_values`].
 fn operation(group: &Group, step: u64, num_shards: u32, num_elements: usize) -> Operation {
     let world = group.membership();
     let runs = tree::split_evenly(num_shards, world.size).expect("no more ranks than shards");
@@ -182,7 +183,7 @@ fn operation(group: &Group, step: u64, num_shards: u32, num_elements: usize) -> 
     }
 }
 
-/// Pushes the contributions that [`shard_values`] generates for `shards`.
+/// Pushes the test gradients that [`shard_values`] generates for `shards`.
 fn push(accumulator: &mut Accumulator, shards: impl IntoIterator<Item = u32>) {
     for shard in shards {
         let mut values = accumulator.buffer();
@@ -240,7 +241,7 @@ fn million_elements_match_the_tree_sum_bitwise(driver: Driver) {
 }
 
 fn notes_messages_and_broadcasts_arrive_intact(driver: Driver) {
-    // Empty, shorter than a part, longer than a part, and an exact multiple of a part.
+    // Message lengths relative to a frame-sized part: empty, shorter, longer, and a multiple.
     let make_bytes = |rank: u32, len: usize| -> Vec<u8> {
         (0..len).map(|i| (i % 241) as u8 ^ rank as u8).collect()
     };

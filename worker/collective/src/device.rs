@@ -66,10 +66,11 @@ impl Region {
     }
 }
 
-/// The sum of one aligned subtree of shards, in device memory.
+/// The sum of the gradients of a range of shards, in device memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceSubtree {
-    /// The summed shards, which form a node of the canonical tree.
+    /// The summed shards. They form one node of the canonical tree, the binary tree that fixes the
+    /// order of additions.
     pub run: IndexRange,
     /// The sum, with one value per model parameter. The operation does not modify it.
     pub values: Region,
@@ -87,7 +88,7 @@ pub struct DeviceOperation {
     pub mode: Mode,
     /// The number of logical shards in the step.
     pub num_shards: u32,
-    /// The length of the arena (the flat parameter vector), in elements.
+    /// The length of each vector: the number of model parameters.
     pub num_elements: usize,
     /// The number of elements reduced at a time, so that the transfers of consecutive buckets
     /// overlap. Rounded up to a multiple of [`schedule::BLOCK_ELEMENTS`]. Must be the same on all
@@ -96,7 +97,7 @@ pub struct DeviceOperation {
     /// The subtrees that each rank holds: disjoint nodes of the canonical tree that together cover
     /// `0..num_shards`. Must be the same on all ranks.
     pub holdings: Vec<Vec<IndexRange>>,
-    /// This rank's subtree sums, one per entry of its holdings, in any order.
+    /// This rank's subtree sums, in any order: one for each of its entries in `holdings`.
     pub local_sums: Vec<DeviceSubtree>,
     /// The output buffer for the sum over all shards, of length `num_elements`.
     pub output: Region,

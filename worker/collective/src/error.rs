@@ -15,7 +15,7 @@ pub enum Error {
         /// The way the loss was detected, which indicates how likely it is that the rank crashed.
         reason: LossReason,
     },
-    /// The generation was revoked externally. A newer generation will follow.
+    /// The group was cancelled from outside. A new generation of the process group will follow.
     #[error("this generation was revoked")]
     Revoked,
     /// The operation's deadline passed.
@@ -64,9 +64,9 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the ranks that this error suggests may have failed: a peer that went silent or
-    /// disconnected without a goodbye, or the ranks that an operation was waiting for when it timed
-    /// out.
+    /// Returns the ranks that may have failed. For a lost peer, this is the peer if it went silent
+    /// or disconnected without a goodbye frame. For a timeout, these are the ranks that the
+    /// operation was waiting for.
     #[must_use]
     pub fn suspected_ranks(&self) -> &[RankId] {
         match self {
@@ -146,7 +146,8 @@ pub enum Refusal {
     /// The checksum does not match.
     #[error("wrong checksum")]
     Checksum,
-    /// The history or generation is stale, or the operation has already finished.
+    /// The history (rollback counter) or generation is stale, or the operation has already
+    /// finished.
     #[error("older generation or operation")]
     Stale,
     /// The history or generation is newer than this rank's.
@@ -164,7 +165,7 @@ pub enum Refusal {
     /// The connection timed out or closed before it sent a complete handshake.
     #[error("incomplete handshake")]
     Silent,
-    /// Too many connections had pending handshakes, and this was the oldest.
+    /// Too many connections had pending handshakes, so the oldest connection was dropped.
     #[error("too many pending handshakes")]
     Crowded,
 }

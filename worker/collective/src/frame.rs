@@ -1,8 +1,9 @@
 //! The frames that ranks exchange, and their wire format.
 //!
 //! A frame is a 64-byte header followed by a payload. All integers are little-endian. A *note* is a
-//! rank's metadata for an operation, a *sum* and a *total* are partial and final results of an
-//! all-reduce, and a *goodbye* announces that the sender is leaving.
+//! rank's metadata for an operation. A *sum* is a partial result of an all-reduce, and a *total* is
+//! a final result; both are sent in chunks called *pieces*. A *goodbye* announces that the sender
+//! is leaving.
 //!
 //! | bytes | content |
 //! |---|---|
@@ -19,7 +20,7 @@
 //! | 56..60 | payload length in bytes; 0 for goodbye and alive |
 //! | 60..64 | CRC-32 (IEEE) of bytes 0..60 and the payload; 0 in shared memory |
 //!
-//! [`crate::reduction`] and [`crate::group`] decide which rank may send which frame when.
+//! [`crate::reduction`] and [`crate::group`] define when a rank may send each kind of frame.
 
 mod parts;
 mod reading;
@@ -51,9 +52,9 @@ const VERSION: u16 = 1;
 /// One message from one rank to another.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Frame {
-    /// The sender's history.
+    /// The sender's history, an id that increases at each rollback or resubmission of the job.
     pub history: History,
-    /// The sender's generation.
+    /// The sender's generation, the number of its process group.
     pub generation: Generation,
     /// The sender.
     pub from: RankId,
@@ -70,9 +71,9 @@ pub struct Frame {
 pub enum Body {
     /// A part of the sender's note, the metadata that it sends to every rank.
     Note(Part),
-    /// A piece of one of the sender's subtree sums, sent to the piece's owner.
+    /// A piece of one of the sender's partial sums, sent to the rank that owns (sums) that piece.
     PartialSum {
-        /// The index of the stripe that contains the receiver's piece.
+        /// The index of this piece among those that the receiver owns.
         piece: u32,
         /// The summed shards.
         subtree: IndexRange,
@@ -81,7 +82,7 @@ pub enum Body {
     },
     /// A piece that the sender owns, summed over all shards.
     TotalSum {
-        /// The index of the stripe that contains the sender's piece.
+        /// The index of this piece among those that the sender owns.
         piece: u32,
         /// The total for the piece's elements.
         values: Values,
@@ -109,8 +110,8 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// Returns the rank that `membership`'s rank should consider lost when `from` leaves for this
-    /// cause, and the reason.
+    /// Interprets a goodbye with this cause from rank `from`. Returns the rank that the receiver
+    /// (`membership`) should consider lost, and the reason.
     #[must_use]
     pub fn loss(self, from: RankId, membership: &Membership) -> (RankId, LossReason) {
         match self {

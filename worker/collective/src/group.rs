@@ -40,11 +40,11 @@ pub(crate) use single_rank::single_rank;
 use straggler::StragglerTracker;
 pub(crate) use transport::{Event, Inbox, Transport};
 
-/// One rank's handle to a world, comparable to a process group in PyTorch.
+/// One rank's handle to its world, the equivalent of a process group in PyTorch.
 ///
 /// All ranks must call the same operations in the same order. After a failure, every later
-/// operation returns the same error, because the ranks may disagree on what comes next. Continuing
-/// requires a new generation.
+/// operation returns the same error, because the ranks may disagree on what comes next. To
+/// continue, the ranks must form a new group with a higher *generation* number.
 ///
 /// Dropping a group sends a goodbye, closes its connections and joins its threads. This waits for
 /// slow peers: up to several seconds after a success, and less than a second after a failure.
@@ -65,8 +65,8 @@ pub struct Group {
     num_sent: u64,
     /// Events that were taken from the inbox but not processed yet.
     pending_events: VecDeque<Event>,
-    /// Frames for the next operation, from ranks that are ahead. A rank cannot finish an operation
-    /// before all others have started it, so these belong to at most one operation.
+    /// Frames for the next operation, from ranks that are ahead. No rank can be further ahead,
+    /// because it cannot finish an operation before all other ranks have started it.
     next_op_frames: VecDeque<(RankId, Frame)>,
     mailboxes: Vec<Mailbox>,
     lost_peers: Vec<(RankId, LossReason)>,
@@ -132,8 +132,9 @@ impl Group {
         &self.counters
     }
 
-    /// Returns the last operation's straggler (the sender of its final frame) and the time spent
-    /// waiting for it, measured from when all ranks had started. `None` in a single-rank world.
+    /// Returns the last operation's straggler and the time spent waiting for it. The straggler is
+    /// the rank whose frame arrived last, and the time is measured from when all ranks had started.
+    /// Returns `None` in a single-rank world.
     #[must_use]
     pub fn straggler(&self) -> Option<(RankId, Duration)> {
         self.straggler
@@ -162,8 +163,7 @@ impl Group {
         self.on_sent = Some(on_sent);
     }
 
-    /// Sums vectors over all logical shards, in canonical order, and exchanges the notes of all
-    /// ranks.
+    /// Sums vectors over all logical shards in a fixed order, and exchanges the notes of all ranks.
     ///
     /// # Errors
     /// Returns any kind of [`Error`]. After [`Error::Invalid`], the group remains usable.

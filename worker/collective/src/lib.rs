@@ -1,12 +1,13 @@
-//! Deterministic collective communication: transfers and sums flat `f32` vectors among the ranks of
-//! one world, with bitwise-identical results.
+//! Deterministic collective communication. Transfers and sums flat `f32` vectors among the ranks of
+//! one world (a process group), with bitwise-identical results.
 //!
-//! This crate is independent of jobs, tensors, models and the coordinator. A rank is a number, a
-//! contribution is a vector, and the caller decides which rank holds which contributions. Suggested
-//! reading order:
+//! This crate is independent of jobs, tensors, models and the coordinator. A rank is just a number,
+//! and each logical shard (a fixed slice of the batch) contributes one vector. The caller decides
+//! which rank holds which shards. Suggested reading order:
 //!
-//! 1. [`membership`]: the ranks of a world, and the generation that fences off older traffic.
-//! 2. [`accumulator`]: sums the shards that a rank computed into aligned subtrees.
+//! 1. [`membership`]: the ranks of a world, and the generation number that fences off traffic from
+//!    older worlds.
+//! 2. [`accumulator`]: sums a rank's own shards along a fixed reduction tree.
 //! 3. [`reduction`]: the sans-IO state machine of one all-reduce.
 //! 4. [`frame`]: the messages between ranks, and their wire format.
 //! 5. [`group`]: a rank's handle, which is the same for every transport.

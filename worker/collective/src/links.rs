@@ -3,10 +3,11 @@
 //! - A rank that is waiting for frames performs the IO itself, because waking a thread takes longer
 //!   than a small reduction. It spins, then yields, then sleeps. While it sleeps or computes, a
 //!   background thread per link (`pump`) takes over.
-//! - A link's *outbox* accepts the frames of a collective without blocking. They share memory with
-//!   vectors that are live anyway, and the protocol bounds their number.
-//! - For backpressure, a link is not read while its rank is busy and the peer's lane of the *inbox*
-//!   is full. A rank that is in an operation always drains its inbox, so ranks cannot deadlock.
+//! - A link's *outbox* (its send queue) accepts the frames of a collective without blocking. These
+//!   frames share memory with vectors that are live anyway, and the protocol bounds their number.
+//! - The rank's *inbox* (its receive queue) has one bounded lane per peer. For backpressure, a link
+//!   is not read while the rank is busy and that lane is full. A rank that is in an operation
+//!   always drains its inbox, so ranks cannot deadlock.
 
 mod context;
 mod link;
@@ -120,8 +121,8 @@ impl Links {
         Ok(())
     }
 
-    /// Moves one frame in each direction on every link, so that pieces are consumed while they are
-    /// still cached. Returns whether any frame moved.
+    /// Moves one frame in each direction on every link, so that data is consumed while it is still
+    /// in the CPU cache. Returns whether any frame moved.
     fn poll_links(&self) -> bool {
         let mut made_progress = false;
         for link in &self.links {

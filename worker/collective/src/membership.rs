@@ -1,14 +1,14 @@
-//! A rank's membership in a world: its peers, and the history and generation that fence off stale
-//! traffic.
+//! A rank's membership in a world (the job's current process group): its peers, and the ids that
+//! fence off stale traffic.
 
 use muster_cluster::{Generation, History, RankId};
 
 /// One rank's membership in a world.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Membership {
-    /// The job's line of committed steps.
+    /// An id that increases at each rollback or resubmission of the job.
     pub history: History,
-    /// The generation of this world. Frames from any other generation are rejected.
+    /// The sequence number of this world. Frames from any other generation are rejected.
     pub generation: Generation,
     /// This rank.
     pub rank: RankId,
@@ -32,8 +32,8 @@ impl Membership {
         (0..self.size).map(RankId)
     }
 
-    /// Returns all other ranks, starting after this one so that they do not all send to rank 0
-    /// first.
+    /// Returns all other ranks, starting after this one. The rotation keeps all ranks from sending
+    /// to rank 0 first.
     pub(crate) fn peers(&self) -> impl Iterator<Item = RankId> + use<> {
         let (rank, size) = (u64::from(self.rank.0), u64::from(self.size));
         (1..size).map(move |step| {

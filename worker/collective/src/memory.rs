@@ -10,7 +10,7 @@ use crate::group::{self, Counters, Event, Group, Inbox, Revoker, Transport};
 use crate::membership::Membership;
 use crate::queue::{PushError, WhenFull};
 
-/// Creates the groups of an entire world in rank order. Move each one to its rank's thread.
+/// Creates one [`Group`] per rank, in rank order. Move each group to its rank's thread.
 #[must_use]
 pub fn groups(history: History, generation: Generation, size: u32) -> Vec<Group> {
     let revokers: Vec<Revoker> = (0..size).map(|_| Revoker::default()).collect();
@@ -82,8 +82,8 @@ impl Transport for MemoryTransport {
                     Event::Lost { rank, reason }
                 }
             };
-            // Ignore errors: a peer that has left needs no goodbye (disconnect notice), and a peer
-            // whose lane has reached the protocol limit has already failed.
+            // Ignore errors. A peer that has left needs no goodbye (disconnect notice), and a peer
+            // whose queue is at its hard limit has already failed.
             let _ = self.push(peer, event, WhenFull::Fail);
         }
     }

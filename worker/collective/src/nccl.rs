@@ -64,9 +64,9 @@ pub struct Nccl {
 /// Connects the devices of all ranks in `group`. All ranks must call this function. Returns `None`
 /// for a single-rank world, which needs no connection.
 ///
-/// The ranks first exchange whether they can connect at all, so a rank without the library or a
-/// device is reported everywhere and no rank waits for it. Finally, they exchange whether they
-/// connected.
+/// The ranks first exchange whether they are able to use NCCL. If one has no library or device, all
+/// ranks report that instead of waiting for it. After connecting, the ranks exchange whether they
+/// succeeded.
 ///
 /// # Errors
 /// Returns [`Error::Device`] if any rank has no library or device, or if NCCL fails. The group then
@@ -129,7 +129,8 @@ impl Readiness {
         Ok((library, Self { version, id }))
     }
 
-    /// Encodes either 1, the version and the optional id, or 0 and the error message.
+    /// Encodes a success as the byte 1, the version and the optional id. Encodes a failure as the
+    /// byte 0 and the error message.
     fn to_bytes(result: &Result<Self, BulkError>) -> Vec<u8> {
         match result {
             Ok(ready) => {

@@ -1,5 +1,5 @@
-//! A bounded multi-producer queue with a separate limit per lane. A rank's inbox has one lane per
-//! peer.
+//! A bounded multi-producer queue. Each item belongs to a *lane*, and each lane has its own limit.
+//! A rank's inbox has one lane per peer.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,10 +18,12 @@ pub(crate) enum WhenFull {
     Wait(Option<Instant>),
 }
 
-/// The hard limit of items per lane. An arena of 64 Gi elements on two ranks needs half of it.
+/// The hard limit of items per lane. An all-reduce of 64 Gi elements on two ranks queues half this
+/// many.
 pub(crate) const MAX_QUEUED: usize = 1 << 20;
 
-/// The backpressure limit: a rank that is busy computing buffers 64 MiB of full pieces per peer.
+/// The number of items at which a lane applies backpressure. With full-size frames, a busy rank
+/// buffers up to 64 MiB per peer.
 pub(crate) const BACKPRESSURE_LIMIT: usize = 256;
 
 /// The reason why a push failed.

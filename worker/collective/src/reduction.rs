@@ -1,16 +1,18 @@
 //! The sans-IO state machine of one canonical (fixed-order) all-reduce.
 //!
 //! The arena (the flat parameter vector) is split into stripes, and each stripe into one piece per
-//! rank, the piece's owner. Each rank also sends a *note*, opaque metadata for all other ranks.
+//! rank. That rank is the piece's *owner*. Each rank also sends a *note*, opaque metadata for all
+//! other ranks.
 //!
 //! ```text
 //! New --Start--> Running --all pieces and notes received--> Ended (Done)
 //!                   \-----Deadline, Revoke, Lost, protocol error--> Ended (Failed)
 //! ```
 //!
-//! 1. *Reduce-scatter:* every rank sends the pieces of its subtree sums to their owners, and its
-//!    note to all ranks. An owner sums a piece in canonical tree order as soon as it has that piece
-//!    of every subtree.
+//! 1. *Reduce-scatter:* every rank sends the pieces of its partial sums to their owners, and its
+//!    note to all ranks. Each partial sum covers one subtree of a fixed binary tree over the
+//!    logical shards. An owner sums a piece in tree order as soon as it has that piece of every
+//!    subtree.
 //! 2. *All-gather:* the owner sends the piece's total to all ranks.
 //!
 //! Every element is summed along the same tree over the logical shards, so the result does not
@@ -106,7 +108,7 @@ pub struct Reduction {
     step: Step,
     num_shards: u32,
     chunks: Chunks,
-    /// All held subtrees with their holders, in tree order.
+    /// Every rank's subtrees in tree order, each with the rank that holds it.
     leaves: Vec<(IndexRange, RankId)>,
     local_sums: Vec<Subtree>,
     note: Bytes,
@@ -342,7 +344,7 @@ impl Reduction {
     }
 
     fn handle_loss(&self, rank: RankId, reason: LossReason) -> Result<(), Error> {
-        // A rank that left after sending everything this operation needs does not fail it.
+        // A peer's departure is harmless if it has already sent everything this operation needs.
         let is_needed = match reason {
             LossReason::Reported { by } => self.is_waiting_for(rank) || self.is_waiting_for(by),
             _ => self.is_waiting_for(rank),

@@ -24,13 +24,16 @@ use crate::frame::{HEADER_BYTES, PART_BYTES};
 const MIN_SLOTS: usize = 2;
 /// The maximum number of slots per direction, whose tickets fill one cache line.
 const MAX_SLOTS: usize = 8;
-/// A rank's total number of send slots across all local peers, unless that leaves too few per peer.
+/// A rank's total number of send slots across all local peers. Each peer still gets at least
+/// [`MIN_SLOTS`].
 const SLOTS_PER_RANK: usize = 32;
 const SLOT_BYTES: usize = HEADER_BYTES + PART_BYTES;
 
-/// The number of control words per side, stored before the slots. They hold the tickets of outgoing
-/// slots, the wakeup request in a separate cache line, and, in the last cache line, a goodbye
-/// (disconnect notice) that found no free slot.
+/// The number of control words per side, stored before the slots. They hold, in separate cache
+/// lines:
+/// - the tickets of the outgoing slots;
+/// - the wakeup request;
+/// - a goodbye frame (disconnect notice), if no slot was free for it.
 const SIDE_WORDS: usize = 32;
 const WAKEUP_WORD: usize = 16;
 const GOODBYE_WORD: usize = SIDE_WORDS - HEADER_BYTES / size_of::<u64>();
@@ -219,8 +222,8 @@ pub(crate) struct SlotGuard {
 }
 
 impl SlotGuard {
-    /// Returns whether the slot may be held indefinitely. At most half of the slots may be, because
-    /// the frame that the holder is waiting for needs a free one.
+    /// Returns whether the receiver may keep this slot indefinitely. It may keep at most half of
+    /// the slots, so that the sender always has room for the next frame.
     pub(crate) fn can_retain(&self) -> bool {
         self.slots.num_borrowed.load(Relaxed) <= self.slots.num_slots / 2
     }

@@ -1,10 +1,10 @@
 //! The TCP transport, for ranks in separate processes or on separate hosts.
 //!
 //! Each pair of ranks shares one connection of one or more streams. The lower rank dials; the
-//! higher rank binds its [`Listener`] before publishing the address. Streams belong to one
-//! generation, so a new generation reconnects to the same port and repeats the [`handshake`]. Ranks
-//! on the same host use shared memory instead (`tcp/local.rs`). See `links.rs` for established
-//! connections and [`crate::frame`] for the wire format.
+//! higher rank binds its [`Listener`] before publishing the address. Streams belong to one world (a
+//! process group, identified by its generation number). A new world reconnects to the same port and
+//! repeats the [`handshake`]. Ranks on the same host use shared memory instead (`tcp/local.rs`).
+//! See `links.rs` for established connections and [`crate::frame`] for the wire format.
 
 pub mod handshake;
 pub(crate) mod local;
@@ -96,8 +96,8 @@ fn listen(addr: &SockAddr, kind: Type) -> io::Result<Socket> {
 
 /// Connects this rank to all other ranks of its world, and returns once all connections are
 /// established. `peers` holds the listener addresses in rank order; this rank's entry is not
-/// dialed. The port stays bound for later worlds. Connections that arrive in between wait, and are
-/// accepted or rejected by the next call.
+/// dialed. The port stays bound for later worlds. Connections that arrive between calls wait until
+/// the next call accepts or rejects them.
 ///
 /// Unknown peers, other generations and idle connections are rejected and counted
 /// ([`Group::counters`]) without affecting any rank. A peer that does not accept this rank yet is
@@ -107,14 +107,14 @@ fn listen(addr: &SockAddr, kind: Type) -> io::Result<Socket> {
 /// `detect_timeout` is the failure detection timeout. A connected peer that sends nothing for this
 /// long is lost with [`LossReason::Silent`](crate::LossReason::Silent). Idle ranks send four
 /// heartbeats per `detect_timeout`. All ranks must use the same value, and it must exceed normal
-/// scheduling and network delays: below a few tens of milliseconds, it detects busy machines
-/// instead of failed ones.
+/// scheduling and network delays. Below a few tens of milliseconds, busy machines are mistaken for
+/// failed ones.
 ///
 /// # Errors
-/// Returns [`Error::TimedOut`] with the missing or unreachable ranks, [`Error::Revoked`] if
-/// `revoker` (which the group takes over) is triggered during the call, [`Error::Invalid`] for
-/// inconsistent arguments or another group's revoker, and [`Error::System`] if a socket or thread
-/// cannot be created.
+/// - [`Error::TimedOut`] with the missing or unreachable ranks.
+/// - [`Error::Revoked`] if `revoker` is triggered during the call. The group takes over `revoker`.
+/// - [`Error::Invalid`] if the arguments are inconsistent or `revoker` belongs to another group.
+/// - [`Error::System`] if a socket or thread cannot be created.
 pub fn connect(
     listener: &Listener,
     membership: Membership,

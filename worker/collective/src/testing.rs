@@ -2,7 +2,7 @@
 
 use muster_cluster::tree::{self, IndexRange};
 
-/// Generates a shard's contribution, with magnitudes from 1e-6 to 1e6 and zeros, of both signs. A
+/// Generates a shard's test gradient: zeros and magnitudes from 1e-6 to 1e6, of both signs. A
 /// different summation order changes the result in almost every element.
 pub(crate) fn shard_values(shard: u32, num_elements: usize) -> Vec<f32> {
     let magnitudes: [f32; 13] = std::array::from_fn(|index| 10f32.powi(index as i32 - 6));
@@ -25,7 +25,7 @@ pub(crate) fn shard_values(shard: u32, num_elements: usize) -> Vec<f32> {
     (0..num_elements).map(|_| value(next())).collect()
 }
 
-/// Computes the reference sum of the shards in `node` along the canonical tree, on one thread.
+/// Computes the reference sum of the shards in `node` on one thread, in the fixed tree order.
 pub(crate) fn tree_sum(node: IndexRange, num_elements: usize) -> Vec<f32> {
     match tree::split(node) {
         None => shard_values(node.start, num_elements),

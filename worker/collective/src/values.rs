@@ -11,10 +11,11 @@ use pulp::Arch;
 
 use crate::slots::SlotGuard;
 
-/// A rank's sum of one aligned subtree of shards.
+/// A rank's partial sum: the sum of the gradients of a range of shards.
 #[derive(Debug, PartialEq)]
 pub struct Subtree<V = Vec<f32>> {
-    /// The summed shards, which form a node of the canonical tree.
+    /// The summed shards. They form one node of the canonical tree, the binary tree that fixes the
+    /// order of additions.
     pub run: IndexRange,
     /// The sum: one value per model parameter.
     pub values: Arc<V>,

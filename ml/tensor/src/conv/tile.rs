@@ -104,9 +104,9 @@ pub(super) struct Tile<'a> {
 /// The pixels that one tap reads at the positions of a tile, as offsets into the first channel.
 #[derive(Default)]
 struct Tap {
-    /// Runs of positions, each with the pixel offset of its first position. Successive pixels are
-    /// one stride apart. If consecutive rows line up in both the image and the output, one run
-    /// spans them, including the padding positions listed in `padding_positions`.
+    /// Ranges of output positions, each paired with the offset of the first pixel that it reads.
+    /// Successive pixels are one stride apart. One range can span several rows if they line up in
+    /// both the image and the output. Such a range also covers some `padding_positions`.
     runs: Vec<(Range<usize>, usize)>,
     padding_positions: Vec<usize>,
 }

@@ -1,5 +1,5 @@
 //! Tests of reductions over device memory, using fake devices. Results must be bitwise identical to
-//! the tree sum and to the host all-reduce, and contributions must remain unmodified.
+//! the fixed-order reference sum and to the host all-reduce. The inputs must remain unmodified.
 
 mod failures;
 
@@ -117,7 +117,7 @@ fn device_operation(
     }
 }
 
-/// Checks that no contribution has changed.
+/// Checks that the operation's input vectors have not changed.
 fn assert_unmodified(device: &Device, operation: &DeviceOperation) {
     for DeviceSubtree { run, values } in &operation.local_sums {
         let actual = device
@@ -257,8 +257,8 @@ pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) 
             for (index, sum) in sum.iter().enumerate() {
                 let terms = || values.iter().map(|values| f64::from(values[index]));
                 let (exact, size): (f64, f64) = (terms().sum(), terms().map(f64::abs).sum());
-                // Eight terms take seven additions in any order. Each has a rounding error of at
-                // most half an ULP of a value that is bounded by the sum of magnitudes.
+                // Eight terms take seven additions in any order. Each addition is off by at most
+                // half an ULP of its result, and no result exceeds the sum of the magnitudes.
                 let tolerance = 8.0 * f64::from(f32::EPSILON) * size;
                 let error = (f64::from(*sum) - exact).abs();
                 assert!(error <= tolerance, "element {index}: {sum} is not {exact}");
@@ -322,7 +322,7 @@ pub(super) fn mismatched_device_reductions_are_detected(driver: Driver) {
         ),
     ];
     for (change, expected) in changes {
-        // Both ranks hold equally sized subtrees, so the reversed holdings are valid too.
+        // Both ranks hold equally many shards, so swapping their assignments is valid too.
         let run = |start, end| vec![IndexRange::new(start, end)];
         let shards = [run(0, 2), run(2, 4)];
         on_test_ranks(

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Asserts that a connection closed without a goodbye (disconnect notice), as seen directly or
-/// reported by a peer.
+/// Asserts that a connection closed without a goodbye (disconnect notice). This rank may have seen
+/// the close itself or learned of it from a peer.
 pub(super) fn assert_closed(reason: LossReason) {
     let is_closed = matches!(reason, LossReason::Closed(_) | LossReason::Reported { .. });
     assert!(is_closed, "{reason:?}");

@@ -2,11 +2,12 @@
 
 use super::*;
 
-/// Slightly more than three stripes for three ranks.
+/// Slightly more than three stripes (the ranges that are sent early) for three ranks.
 const LEN: usize = 590_001;
 const NUM_SHARDS: u32 = 10;
 
-/// Supplies `num_parts` parts of the last shard early, back to front, and returns the operation.
+/// Starts an all-reduce early and supplies `num_parts` parts of the last shard's gradient, back to
+/// front. Returns the operation.
 fn start_overlapped(group: &mut Group, step: u64, num_parts: usize) -> Operation {
     const PART: usize = 70_001;
     let operation = operation(group, step, NUM_SHARDS, LEN);
@@ -53,7 +54,7 @@ pub(super) fn sending_early_does_not_change_the_result(driver: Driver) {
 
 pub(super) fn early_send_errors_are_reported_by_the_operation(driver: Driver) {
     on_ranks(driver(3, Generation(1)), |mut group| {
-        // The rank has sent all of its sums, but not its note.
+        // The rank has sent all of its sums, but not its note (the metadata frame).
         let operation = start_overlapped(&mut group, 0, 9);
         if group.membership().rank == RankId(1) {
             return group.simulate_crash();

@@ -1,4 +1,5 @@
-//! Tests specific to shared memory, and constructors for worlds that use it.
+//! Tests specific to the shared memory transport, and constructors for worlds (process groups) that
+//! use it. A *slot* is a shared buffer that holds one frame.
 
 use std::num::NonZero;
 
@@ -160,8 +161,8 @@ fn busy_rank_receives_everything_from_a_peer_that_left() {
     assert_eq!(recv_loss_reason(&mut groups[0]), LossReason::Left);
 }
 
-/// Delays ranks by about the time after which the others go to sleep. Heartbeats are too rare to
-/// mask a lost wakeup.
+/// Delays ranks by about as long as a waiting rank polls before it sleeps. Heartbeats are too rare
+/// here to mask a lost wakeup.
 #[test]
 fn no_wakeup_is_lost() {
     let listeners = vec![listen_on_host(), listen_on_host(), listen()];

@@ -1,5 +1,5 @@
-//! Tests of heartbeat-based failure detection over TCP. They need real time to pass, and spend it
-//! waiting for messages that never arrive.
+//! Tests of heartbeat-based failure detection over TCP. These tests need real time to pass, so they
+//! wait for messages that never arrive.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -16,8 +16,8 @@ use crate::tcp::connect;
 use crate::tcp::seal::HANDSHAKE_BYTES;
 use crate::values::Pool;
 
-/// Returns the cause in the goodbye (disconnect notice) that a scripted peer receives, skipping
-/// notes and heartbeats.
+/// Reads frames as a scripted peer until a goodbye (disconnect notice) arrives, and returns its
+/// cause. Skips metadata frames and heartbeats.
 fn read_goodbye(raw: &mut impl Read) -> Cause {
     loop {
         let frame = Frame::read(raw, &Pool::default()).expect("a goodbye precedes EOF");

@@ -1,12 +1,13 @@
-//! Tests that partial sums survive a failed operation. Survivors keep their sums, compute the
-//! missing shards, and reduce again in a new generation. The result must be bitwise identical to
-//! that of an uninterrupted step.
+//! Tests that partial sums survive a failed operation. The surviving ranks keep their sums, compute
+//! the missing shards, and reduce again in a new generation of the process group. The result must
+//! be bitwise identical to that of an uninterrupted step.
 
 use super::*;
 use crate::values::Subtree;
 
 const NUM_SHARDS: u32 = 8;
-/// Several pieces per owner, so that a failed operation leaves frames in the outboxes.
+/// Long enough for several chunks per rank, so that a failed operation leaves frames in the send
+/// queues.
 const NUM_ELEMENTS: usize = 400_000;
 
 /// The cause of the first generation's failure.
@@ -59,8 +60,8 @@ pub(super) fn survivors_reuse_their_sums_after_a_revocation(driver: Driver) {
     assert_sums_are_reused(driver, FailureCause::Revocation);
 }
 
-/// Fails a world of four ranks with two shards each. Ranks 0, 2 and 3 then take over rank 1's
-/// shards.
+/// Fails an all-reduce among four ranks with two shards each. Ranks 0, 2 and 3 then finish the step
+/// without rank 1.
 fn assert_sums_are_reused(driver: Driver, cause: FailureCause) {
     let run = |start, end| vec![IndexRange::new(start, end)];
     let shards = [run(0, 2), run(2, 4), run(4, 6), run(6, 8)];
@@ -86,7 +87,7 @@ fn assert_sums_are_reused(driver: Driver, cause: FailureCause) {
             }
             return None;
         }
-        // After any rank's announcement, rank 1 may use any revoker, so announce first.
+        // Send the message first: rank 1 may use a revoker as soon as it is in the channel.
         let announcement = group.send(RankId(1), Vec::new(), TIMEOUT);
         announcement.expect("rank 1 accepts the message");
         revokers.send(group.revoker()).expect("rank 1 is receiving");

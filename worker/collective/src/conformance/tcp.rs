@@ -14,7 +14,7 @@ use crate::values::{Pool, Values};
 
 pub(super) const TOKEN: Token = Token(*b"sixteen letters.");
 
-/// A failure detection timeout that outlasts every wait in tests that are not about silent peers.
+/// A failure detection timeout that never expires, for tests that are not about silent peers.
 pub(super) const DETECT_TIMEOUT: Duration = TIMEOUT;
 
 pub(super) fn listen() -> Listener {
@@ -64,7 +64,8 @@ pub(super) fn tcp_world(size: u32, generation: Generation) -> Vec<Group> {
     )
 }
 
-/// Creates a world whose ranks declare a peer lost after `detect_timeout` without traffic.
+/// Creates a world (a process group) whose ranks declare a peer lost after `detect_timeout` without
+/// traffic.
 pub(super) fn connect_world(
     listeners: Vec<Listener>,
     generation: Generation,
@@ -108,7 +109,7 @@ fn hello(generation: u64, from: u32, to: u32, token: Token) -> [u8; HANDSHAKE_BY
     Handshake::new(Kind::Hello, &world, RankId(to)).encode(token)
 }
 
-/// Encodes the hello from `from` to `to` in the first generation of a world of `size` ranks.
+/// Encodes the opening handshake from `from` to `to`, for the first generation of `size` ranks.
 pub(super) fn encode_hello(from: u32, to: u32, size: u32) -> [u8; HANDSHAKE_BYTES] {
     let world = world(from, size, Generation(1));
     Handshake::new(Kind::Hello, &world, RankId(to)).encode(TOKEN)
@@ -454,7 +455,8 @@ fn background_close_does_not_wait_for_an_unresponsive_peer() {
     assert!(elapsed.contains(&None), "took {elapsed:?}");
 }
 
-/// Times `close_in_background` against a peer that reads only afterwards, and checks that all data arrives.
+/// Times `close_in_background` while the peer is not reading. Then lets the peer read, and checks
+/// that all data arrives.
 fn time_background_close() -> Duration {
     let (mut group, mut raw) = with_raw_peer(DETECT_TIMEOUT);
     // More than the kernel buffers hold: dropping the group would wait seconds for the peer to

@@ -29,7 +29,7 @@ pub enum P2pOp {
     },
 }
 
-/// A transfer that all ranks of a world perform together, each with its own regions. Inputs are
+/// A transfer that all ranks perform together, each with its own memory regions. Inputs are
 /// read-only, and outputs must not overlap inputs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transfer {
@@ -82,7 +82,7 @@ impl BulkError {
     }
 }
 
-/// Moves vectors among the devices of one world.
+/// Moves vectors among the devices of one process group.
 ///
 /// Every rank must start the same transfers in the same order. No method blocks for longer than its
 /// timeout.
@@ -114,7 +114,7 @@ pub trait Bulk: fmt::Debug + Send {
 /// Computes on the memory of this rank's device.
 ///
 /// The caller of an all-reduce implements this trait with its tensor library's kernels. Work may be
-/// queued, but must run in call order and after the work that produced the contributions.
+/// queued, but must run in call order and after the work that produced the gradients.
 pub trait Kernels {
     /// Writes the sum of `parts` to `output` by applying `adds` in order. The parts are read-only
     /// and have the length of `output`. A single part is copied, and no parts yield zeros. Each
@@ -126,7 +126,7 @@ pub trait Kernels {
     /// Returns a description of the failure if the work cannot be submitted.
     fn sum(&mut self, parts: &[Region], adds: &[Add], output: Region) -> Result<(), String>;
 
-    /// Submits to the driver all queued work that produces contributions.
+    /// Submits to the driver all queued work that produces gradients.
     ///
     /// If the tensor library launches kernels from a background thread, this waits until that
     /// thread has launched everything. It does not wait for the device.

@@ -2,12 +2,12 @@
 //! machine, and measures its speed.
 //!
 //! 1. The ranks connect their groups, then their devices.
-//! 2. They run timed reductions of increasing length in both modes, and compare the results with
-//!    host sums.
+//! 2. They run timed reductions of increasing length in both modes (fixed-order and fast), and
+//!    compare the results with host sums.
 //! 3. The last rank is killed during a reduction. The others must return an error that names it.
 //! 4. The survivors reconnect, take over its shards, and finish the step.
 //!
-//! A [`TestDevice`] supplies the device operations and the way a rank is killed.
+//! A [`TestDevice`] implements the device operations and decides how a rank is killed.
 
 mod report;
 
@@ -50,7 +50,7 @@ pub trait TestDevice {
     /// Returns the kernels that compute sums on the device.
     fn kernels(&mut self) -> &mut dyn Kernels;
 
-    /// Connects the devices of a group's ranks. Returns `None` if the world has only one rank.
+    /// Connects the devices of a group's ranks. Returns `None` if the group has only one rank.
     ///
     /// # Errors
     /// Returns an error if the devices cannot be connected.
@@ -155,8 +155,8 @@ struct Buffers {
     scratch: Region,
 }
 
-/// The assignment of shards to ranks. There are two shards per rank of the initial world, even
-/// after a rank is lost.
+/// The assignment of shards to ranks. The total is twice the initial number of ranks, even after a
+/// rank is lost.
 struct ShardAssignment {
     num_shards: u32,
     holdings: Vec<Vec<IndexRange>>,
@@ -489,7 +489,8 @@ fn host_sum(node: IndexRange, num_elements: usize) -> Vec<f32> {
     tree::fold(node, &mut leaf, &mut add).unwrap_or_default()
 }
 
-/// Generates a shard's contribution: values from -1 to 1 whose sum depends on the order.
+/// Generates a shard's test gradient: values from -1 to 1 whose sum depends on the order of
+/// additions.
 fn contribution(shard: u32, num_elements: usize) -> Vec<f32> {
     let mut state = u64::from(shard) << 32 | 0x9e37_79b9;
     let mut next = || {

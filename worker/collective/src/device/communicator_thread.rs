@@ -1,4 +1,5 @@
-//! The thread that owns a communicator, and the handle through which other threads control it.
+//! The thread that owns a communicator (a connection among devices, as in NCCL), and the handle
+//! through which other threads control that thread.
 //!
 //! All communicator calls are made from one thread, on which the device's context is current. The
 //! thread polls instead of blocking in a call, so it reacts to an abort within microseconds. It
@@ -123,8 +124,8 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Waits for a state change or `deadline`. The flag is `false` if `deadline` had already
-    /// passed.
+    /// Waits for a state change or `deadline`. Returns the guard, and `false` if `deadline` had
+    /// already passed.
     fn wait<'a>(
         &'a self,
         state: MutexGuard<'a, State>,
@@ -323,7 +324,7 @@ fn run<E: TransferEngine>(
         Ok(None) => engine.abort(),
         Err(error) => {
             shared.update(|state| state.phase = Phase::Failed(error));
-            // The transfers own the regions until the caller requests a shutdown.
+            // The regions count as in use until the caller requests a shutdown.
             await_stop(shared);
             engine.abort()
         }

@@ -1,4 +1,5 @@
-//! [`DeviceGroup`], the handle through which a rank with a device communicates with its world.
+//! [`DeviceGroup`], the handle through which a rank with a device communicates with its world (the
+//! job's current process group).
 //!
 //! Notes (per-rank metadata), agreement and failure detection use the TCP [`Group`]. Only vectors
 //! use the [`Bulk`]. The group is watched during transfers: a lost rank or a revocation aborts the
@@ -10,8 +11,9 @@
 //! finish --- all ranks exchange notes, which confirms that all have the full sum
 //! ```
 //!
-//! A bucket's sums are queued on the device only after the host has seen their inputs arrive, never
-//! after a transfer that might hang. The producer's streams therefore never wait for a peer.
+//! A bucket is a fixed-size range of the vector. Its additions are queued on the device only after
+//! the host has seen their inputs arrive. No device work is queued behind a transfer that might
+//! hang, so the tensor library's streams never wait for a peer.
 
 mod descriptor;
 mod running;
@@ -94,7 +96,7 @@ impl DeviceGroup {
     /// Sums vectors over all logical shards into the operation's output, and exchanges the notes of
     /// all ranks. Work submitted to the driver afterwards sees the output.
     ///
-    /// The contributions are never modified, even on failure.
+    /// The input vectors are never modified, even on failure.
     ///
     /// # Errors
     /// Returns the errors of [`Group::all_reduce`], or [`Error::Device`]. After an error, nothing
@@ -110,9 +112,9 @@ impl DeviceGroup {
         self.begin(operation, timeout)?.finish(note, kernels)
     }
 
-    /// Starts a reduction whose buckets the caller launches one at a time, as soon as their
-    /// contributions are queued on the device. Returns once all ranks have started the same
-    /// reduction.
+    /// Starts a reduction that the caller drives bucket by bucket. The caller launches each bucket
+    /// once the work that computes its gradients is queued on the device. Returns when all ranks
+    /// have started the same reduction.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::all_reduce`]. After [`Error::Invalid`], nothing was sent
@@ -135,8 +137,8 @@ impl DeviceGroup {
         }
     }
 
-    /// Like [`Group::close_in_background`]: a background thread shuts down the communicator and sends the
-    /// goodbye (disconnect notice).
+    /// Closes the group without blocking, like [`Group::close_in_background`]. A background thread
+    /// shuts down the communicator and sends the goodbye (disconnect notice).
     pub fn close_in_background(self) {
         // If spawning fails, the closure and therefore the group are dropped here.
         let _ = std::thread::Builder::new()
@@ -220,8 +222,8 @@ impl Drop for DeviceGroup {
     }
 }
 
-/// Determines why a transfer failed: a lost rank or revocation seen by the group, or else the
-/// device.
+/// Determines why a transfer failed. Returns the lost rank or revocation if the group reports one,
+/// and a device error otherwise.
 pub(crate) fn diagnose(group: &mut Group, failure: &BulkError, deadline: Option<Instant>) -> Error {
     let timeout = deadline.map_or(DIAGNOSIS_TIMEOUT, |deadline| {
         let remaining = deadline.saturating_duration_since(Instant::now());

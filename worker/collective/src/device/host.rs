@@ -7,8 +7,8 @@
 //! receiver before it waits for incoming pieces, so ranks cannot deadlock on each other's full
 //! queues.
 //!
-//! When the library is free to choose the summation order, inputs are added in rank order. As with
-//! NCCL, the result then depends on the number of ranks.
+//! For transfers with an unspecified summation order, inputs are added in rank order. As with NCCL,
+//! the result then depends on the number of ranks.
 
 #![allow(unsafe_code, reason = "a region is a raw address in this process")]
 
@@ -53,9 +53,9 @@ pub struct HostBulk {
 /// this function. Returns `None` for a single-rank world, which needs no connection.
 ///
 /// # Safety
-/// Every region of a transfer must be memory of this process. As [`DeviceOperation`] requires, it
-/// must stay valid and not be accessed elsewhere from the start of the transfer until the transfer
-/// or an abort has completed.
+/// Every region of a transfer must be memory of this process. It must stay valid until the transfer
+/// or an abort has completed, and nothing else may access it during that time. [`DeviceOperation`]
+/// has the same requirement.
 ///
 /// [`DeviceOperation`]: super::DeviceOperation
 ///

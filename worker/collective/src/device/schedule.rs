@@ -3,19 +3,22 @@
 //!
 //! The schedule depends only on values that all ranks know, so every rank derives the same one.
 //! This module performs no IO and allocates no device memory. The arena (the flat parameter vector)
-//! is split into buckets, and each bucket into one chunk per rank, the chunk's owner:
+//! is split into buckets, and each bucket into one chunk per rank. That rank is the chunk's
+//! *owner*:
 //!
 //! ```text
 //! arena   |-------- bucket 0 --------|-------- bucket 1 --------|-- bucket 2 --|
 //! owners  | rank 0 | rank 1 | rank 2 | rank 0 | rank 1 | rank 2 | 0  |  1 |  2 |
 //! ```
 //!
-//! 1. *Scatter:* every rank sends its subtree sums of a chunk to the chunk's owner.
-//! 2. *Sum:* the owner adds them up along the canonical tree, as a list of additions ([`Add`]).
+//! 1. *Scatter:* every rank sends each chunk of its partial sums to the chunk's owner.
+//! 2. *Sum:* the owner adds them along the canonical tree, the binary tree over the shards that
+//!    fixes the order of additions ([`Add`]). Each partial sum covers one subtree and is called a
+//!    *leaf*.
 //! 3. *Gather:* the owner sends the total to all ranks.
 //!
-//! A chunk consists of whole blocks, whose sums of squares are the terms of the global norm. The
-//! partitioning does not affect the results: every element is summed in tree order.
+//! A chunk consists of whole blocks, because the global gradient norm is computed block by block.
+//! The partitioning does not affect the results: every element is summed in tree order.
 
 use std::ops::Range;
 
@@ -35,8 +38,8 @@ pub const MAX_IN_FLIGHT: usize = 2;
 /// The summation order of an all-reduce over device memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// Sums along the canonical tree. Results are bitwise identical for any number of ranks, and to
-    /// those on the host.
+    /// Sums along the canonical tree. Results are bitwise identical for any number of ranks, and
+    /// match the host all-reduce.
     #[default]
     Canonical,
     /// Sums locally, then uses the library's all-reduce across ranks. This transfers fewer bytes,
@@ -65,8 +68,8 @@ pub enum Payload {
     TotalSum,
 }
 
-/// A transfer of an arena range from one rank to another. Both ranks list the moves between them in
-/// the same order, which is how they are matched.
+/// A transfer of an arena range from one rank to another. Sends and receives are matched by
+/// position, so both ranks list their moves in the same order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
     /// The sender.
@@ -85,7 +88,7 @@ pub struct Schedule {
     size: u32,
     num_elements: usize,
     bucket_elements: usize,
-    /// All held subtrees with their holders, in tree order.
+    /// Every rank's subtrees in tree order, each with the rank that holds it.
     leaves: Vec<(IndexRange, RankId)>,
     adds: Vec<Add>,
 }

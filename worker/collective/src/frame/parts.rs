@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::chunks::PIECE_ELEMENTS;
 
-/// The length of a full part of a note or message, equal to that of a full piece.
+/// The length of a full part of a note or message. All-reduce chunks have the same length.
 pub const PART_BYTES: usize = PIECE_ELEMENTS * size_of::<f32>();
 
 /// One part of a byte string that may be too long for a single frame.

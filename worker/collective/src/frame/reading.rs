@@ -74,7 +74,8 @@ impl FrameDecoder {
 }
 
 impl Frame {
-    /// Decodes the frame in `slot`. Sums are used in place if the slot may be kept.
+    /// Decodes the frame in `slot`. Vector data is used without copying if the slot may be
+    /// retained.
     pub(crate) fn from_slot(slot: SlotGuard, pool: &Pool) -> Result<Frame, Refusal> {
         let header = slot.header();
         let (kind, length) = parse_header(&header)?;
@@ -111,8 +112,8 @@ impl Frame {
     }
 }
 
-/// Reads into `into` from offset `num_filled`. Returns `true` and resets the offset once it is
-/// full.
+/// Reads into the buffer `into`, starting at offset `num_filled`. Once the buffer is full, resets
+/// the offset and returns `true`.
 fn fill(input: &mut impl Read, into: &mut [u8], num_filled: &mut usize) -> Result<bool, ReadError> {
     while *num_filled < into.len() {
         match input

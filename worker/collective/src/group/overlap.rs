@@ -1,11 +1,11 @@
 //! Starts an all-reduce early, to overlap communication with the computation of a rank's last
 //! shard.
 //!
-//! As soon as a stripe (a fixed-size range) of that shard's contribution is complete, it is added
-//! to the rank's other sums and sent. These are the same frames that the operation would send
-//! anyway, so each rank can opt in independently and the results are bitwise identical. The rank's
-//! note (its metadata) is sent only by the actual all-reduce call, and no rank can finish the
-//! operation before then.
+//! That shard's gradient is processed in *stripes* (fixed-size ranges). As soon as a stripe is
+//! complete, it is added to the rank's other sums and sent. These are the same frames that the
+//! operation would send anyway, so each rank can opt in independently and the results are bitwise
+//! identical. The rank's note (its metadata) is sent only by the actual all-reduce call, and no
+//! rank can finish the operation before then.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -47,7 +47,7 @@ impl Group {
         });
     }
 
-    /// Supplies `values` as the last shard's contribution starting at element `offset`. Each
+    /// Supplies `values` as part of the last shard's gradient, starting at element `offset`. Each
     /// element may be supplied at most once. `other_sums` contains the sums of this rank's other
     /// shards.
     pub fn supply_overlap(&mut self, other_sums: &[Subtree], offset: usize, values: &[f32]) {
@@ -66,8 +66,8 @@ impl Group {
         }
     }
 
-    /// Feeds the received sums and totals to the state machine. Notes and losses wait for the
-    /// all-reduce.
+    /// Feeds the received partial and final sums to the state machine. Notes and lost peers are
+    /// handled later, by the all-reduce call.
     fn advance(&mut self, machine: &mut Reduction, outputs: &mut Vec<Output>) -> Result<(), Error> {
         loop {
             self.execute(outputs)?;

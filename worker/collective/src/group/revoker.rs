@@ -1,4 +1,4 @@
-//! [`Revoker`], which cancels a group's generation from another thread.
+//! [`Revoker`], which cancels a group's operations from another thread.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::Inbox;
 use crate::queue::Queue;
 
-/// A handle that revokes one group's generation from any thread.
+/// A handle that permanently cancels (revokes) one group from any thread.
 #[derive(Clone)]
 pub struct Revoker {
     inbox: Arc<Inbox>,

@@ -1,4 +1,4 @@
-//! The group for a single-rank world, which needs no communication.
+//! The group for a world (a process group) of one rank, which needs no communication.
 
 use muster_cluster::RankId;
 

@@ -1,5 +1,5 @@
-//! Straggler detection: finds the rank that delays an operation after all ranks have started it,
-//! because it sends or sums slowly.
+//! Straggler detection. Finds the rank whose slow sending or summing delays an operation after all
+//! ranks have started.
 
 use std::time::{Duration, Instant};
 
@@ -11,8 +11,8 @@ use crate::membership::Membership;
 /// Tracks which ranks have started an operation, and which rank sent the last frame.
 #[derive(Debug)]
 pub(super) struct StragglerTracker {
-    /// For each rank, whether its note (the metadata frame that marks its start) is still
-    /// outstanding. Its sums may arrive before the note.
+    /// For each rank, whether its note is still outstanding. The note is a metadata frame that
+    /// marks the rank's start; partial sums may arrive before it.
     missing: Vec<bool>,
     num_missing: usize,
     /// The time at which the last peer started.

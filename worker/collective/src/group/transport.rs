@@ -26,11 +26,11 @@ pub(crate) trait Transport: fmt::Debug + Send {
     /// Queues a frame. A lost receiver is not an error here; the inbox reports the loss.
     fn send(&self, to: RankId, frame: Frame, when_full: WhenFull) -> Result<(), PushError>;
 
-    /// Signals that the rank will call [`Self::take`] repeatedly, so frames may stay queued until
-    /// then.
+    /// Signals that the rank is about to call [`Self::take`] repeatedly. The transport may leave
+    /// the IO to those calls.
     fn begin_polling(&self) {}
 
-    /// Undoes [`Self::begin_polling`]. Frames must make progress without the rank from here on.
+    /// Undoes [`Self::begin_polling`]. The transport must move frames in the background again.
     fn end_polling(&self) {}
 
     /// Appends the events in `inbox` to `into`, waiting until there is at least one.

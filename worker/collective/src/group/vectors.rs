@@ -12,8 +12,8 @@ use super::Group;
 use crate::error::Error;
 use crate::values::le_bytes;
 
-/// The amount that a sender copies at a time (64 MiB), which fits in an inbox lane without
-/// blocking.
+/// The number of elements per message (64 MiB). One message fits in the receiver's queue without
+/// blocking the sender.
 const MESSAGE_ELEMENTS: usize = (64 << 20) / size_of::<f32>();
 
 impl Group {

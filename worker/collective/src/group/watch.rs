@@ -7,8 +7,8 @@ use crate::error::{Error, LossReason};
 use crate::queue::TakeStatus;
 
 impl Group {
-    /// Checks that no rank is lost and the generation is not revoked, waiting up to `timeout` for
-    /// either to happen.
+    /// Waits up to `timeout` for a rank to be lost or the group to be revoked. Returns `Ok` if
+    /// neither happens.
     ///
     /// Use this while the ranks cooperate outside the group. No rank may leave during that time, so
     /// even a clean goodbye (disconnect notice) counts as a loss.

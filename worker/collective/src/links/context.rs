@@ -1,4 +1,4 @@
-//! State that is shared by all links of a rank.
+//! State that is shared by all of a rank's links (its connections to peers).
 
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::SeqCst;
@@ -12,7 +12,7 @@ use crate::values::Pool;
 /// The machine on which a rank runs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Host {
-    /// The number of this world's ranks on the machine.
+    /// The number of this group's ranks that run on the machine.
     pub(crate) num_ranks: usize,
     pub(crate) num_cpus: usize,
 }

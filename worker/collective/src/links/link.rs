@@ -54,16 +54,16 @@ pub(super) struct Link {
 pub(super) struct Input {
     pub(super) recv_half: Box<dyn RecvHalf>,
     pub(super) state: InputState,
-    /// The socket that the thread is waiting on. If the rank moves to another one, it must wake the
-    /// thread.
+    /// The socket that the link thread is waiting on. If the rank switches to another socket, it
+    /// must wake the thread.
     pub(super) watched_socket: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InputState {
     Open,
-    /// The peer sent a malformed frame, so its input is discarded. The connection stays open for
-    /// this rank's goodbye (disconnect notice), because closing without one would look like a
+    /// The peer sent a malformed frame, so its input is discarded. The connection stays open until
+    /// this rank has sent its goodbye (disconnect notice). Closing it earlier would look like a
     /// crash.
     Discarding,
     Closed,
@@ -209,8 +209,8 @@ impl Link {
                     goodbye,
                 ));
             }
-            // The peer will not read any more frames. The thread closes the write side, which ends
-            // the peer's wait for this rank.
+            // The peer will not read any more frames. The link thread closes the write side, so
+            // that the peer stops waiting for this rank.
             _ => self.outbox.clear(),
         }
         self.wake();

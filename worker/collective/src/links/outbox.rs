@@ -10,9 +10,10 @@ use crate::queue::{BACKPRESSURE_LIMIT, MAX_QUEUED, PushError, WhenFull, time_lef
 
 /// A FIFO queue of frames, with two exceptions within an operation.
 ///
-/// Totals overtake sums, because a total is still cached and occupies extra memory, whereas a sum
-/// is a slice of a vector that is live anyway. The note overtakes both, because its arrival marks
-/// when the rank was ready; delaying it would make a slow link look like slow computation.
+/// - Totals overtake sums. A new total is still in the CPU cache and occupies extra memory, whereas
+///   a sum is a slice of a vector that is live anyway.
+/// - The note overtakes both, because peers use its arrival time to tell when this rank was ready.
+///   Delaying the note would make a slow link look like slow computation.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     state: Mutex<State>,
@@ -76,7 +77,7 @@ impl Outbox {
         state.frames.pop_front().or_else(|| state.sums.pop_front())
     }
 
-    /// Returns the queued goodbye, if any.
+    /// Returns the queued goodbye (disconnect notice), if any.
     pub(super) fn goodbye(&self) -> Option<Frame> {
         lock(&self.state)
             .frames

@@ -1,5 +1,5 @@
-//! The background thread of a link. It moves frames while the rank is not polling, sends
-//! heartbeats, and detects a silent peer.
+//! The background thread of a link (a connection to one peer). The thread moves frames while the
+//! rank is not polling, sends heartbeats, and detects a silent peer.
 
 use std::net::Shutdown;
 use std::sync::atomic::Ordering::SeqCst;
@@ -14,8 +14,8 @@ use super::wire::SendStatus;
 use crate::error::LossReason;
 use crate::membership::Membership;
 
-/// The interval at which one of the link threads checks whether the rank is still polling.
-/// Notifying the threads instead would cost one system call per link and operation.
+/// The average interval between checks of whether the rank is still polling, across all link
+/// threads. Notifying the threads instead would cost one system call per link and operation.
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// The maximum poll interval per thread, regardless of the number of links. This bounds how long a
 /// peer waits for buffer space.
@@ -81,8 +81,8 @@ pub(super) fn serve(link: &Link) {
         if !has_requested_wakeup
             && (activity == RankActivity::Asleep || send_status == SendStatus::Blocked)
         {
-            // Anything the peer did before it saw the wakeup request triggers no wakeup, so make
-            // the request and check once more.
+            // The peer sends no wakeup for anything it did before it saw the request. So request
+            // the wakeup first, then check once more before sleeping.
             wants_wakeup = true;
             continue;
         }
@@ -99,8 +99,8 @@ impl LinkPump<'_> {
     fn receive(&mut self, wants_wakeup: bool, will_watch: bool) -> RecvStatus {
         let link = self.link;
         let mut input = lock(&link.input);
-        // Read the clock before the socket, so that data that arrived while this process was
-        // suspended is not missed.
+        // Read the clock before the socket. Otherwise, a suspension between the two reads could
+        // make the peer look silent.
         let now = Instant::now();
         let is_peer_closed = input.recv_half.drain_doorbell(wants_wakeup);
         if is_peer_closed {

@@ -1,8 +1,9 @@
 //! Sends and receives frames through shared memory ([`crate::slots`]).
 //!
-//! The socket serves only as a doorbell. A packet means that the sender is alive and that the slots
-//! should be checked; EOF means that no more slots will be filled. A rank rings the doorbell if the
-//! peer requested a wakeup, or if all slots are full because the peer has not read them.
+//! Each frame is written to a *slot*, a shared buffer. The socket serves only as a doorbell. A
+//! packet means that the sender is alive and that the slots should be checked; EOF means that no
+//! more slots will be filled. A rank rings the doorbell if the peer requested a wakeup, or if all
+//! slots are full because the peer has not read them.
 
 use std::io::{self, ErrorKind, Read};
 use std::sync::Arc;
@@ -53,8 +54,8 @@ impl SendHalf for Sender {
             return Ok(SendStatus::Idle);
         }
         if !self.writer.has_space() {
-            // A stalled peer frees no slot, and would mistake a close without a goodbye (disconnect
-            // notice) for a crash.
+            // A stalled peer frees no slot, so put the goodbye (disconnect notice) in its reserved
+            // space. Without it, the peer would mistake the close for a crash.
             if let Some(goodbye) = outbox.goodbye() {
                 self.writer
                     .slots()

@@ -33,7 +33,7 @@ impl SilenceTimer {
     /// Updates the timer, and returns the time left until the peer is declared lost.
     pub(super) fn check(&mut self, now: Instant, has_received: bool) -> Duration {
         // A late check means that this thread was stalled by a signal or a busy machine. The peer
-        // may have been too, so cap the elapsed time.
+        // may have been stalled too, so cap the elapsed time.
         let waited = (now - self.last_check).min(heartbeat_interval(self.detect_timeout));
         self.last_check = now;
         self.silent_for = if has_received {

@@ -1,7 +1,8 @@
 //! Sends and receives checksummed frames over TCP streams.
 //!
-//! After each full piece, both ends switch to the next stream. This keeps frames in order while the
-//! kernel has pieces in flight on all streams.
+//! Vectors are sent in 256 KiB chunks called *pieces*. After each full piece, both ends switch to
+//! the next stream. This keeps frames in order while the kernel has pieces in flight on all
+//! streams.
 //!
 //! Socket buffer sizes are left to kernel autotuning, which reaches megabytes. An explicit size
 //! would disable autotuning and be capped at 208 KiB by the Linux defaults.
@@ -19,11 +20,11 @@ use crate::queue::WhenFull;
 use crate::values::Pool;
 
 /// The maximum number of frames per write (Linux accepts 1024 slices, and a frame uses two). A
-/// batch also ends once it reaches the size of a piece, so the kernel copies data that checksumming
-/// just brought into the cache.
+/// batch also ends once it reaches the size of a piece, so that its data is still cached from
+/// checksumming when the kernel copies it.
 const MAX_BATCH_FRAMES: usize = 64;
 
-/// The size of the read buffer for headers and notes. Larger payloads bypass it.
+/// The size of the read buffer for headers and small payloads. Larger payloads bypass it.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 pub(super) fn new_halves(sockets: &[Arc<Socket>], heartbeat: Frame, pool: Pool) -> Halves {

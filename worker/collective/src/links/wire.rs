@@ -1,4 +1,5 @@
-//! Traits for the sending and receiving halves of a link. All methods are non-blocking.
+//! Traits for the sending and receiving halves of a link (a connection to one peer). All methods
+//! are non-blocking.
 
 use std::{fmt, io};
 
@@ -23,14 +24,14 @@ pub(super) enum SendStatus {
 
 /// The sending half of a link.
 pub(super) trait SendHalf: fmt::Debug + Send {
-    /// Sends about one piece's worth of frames from `outbox`.
+    /// Sends one batch of frames (up to about 256 KiB) from `outbox`.
     fn send(&mut self, outbox: &Outbox) -> io::Result<SendStatus>;
 
     /// Sends a heartbeat, at the latest during the next [`Self::send`].
     fn send_heartbeat(&mut self, outbox: &Outbox);
 
-    /// Returns the socket index and poll flags that signal free space after
-    /// [`SendStatus::Blocked`].
+    /// Returns the socket index and poll flags to wait on after [`SendStatus::Blocked`]. The socket
+    /// becomes ready when there may be space again.
     fn request_space(&mut self) -> (usize, PollFlags);
 }
 
@@ -47,8 +48,9 @@ pub(super) trait RecvHalf: fmt::Debug + Send {
     /// Returns whether any data has arrived since the last call.
     fn has_received(&mut self) -> bool;
 
-    /// Drains the doorbell socket, and sets whether the peer should ring it on its next read or
-    /// write. Returns whether the socket is closed. Applies only to shared memory links.
+    /// Drains the doorbell, the socket that carries wakeups on a shared memory link. Also sets
+    /// whether the peer should send a wakeup on its next read or write. Returns whether the socket
+    /// is closed. Does nothing on other links.
     fn drain_doorbell(&mut self, _wants_wakeup: bool) -> bool {
         false
     }

@@ -100,7 +100,7 @@ impl TestDevice for CudaDevice {
     }
 
     fn crash(&mut self, group: DeviceGroup) {
-        // SIGKILL leaves no time for a goodbye or any other cleanup.
+        // SIGKILL leaves no time to notify peers or clean up.
         let killed =
             rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
         debug_assert!(killed.is_ok(), "a process may kill itself");

@@ -31,8 +31,8 @@ pub(super) struct Communicator {
 }
 
 impl Communicator {
-    /// Starts connecting to the other ranks of a world, using the device whose context is current
-    /// on this thread.
+    /// Starts connecting to the other ranks, using the device whose context is current on this
+    /// thread.
     pub(super) fn begin(
         library: &Library,
         id: UniqueId,

@@ -33,7 +33,7 @@ pub(super) fn init() -> Result<(), BulkError> {
     ))
 }
 
-/// Returns a function that converts a driver error into a message about the action `action`.
+/// Returns a function that converts a driver error into a message saying that `action` failed.
 pub(super) fn driver_error(action: &str) -> impl Fn(DriverError) -> BulkError {
     move |error| BulkError::new(format!("could not {action}: {error}"))
 }
@@ -92,8 +92,8 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Creates a high-priority stream. All ranks wait for a transfer, and it needs only a few of
-    /// the device's multiprocessors.
+    /// Creates a high-priority stream. Transfers get priority because all ranks wait for them, and
+    /// they need only a few of the device's multiprocessors.
     pub(super) fn new() -> Result<Self, BulkError> {
         let (_, greatest) =
             stream::get_priority_range().map_err(driver_error("query stream priorities"))?;

@@ -1,5 +1,5 @@
 //! Device memory and a summation kernel for the self-test and unit tests, which have no tensor
-//! library. Training uses its own.
+//! library. Training uses the tensor library's memory and kernels instead.
 
 #![allow(unsafe_code, reason = "calls into the CUDA driver")]
 

@@ -5,9 +5,9 @@
 //! stream waits for it on the device ([`ContextEvents`], CUDA 12.5). With older drivers, the host
 //! waits instead ([`HostWait`]).
 //!
-//! The other direction needs no synchronization. A transfer counts as complete only once the host
-//! has observed it, so later device work is ordered after it. Making the context wait for a
-//! transfer would stall it for as long as a peer stalls.
+//! Ordering device work after a transfer needs no synchronization. A transfer counts as complete
+//! only once the host has observed it, so any work submitted later runs after it. Making the
+//! context wait for a transfer would block the device whenever a peer stalls.
 
 #![allow(unsafe_code, reason = "resolves and calls CUDA driver functions")]
 
@@ -22,7 +22,8 @@ use crate::device::BulkError;
 /// A method for ordering a stream after the work of a context.
 pub(super) trait Ordering {
     /// Returns whether the stream must be idle before [`Self::order`]. This is the case if the host
-    /// waits for the entire context, including the stream's own work, which a peer may block.
+    /// waits for the entire context. That wait includes the stream's own transfers, which a stalled
+    /// peer could block.
     fn needs_idle(&self) -> bool;
 
     /// Makes all future work on `stream` wait for all work submitted to the context so far.

@@ -1,5 +1,5 @@
-//! NCCL tests that need no device: the library search, and typed errors in bounded time for
-//! everything else.
+//! NCCL tests that need no GPU. They cover the library search, and check that other calls fail with
+//! a typed error instead of hanging.
 //!
 //! Tests that need the library run if NCCL is installed or `MUSTER_NCCL_LIB` is set, and otherwise
 //! print that they were skipped. The self-test covers everything that needs a device.

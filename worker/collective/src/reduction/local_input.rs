@@ -1,5 +1,5 @@
-//! Sets up a reduction and feeds it this rank's own sums, either all at the start or some stripes
-//! (fixed-size ranges) early.
+//! Sets up a reduction and feeds it this rank's own partial sums. The sums are sent in *stripes*
+//! (fixed-size ranges), either all at the start or some of them earlier.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ fn invalid(detail: String) -> Error {
 }
 
 impl Reduction {
-    /// Validates `operation` and creates its state machine, with sequence number `sequence` in
-    /// `membership`. The result vector is taken from `pool`.
+    /// Validates `operation` and creates the state machine for `membership`'s rank. `sequence` is
+    /// the operation's number within the group. The result vector is taken from `pool`.
     ///
     /// # Errors
     /// Returns [`Error::Invalid`] with the reason if the operation is invalid.
@@ -160,7 +160,8 @@ impl Reduction {
         }
     }
 
-    /// Sends one stripe of each of this rank's sums to the owners, unless it was already sent.
+    /// Sends one stripe of this rank's sums to the ranks that reduce it, unless it was already
+    /// sent.
     pub(crate) fn send_stripe(
         &mut self,
         stripe: usize,

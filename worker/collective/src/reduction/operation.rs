@@ -7,7 +7,7 @@ use crate::chunks::PIECE_ELEMENTS;
 use crate::membership::Membership;
 use crate::values::Subtree;
 
-/// The maximum length of a note, in bytes.
+/// The maximum length of a note (a rank's metadata for an operation), in bytes.
 pub const MAX_NOTE_BYTES: usize = 1 << 30;
 
 /// One rank's input to an all-reduce.
@@ -17,12 +17,13 @@ pub struct Operation {
     pub step: Step,
     /// The number of logical shards in the step.
     pub num_shards: u32,
-    /// The length of the arena (the flat parameter vector), in elements.
+    /// The length of each vector: the number of model parameters.
     pub num_elements: usize,
-    /// The subtrees that each rank holds: disjoint nodes of the canonical tree that together cover
+    /// For each rank, the shard ranges whose partial sums it holds. Each range is a subtree of the
+    /// canonical tree, which fixes the order of additions. The ranges must be disjoint and cover
     /// `0..num_shards`. Must be the same on all ranks.
     pub holdings: Vec<Vec<IndexRange>>,
-    /// This rank's subtree sums, one per entry of its holdings, in any order.
+    /// This rank's partial sums, in any order: one for each of its entries in `holdings`.
     pub local_sums: Vec<Subtree>,
     /// Opaque bytes to send to every rank, at most [`MAX_NOTE_BYTES`].
     pub note: Vec<u8>,

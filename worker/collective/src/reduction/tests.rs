@@ -1,5 +1,5 @@
-//! Tests of the state machine without IO: any world size, holdings and arrival order, and every
-//! protocol violation.
+//! Tests of the all-reduce state machine without IO. They cover any number of ranks, shard
+//! assignment and arrival order, and every protocol violation.
 
 use std::collections::VecDeque;
 
@@ -19,7 +19,7 @@ fn world(rank: u32, size: u32) -> Membership {
     }
 }
 
-/// Creates the state machines of a world in which rank `r` holds `holdings[r]`.
+/// Creates one state machine per rank. Rank `r` holds the sums of the shard ranges `holdings[r]`.
 fn machines(holdings: &[Vec<IndexRange>], num_shards: u32, num_elements: usize) -> Vec<Reduction> {
     let size = holdings.len() as u32;
     let machine = |rank: u32| {
@@ -184,7 +184,8 @@ fn single_rank_with_the_full_sum_does_not_copy() {
     assert_eq!(machine.finish().expect("done").vector.as_ptr(), address);
 }
 
-/// Returns a started rank 0 of two with 2000 elements, and the frames that rank 1 sends to it.
+/// Starts rank 0 of a two-rank all-reduce of 2000 elements. Returns its state machine and the
+/// frames that rank 1 sends to it.
 fn start_rank_0() -> (Reduction, Vec<Frame>) {
     let mut machines = machines(&contiguous(2, 2), 2, 2000);
     let mut outputs = Vec::new();

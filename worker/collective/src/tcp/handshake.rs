@@ -1,9 +1,9 @@
 //! The handshake that opens a connection between two ranks: its wire format and admission rules.
 //!
-//! The dialing rank sends `Hello`. The other rank replies with `Welcome`, replies with `Refused` to
-//! a rank of the same job, or closes an unknown peer's connection without a reply. Each message is
-//! 80 bytes ([`super::seal`]), has the magic number `MSTRHAND`, and is signed with the world's
-//! token. The body has this layout, with little-endian integers:
+//! The dialing rank sends `Hello`. The other rank replies with `Welcome` to accept it, or with
+//! `Refused` to reject a rank of the same job. An unknown peer's connection is closed without a
+//! reply. Each message is 80 bytes ([`super::seal`]), has the magic number `MSTRHAND`, and is
+//! signed with the job's secret token. The body has this layout, with little-endian integers:
 //!
 //! | bytes | content |
 //! |---|---|
@@ -121,7 +121,8 @@ impl Handshake {
         }))
     }
 
-    /// Checks that the sender is in the same world as `membership` and is addressing this rank.
+    /// Checks that the sender is in the same world (process group) as `membership` and is
+    /// addressing this rank.
     pub(crate) fn validate(&self, membership: &Membership) -> Result<(), Refusal> {
         match (self.history, self.generation).cmp(&(membership.history, membership.generation)) {
             std::cmp::Ordering::Less => return Err(Refusal::Stale),

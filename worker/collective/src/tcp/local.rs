@@ -1,9 +1,10 @@
 //! Connection setup between ranks on the same host, including passing the shared memory.
 //!
 //! In addition to its TCP port, a listener has a Unix socket in Linux's abstract namespace, named
-//! after its address. The name is not a file, disappears with its process, and is visible in only
-//! one network namespace. A rank that can reach it sends the usual hello there, with the shared
-//! memory's file descriptor attached. A rank that cannot, for any reason, dials the TCP port.
+//! after the TCP address. The name is not a file, disappears with its process, and is visible in
+//! only one network namespace. A dialing rank first sends its handshake to that socket, with the
+//! shared memory's file descriptor attached. If that fails for any reason, the rank dials the TCP
+//! port.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;

@@ -1,6 +1,6 @@
-//! Establishes the full mesh of connections for a world. One non-blocking loop serves the listener,
-//! incoming connections with pending handshakes, and dials to higher ranks, so none can block the
-//! others.
+//! Connects one rank to every other rank in its world (the job's current process group). A single
+//! non-blocking loop accepts connections, reads pending handshakes and dials higher ranks, so none
+//! of these can block the others.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -81,8 +81,8 @@ struct Dial {
 /// The state of a dial. A dial on the same host skips `Connecting`.
 ///
 /// ```text
-/// Waiting --time--> Connecting --writable--> Answering --Welcome--> (done)
-///    ^----------------- any failure -------------/
+/// Waiting --time--> Connecting --writable--> AwaitingReply --Welcome--> (done)
+///    ^----------------- any failure ---------------/
 /// ```
 #[derive(Debug)]
 enum DialState {
@@ -195,9 +195,9 @@ impl Connector<'_> {
         Ok(())
     }
 
-    /// Returns the peers whose addresses have not responded for twice `detect_timeout`, which
-    /// allows for a lost first packet. `elapsed` is the time since the last check. A busy rank does
-    /// not count as unreachable, because its kernel accepts the connection.
+    /// Returns the peers whose addresses have not responded for twice `detect_timeout`. The doubled
+    /// timeout allows for a lost first packet. `elapsed` is the time since the last check. A busy
+    /// rank does not count as unreachable, because its kernel accepts the connection.
     fn unreachable(&self, dials: &mut [Dial], elapsed: Duration) -> Vec<RankId> {
         // Cap the elapsed time, in case this thread itself was stalled.
         let waited = elapsed.min(2 * POLL_INTERVAL);

@@ -17,7 +17,7 @@ struct FaultyBulk {
 
 #[derive(Debug)]
 enum Fault {
-    /// Revokes the rank's generation. The test then treats the rank as crashed.
+    /// Cancels the rank's operations. The test then treats the rank as crashed.
     Revoke(Revoker),
     /// Makes the rank's communication library fail with this message.
     Fail(&'static str),
@@ -88,8 +88,8 @@ fn assert_lost_rank_1(error: &Error) {
 
 pub(in super::super) fn device_rank_crash_in_any_phase_is_reported_and_recovered(driver: Driver) {
     // Three buckets take three scatters and three gathers in canonical mode, or three all-reduces
-    // in fast mode. Crash at the first transfer, between any two, and just before the note
-    // exchange.
+    // in fast mode. Crash at the first transfer, between any two, and just before the final
+    // metadata exchange.
     for num_left in 0..=6 {
         assert_crash_recovery(driver, Mode::Canonical, num_left);
     }
@@ -98,8 +98,8 @@ pub(in super::super) fn device_rank_crash_in_any_phase_is_reported_and_recovered
     }
 }
 
-/// Crashes rank 1 of four after `num_left` transfers. The others finish the step in a new
-/// generation.
+/// Crashes rank 1 of four after `num_left` transfers. The others finish the step in a new process
+/// group.
 fn assert_crash_recovery(driver: Driver, mode: Mode, num_left: u32) {
     let run = |start, end| IndexRange::new(start, end);
     let single_range = |start, end| vec![run(start, end)];
@@ -216,8 +216,8 @@ pub(in super::super) fn revocation_interrupts_blocked_device_transfers(driver: D
 
 pub(in super::super) fn timeout_interrupts_blocked_device_transfers(driver: Driver) {
     let shards = runs(6, 3);
-    // An absent rank is named in the error. A rank with a slow device is not, because all ranks
-    // respond.
+    // The timeout error names a rank that never joins the operation. It names no rank if a device
+    // is merely slow, because all ranks still respond.
     with_growing_timeout(SHORT_TIMEOUT, |short_timeout| {
         let mut ranks = test_ranks(driver, Generation(1), &devices(3));
         let _idle = ranks.remove(1);
@@ -264,7 +264,7 @@ pub(in super::super) fn timeout_interrupts_blocked_device_transfers(driver: Driv
 pub(in super::super) fn library_failure_is_distinguished_from_a_lost_rank(driver: Driver) {
     let shards = runs(6, 3);
     let message = "unhandled cuda error (run with NCCL_DEBUG=INFO for details)";
-    // Rank 2's library fails spontaneously, so the rank first waits for the group to report a
+    // Rank 2's library fails although no rank is lost. Rank 2 first waits for the group to report a
     // cause.
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(3)),

@@ -32,7 +32,7 @@ impl Timing {
 pub struct Report {
     /// The library and the device that moved the vectors.
     pub name: String,
-    /// The initial world.
+    /// This rank's membership in the initial process group.
     pub world: Membership,
     /// The time that the devices took to connect.
     pub connect_time: Duration,

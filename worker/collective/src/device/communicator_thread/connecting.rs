@@ -1,4 +1,4 @@
-//! Connects the communicators of all ranks in a world. Either all succeed or all fail.
+//! Connects the device communicators of all ranks in a group. Either all succeed or all fail.
 
 use std::time::{Duration, Instant};
 
@@ -7,8 +7,8 @@ use crate::device::group::{POLL_INTERVAL, diagnose};
 use crate::error::Error;
 use crate::group::Group;
 
-/// The grace period for this rank's communicator once another rank has stopped waiting for its own.
-/// Whether that rank connected or failed, this one will connect soon or never.
+/// The time that this rank keeps waiting to connect after a peer has connected or given up. By
+/// then, the connection either completes soon or never.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until every rank's communicator is connected, while watching the group for failures. If
@@ -62,8 +62,8 @@ fn exchange_results(
     Ok(())
 }
 
-/// The timeout for aborting a communicator that never connected. It holds no memory that anything
-/// waits for.
+/// The timeout for aborting a communicator that never connected. It can be short because no
+/// transfer is using any memory yet.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Waits for this rank's communicator. The inner error is the reason why it did not connect, and

@@ -17,7 +17,7 @@ pub(super) struct Descriptor {
     bucket_elements: u64,
     num_shards: u32,
     mode: u8,
-    /// A hash of the assignment of subtrees to ranks.
+    /// A hash of the assignment of partial sums to ranks.
     holdings: [u8; 16],
 }
 

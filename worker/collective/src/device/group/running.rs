@@ -1,4 +1,7 @@
 //! An all-reduce over device memory that is in progress, executed bucket by bucket.
+//!
+//! A *bucket* is a fixed-size range of the vector, split into one chunk per rank. A *leaf* is one
+//! input of the all-reduce: a partial sum that a single rank holds.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -58,7 +61,8 @@ impl Plan {
         &self.schedule
     }
 
-    /// Returns a bucket's slot in the scratch memory, which is empty if no scratch is needed.
+    /// Returns the bucket's slot: its share of the scratch memory, or an empty region if it needs
+    /// none.
     fn slot(&self, bucket: usize) -> Region {
         let schedule = &self.schedule;
         let len = schedule.slot_elements(self.membership.rank, self.operation.mode);
@@ -66,8 +70,8 @@ impl Plan {
         self.operation.scratch.slice(start..start + len)
     }
 
-    /// Returns, for each leaf, the region with that leaf's part of this rank's chunk. Local parts
-    /// are used in place; received parts are stored consecutively in the bucket's slot.
+    /// Returns the inputs for this rank's chunk of a bucket, one region per leaf. Local inputs are
+    /// used in place; received inputs are stored consecutively in the bucket's slot.
     fn parts(&self, bucket: usize) -> Vec<Region> {
         let chunk = self.schedule.chunk(bucket, self.membership.rank);
         let capacity = self.schedule.part_elements(self.membership.rank);
@@ -195,9 +199,9 @@ fn check_regions(
 
 /// An all-reduce that every rank has started.
 ///
-/// Every rank launches the same buckets in the same order, but may split them between
-/// [`Self::start_next`] and [`Self::finish`] as it likes. Dropping an unfinished reduction fails
-/// both the reduction and the group.
+/// Every rank launches the same buckets in the same order. Each rank chooses how many to launch
+/// with [`Self::start_next`], and [`Self::finish`] launches the rest. Dropping an unfinished
+/// reduction fails both the reduction and the group.
 #[derive(Debug)]
 pub struct Running<'a> {
     group: &'a mut DeviceGroup,
@@ -242,8 +246,9 @@ impl<'a> Running<'a> {
         self.group.group.revoker()
     }
 
-    /// Starts the next bucket, whose contributions must already be queued on the device. Returns
-    /// `false` if no bucket is left. Waits for an earlier bucket if too many are in flight.
+    /// Starts the next bucket. The work that computes its gradients must already be queued on the
+    /// device. Returns `false` if no bucket is left. Waits for an earlier bucket if too many are in
+    /// flight.
     ///
     /// # Errors
     /// Returns the same errors as [`DeviceGroup::all_reduce`]. The reduction cannot continue

@@ -89,7 +89,7 @@ impl TestDevice for Memory {
 
 fn check(size: u32) -> Vec<Result<Report, CheckError>> {
     let options = CheckOptions {
-        // The last size exceeds both a piece and the queue capacity for one receiver.
+        // The last size exceeds both one message and the queue capacity for one receiver.
         sizes: vec![1000, 300_000, 1 << 21],
         num_repeats: 3,
         bucket_elements: 1 << 19,

@@ -11,7 +11,7 @@ use crate::device::Region;
 use crate::device::bulk::{BulkError, P2pOp, Transfer};
 use crate::membership::Membership;
 
-/// The interconnect of one world of fake devices, with methods for fault injection. Clones refer to
+/// The interconnect of one group of fake devices, with methods for fault injection. Clones refer to
 /// the same fabric.
 #[derive(Clone, Debug)]
 pub struct Fabric {

@@ -1,5 +1,6 @@
-//! Property tests for schedules: every element of every sum is sent to exactly one owner, sender
-//! and receiver agree on each move, and the additions follow the tree.
+//! Property tests for all-reduce schedules. Each element must reach exactly one *owner*, the rank
+//! that sums it. Sender and receiver must agree on each transfer, and the additions must follow the
+//! fixed reduction tree.
 
 use proptest::prelude::*;
 
@@ -7,7 +8,7 @@ use super::*;
 use crate::membership::Membership;
 use crate::testing::{bits, tree_sum};
 
-/// Returns each rank's holdings, given that rank `of[shard]` holds `shard`.
+/// Returns the subtrees that each rank holds, given that rank `shard_holders[shard]` holds `shard`.
 fn holdings(size: u32, shard_holders: &[u32]) -> Vec<Vec<IndexRange>> {
     let num_shards = u32::try_from(shard_holders.len()).expect("the shard count fits in a u32");
     let held = |rank: u32| {
@@ -22,7 +23,7 @@ fn holdings(size: u32, shard_holders: &[u32]) -> Vec<Vec<IndexRange>> {
     (0..size).map(held).collect()
 }
 
-/// Generates a world size, the holder of each shard, an arena length and a bucket length.
+/// Generates a number of ranks, the holder of each shard, a vector length and a bucket length.
 fn worlds() -> impl Strategy<Value = (u32, Vec<u32>, usize, usize)> {
     let shards =
         (1u32..9).prop_flat_map(|size| (Just(size), prop::collection::vec(0..size, 1..20)));
