@@ -137,7 +137,7 @@ def make_job(kind: Kind) -> Job:
 
 
 class RecoveredHost(InProcessHost):
-    """A host with the state of a program that crashed during an update. It asks the new program to redo the update."""
+    """Simulates the Muster rank (the host) after its program crashed mid-update. The new program redoes the update."""
 
     def __init__(self, crashed: InProcessHost, step: int, memory: Tensor) -> None:
         super().__init__(crashed.num_shards, crashed._total_steps, len(crashed._gradient), len(memory))
@@ -178,7 +178,10 @@ def weights(job: Job) -> dict[str, Tensor]:
 def train(
     job: Job, shards: int = 1, host: InProcessHost | None = None, crash_at: int = -1, kind: Any = RecoveredHost
 ) -> InProcessHost:
-    """Train and return the host. With ``crash_at``, stop during that update and return a host for the next program."""
+    """Train the job and return its host, the in-process stand-in for a Muster rank.
+
+    If ``crash_at`` is set, simulate a crash during that step's update and return a host to resume from.
+    """
     run = muster.Run(job.model, job.optimizer, *job.others, shards=shards)
     with mock.patch("muster._run.create_host", return_value=host) if host else mock.MagicMock():
         for step in run.steps(DATA, batch_size=6, epochs=3):
@@ -186,8 +189,7 @@ def train(
                 job.backward(words, values)
             assert isinstance(run._host, InProcessHost)
             if run.step == crash_at:
-                # Include the mean gradient, which a rank resends because the update may have
-                # clipped it.
+                # Save the mean gradient too, because the update may clip it in place. A real rank resends it.
                 memory = run._host.memory.clone()
                 job.update()
                 return kind(run._host, run.step, memory)

@@ -1,4 +1,4 @@
-"""Tests that a program written against release 3d7cfbf resumes from the checkpoint of that release."""
+"""Tests that a program written for release 3d7cfbf still resumes from a checkpoint saved by that release."""
 
 import fcntl
 import json

@@ -1,6 +1,7 @@
-"""Tests that results are bitwise identical in one process and on real ranks that are killed, and tests of misuse.
+"""Tests of ``muster.Run``: crash recovery and the errors raised for incorrect use.
 
-Set MUSTER to the path of the binary. Without it, the tests that need a rank are skipped.
+The recovery test kills a training process under ``muster run``. The final state must be bitwise identical to that of
+an uninterrupted single-process run. That test is skipped unless MUSTER is set to the path of the ``muster`` binary.
 """
 
 import os

@@ -1,4 +1,4 @@
-//! Tests of `muster job abandon-state`, with which an operator declares that the last ranks holding
+//! Tests of `muster job abandon-state`. An operator runs it to declare that the last ranks holding
 //! a job's state will not return.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
@@ -49,7 +49,7 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
     );
 
     let (first, last) = (rank_pid(&job, "a"), rank_pid(&job, "b"));
-    // Stop the last holder's daemon first, so that it cannot forward a report from its rank.
+    // Pause the daemon before its rank, so that the daemon cannot forward a report from the rank.
     cluster.sandbox.kill(daemon, Signal::STOP);
     cluster.sandbox.kill(first, Signal::KILL);
     cluster.sandbox.kill(last, Signal::STOP);
@@ -77,8 +77,8 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
         "{reason}"
     );
 
-    // The operator was wrong. The returning rank is terminated, and its worker starts a new one.
-    // Resume the rank first, because its daemon kills it as soon as the daemon resumes.
+    // The operator was wrong, and the machine returns. Its old rank is terminated and a new one
+    // starts. Resume the rank first, because the daemon kills the rank as soon as it runs again.
     cluster.sandbox.kill(last, Signal::CONT);
     cluster.sandbox.kill(daemon, Signal::CONT);
     let job = eventually(TIMEOUT, "two ranks", || {

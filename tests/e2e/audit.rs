@@ -1,5 +1,6 @@
-//! Tests of step audits. Audits do not affect the results. A rank that miscomputes is identified
-//! and excluded, and the results are bitwise identical to those of a fault-free run.
+//! Tests of step audits, which recompute gradients on a second rank to detect silent corruption. A
+//! faulty rank is identified and excluded. The results are always bitwise identical to those of a
+//! fault-free run without audits.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -29,8 +30,8 @@ fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
-/// Returns a job whose second process computes wrong contributions from step 20 on, whenever it
-/// audits or is audited.
+/// Returns a job whose second process computes wrong gradients from step 20 on, whenever it audits
+/// or is audited.
 fn faulty_job<'a>(sandbox: &'a Sandbox, num_workers: u32, flaw_kind: &str) -> TrainCommand<'a> {
     job(sandbox, num_workers)
         .set("train.audit_every=1")

@@ -32,7 +32,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The failure detection timeout for runs that pause processes.
 const DETECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of link cuts. A cut goes unnoticed if the coordinator stalls while it lasts.
+/// Maximum number of attempts to partition a worker. A partition goes unnoticed if the coordinator
+/// stalls for its whole duration.
 const MAX_ATTEMPTS: usize = 5;
 
 /// A kind of process that may be killed.
@@ -207,8 +208,8 @@ fn coordinator_address(sandbox: &Sandbox) -> String {
     })
 }
 
-/// Runs `muster chaos`, holding the job until the command has found it. The command must perform
-/// all `num` actions unless the job finishes first. Returns one event per action.
+/// Runs `muster chaos`, and keeps the job paused until the command has found it. The command must
+/// perform all `num` actions unless the job finishes first. Returns one event per action.
 fn run_chaos(sandbox: &Sandbox, held: HeldRank, arguments: &[String], num: u64) -> Vec<Value> {
     let mut command = sandbox.muster();
     command.args([
@@ -314,8 +315,8 @@ fn run_seed(seed: u64) -> (Vec<String>, Finished) {
     let expected = baseline_hashes(BINARY, JOB_FILE, &[&steps_setting()]);
     assert_eq!(finished.hashes(), expected, "{}", context());
     assert_eq!(list_processes(&sandbox), [], "no processes remain");
-    // Each history has consecutive steps with one event each, and the last one reaches the final
-    // step.
+    // Each rollback starts a new history. Every history must report consecutive steps, once each,
+    // and the last history must reach the final step.
     let mut histories: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for event in finished.events_of_kind("step") {
         let number = |key: &str| event[key].as_u64().unwrap();

@@ -56,8 +56,8 @@ fn assert_failed(finished: &Finished, fragments: &[&str]) {
     }
 }
 
-/// Returns the starting step of each world. On a busy machine there may be more worlds than
-/// failures, because shards move away from stragglers.
+/// Returns the starting step of each world (process group) of the job. A busy machine may add
+/// worlds, because moving shards away from a straggler starts a new one.
 fn world_start_steps(finished: &Finished) -> Vec<u64> {
     let worlds = finished.events_of_kind("generation");
     worlds
@@ -355,7 +355,8 @@ fn checkpoint_steps_on_disk(folder: &Path) -> BTreeSet<String> {
     names.map(|name| name[..13].to_owned()).collect()
 }
 
-/// Ranks keep training without a coordinator, but skip checkpoints that would never be deleted.
+/// Ranks keep training without a coordinator. They skip checkpoints, because only the coordinator
+/// can retire old ones.
 #[test]
 fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
     const NUM_RETAINED: usize = 2;

@@ -96,7 +96,7 @@ fn gpu_job_is_queued_until_a_worker_offers_a_gpu() {
         let reason = "waiting for GPUs: 0 free, 1 needed; no worker has such a GPU";
         (node["connected"] == true && ps.contains(reason)).then_some(())
     });
-    // The device is not part of a job's identity, so this is the same job on CPUs.
+    // The device kind is not part of a job's fingerprint, so this counts as the same job on CPUs.
     assert!(!cluster.run_ok(&["cancel", "digits-mlp"]).is_empty());
     assert_eq!(
         submit(&cluster, &["--set", "workers.device=auto"])["status"],

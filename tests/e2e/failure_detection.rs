@@ -19,11 +19,12 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 /// healthy process sends four heartbeats per timeout.
 const DETECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The length of the leader's pause. Exceeds its response timeout, which is twice `DETECT_TIMEOUT`.
+/// The length of the leader's pause. Longer than the time that the leader waits for a response,
+/// which is twice `DETECT_TIMEOUT`.
 const LEADER_PAUSE: Duration = Duration::from_secs(9);
 
-/// The step after which each job is held until a process is stopped. `FINAL_HOLD_STEP` can hold the
-/// job until the test is done.
+/// The step after which a job waits for the test to pause a process. A second hold, at
+/// `FINAL_HOLD_STEP`, can keep the job from finishing before the test is done.
 const FAULT_STEP: u64 = 30;
 const FINAL_HOLD_STEP: u64 = 350;
 
@@ -80,8 +81,8 @@ fn job_events(cluster: &Cluster, kind: &str) -> Vec<Value> {
     cluster.events_of_kind(JOB, kind)
 }
 
-/// Returns the job's worlds, except those that only move shards away from a straggler, which can
-/// happen on a busy machine.
+/// Returns the job's worlds (successive process groups). Omits worlds that only move shards away
+/// from a straggler, which can happen on a busy machine.
 fn worlds(cluster: &Cluster) -> Vec<Value> {
     let mut worlds = job_events(cluster, "generation");
     worlds.retain(|world| {
@@ -242,9 +243,9 @@ fn hung_rank_is_killed_and_replaced() {
     assert_finishes_cleanly(&cluster);
 }
 
-/// The peers of a stopped rank have closed their world, and the leader is waiting for that rank's
-/// state report. Then the leader and the rank's daemon are also stopped, and all resume together.
-/// The leader must not count its own pause against the rank, and must give it time to respond.
+/// A rank is paused and its peers give up on it. While the leader waits for that rank to report its
+/// state, the leader and the rank's daemon are paused too. All three then resume together. The
+/// leader must not count its own pause against the rank's response time.
 #[test]
 fn leader_paused_while_waiting_for_a_rank_readmits_it() {
     for machine_first in [true, false] {

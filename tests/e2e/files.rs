@@ -82,7 +82,7 @@ fn table_gives_identical_results_in_every_file_format() {
         ),
         ("Excel's Unicode text format", utf16),
     ] {
-        // The trace identifies samples by row, so it is identical too.
+        // The running hash of the samples identifies them by row, so it is identical too.
         assert_eq!(
             train_and_hash(TABULAR_JOB, "rows.csv.gz", &bytes, &[]),
             reference,

@@ -1,7 +1,7 @@
-//! SIGKILL for each kind of process during ordinary steps: one rank, two ranks at once, a worker,
-//! the coordinator, the root process and the whole process tree. The results must be bitwise
-//! identical to those of a fault-free run. `phases.rs` covers failures at specific points of a
-//! step, checkpoint or recovery, and the simulator covers random ones.
+//! Tests that kill processes with SIGKILL during ordinary steps: one rank, two ranks at once, a
+//! worker, the coordinator, the root process and the whole process tree. The results must be
+//! bitwise identical to those of a fault-free run. `phases.rs` covers failures at specific points
+//! of a step, checkpoint or recovery, and the simulator covers random ones.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -48,8 +48,8 @@ fn assert_matches_baseline(sandbox: &Sandbox, finished: &Finished, label: &str) 
     assert_eq!(finished.steps().into_iter().max(), Some(STEPS), "{label}");
 }
 
-/// Checks that every step was applied and reported once, without a rollback, and that `num_worlds`
-/// accepts the number of worlds.
+/// Checks that every step was applied and reported once, without a rollback. The predicate
+/// `num_worlds` checks how many worlds (process groups) the job formed.
 fn assert_no_step_lost(finished: &Finished, num_worlds: impl Fn(usize) -> bool, label: &str) {
     assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
     assert_eq!(finished.final_event()["steps_run"], STEPS, "{label}");

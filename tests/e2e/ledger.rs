@@ -1,4 +1,5 @@
-//! `muster ledger --verify` verifies a run that had failures, and identifies tampered files.
+//! Tests of `muster ledger --verify`, which checks a run's audit record. It accepts a run that had
+//! failures, and identifies tampered files.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -64,7 +65,7 @@ fn run_with_failure_verifies_and_tampering_is_detected() {
         (&summary["verified"], &summary["step"]),
         (&true.into(), &90.into())
     );
-    // Together, the worlds' committed steps cover every step exactly once.
+    // The job's worlds (successive process groups) together commit every step exactly once.
     assert!(worlds.len() >= 2, "{worlds:#?}");
     let mut next_step = 0;
     for world in worlds

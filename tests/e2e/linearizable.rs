@@ -177,7 +177,8 @@ impl Client {
         }
     }
 
-    /// Tries members, with the same request id, until one responds. Returns `None` on giving up.
+    /// Sends the request to one member after another, with the same request id, until one responds.
+    /// Returns `None` if the client gives up.
     async fn call(&mut self, job: &str, op: Op) -> Option<Response> {
         let start = Instant::now();
         let [high, low] = [0; 2].map(|_: u64| self.rng.below(u64::MAX));

@@ -1,6 +1,6 @@
-//! A sample with a non-finite gradient. The job either fails and identifies the sample, or skips
-//! the steps that read it. Results are bitwise identical for any number of workers, even if ranks
-//! are killed.
+//! Tests of a sample that produces a non-finite gradient. The job either fails and identifies the
+//! sample, or skips the steps that read it. Results are bitwise identical for any number of
+//! workers, even if ranks are killed.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

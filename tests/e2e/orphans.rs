@@ -1,6 +1,6 @@
-//! SIGKILL for a worker daemon while its ranks are training. The ranks keep running, and a
-//! restarted daemon adopts them. If no daemon returns, they exit and the job continues without
-//! them.
+//! Tests that kill a worker daemon with SIGKILL while its ranks are training. The ranks keep
+//! running, and a restarted daemon adopts them. If no daemon returns, the ranks exit and the job
+//! continues without them.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -150,7 +150,8 @@ fn orphaned_ranks_time_out_and_job_continues_without_them() {
     let failpoints = Failpoints::new();
     let mut cluster = cluster(&failpoints);
     let [daemon, _] = ["a", "b"].map(|name| start_daemon(&mut cluster, name, "300"));
-    // Only a two-rank world has a rank 1. Holding it keeps the job running until the orphan exits.
+    // Rank 1 exists only while the job has two ranks. Holding it keeps the job running until the
+    // orphaned rank exits.
     let hold =
         failpoints.hold(|point| point.rank == 1 && point.step >= 20 && point.name == "reduce");
     submit(&cluster, "workers.min=1");

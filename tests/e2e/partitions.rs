@@ -1,5 +1,6 @@
-//! Network partitions, using network namespaces: a world that temporarily loses its coordinator,
-//! ranks that cannot reach each other, and an abandoned world that reconnects.
+//! Tests of network partitions, using network namespaces. A world is a job's process group. The
+//! tests cover a world that temporarily loses its coordinator, ranks that cannot reach each other,
+//! and a world that reconnects after it has been replaced.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -87,7 +88,7 @@ impl Fixture {
         self.cluster.events_of_kind(JOB, kind)
     }
 
-    /// Returns the steps reported for a history.
+    /// Returns the steps reported under a history, the id that increases at each rollback.
     fn steps(&self, history: u64) -> Vec<u64> {
         let mut events = self.events_of_kind("step");
         events.retain(|event| event["history"] == history);
@@ -171,7 +172,7 @@ fn ranks_continue_while_partitioned_from_coordinator_and_report_later() {
     assert_eq!(fixture.steps(1), (1..=STEPS).collect::<Vec<_>>());
 }
 
-/// Cuts links between the three machines of a world, which can all still reach the coordinator.
+/// Cuts links between the machines of a three-rank job. All three can still reach the coordinator.
 /// Returns the two workers that the job continues with.
 fn survivors_after_cuts(network: Network, cuts: &[(&str, &str)]) -> BTreeSet<String> {
     let fixture = Fixture::new(network, &["a", "b", "c"], &[]);

@@ -1,7 +1,9 @@
-//! SIGKILL for a rank at specific points of a step: during computation, between two all-reduce
-//! frames, during the update, and while writing a checkpoint. A second rank may also be killed
-//! during recovery. Every survivor must apply every step exactly once, only shards whose
-//! contributions were lost may be recomputed, and the results must match a fault-free run.
+//! Tests that kill a rank with SIGKILL at specific points of a step: during computation, between
+//! two all-reduce frames, during the update, and while writing a checkpoint. Some tests kill a
+//! second rank during recovery. The survivors then form a new world (process group).
+//!
+//! Every survivor must apply every step exactly once. A shard (a fixed slice of the batch) may be
+//! recomputed only if its gradient was lost. The results must match a fault-free run.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -27,7 +29,7 @@ const NUM_SHARDS: u64 = 8;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The number of steps applied before the step in which ranks are killed.
+/// The zero-based index of the step in which ranks are killed.
 const FAULT_STEP: u64 = 9;
 
 fn job(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
@@ -53,7 +55,7 @@ fn in_first_world(rank: u64, point_name: &'static str) -> impl Fn(&Point) -> boo
     }
 }
 
-/// Returns the history and starting step of each world.
+/// Returns each world's history (an id that increases at each rollback) and starting step.
 fn worlds(finished: &Finished) -> Vec<(u64, u64)> {
     let worlds = finished.events_of_kind("generation");
     let number = |world: &Value, key: &str| world[key].as_u64().unwrap();
@@ -120,9 +122,8 @@ fn assert_no_duplicate_updates(failpoints: &Failpoints, label: &str) {
     );
 }
 
-/// Checks that each shard of each step was computed exactly once across all worlds, not counting
-/// contributions that were lost with a killed process and so had to be recomputed. Returns the
-/// number of recomputed shards in step [`FAULT_STEP`].
+/// Checks that each shard of each step was computed exactly once. Work that was lost with a killed
+/// process does not count. Returns the number of recomputed shards in step [`FAULT_STEP`].
 fn assert_shards_computed_once(failpoints: &Failpoints, killed: &[&Point], label: &str) -> u64 {
     let points = failpoints.reached_points();
     let mut num_started = 0;
@@ -175,7 +176,7 @@ fn assert_recovered(
     assert_shards_computed_once(failpoints, killed, label)
 }
 
-/// Kills rank 2 of four at a failpoint, after `while_held` has waited for the other ranks. Returns
+/// Pauses rank 2 of a four-rank job at a failpoint, calls `while_held`, and kills the rank. Returns
 /// the number of recomputed shards in that step.
 fn kill_at(point_name: &'static str, while_held: impl Fn(&Failpoints)) -> u64 {
     kill_with_redundancy("full", point_name, while_held)
@@ -222,17 +223,17 @@ fn rank_killed_while_computing_loses_nothing() {
     assert_eq!(kill_at("reduce", wait_for_point(0, "sent 6 ")), 2);
 }
 
-/// In an all-reduce among four ranks with one partial sum each, rank 2 sends nine frames: three
-/// shard notes, three sums to the owners of the other chunks, and three copies of its own chunk's
-/// total. Each round goes to ranks 3, 0 and 1, in that order.
+/// In a four-rank all-reduce, each rank sums one chunk of the gradient. Rank 2 sends nine frames in
+/// three rounds: its shard metadata, its partial sums for the other ranks' chunks, and the total of
+/// its own chunk. Each round goes to ranks 3, 0 and 1, in that order.
 #[test]
 fn rank_killed_between_frames_loses_nothing() {
-    // No rank has all totals. The survivors keep the contributions of their six shards.
+    // No rank has all totals. The survivors keep the gradients of their six shards.
     for point_name in ["sent 1 ", "sent 3 ", "sent 4 ", "sent 6 "] {
         assert_eq!(kill_at(point_name, no_wait), 2, "{point_name}");
     }
-    // One survivor, then two, have all totals and apply the step. They send the full vector to the
-    // ranks that are missing the last total.
+    // One survivor (two in the second case) has all totals and applies the step. It sends the
+    // reduced gradient to the ranks that are missing the last total.
     assert_eq!(kill_at("sent 7 ", wait_for_updates(&[3])), 0);
     assert_eq!(kill_at("sent 8 ", wait_for_updates(&[3, 0])), 0);
 }

@@ -1,5 +1,7 @@
-//! `workers.redundancy` selects which ranks hold the optimizer state, and so which failures a job
-//! survives without a checkpoint. It does not affect the results.
+//! Tests of `workers.redundancy`, which selects the ranks that hold the optimizer state. The
+//! setting determines which failures a job survives without a checkpoint, and does not affect the
+//! results. Sharded state is split into 32 segments. A shadow is a redundant copy of a segment on a
+//! second rank.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

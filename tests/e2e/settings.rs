@@ -1,5 +1,5 @@
-//! Resuming with changed settings. The run continues from its last step, and the ledger records the
-//! changes.
+//! Tests of resuming with changed settings. The run continues from its last step, and the ledger
+//! (the run's audit record) lists the changes.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -9,7 +9,7 @@ use muster_tests::{Cluster, Finished, Sandbox, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the starting step and the reason of a run's first world.
+/// Returns the starting step of a run's first world (process group), and the reason it was formed.
 fn first_world(finished: &Finished) -> (u64, String) {
     let world = finished.events_of_kind("generation").next().unwrap();
     let reason = world["reason"].as_str().unwrap().to_owned();

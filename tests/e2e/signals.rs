@@ -61,8 +61,9 @@ fn assert_interrupted(sandbox: &Sandbox, finished: &Finished, label: &str) -> u6
     step
 }
 
-/// Repeatedly sends SIGTERM to all processes of a job after a random number of events, and resumes
-/// it. Checks that every step runs exactly once, and that the results match a fault-free run.
+/// Repeatedly interrupts and resumes a job. Each time, all processes get SIGTERM after a random
+/// number of events. Checks that every step runs exactly once, and that the results match a
+/// fault-free run.
 fn terminate_all_repeatedly(num_stops: u64) {
     const MAX_EVENTS: u64 = 60;
     // This job has slow steps, so few of them run between an event and the signal.
@@ -107,9 +108,9 @@ fn sigterm_to_all_processes_of_a_run_many_times() {
     terminate_all_repeatedly(stops.parse().unwrap());
 }
 
-/// Sends every process the signals for Ctrl-C, a closed terminal and time limit warnings. The root
-/// process gets SIGTERM twice, as from a service manager that signals both a process group and its
-/// leader.
+/// Sends every process each of the signals used for Ctrl-C, a closed terminal and time limit
+/// warnings. The root process gets SIGTERM twice, because a service manager may signal both a
+/// process group and the group's leader.
 #[test]
 fn every_stop_signal_checkpoints_the_current_step() {
     const STEPS: u64 = 400;

@@ -96,7 +96,7 @@ fn wait_for(cluster: &Cluster, label: &str, predicate: impl Fn(&Value) -> bool) 
     })
 }
 
-/// Waits until a world with `size` ranks has run some steps.
+/// Waits until a world (the job's process group) with `size` ranks has run some steps.
 fn wait_for_world_steps(cluster: &Cluster, size: usize) -> Value {
     wait_for(cluster, "steps of a world", |job| {
         let first = job["worlds"]
@@ -154,7 +154,8 @@ fn scaled_world_is_repartitioned() {
     assert!(cluster.run(&["ledger", JOB, "--verify"]).status.success());
 }
 
-/// 39 MB of parameters. With shadows, the model fits on three ranks of 245 MB, but not on two.
+/// A model with 39 MB of parameters. With a redundant copy of its state, it fits on three ranks of
+/// 245 MB each, but not on two.
 const LARGE_MODEL: [&str; 5] = [
     "model.hidden=[800,800,800,800,800,800,800,800,800,800,800,800,800,800,800,800]",
     "train.global_batch_size=4",

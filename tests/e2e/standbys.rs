@@ -1,6 +1,6 @@
-//! Standby processes, which follow a job's steps while they wait. A spare replaces a failed rank in
-//! a single reconfiguration, and a new worker joins at a step boundary. Neither affects the
-//! results.
+//! Tests of standbys: processes that replicate a job's state before they join its world (process
+//! group). A spare standby replaces a failed rank in a single reconfiguration, and a new worker
+//! joins at a step boundary. Neither affects the results.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -49,7 +49,7 @@ fn assert_matches_baseline(cluster: &Cluster, failpoints: Failpoints) {
     assert_eq!(show_job(cluster)["history"], 1);
 }
 
-/// Returns the job's status if one of its standbys is following and can reach every rank.
+/// Returns the job's status if a standby is replicating the state and can reach every rank.
 fn job_if_standby_ready(cluster: &Cluster) -> Option<Value> {
     let job = show_job(cluster);
     let mut standbys = job["standbys"].as_array().unwrap().iter();

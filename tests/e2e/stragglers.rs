@@ -37,7 +37,8 @@ fn find_rank<'a>(job: &'a Value, worker: &str) -> Option<&'a Value> {
     ranks.find(|rank| rank["worker"] == worker)
 }
 
-/// Returns the number of shards that a worker's rank computes from its world's second step on.
+/// Returns the number of shards that a worker's rank computes per step, after the first step of the
+/// current world (process group).
 fn num_shards(job: &Value, worker: &str) -> u64 {
     find_rank(job, worker).map_or(0, |rank| {
         rank["shards"][1].as_u64().unwrap() - rank["shards"][0].as_u64().unwrap()

@@ -9,7 +9,8 @@ use muster_tests::{Failpoints, Sandbox, Signal, baseline_hashes};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
-/// A model large enough for three stripes with three ranks.
+/// A model large enough that a three-rank all-reduce splits its gradient into three stripes
+/// (consecutive ranges).
 const SETTINGS: [&str; 3] = [
     "model.hidden=[500,500,500]",
     "train.steps=8",

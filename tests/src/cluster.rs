@@ -105,7 +105,7 @@ impl Cluster {
         self.environment.push((name.to_owned(), value));
     }
 
-    /// Waits until `num` workers are connected, so that a job's first world can include them all.
+    /// Waits until `num` workers are connected, so that a job can start on all of them.
     #[track_caller]
     pub fn wait_for_workers(&self, num: usize) {
         eventually(TIMEOUT, "the workers", || {

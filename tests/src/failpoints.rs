@@ -17,9 +17,9 @@ use crate::wait::eventually;
 pub struct Point {
     /// The process number, which starts at 1 and never changes.
     pub process: u64,
-    /// The process's rank in its world.
+    /// The process's rank in its world (the job's current process group).
     pub rank: u64,
-    /// The world's generation, or 0 if the process is not in a world.
+    /// The number of the world, or 0 if the process is not in one.
     pub generation: u64,
     /// The number of steps that the process has applied.
     pub step: u64,
@@ -218,8 +218,8 @@ impl Failpoints {
         Failpoint { failpoints, id }
     }
 
-    /// Holds the first process with this rank once it has applied `step` steps and computed its
-    /// contributions to the next. Its world cannot advance while it is held.
+    /// Pauses the first process with this rank once it has applied `step` steps and computed its
+    /// gradients for the next step. The job cannot advance while the process is paused.
     #[must_use]
     pub fn hold_at(&self, rank: u64, step: u64) -> Failpoint<'_> {
         self.hold(move |point| (point.rank, point.step) == (rank, step) && point.name == "reduce")

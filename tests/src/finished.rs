@@ -75,7 +75,7 @@ impl Finished {
         steps.filter_map(|event| event["step"].as_u64()).collect()
     }
 
-    /// Returns the distinct histories of the run's worlds, in order.
+    /// Returns the run's distinct history ids, in order. The id increases at each rollback.
     #[must_use]
     pub fn histories(&self) -> Vec<u64> {
         let worlds = self.events_of_kind("generation");

@@ -190,8 +190,8 @@ impl Group {
         self.members.get_mut(&id).unwrap().child = Some(child);
     }
 
-    /// Registers a member that was added to the group under this id and will use `--join`. Does not
-    /// start it.
+    /// Registers a newly added member under this id, without starting it. The member will start
+    /// with `--join`.
     pub fn register_joiner(&mut self, id: u64, address: &str) {
         let join = vec!["--join".to_owned(), self.cluster.address.clone()];
         let member = Member {
@@ -363,7 +363,8 @@ pub fn group_status(muster: &mut Command, addresses: &str) -> Option<Value> {
     has_status.then(|| serde_json::from_slice(&output.stdout).unwrap())
 }
 
-/// Returns the leader in a status: the member that the group follows, if it also reports that role.
+/// Returns the leader named in a group status, provided that this member also reports itself as the
+/// leader.
 #[must_use]
 pub fn find_leader(status: &Value) -> Option<&Value> {
     let leader = status["leader"].as_u64()?;

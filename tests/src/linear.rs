@@ -53,14 +53,15 @@ struct LinearizedOp<M: Model> {
     /// The index of its call event.
     event: usize,
     before: M::State,
-    /// Whether this is a read of the current state. Placing it later would allow no further orders.
+    /// Whether this operation is a read that matches the current state. Such a read needs no
+    /// backtracking, because placing it later allows no additional orders.
     is_forced: bool,
 }
 
 struct Search<'a, M: Model> {
     operations: &'a [Operation<M::Op, M::Response>],
-    /// Calls and returns in time order, as the operation's index and whether the event is its
-    /// return.
+    /// Calls and returns in time order. Each entry is the operation's index and a flag that is true
+    /// for a return.
     events: Vec<(usize, bool)>,
     /// For each operation, whether it has been placed.
     is_placed: Vec<bool>,

@@ -61,9 +61,9 @@ impl Network {
         ip("link set lo up");
         ip("link add br0 type bridge");
         ip(&format!("addr add {}/24 dev br0", Self::HOST));
-        // Fix the bridge's MAC address. By default it takes one port's address and changes when
-        // that port is cut, so machines would send to the old address until their ARP entries
-        // expire.
+        // Pin the bridge's MAC address. By default the bridge borrows one port's address, and
+        // switches to another when that port is cut. Machines would then send to the old address
+        // until their ARP entries expire.
         ip("link set br0 address 02:00:00:00:00:fe");
         ip("link set br0 up");
         Self {

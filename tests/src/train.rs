@@ -106,9 +106,9 @@ impl<'a> TrainCommand<'a> {
         self.env(name, &value)
     }
 
-    /// Starts the program, holds `rank` once it has applied `step` steps and computed its
-    /// contributions to the next, and calls `while_held`. Waiting for an event would be imprecise,
-    /// because events can lag many steps.
+    /// Starts the program, and pauses `rank` once it has applied `step` steps and computed its
+    /// gradients for the next step. Then calls `while_held`. Waiting for an event would be
+    /// imprecise, because events can lag many steps.
     ///
     /// # Panics
     /// Panics if the program cannot be started, or the rank does not get there within a minute.
@@ -347,7 +347,8 @@ impl Train<'_> {
         );
     }
 
-    /// Returns the pid from a rank's newest `rank` event, which precedes its world's first step.
+    /// Returns the pid from a rank's newest `rank` event. That event precedes the rank's first
+    /// step.
     ///
     /// # Panics
     /// Panics if there is no such event yet.

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 /// The minimum and maximum pause between polls. Within these bounds, a pause is [`PAUSE_FACTOR`]
-/// times as long as the poll, because most polls start a process and the processes under test need
-/// the CPU.
+/// times as long as the poll. Most polls start a process, and must leave CPU time for the processes
+/// under test.
 const PAUSE_BOUNDS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(100)];
 const PAUSE_FACTOR: u32 = 3;
 

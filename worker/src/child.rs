@@ -1,5 +1,5 @@
-//! The process of one rank: starts or adopts it, forwards its output and reports its exit. The
-//! process can outlive the daemon that started it.
+//! Supervises the process of one rank: starts it, forwards its output and reports its exit. The
+//! process can outlive the daemon that started it. The next daemon then adopts it.
 
 use std::io;
 use std::net::IpAddr;
@@ -44,7 +44,7 @@ pub(crate) struct LaunchOptions {
     /// The address at which other machines reach the ranks.
     pub(crate) host: IpAddr,
     pub(crate) threads: usize,
-    /// Whether ranks inherit standard input. Closing it terminates the whole process tree.
+    /// Whether ranks inherit standard input. If so, closing it terminates the whole process tree.
     pub(crate) inherits_stdin: bool,
     /// The time that a rank keeps running without its worker.
     pub(crate) orphan_timeout: Duration,
@@ -54,9 +54,9 @@ pub(crate) struct LaunchOptions {
     pub(crate) shares_gpus: bool,
     pub(crate) logs: PathBuf,
     pub(crate) roster: Arc<Roster>,
-    /// The worker's state directory, where its incarnation is stored.
+    /// The worker's state directory.
     pub(crate) state_folder: PathBuf,
-    /// The libraries that the registered numerics class depends on.
+    /// The system libraries that affect numerical results, as of the worker's registration.
     pub(crate) libraries: Libraries,
 }
 
@@ -119,8 +119,8 @@ impl RankProcess {
     }
 }
 
-/// Starts a process and supervises it until it exits. Reports both events to the hub with the key
-/// that the process was started with.
+/// Starts a process and supervises it until it exits. Reports the start and the exit to the hub,
+/// using the process's initial key.
 pub(crate) async fn run(
     supervisor: Supervisor,
     token: String,
@@ -168,8 +168,8 @@ pub(crate) async fn with_span(
     });
 }
 
-/// Supervises an earlier daemon's process until it exits. Without a handle, the process has already
-/// exited; `recorded_exit` holds its exit status if the earlier daemon recorded it.
+/// Supervises an earlier daemon's process until it exits. A missing handle means that the process
+/// has already exited. In that case `recorded_exit` holds the exit status, if it was recorded.
 pub(crate) async fn adopt(
     supervisor: Supervisor,
     launch: LaunchOptions,
@@ -253,9 +253,8 @@ fn spawn(
                  at 0)"
             ))
         })?;
-        // The rank sees only its own GPU, regardless of CUDA's device order. That GPU therefore has
-        // index 0 in every rank, and kernel data cached by device index applies to every GPU on
-        // this machine.
+        // Expose only the rank's own GPU, regardless of CUDA's device order. Every rank then sees
+        // its GPU at index 0, so kernel caches keyed by device index work for all GPUs.
         command
             .env("CUDA_VISIBLE_DEVICES", uuid)
             .env("MUSTER_RANK_CUDA", "0");

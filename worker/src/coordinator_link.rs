@@ -1,6 +1,6 @@
-//! The worker's link to the leader: one connection for orders and reports and another for records
-//! and logs, so that neither blocks the other. If either one closes, both are reopened. [`LeaderResolver`]
-//! tracks which coordinator is the leader.
+//! The worker's link to the leading coordinator. One connection carries orders and reports. A
+//! second carries step records and logs, so that bulk data cannot delay orders. If either
+//! connection closes, both are reopened. [`LeaderResolver`] tracks which coordinator is the leader.
 
 use std::time::{Duration, Instant};
 
@@ -67,8 +67,8 @@ pub(crate) async fn maintain_connection(
             Err(status) => status,
         };
         if status.code() == Code::PermissionDenied {
-            // A worker with running ranks keeps retrying: another user's coordinator may have taken
-            // the port while its own coordinator was down.
+            // A worker with running ranks keeps retrying. Another user's coordinator may have taken
+            // the port while this worker's coordinator was down.
             let _ = events.send(TaskEvent::PermissionDenied(status.message().to_owned()));
         }
         if route.record_error(&status) == Retry::Immediately {
@@ -174,8 +174,8 @@ async fn run_streams(
     })
 }
 
-/// Waits for the coordinator to accept a stream. The timeout keeps a coordinator that connects but
-/// never responds from blocking attempts to reach another one.
+/// Waits for the coordinator to accept a stream. The timeout lets the worker try another
+/// coordinator if this one connects but never responds.
 async fn wait_for_accept<T>(
     response: impl Future<Output = Result<Response<T>, Status>>,
     timeout: Duration,

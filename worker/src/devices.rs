@@ -1,5 +1,5 @@
-//! GPU discovery: finds the machine's GPUs, determines which ones this process may use and in which
-//! order, and explains in one sentence if it can use none. Independent of what jobs do with them.
+//! GPU discovery: finds the machine's GPUs, and determines which ones this process may use and in
+//! which order. If none is usable, explains why. This module does not depend on any job.
 //!
 //! There are two sources. NVML, the management library that ships with the driver, lists every GPU
 //! on the machine and is queried by every build. CUDA builds also query CUDA, which is

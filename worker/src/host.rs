@@ -32,8 +32,8 @@ pub(crate) struct HostOptions {
     pub(crate) join: Vec<String>,
 }
 
-/// Finds the address. `previous` is the last daemon's address, which is used as a fallback so that
-/// its ranks do not have to wait while the network is down.
+/// Finds the address. Falls back to `previous`, the last daemon's address, so that running ranks do
+/// not have to wait while the network is down.
 ///
 /// # Errors
 /// Returns an error message, with a suggested fix, if other machines cannot reach the configured
@@ -116,7 +116,7 @@ async fn look_up(options: &HostOptions) -> Result<IpAddr, LookupError> {
 enum LookupError {
     /// A retry may succeed once the network or name server is available.
     Temporary(String),
-    /// The address does not belong to this machine, but it may once a network comes up.
+    /// The address does not belong to this machine yet. It may be assigned when a network comes up.
     NotLocal(String),
     /// Retrying cannot help.
     Permanent(String),

@@ -1,6 +1,6 @@
-//! The hub: the task that owns the agent (the worker's state machine). It passes events from the
-//! other tasks to the agent and executes the agent's outputs. It also maintains the unacknowledged
-//! records and the roster (the on-disk process records).
+//! The hub: the worker's main task. It passes events from the other tasks to the agent (the
+//! worker's state machine) and executes the agent's outputs. It also buffers unacknowledged step
+//! records and updates the roster (the on-disk list of processes).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -42,7 +42,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The hub's state for one process.
 struct Process {
-    /// The world and rank of the process's latest assignment.
+    /// The key from the process's latest assignment, with its generation and rank.
     key: watch::Sender<v1::RankKey>,
     token: String,
     leave: CancellationToken,
@@ -52,7 +52,8 @@ struct Process {
     /// Whether an earlier daemon started the process and it has not reconnected yet.
     is_awaiting_reconnect: bool,
     pid: Option<u32>,
-    /// The indices of the process's GPUs: at most one, or all of the worker's if unknown.
+    /// The indices of the process's GPUs. A process has at most one. If that GPU is unknown, all of
+    /// the worker's GPUs are listed.
     gpus: Vec<u32>,
 }
 
@@ -83,16 +84,17 @@ pub(crate) struct Hub {
     records: Option<mpsc::UnboundedSender<v1::StepRecord>>,
     log_sender: watch::Sender<Option<LogSender>>,
     heartbeat_interval: Duration,
-    /// Cancelled once the process list may be sent to the coordinator. Any earlier, the coordinator
-    /// would assume that a process that has not reconnected yet has exited.
+    /// Cancelled once the process list may be sent to the coordinator. If the list were sent
+    /// earlier, the coordinator would treat processes that are still reconnecting as exited.
     ready_to_register: CancellationToken,
     /// The number of connections and messages that the rank listener has rejected.
     num_rejections: u64,
     registration: Registration,
-    /// The machine's new address after it lost the old one. Takes effect once the running ranks
+    /// The machine's new address, if its address has changed. Takes effect once the running ranks
     /// have exited.
     next_host: Option<IpAddr>,
-    /// Whether a new probe of the rank executable's numerics class is in progress.
+    /// Whether the rank executable is being probed again for its numerics class (build and hardware
+    /// kind).
     is_probing: bool,
     /// The delay before retrying a failed probe.
     probe_backoff: ProbeBackoff,
@@ -101,7 +103,7 @@ pub(crate) struct Hub {
     /// Set once the worker is asked to shut down.
     graceful_shutdown: Option<GracefulShutdown>,
     machine: Meter,
-    /// The trace that each job's local ranks belong to.
+    /// The OpenTelemetry trace for each job's local ranks.
     traces: BTreeMap<String, Trace>,
 }
 
@@ -385,8 +387,8 @@ impl Hub {
                 if let Some((process, control)) =
                     process.and_then(|process| Some((process, process.control.as_ref()?)))
                 {
-                    // Persist the key before sending: if the next daemon did not know the new
-                    // history, this process's exit would go unnoticed.
+                    // Persist the key before sending. After a rollback, the next daemon must report
+                    // this process's exit with the new key, or the exit would go unnoticed.
                     self.launch.roster.record_assignment(&key);
                     process.key.send_replace(key);
                     // If the rank has exited, a separate event reports that.
@@ -397,7 +399,7 @@ impl Hub {
                 if let ToCoordinator::Hello(hello) = &mut message
                     && let Some(worker) = &mut hello.worker
                 {
-                    // The agent has only the registration from when the daemon started.
+                    // The agent's copy of the registration dates from startup, so update it.
                     self.registration.update(worker);
                 }
                 if let Some(control) = &self.control {
@@ -451,8 +453,8 @@ impl Hub {
         true
     }
 
-    /// Forwards an acknowledgement to every process of the history, because any of them may become
-    /// rank 0, which sends the records.
+    /// Forwards an acknowledgement to every process in the same job and history (rollback id). Rank
+    /// 0 sends the records, and any of these processes may become rank 0.
     fn on_ack(&mut self, ack: &v1::RecordAck) {
         self.unacked.acknowledge(ack);
         let is_in_history = |process: &&Process| {

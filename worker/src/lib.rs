@@ -19,8 +19,8 @@
 //!
 //! - CUDA is never called if its library is missing.
 //! - Ranks keep running while the coordinator or the daemon is down.
-//! - Before it registers with a coordinator, a daemon either adopts each of its predecessor's
-//!   processes or kills it and logs why.
+//! - Before registering with a coordinator, a daemon adopts or kills each of its predecessor's
+//!   processes. The reason for a kill is logged.
 //! - Within one incarnation, a process is never treated as lost without proof that it exited.
 //! - On a graceful shutdown, the ranks leave first and no step is lost.
 

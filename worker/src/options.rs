@@ -17,7 +17,7 @@ pub struct Options {
     pub name: String,
     /// The number of ranks that the worker can run concurrently on its CPUs.
     pub devices: u32,
-    /// The GPUs that the worker offers in addition.
+    /// The GPUs that the worker offers in addition to its CPUs.
     pub gpus: devices::Choice,
     /// Whether other workers on this machine offer the same GPUs.
     pub shares_gpus: bool,
@@ -33,8 +33,8 @@ pub struct Options {
     pub threads: Option<usize>,
     /// The executable that ranks run.
     pub program: PathBuf,
-    /// Whether standard input is a pipe whose closing terminates the whole process tree. The ranks
-    /// inherit it.
+    /// Whether the whole process tree exits when standard input closes. The ranks inherit standard
+    /// input.
     pub tree: bool,
     /// The time that ranks keep running without a daemon before they exit.
     pub orphan: Duration,

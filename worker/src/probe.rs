@@ -1,6 +1,6 @@
 //! Queries the rank executable for its numerics class (the machine properties that affect results).
-//! Also detects when a library that the class depends on is replaced, as happens with system
-//! upgrades during a daemon's months of uptime.
+//! Also detects when a library that affects results is replaced, for example by a system upgrade
+//! while the daemon is running.
 
 use std::ffi::OsString;
 use std::fs;
@@ -61,7 +61,8 @@ pub(crate) fn invoked_name() -> OsString {
 /// Runs `<program> rank --probe` and parses its one line of JSON.
 pub(crate) async fn probe(program: &Path) -> Result<ProbeResult, Error> {
     let failed = |reason: String| Error::Probe {
-        // The path that the executable uses to find itself would mean nothing to the user.
+        // Name the program as the user invoked it. Its internal path would be confusing in an
+        // error.
         program: invoked_name().into(),
         reason,
     };

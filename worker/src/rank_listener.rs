@@ -87,7 +87,8 @@ async fn serve(stream: TcpStream, events: EventSender) {
         ));
     }
     tokio::spawn(write(writer, messages));
-    // The process changes worlds during a connection, so compare only the job and process number.
+    // The generation and rank can change during a connection, so compare only the job and process
+    // number.
     let is_own_key = |other: Option<&v1::RankKey>| {
         other.is_some_and(|other| process_key(other) == process_key(&key))
     };

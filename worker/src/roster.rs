@@ -1,7 +1,7 @@
-//! On-disk records of a worker's rank processes (the roster), one JSON file per process. A record
-//! is written before its process starts, and deleted once the coordinator no longer needs reports
-//! about that process. A restarted daemon reads the records to adopt the processes that are still
-//! running and to report those that have exited.
+//! The roster: on-disk records of a worker's rank processes, one JSON file per process. A record is
+//! written before its process starts, and deleted once the coordinator no longer needs reports
+//! about that process. A restarted daemon uses the records to adopt running processes and to report
+//! exited ones.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +28,7 @@ const LOG_OFFSET_EXTENSION: &str = "told";
 /// The persisted state of one process.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Entry {
-    /// The last world and rank assigned to the process.
+    /// The key from the process's latest assignment, with its generation and rank.
     pub(crate) key: v1::RankKey,
     pub(crate) token: String,
     /// `None` if the daemon exited before it could record the identity.
@@ -225,7 +225,7 @@ impl Roster {
         self.update(process_key, |entry| entry.process = Some(process));
     }
 
-    /// Records that a process was assigned this world and rank.
+    /// Records the key from a process's latest assignment.
     pub(crate) fn record_assignment(&self, key: &v1::RankKey) {
         self.update(&process_key(key), |entry| entry.key = key.clone());
     }

@@ -71,8 +71,8 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         join: options.join.clone(),
     };
     let host = tokio::select! {
-        // With a known address, there may be running ranks that must leave first, and the lookup is
-        // quick.
+        // If an earlier daemon recorded an address, do not exit yet: its ranks may need a graceful
+        // shutdown. The lookup is quick in that case.
         () = shutdown.asked.cancelled(), if previous.is_none() => return Ok(()),
         result = host::find(&host_options, previous) => result.map_err(if options.host.is_none() && options.interface.is_some() { Error::Interface } else { Error::Host })?,
     };
@@ -184,7 +184,7 @@ fn claim_gpus(options: &Options) -> Result<GpuOffer, Error> {
                 tracing::info!("offering GPU {index}, {} ({})", gpu.name, gpu.uuid);
                 offer.gpus.push((index, gpu));
             }
-            // A worker configured with `num_cores` offers the GPUs that are still unclaimed.
+            // With `--gpus all`, offer the GPUs that are still unclaimed.
             Err(reason) if options.gpus == devices::Choice::All => {
                 tracing::warn!("not offering every GPU: {reason}");
             }
@@ -199,7 +199,7 @@ fn claim_gpus(options: &Options) -> Result<GpuOffer, Error> {
 /// The state that a daemon inherits from its predecessor.
 struct Inherited {
     roster: Arc<Roster>,
-    /// The incarnation to continue, or `None` to start a new one.
+    /// The incarnation (numbered run of the worker) to continue, or `None` to start a new one.
     incarnation: Option<Incarnation>,
     /// The number for a new incarnation: higher than any recorded here, even if the clock went
     /// back.
@@ -208,8 +208,8 @@ struct Inherited {
     adopted: Vec<(Entry, Option<ProcessHandle>)>,
 }
 
-/// Takes over from the previous daemon. Either continues its incarnation and adopts its processes,
-/// or kills them and starts a new incarnation once they have exited.
+/// Takes over from the previous daemon. If possible, continues its incarnation and adopts its
+/// processes. Otherwise kills the processes, waits for them to exit and starts a new incarnation.
 async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Result<Inherited> {
     let roster = Arc::new(Roster::load(&folder.ranks())?);
     let entries = roster.entries().into_iter().map(|entry| {

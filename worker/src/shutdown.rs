@@ -8,8 +8,8 @@ use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
 /// The signal that a parent sends to ask a Muster process to shut down. Tools that stop a whole
-/// machine, control group or session do not use it, so the process can tell that the request came
-/// from its parent.
+/// machine, control group or session use other signals. This one therefore identifies the parent as
+/// the sender.
 pub const SHUTDOWN_SIGNAL: Signal = Signal::POWER;
 
 /// The time limit for writing a final checkpoint. A user who cannot wait can request shutdown
@@ -34,9 +34,9 @@ pub(crate) struct GracefulShutdown {
     started_at: Instant,
     /// The last time the worker was connected to a coordinator.
     last_connected: Instant,
-    /// Processes assigned to the worker during shutdown. They are not started, and their exit is
-    /// reported only when the worker exits: a process rejected immediately would be reassigned
-    /// repeatedly.
+    /// Processes assigned to the worker during shutdown. They are never started. Their exits are
+    /// reported only when the worker exits, because an immediate report would make the coordinator
+    /// assign them again.
     pub(crate) unstarted: Vec<v1::RankKey>,
 }
 
@@ -49,7 +49,7 @@ impl GracefulShutdown {
         }
     }
 
-    /// Whether the worker has waited long enough.
+    /// Whether the time limit for the ranks to leave has passed.
     pub(crate) fn has_timed_out(&mut self, is_connected: bool, now: Instant) -> bool {
         if is_connected {
             self.last_connected = now;

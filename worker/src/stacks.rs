@@ -1,5 +1,5 @@
-//! Stack dumps of a job's processes, as lines for its log: Python frames from `py-spy` if it is
-//! installed, and otherwise the thread states that the kernel reports.
+//! Formats stack dumps of a job's processes for the job's log. Uses Python frames from `py-spy` if
+//! it is installed, and otherwise the thread states that the kernel reports.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,7 @@ const DUMP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of processes inspected per rank.
 const MAX_PROCESSES: usize = 16;
 
-/// The command line of the keeper, which only supervises a rank's program and is omitted.
+/// The command line of the keeper, the process that supervises a rank's program. Dumps omit it.
 const KEEPER_COMMAND: &str = "muster keep";
 
 /// Substrings of the kernel wait channels that indicate an idle thread.

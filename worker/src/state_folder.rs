@@ -1,6 +1,6 @@
-//! A worker's state directory. It records which daemon holds the lock, the address of that daemon's
-//! rank listener, and the worker's current incarnation. The worker's processes are recorded by
-//! [`crate::roster`].
+//! A worker's state directory. It records which daemon holds the lock, the address that ranks
+//! connect to, and the current incarnation (numbered run of the worker). The worker's processes are
+//! recorded by [`crate::roster`].
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -28,8 +28,8 @@ pub(crate) struct StateFolder {
     _lock: File,
 }
 
-/// One incarnation of a worker: a period in which none of its processes is treated as lost without
-/// proof that it exited. An incarnation can span several successive daemons.
+/// One numbered run of a worker, which can span several daemon restarts. Within an incarnation, a
+/// process is treated as lost only with proof that it exited.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Incarnation {
     /// A number higher than that of every earlier incarnation.

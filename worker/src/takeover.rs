@@ -1,6 +1,6 @@
-//! Decides whether a new daemon adopts its predecessor's processes or starts a new incarnation of
-//! the worker (a numbered run of it) with no processes. The caller reads the state directory and
-//! kills processes.
+//! Decides whether a new daemon adopts its predecessor's processes. The alternative is to start a
+//! new incarnation (numbered run of the worker) with no processes. This module performs no IO: the
+//! caller reads the state directory and kills processes.
 
 use muster_cluster::device::NumericsClass;
 
@@ -9,7 +9,7 @@ use crate::state_folder::Incarnation;
 /// The takeover decision.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Takeover {
-    /// Continue the incarnation with all processes in the roster. Exits that have already happened
+    /// Continue the incarnation and adopt all recorded processes. Exits that have already happened
     /// are reported to the coordinator.
     Continue,
     /// Start a new incarnation, after killing any processes that are still running. The coordinator
@@ -27,7 +27,7 @@ pub(crate) struct TakeoverInputs<'a> {
     pub(crate) incarnation: Option<&'a Incarnation>,
     /// The number of the previous daemon's processes that are still running.
     pub(crate) num_running: usize,
-    /// The numerics class of the ranks that this daemon would start.
+    /// The numerics class (build and hardware kind) of the ranks that this daemon would start.
     pub(crate) class: &'a NumericsClass,
 }
 

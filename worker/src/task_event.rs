@@ -1,4 +1,4 @@
-//! The events that a worker's tasks send to the hub, the task that owns the agent.
+//! The events that a worker's other tasks send to its main task, the hub.
 
 use std::net::IpAddr;
 
@@ -47,7 +47,7 @@ pub(crate) enum TaskEvent {
     },
     FromRank(v1::RankReport),
     Record(v1::StepRecord),
-    /// The result of probing the rank executable's numerics class again.
+    /// The result of probing the rank executable again after a system library was replaced.
     ProbeFinished(Box<Result<ProbeResult, Error>>),
     /// The rank listener rejected a connection or message that is not from one of this worker's
     /// ranks.

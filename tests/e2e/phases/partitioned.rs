@@ -1,6 +1,8 @@
-//! Rank failures with a partitioned model, where each rank holds only its segments' parameters and
-//! a second rank shadows each segment. Until all ranks have reported complete sums, a failure
-//! restarts the step. After that, each rank can finish the step independently.
+//! Tests of rank failures with a partitioned model. The parameters are split into 32 segments. Each
+//! segment is stored on one rank, with a redundant copy on a second rank.
+//!
+//! A failure restarts the step unless all ranks have reported that their gradient sums are
+//! complete. After that point, each rank can finish the step independently.
 
 use muster_tests::{Finished, Point};
 
@@ -13,8 +15,8 @@ const SEGMENTS: &str = "workers.partition=segments";
 /// Two pipelines, in which rank 0 is a first stage and rank 2 is a last stage.
 const STAGES: &str = "workers.partition=stages";
 
-/// Kills one of four ranks at a failpoint and then, if `second_victim` is set, a rank of the next
-/// world.
+/// Kills one of four ranks at a failpoint. If `second_victim` is set, also kills that rank of the
+/// next world (process group).
 fn kill_at(
     partition: &str,
     rank: u64,
@@ -42,7 +44,8 @@ fn kill_at(
 
 #[test]
 fn rank_killed_at_any_point_of_a_sharded_step_loses_nothing() {
-    // Before it gathers parameters, between parameter and gradient frames, and around the update.
+    // Kill the rank before it gathers parameters, between parameter and gradient frames, and around
+    // the update.
     for point_name in [
         "gather", "compute", "sent 4 ", "reduce", "reduced", "update", "updated",
     ] {
@@ -64,8 +67,9 @@ fn pipeline_stage_killed_at_any_point_of_a_step_loses_nothing() {
     }
 }
 
-/// Rank 2 has reported complete sums, and some ranks have applied the step. The rest apply it
-/// without rank 2. While segments move, the test kills a second rank that holds no last copy.
+/// Rank 2 is killed after reporting complete sums, when some ranks have applied the step. The rest
+/// apply it without rank 2. A second rank is killed while segments are redistributed. All of its
+/// segments have another copy.
 #[test]
 fn second_failure_during_partitioned_recovery_loses_nothing() {
     let point_name = "reduced";

@@ -1,5 +1,6 @@
-//! Further failures during recovery: of a participating rank, of the rank that sends or receives
-//! the state, and of the coordinator. Also covers failures that leave no rank with the state.
+//! Tests of a second failure during recovery, while the survivors form a new world (process group).
+//! The victim is a surviving rank, the sender or receiver of the state, or the coordinator. Also
+//! covers failures that leave no rank with the state.
 
 use muster_tests::{
     Failpoints, Finished, Point, Sandbox, Signal, Train, eventually, list_processes,
@@ -80,9 +81,9 @@ fn second_failure_during_recovery_loses_nothing() {
     }
 }
 
-/// Two of four ranks have applied the step. If one is killed while it sends the reduced vector to
-/// the others, the second sends it instead. If only the killed rank had applied the step, the step
-/// is redone with the contributions that the two survivors still hold.
+/// Two of four ranks have applied the step. One of them is killed while sending the reduced
+/// gradient, so the other sends it instead. If only the killed rank had applied the step, the two
+/// survivors redo it with the gradients that they still hold.
 #[test]
 fn rank_killed_while_forwarding_reduced_vector_loses_nothing() {
     for (point_name, updated_ranks, new_rank, expected_recomputed) in
@@ -106,7 +107,7 @@ fn rank_killed_while_forwarding_reduced_vector_loses_nothing() {
     }
 }
 
-/// Kills one of two ranks. When its replacement joins, holds both ranks at the end of their
+/// Kills one of two ranks and waits for its replacement to join. Then pauses both ranks after their
 /// rendezvous, during the state transfer, and kills one of them.
 fn kill_during_state_transfer(kill_receiver: bool) -> Finished {
     let (sandbox, failpoints) = sandbox_and_failpoints();

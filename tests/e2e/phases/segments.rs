@@ -1,6 +1,7 @@
-//! Rank failures with sharded optimizer state, where a second rank shadows each segment. Ranks are
-//! killed at any point of a step, after an update but before the new parameters are shared, and
-//! while segments move.
+//! Tests of rank failures with sharded optimizer state. The state is split into 32 segments, and
+//! each segment has a shadow (a redundant copy) on a second rank. Ranks are killed at each point of
+//! a step, between an update and the exchange of new parameters, and while segments are
+//! redistributed.
 
 use muster_tests::Point;
 
@@ -55,10 +56,10 @@ fn with_shadows_rank_killed_while_sending_parameters_loses_nothing() {
     }
 }
 
-/// Ranks 0 and 1 hold the even segments, and ranks 2 and 3 the odd ones. After rank 2 is killed,
-/// rank 3 (rank 2 in the next world) has the only copy of the odd segments and sends them to the
-/// others. A second rank is killed just before the segments move. Nothing is lost if another rank
-/// has copies of all its segments. Otherwise the job rolls back and reports why.
+/// Ranks 0 and 1 hold the even segments, and ranks 2 and 3 the odd ones. Killing rank 2 leaves rank
+/// 3 with the only copy of the odd segments. That process becomes rank 2 and must send them to the
+/// others. A second rank is killed just before the transfer. Nothing is lost if all of its segments
+/// have another copy. Otherwise the job rolls back and reports why.
 #[test]
 fn with_shadows_second_failure_during_move_rolls_back_only_if_last_copy_is_lost() {
     for (rank, is_last_holder) in [(0, false), (1, false), (2, true)] {
@@ -98,7 +99,7 @@ fn with_shadows_second_failure_during_move_rolls_back_only_if_last_copy_is_lost(
 }
 
 /// Two ranks hold all segments when a third joins and receives its share. One sender is killed
-/// during the transfer. The other still has the segments that it was about to release.
+/// during the transfer. The other sender has not released any segments yet, so none is lost.
 #[test]
 fn with_shadows_failure_while_new_rank_receives_segments_loses_nothing() {
     for rank in 0..2 {

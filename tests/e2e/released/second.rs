@@ -77,7 +77,7 @@ fn replaying_the_log_reproduces_the_ledger_hash() {
         .iter()
         .rfind(|event| event["event"] == "generation")
         .unwrap();
-    // This sentence is generated during replay, and is part of the hash.
+    // The event's text is generated during replay, and is part of the hash.
     let reason = last_world["reason"].as_str().unwrap();
     assert!(reason.ends_with("optimizer.learning_rate was 0.006 and is 0.004 now"));
     let cluster = open_coordinator("train/whole/coordinator", "127.0.0.1:0");

@@ -22,7 +22,7 @@ use super::rng::Rng;
 use super::worker::Worker;
 
 /// Time allowed for the job to complete after the last fault. A partitioned model gets longer,
-/// because its ranks communicate in every section of every step.
+/// because its ranks communicate many times per step.
 const COMPLETION_TIMEOUT: Time = 30 * SECOND;
 const PARTITIONED_COMPLETION_TIMEOUT: Time = 90 * SECOND;
 
@@ -410,7 +410,8 @@ impl Sim {
         }
     }
 
-    /// Checks that every rank holds its assigned segments when the job completes.
+    /// Checks that every rank holds its assigned segments (slices of the optimizer state) when the
+    /// job completes.
     fn check_segments(&mut self) {
         let Some(world) = self.env.oracle.last_world().cloned() else {
             return;

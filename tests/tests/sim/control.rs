@@ -31,7 +31,7 @@ struct Member {
     slot: u32,
     process: Option<CoordinatorProcess>,
     disk: Option<Disk>,
-    /// The slots of all members at the time this one moved. Passed to it on every later start.
+    /// The slots of all members when this member last moved. Passed to the member on every restart.
     relocated_slots: BTreeMap<u64, u32>,
 }
 

@@ -1,5 +1,7 @@
-//! State shared by all simulated processes: the network, the checkpoint disk, the oracle and the
-//! log. Also defines the bugs that are planted to verify that the oracle detects them.
+//! State shared by all simulated processes: the network, the checkpoint disk, the oracle (invariant
+//! checker) and the log. Also defines deliberate bugs that the oracle must detect.
+//!
+//! A world is a job's current process group. A segment is one of 32 slices of the optimizer state.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,11 +19,11 @@ use super::oracle::Oracle;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
     NoBug,
-    /// A step is applied even though it completed after the rank reported its world as closed.
+    /// A rank applies a step that completed after the rank reported its world as closed.
     ApplyWhenClosed,
     /// Frames are matched by sender only, ignoring their generation.
     IgnoreGeneration,
-    /// Contributions from a failed rank are counted in addition to the recomputed ones.
+    /// Gradients from a failed rank are counted in addition to the recomputed ones.
     CountFailedRankTwice,
     /// A checkpoint's files are reported before the records of its steps are durable.
     ReportBeforeDurable,
@@ -30,8 +32,8 @@ pub(crate) enum PlantedBug {
     /// A coordinator that lost its disk rejoins under its old id, and the other members do not
     /// check the store id. It therefore votes, and counts toward a quorum, a second time.
     RejoinWithEmptyDisk,
-    /// Checkpoint files from an abandoned history are reported late and accepted as a checkpoint of
-    /// the current history.
+    /// Checkpoint files written before a rollback are reported late, and accepted as if they had
+    /// been written after it.
     IgnoreHistory,
     // Bugs that involve optimizer state segments.
     /// A rank releases segments as soon as its own copies finish, before the world has run a step.
@@ -90,11 +92,11 @@ pub(crate) enum Failpoint {
     Moving,
     /// A rank is about to gather parameters.
     Gathering,
-    /// A follower requests the training state.
+    /// A standby requests the training state.
     Asking,
-    /// A rank copies its part of the state for a follower.
+    /// A rank copies its part of the state for a standby.
     Copying,
-    /// A follower has applied a step.
+    /// A standby has applied a step.
     Following,
     Closed,
     Done,

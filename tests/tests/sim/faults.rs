@@ -47,8 +47,8 @@ const FAULTS: [(Fault, u64); 14] = [
     (Fault::Stop, 2),
 ];
 
-/// The weights for jobs with sharded optimizer state. They make worlds change often and fail before
-/// they have stabilized.
+/// The weights for jobs with sharded optimizer state. They cause frequent membership changes, and
+/// failures before a change has completed.
 const CHURN_FAULTS: [(Fault, u64); 8] = [
     (Fault::KillRank, 10),
     (Fault::KillTwoRanks, 2),

@@ -7,9 +7,9 @@ use muster_cluster::command::{RULES, ResolveJob, Submission};
 use muster_cluster::job::spec::{StopSpec, sections, top};
 use muster_cluster::job::{Decides, Error, JobDraft, JobSpec, Key, Schema, Section};
 
-/// Padding for the job table. It gives a job the same size in the log and in snapshots as at commit
-/// 1d10ca6, where most of the recorded seeds were found. The size matters because log length
-/// triggers snapshots.
+/// Padding for the job's resolved settings. It keeps a job's size in the log and in snapshots the
+/// same as at commit 1d10ca6, where most of the recorded seeds were found. The size matters because
+/// log length triggers snapshots.
 const PADDING_BYTES: usize = 340;
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {

@@ -1,6 +1,6 @@
-//! The model that the simulator trains. Every contribution is a hash of the exact parameter values.
-//! A reordered sum, an extra shard, a repeated step or a stale parameter therefore changes all
-//! later states.
+//! The model that the simulator trains. Every gradient is a hash of the exact parameter values. A
+//! reordered sum, an extra shard, a repeated step or a stale parameter therefore changes all later
+//! states.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +15,8 @@ use muster_trainer::{Batch, Entry, Group, Layout, LearnerError, Metrics};
 
 use super::rng::mix;
 
-/// The parameter count. Three segments have 1,024 parameters each, and the rest are empty.
+/// The parameter count. Of the 32 segments (slices of the state), three have 1,024 parameters each
+/// and the rest are empty.
 pub(crate) const NUM_ELEMENTS: usize = NUM_ENTRIES * ENTRY_LEN;
 const NUM_ENTRIES: usize = 3;
 const ENTRY_LEN: usize = 1024;
@@ -26,7 +27,7 @@ const STRIDE: usize = 256;
 /// Bits per activation value. A 64-bit hash is split into integers that fit into an f32.
 const BITS_PER_VALUE: u32 = 22;
 
-/// A chain of four sections. The last section shares its parameters with the first.
+/// A chain of four sections (groups of layers). The last shares its parameters with the first.
 #[derive(Debug)]
 pub(crate) struct Mixer {
     layout: Layout,

@@ -1,6 +1,6 @@
-//! The real trainer wrapped with correctness checks, and the fault-free reference run that it is
-//! compared with. The reference is computed without ranks. A segment is one shard of the parameters
-//! and their optimizer state.
+//! Wraps the real trainer with checks that compare its state with a fault-free reference run. The
+//! reference is computed without ranks. A segment is one slice of the parameters and their
+//! optimizer state.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ pub(crate) const NUM_RETAINED_CHECKPOINTS: u32 = 2;
 pub(crate) const EVALUATION_INTERVAL: u64 = 5;
 pub(crate) const PATIENCE: u64 = 3;
 
-/// The job identity as recorded by the control plane.
+/// The job's identity (the fingerprint of its settings), as recorded by the control plane.
 pub(crate) const IDENTITY: &str = "simulated";
 
 /// The job's training recipe and dataset.
@@ -169,7 +169,7 @@ pub(crate) enum Change {
     Applied,
     /// The trainer replaced its state with a received or restored one.
     Received,
-    /// The set of optimizer state segments held by the trainer changed to this one.
+    /// The trainer gained or released segments. Holds the new set.
     SegmentsChanged(BTreeSet<u32>),
     /// A check failed.
     Violation(String),
@@ -222,7 +222,8 @@ impl<T: Fn(u64, Change)> CheckedTrainer<T> {
         &states[step.min(states.len() - 1)]
     }
 
-    /// Compares the held segments, best evaluation and sample trace with the reference run.
+    /// Compares the held segments, the best evaluation and the hash of the samples read with the
+    /// reference run.
     fn check_held_state(&self) {
         let expected = self.expected();
         for segment in self.trainer.held_segments() {

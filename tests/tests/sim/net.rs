@@ -79,7 +79,7 @@ pub(crate) enum Message {
     },
     FromRank(v1::RankReport),
     ToRank(v1::to_rank::Message),
-    /// A rank connects to a peer in its world.
+    /// A rank connects to another rank of its job.
     Dial {
         history: u64,
         generation: u64,
@@ -88,7 +88,7 @@ pub(crate) enum Message {
     Welcome,
     Refused,
     Frame(Frame),
-    /// A standby connects to a rank in order to follow its steps.
+    /// A standby connects to a rank in order to replicate its state.
     FeedHello,
     FeedWelcome,
     FeedRequested(FeedRequest),

@@ -32,8 +32,8 @@ struct LastSeen {
 #[derive(Debug)]
 pub(crate) struct Oracle {
     violations: Vec<String>,
-    /// For each process and history, the latest step that it applied or received as part of a
-    /// state.
+    /// The latest step of each process in each history. The process either applied that step or
+    /// received the resulting state.
     applied: BTreeMap<(u32, u64), u64>,
     evaluations: BTreeMap<u64, String>,
     worlds: BTreeMap<u64, World>,
@@ -145,8 +145,8 @@ impl Oracle {
         }
     }
 
-    /// Allows a process to go back to an earlier step. A follower may adopt an older state, because
-    /// it may have been ahead of all surviving processes.
+    /// Allows a process to go back to an earlier step. A standby may have to adopt an older state
+    /// if it was ahead of all surviving ranks.
     pub(crate) fn allow_rewind(&mut self, pid: u32, history: u64) {
         self.applied.remove(&(pid, history));
     }
@@ -171,8 +171,8 @@ impl Oracle {
         }
     }
 
-    /// Checks the job state after an entry that no coordinator had applied before. `find_survivor`
-    /// finds a live process in a world whose state is newer than the last checkpoint.
+    /// Checks the job state after a log entry is applied for the first time. `find_survivor`
+    /// searches a world for a live process with state newer than the last checkpoint.
     pub(crate) fn observe(
         &mut self,
         job: &Job,
@@ -226,7 +226,8 @@ impl Oracle {
             self.check_checkpoint(job, durable_events);
         }
         if let Phase::Ended(outcome) = &job.phase {
-            // Random faults can kill the rank with the same shard five times, which fails the job.
+            // Random faults can kill the rank that computes a given shard five times in a row. That
+            // legitimately fails the job.
             let is_crash_loop = outcome.reason.contains("consecutive attempts");
             if outcome.kind == OutcomeKind::Failed && !is_crash_loop {
                 self.add_violation(format!("the job failed: {}", outcome.reason));

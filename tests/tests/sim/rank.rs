@@ -59,7 +59,8 @@ pub(crate) struct Rank {
     /// (`was_rank`), this never decreases within a history.
     step: Option<u64>,
     was_rank: bool,
-    /// The optimizer state segments that the process holds. They must include all that it reports.
+    /// The segments (slices of the optimizer state) that the process holds. Every segment that the
+    /// process reports must be in this set.
     held_segments: BTreeSet<u32>,
     has_exited: bool,
 }
@@ -299,7 +300,7 @@ impl Rank {
                     .record_step(generation, ProcessId(self.key.process));
             }
             Change::Received => {
-                // A follower may have been ahead of all surviving processes.
+                // A standby may have been ahead of all surviving ranks.
                 if !self.was_rank {
                     env.oracle.allow_rewind(self.pid, history);
                 }

@@ -224,8 +224,8 @@ impl Worker {
         }
     }
 
-    /// Forwards an acknowledgement to every process of the history, because any of them may become
-    /// the sender of records.
+    /// Forwards an acknowledgement to every process in the same history (rollback id), because any
+    /// of them may become the sender of records.
     fn on_ack(&mut self, ack: &v1::RecordAck, env: &mut Env) {
         self.unacked.acknowledge(ack);
         for process in self.processes.values() {

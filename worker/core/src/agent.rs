@@ -1,7 +1,11 @@
-//! The worker's agent: a state machine that tracks the job processes on this worker and the reports
-//! that the coordinator still needs, and routes messages between the two. A process can take part
-//! in many worlds; an assignment makes it a rank of the next one. The agent makes no decisions
-//! about jobs, and starts and kills processes only through its outputs.
+//! The worker's agent: a state machine that tracks this worker's job processes and routes messages
+//! between them and the coordinator. It stores reports so that it can resend them after a
+//! reconnect. The agent makes no decisions about jobs, and performs no IO.
+//!
+//! A *world* is a job's current process group, and its *generation* is its number. A process can
+//! outlive a world: an assignment from the coordinator makes it a rank of the next one. A *history*
+//! is an id that increases whenever the job rolls back or is resubmitted. A [`v1::RankKey`] names a
+//! process together with its history, generation and rank.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -40,9 +44,9 @@ pub enum Input {
         /// Its process id.
         pid: u32,
     },
-    /// A process that has not received an assignment yet has connected with its token.
+    /// A new process has connected and authenticated. It has not received an assignment yet.
     RankConnected(v1::RankKey),
-    /// A process has reconnected with its token after losing its connection. Holds its current key.
+    /// A process has reconnected after losing its connection. Holds the key that it reports.
     RankReconnected(v1::RankKey),
     /// A report has arrived from a process.
     FromRank(v1::RankReport),
@@ -76,23 +80,24 @@ pub fn process_key(key: &v1::RankKey) -> ProcessKey {
     (key.job.clone(), key.process)
 }
 
-/// The state of one process, kept until the coordinator needs no more reports about it.
+/// The state of one process. Kept until the coordinator needs no more reports about the process.
 #[derive(Debug)]
 struct Process {
     /// The current world and rank.
     key: v1::RankKey,
     pid: Option<u32>,
-    /// Messages queued until the process connects, newest assignment first; `None` once connected.
+    /// Messages queued until the process connects, starting with its latest assignment. `None` once
+    /// the process has connected.
     pending: Option<Vec<ToRank>>,
-    /// The addresses it listens on, for peers in this and later worlds and for followers.
+    /// The addresses on which the process accepts connections from other ranks and from standbys.
     ready: v1::Ready,
     outbox: ReportOutbox,
-    /// Checkpoint files from its history that are not known to be part of a committed checkpoint.
+    /// Checkpoint files written in the current history and not yet known to be committed.
     checkpoint_parts: Vec<v1::CheckpointPart>,
     exited: Option<v1::RankExited>,
     /// Whether the coordinator no longer needs an exit report for this process.
     is_dismissed: bool,
-    /// Whether its first assignment was lost with an earlier daemon, so it has no work yet.
+    /// Whether the process has no work because a daemon restart lost its first assignment.
     is_unassigned: bool,
 }
 
@@ -111,7 +116,7 @@ impl Process {
         }
     }
 
-    /// Takes the queued messages, and returns them with whether they include an assignment.
+    /// Removes and returns the queued messages. The flag is true if one of them is an assignment.
     fn take_pending(&mut self) -> (Vec<ToRank>, bool) {
         let pending = self.pending.take().unwrap_or_default();
         let is_assigned = pending
@@ -143,7 +148,8 @@ impl Process {
         }
     }
 
-    /// Whether an order applies to the process's current world or to its whole history.
+    /// Returns true if the order targets the current generation, or is of a kind that stays valid
+    /// until the next rollback. A process that has exited accepts only a dismissal.
     fn accepts(&self, key: &v1::RankKey, order: &Order) -> bool {
         let is_dismissal = matches!(order, Order::Dismiss(_));
         let spans_generations =
@@ -168,7 +174,8 @@ impl Process {
             report,
             Report::SuspectSamples(_) | Report::CheckpointUnwritten(_) | Report::Busy(_)
         ) {
-            // Rank 0 of the next world reports suspect samples again; the rest are informational.
+            // No need to store these. Rank 0 of the next world reports suspect samples again, and
+            // the other two reports are informational.
         } else if key.generation == self.key.generation
             || key.history == self.key.history && matches!(report, Report::Failed(_))
         {
@@ -189,7 +196,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Creates an agent with no processes that will register as `worker`.
+    /// Creates an agent with no processes. The agent registers with the coordinator as `worker`.
     #[must_use]
     pub fn new(worker: v1::RegisterWorker) -> Self {
         Self {
@@ -261,9 +268,11 @@ impl Agent {
         process
     }
 
-    /// Handles a process that is waiting for its first assignment. If the assignment was lost with
-    /// an earlier daemon, the coordinator resends it, unless the process was already reported as
-    /// running. In that case the process is killed: it is unusable and holds no state.
+    /// Handles the first connection of a process, and delivers its queued messages.
+    ///
+    /// A daemon restart may have lost the process's first assignment. The coordinator resends an
+    /// assignment only if the process has not been reported as running. If it has been, the process
+    /// would never get work, so it is killed. It holds no state yet.
     fn on_rank_connected(&mut self, key: &v1::RankKey, outputs: &mut Vec<Output>) {
         let was_registered = self.was_registered;
         let Some(process) = self.live_process_mut(key) else {
@@ -280,9 +289,9 @@ impl Agent {
         }
     }
 
-    /// Handles a reconnected process. Its own key is more reliable than an earlier daemon's
-    /// records: an assignment may have been lost in transit, and the coordinator resends it once it
-    /// learns the process's actual key.
+    /// Handles a reconnected process. Prefers the key that the process reports to the persisted
+    /// key, because the last assignment may have been lost in transit. The coordinator resends that
+    /// assignment once it learns the actual key.
     fn on_rank_reconnected(&mut self, key: v1::RankKey, outputs: &mut Vec<Output>) {
         let Some(process) = self.live_process_mut(&key) else {
             return;
@@ -374,8 +383,8 @@ impl Agent {
         }
     }
 
-    /// Starts a process or moves it to its next world. Ignores duplicate assignments and those for
-    /// a process that has exited, because the coordinator resends assignments on a new stream.
+    /// Starts a process or moves it to its next world. The coordinator resends assignments after a
+    /// reconnect, so duplicates and assignments for exited processes are ignored.
     fn on_assignment(&mut self, assignment: v1::Assignment, outputs: &mut Vec<Output>) {
         let key = v1::RankKey {
             job: assignment.job.clone(),
@@ -441,7 +450,8 @@ impl Agent {
         };
         let process = occupied.get_mut();
         if process.exited.is_some() {
-            // If the coordinator is waiting for the exit, it has been or will be reported.
+            // If the coordinator is waiting for the exit, keep the entry so that the exit report
+            // can be resent.
             if !end.is_awaited {
                 occupied.remove();
             }

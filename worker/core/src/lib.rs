@@ -1,5 +1,5 @@
-//! The worker's logic, without IO: tracks running processes and the reports that the coordinator
-//! still needs, and routes messages between the two.
+//! The worker's logic, without IO. It tracks running processes, routes messages between them and
+//! the coordinator, and stores reports that may have to be resent.
 //!
 //! Guarantee: an assignment starts at most one process.
 

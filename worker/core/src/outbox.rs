@@ -1,6 +1,6 @@
-//! The reports from a process that must be resent to a new daemon or coordinator: its progress as a
-//! standby, the arrangement (model partitioning) of its current world, and the outcome of its work
-//! in that world.
+//! Stores the reports that must be resent for a process after a daemon or coordinator restart.
+//! Three are kept: the process's progress as a standby, its arrangement (parallel layout), and the
+//! outcome of its work in the current world (the job's process group).
 
 use muster_proto::v1::rank_report::Report;
 
@@ -32,8 +32,7 @@ impl ReportOutbox {
             .take_if(|outcome| !matches!(outcome, Report::Failed(_)));
     }
 
-    /// Drops the reports about state that the exited process held, so that no coordinator relies on
-    /// that state.
+    /// Drops the reports that describe the exited process's state, because that state is gone.
     pub fn on_exit(&mut self) {
         self.progress = None;
         self.outcome

@@ -78,7 +78,7 @@ struct Group {
     accepted_streams: mpsc::UnboundedReceiver<(String, Orders)>,
     sender: mpsc::UnboundedSender<(String, Orders)>,
     cancel: CancellationToken,
-    /// The events of the worker's task, which no hub reads.
+    /// The events that the connection task sends. These tests read them in place of the worker.
     events: Option<mpsc::UnboundedReceiver<TaskEvent>>,
 }
 
@@ -201,8 +201,8 @@ async fn redirect_to_an_unreachable_leader_does_not_displace_other_coordinators(
 /// A worker never gives up on a coordinator that responds within this time.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(1);
 
-/// Returns the events from two rounds in which the first coordinator rejects the worker and the
-/// second one accepts it.
+/// Connects the worker twice and returns its events. Each time, the first coordinator rejects the
+/// worker and the second accepts it.
 async fn task_events() -> Vec<&'static str> {
     let mut group = Group::new();
     let leader = watch::Sender::new(String::new());

@@ -1,5 +1,5 @@
 //! Keeps two workers on one machine from offering the same GPU. A claim is a socket named after the
-//! GPU's UUID: the kernel lets only one process bind a name, and releases it when that process
+//! GPU's UUID. Only one process can bind a name, and the kernel releases the name when that process
 //! exits for any reason.
 
 use std::io;

@@ -68,9 +68,12 @@ pub fn offered(inventory: &Inventory, choice: &Choice) -> Result<Vec<(u32, Gpu)>
     indices.iter().map(pick).collect()
 }
 
-/// Describes GPUs for the worker's registration. Each has a numerics class with the three factors
-/// that affect results besides the job: the build, which contains or generates the kernels; the GPU
-/// model and its instruction set; and the driver, which compiles for it.
+/// Describes GPUs for the worker's registration. Each GPU gets a numerics class, which lists the
+/// factors other than the job that affect results:
+///
+/// - the build, which contains or generates the kernels;
+/// - the GPU model and its instruction set;
+/// - the driver, which compiles the kernels.
 pub(crate) fn gpus_to_proto(
     gpus: &[(u32, Gpu)],
     driver: Option<&Driver>,

@@ -1,6 +1,9 @@
-//! The parts of a worker's registration that can change while the daemon has no running ranks: its
-//! incarnation (a number that identifies one run of the worker), its ranks' numerics class (the
-//! machine properties that affect results), and their address.
+//! Tracks the parts of a worker's registration that can change after startup:
+//!
+//! - the incarnation, a number that identifies one run of the worker;
+//! - the numerics class, which identifies the build and hardware that affect results;
+//! - the address at which other machines reach the ranks;
+//! - the devices that the worker offers for new ranks.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,8 +17,8 @@ use crate::state_folder::Incarnation;
 #[derive(Debug)]
 pub(super) struct Registration {
     incarnation: Incarnation,
-    /// Set while no rank can be started. Holds the indices of the GPUs used by running ranks; the
-    /// worker offers no other devices.
+    /// `Some` while the worker cannot start ranks. Holds the indices of the GPUs that are in use.
+    /// No other device is offered during that time.
     restricted_gpus: Option<BTreeSet<u32>>,
     /// The worker's state directory, where the incarnation is stored.
     state_folder: PathBuf,
@@ -34,7 +37,7 @@ impl Registration {
         }
     }
 
-    /// Updates a registration that was created when the daemon started.
+    /// Overwrites the changeable fields of `worker` with their current values.
     pub(super) fn update(&self, worker: &mut v1::RegisterWorker) {
         worker.incarnation = self.incarnation.number;
         worker.class = Some(self.incarnation.class.clone());
@@ -47,9 +50,9 @@ impl Registration {
         }
     }
 
-    /// Restricts the offer to these GPUs, which running ranks use, because no rank can start until
-    /// those ranks have exited. Returns whether the offer changed and must be sent to the
-    /// coordinator.
+    /// Stops offering all devices except `gpus`, the GPUs that are in use. Called when a replaced
+    /// system library prevents new ranks from starting. Returns true if the offer changed, in which
+    /// case the worker must register again.
     pub(super) fn restrict_offer(&mut self, gpus: BTreeSet<u32>) -> bool {
         let gpus = Some(gpus);
         let is_changed = self.restricted_gpus != gpus;
@@ -57,7 +60,7 @@ impl Registration {
         is_changed
     }
 
-    /// Sets the numerics class for ranks started from here on.
+    /// Sets the numerics class for new ranks, and offers all devices again.
     pub(super) fn set_class(&mut self, class: v1::NumericsClass) {
         self.incarnation.class = class;
         self.restricted_gpus = None;
@@ -70,10 +73,11 @@ impl Registration {
         self.persist();
     }
 
-    /// Starts an incarnation above the newest one known to the coordinator, if the coordinator
-    /// rejected the current one as outdated. That happens if the clock was set back after the state
-    /// directory was lost, or was wrong during the earlier incarnation. Returns whether a new
-    /// incarnation was started.
+    /// Handles a rejection for an outdated incarnation by choosing a number above the coordinator's
+    /// newest one. Returns true if a new number was chosen and saved.
+    ///
+    /// Incarnation numbers come from the clock. A number can therefore be too low if the state
+    /// directory was lost and the clock has since been set back.
     pub(super) fn bump_incarnation(&mut self, refused: &v1::Refused) -> bool {
         if refused.outranked_by == 0 {
             return false;

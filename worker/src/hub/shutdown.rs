@@ -57,8 +57,8 @@ impl Hub {
         }
     }
 
-    /// Notifies the coordinator that this worker is leaving. A coordinator that is shutting down at
-    /// the same time then knows to expect checkpoints.
+    /// Notifies the coordinator that this worker is leaving. If the coordinator is also shutting
+    /// down, it then knows to wait for checkpoints.
     pub(super) fn announce_shutdown(&self) {
         if let Some(control) = self
             .control

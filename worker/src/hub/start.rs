@@ -1,6 +1,6 @@
-//! Starts rank processes, and suspends starts after a system library that affects results has been
-//! replaced. A rank started at that point would have a different numerics class from the registered
-//! one, and the coordinator would reject it.
+//! Starts rank processes. Starts are suspended if a system library that affects results is
+//! replaced. A new rank would then not match the worker's registered numerics class (its build and
+//! hardware kind), and the coordinator would reject the rank.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -16,8 +16,8 @@ use crate::error::Error;
 use crate::probe::{ProbeResult, probe};
 use crate::task_event::TaskEvent;
 
-/// Exponential backoff for failed probes: an upgrade may be half finished or waiting for user
-/// input. Each delay is twice the previous one.
+/// Exponential backoff for failed probes of the rank executable. A probe can fail while a system
+/// upgrade is in progress or waiting for user input.
 #[derive(Debug, Default)]
 pub(super) struct ProbeBackoff {
     until: Option<Instant>,
@@ -85,7 +85,7 @@ impl Hub {
     }
 
     /// Stops offering free devices, so that jobs run elsewhere or wait. A job placed here would
-    /// fail in every new world.
+    /// fail on every attempt.
     fn stop_offering(&mut self) {
         let busy_gpus = self.processes.values().flat_map(|process| &process.gpus);
         if self

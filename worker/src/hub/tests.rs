@@ -1,4 +1,5 @@
-//! Tests of the hub: registration changes, and a process's connections and log across worlds.
+//! Tests of the hub (the worker's main task). They cover registration changes, and a process that
+//! keeps its connections and log when it moves to a new world (process group).
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};

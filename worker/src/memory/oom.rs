@@ -1,5 +1,5 @@
-//! Detects whether a process that this daemon did not kill was killed by the OOM killer. The kernel
-//! counts OOM kills but does not report which processes were killed.
+//! Detects whether the OOM killer caused a process's unexpected exit. The kernel counts OOM kills
+//! but does not report which processes were killed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,8 +29,8 @@ pub(super) struct OomCounts {
 }
 
 impl OomCounts {
-    /// Returns the memory that ran out since `before`: the control group's if it hit its limit,
-    /// otherwise the machine's.
+    /// Returns the memory pool that was exhausted since `before`. That is the control group's
+    /// memory if the group hit its limit, and otherwise the machine's.
     pub(super) fn exhausted_memory(self, before: Self, proc: &Path) -> Memory {
         if self.at_limit > before.at_limit {
             Memory::from_proc(proc)

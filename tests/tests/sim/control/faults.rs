@@ -124,7 +124,8 @@ impl Sim {
         }
     }
 
-    /// Picks a running coordinator: `target` if it is one, otherwise the leader or a random member.
+    /// Picks a running coordinator. Prefers `target`, and otherwise picks the leader or a random
+    /// member.
     pub(in super::super) fn pick_coordinator(&mut self, target: Option<Node>) -> Option<u64> {
         if let Some(Node::Coordinator { id, .. }) = target
             && self.control.is_up(id)

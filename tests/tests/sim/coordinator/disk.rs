@@ -25,7 +25,7 @@ pub(crate) enum Write {
         hard_state: Option<HardState>,
         restore: Option<SnapshotMeta>,
     },
-    /// Moves the start of the log to just after the snapshot with this mark.
+    /// Moves the start of the log to just after this snapshot.
     LogStart(SnapshotMeta),
     /// Discards the entries up to this index.
     Discard(u64),
@@ -43,7 +43,8 @@ pub(crate) struct Disk {
     pub(crate) events: Vec<EventLine>,
     /// The number of event lines that survive any crash.
     pub(crate) num_durable: usize,
-    /// For each snapshot index, the number of preceding event lines and the lines received with it.
+    /// Event lines received with each snapshot, by snapshot index. The number is the count of lines
+    /// that precede them.
     staged: BTreeMap<u64, (usize, Vec<EventLine>)>,
 }
 

@@ -1,4 +1,5 @@
-//! Bugs planted between a worker's stream and the coordinator state machine.
+//! Deliberate bugs that the simulator must detect, inserted between a worker's stream and the
+//! coordinator state machine. A history is an id that increases at each rollback.
 
 use muster_proto::v1;
 use v1::from_worker::Message as From;
@@ -7,14 +8,13 @@ use v1::rank_report::Report;
 use crate::env::{DelayedReport, Env, PlantedBug};
 use crate::net::{SECOND, StreamId, Time};
 
-/// The delay of a held report, unless its history is abandoned first.
+/// The time for which a report is withheld, unless the job rolls back first.
 const REPORT_DELAY: Time = SECOND;
 
 /// Returns the messages to pass to the state machine when `message` arrives.
 ///
-/// With [`PlantedBug::IgnoreHistory`], the file reports of every other checkpoint are delayed. If
-/// their history is abandoned in the meantime, they are delivered with the key of the current
-/// history.
+/// With [`PlantedBug::IgnoreHistory`], the file reports of every second checkpoint are delayed. If
+/// the job rolls back in the meantime, the reports are relabelled with the new history.
 pub(super) fn delay(message: From, stream: StreamId, env: &mut Env) -> Vec<From> {
     if env.bug != PlantedBug::IgnoreHistory {
         return vec![message];

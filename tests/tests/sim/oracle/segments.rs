@@ -90,9 +90,8 @@ impl Segments {
 
     /// Checks that the job fell back to a checkpoint only because a segment was lost.
     ///
-    /// A segment is lost when all its holders have failed. For a segment that is being copied, the
-    /// holders are the ranks that had it when the world was created, until all ranks have completed
-    /// the first step.
+    /// A segment is lost when all its holders have failed. The receiver of a copy counts as a
+    /// holder only after all ranks have completed the world's first step.
     fn check_fallback(&self, old: &World) -> Option<String> {
         let record = self.worlds.get(&old.generation)?;
         if old.finish.is_none() && record.stepped.is_empty() {

@@ -1,5 +1,5 @@
-//! Connections between ranks and the standbys that follow their steps. Models
-//! `worker/rank/src/{feed,call}.rs`. The feed is the stream of state and steps sent to a follower.
+//! Simulated feeds. A feed is the stream that replicates a rank's state and steps to a follower (a
+//! standby process that has not joined the job yet). Models `worker/rank/src/{feed,call}.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,7 +20,7 @@ pub(super) struct FeedConnections {
     followers: BTreeSet<StreamId>,
     /// The followed processes, each with its address and its connection, if open.
     followed: BTreeMap<ProcessId, ((u32, u32), Option<StreamId>)>,
-    /// Events that are not delivered yet. The first may be a step whose vector is still in transit.
+    /// Undelivered events. The first may be a step whose gradient is still in transit.
     arriving: VecDeque<Event>,
     /// Whether the first event in `arriving` has been fully received.
     is_received: bool,
@@ -96,7 +96,7 @@ impl Rank {
     }
 
     /// Queues an event. A step is delivered only after a delay that models the transfer of its
-    /// vector.
+    /// gradient.
     fn enqueue(&mut self, event: Event, env: &mut Env) {
         self.feeds.arriving.push_back(event);
         if self.feeds.arriving.len() == 1 {
@@ -122,7 +122,7 @@ impl Rank {
         }
     }
 
-    /// Marks the vector of the pending step as received.
+    /// Marks the gradient of the pending step as received.
     pub(super) fn on_step_received(&mut self) {
         self.feeds.is_received = true;
     }

@@ -1,4 +1,5 @@
-//! A simulated rank's connections to the other ranks of its world, built on the simulated group.
+//! A simulated rank's connections to the other ranks of its world (the job's current process
+//! group). Built on the simulated collective group.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

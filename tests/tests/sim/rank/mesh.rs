@@ -1,5 +1,5 @@
-//! Connection setup for a new world, in which each rank dials all higher ranks. Models
-//! `worker/collective/src/tcp/mesh.rs`.
+//! Connection setup for a new world (a job's process group). Each rank dials all higher ranks.
+//! Models `worker/collective/src/tcp/mesh.rs`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! Bugs in a rank's segment handling, planted between planning the actions and executing them.
+//! Deliberate bugs in how a rank moves segments (slices of the optimizer state). Each bug alters
+//! the planned actions before they are executed, and the simulator must detect it.
 
 use std::collections::BTreeSet;
 

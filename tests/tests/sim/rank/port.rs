@@ -21,7 +21,7 @@ use super::super::net::{StreamId, Time};
 use super::links::{Connections, SimLinks};
 use super::mesh::Mesh;
 
-/// The maximum number of steps queued for a follower.
+/// The maximum number of steps queued for a standby.
 const MAX_QUEUED_STEPS: usize = 4;
 
 pub(super) type LocalTask = Pin<Box<dyn Future<Output = ()>>>;
@@ -42,7 +42,7 @@ pub(super) enum Request {
     WatchSilence(Vec<StreamId>),
     /// Abort connection setup.
     AbortMesh(Mesh),
-    /// Leave a world.
+    /// Leave a world (the job's current process group).
     LeaveWorld(Rc<RefCell<Connections>>),
     Follow(ProcessId, String),
     SendToFeed(ProcessId, FeedRequest),
@@ -70,7 +70,7 @@ pub(super) struct SharedState {
     pub(super) groups: Vec<Rc<RefCell<Connections>>>,
     /// The checkpoint files, shared by all machines.
     pub(super) files: Rc<RefCell<Files>>,
-    /// The segment plan of the current world.
+    /// The plan for distributing the optimizer state in the current world.
     pub(super) segments: Option<SegmentPlan>,
 }
 

@@ -1,5 +1,7 @@
-//! Step records that a worker buffers until the coordinator acknowledges them. Several processes of
-//! a job may send the same records, because each new world may have a different rank 0.
+//! Step records that a worker buffers until the coordinator acknowledges them. Rank 0 sends the
+//! records. Another process may become rank 0 and send the same ones again, so duplicates are
+//! dropped. Records are ordered within a history (an id that increases at each rollback or
+//! resubmission).
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,4 +1,5 @@
-//! Tests of how the agent handles the lifecycle of processes, worlds and streams.
+//! Tests of how the agent tracks processes as they start, exit and move between worlds (a job's
+//! successive process groups).
 
 mod adoption;
 mod streams;
@@ -162,7 +163,8 @@ fn last_outputs(agent: &mut Agent, inputs: impl IntoIterator<Item = Input>) -> V
     outputs
 }
 
-/// Opens a new stream. Returns the processes listed in the hello, and the remaining messages.
+/// Simulates a reconnect to the coordinator. Returns the processes listed in the hello message, and
+/// the messages that follow it.
 fn reconnect(agent: &mut Agent) -> (Vec<v1::RunningRank>, Vec<Output>) {
     let mut outputs = last_outputs(agent, [Input::Disconnected, Input::Connected]);
     let Output::ToCoordinator(ToCoordinator::Hello(hello)) = outputs.remove(0) else {
@@ -180,7 +182,7 @@ fn running_rank(key: v1::RankKey, address: &str) -> v1::RunningRank {
     }
 }
 
-/// Returns a connected agent whose process 7 is running with this key and listening.
+/// Returns a connected agent. Its process 7 is running with this key and has reported `Ready`.
 fn running_agent(key: v1::RankKey) -> Agent {
     let mut agent = Agent::new(v1::RegisterWorker {
         worker: "a".to_owned(),

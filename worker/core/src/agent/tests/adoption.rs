@@ -38,7 +38,8 @@ fn reconnected_process_is_registered_with_its_resent_reports() {
 
 #[test]
 fn assignment_lost_with_a_daemon_is_resent() {
-    // The earlier daemon recorded forwarding generation 3, but the process never received it.
+    // The earlier daemon persisted the assignment for generation 3, but the process never received
+    // it.
     let mut agent = agent_with_adopted_process(key(3, 1));
     last_outputs(&mut agent, [Input::Connected]);
     let sent = last_outputs(&mut agent, [Input::RankReconnected(key(2, 0))]);

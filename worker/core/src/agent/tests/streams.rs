@@ -1,4 +1,4 @@
-//! Tests of how the agent handles a closed stream and which reports it resends on a new one.
+//! Tests of the reports that the agent resends after it reconnects to the coordinator.
 
 use super::*;
 
@@ -131,7 +131,7 @@ fn checkpoint_parts_survive_a_new_world_but_not_a_new_history() {
             report_output(key(2, 0), part(8))
         ]
     );
-    // The order applies to the whole history, so it may name the older world.
+    // This order stays valid until the next rollback, so it may name an older generation.
     last_outputs(&mut agent, [order(key(1, 2), committed(4))]);
     let (_, resent) = reconnect(&mut agent);
     assert_eq!(resent, [report_output(key(2, 0), part(8))]);
