@@ -73,7 +73,7 @@ impl ClusterArguments {
         self.client_for(Purpose::Any, false)
     }
 
-    /// Like [`Self::client`], but among several local clusters picks the one that runs `job`.
+    /// Like [`Self::client`], but prefers the local cluster that runs `job`.
     pub(crate) fn client_for_job(&self, job: &str) -> Result<Client, Failure> {
         self.client_for(Purpose::Job(job), false)
     }
@@ -126,7 +126,8 @@ impl ReadArguments {
         !self.has_cluster(Purpose::Any)
     }
 
-    /// Whether a cluster is specified, registered on this machine, or on the default address.
+    /// Returns true if a coordinator was specified, a matching local cluster is running, or
+    /// something listens on the default address.
     fn has_cluster(&self, purpose: Purpose<'_>) -> bool {
         self.has_explicit_coordinator()
             || !local_clusters::find(purpose).is_empty()
@@ -146,7 +147,7 @@ impl ReadArguments {
         self.cluster.client_for(Purpose::Any, self.stale)
     }
 
-    /// Like [`Self::client`], but among several local clusters picks the one that runs `job`.
+    /// Like [`Self::client`], but prefers the local cluster that runs `job`.
     pub(crate) fn client_for_job(&self, job: &str) -> Result<Client, Failure> {
         self.cluster.client_for(Purpose::Job(job), self.stale)
     }

@@ -32,7 +32,7 @@ pub(crate) fn numeric_exit_code(outcome: &Outcome) -> u8 {
 }
 
 impl Failure {
-    /// Creates a failure for invalid input, before anything was changed. Exit code 2.
+    /// Creates a failure with exit code 2: the input was invalid, and nothing was changed.
     pub(crate) fn bad_input(text: impl Into<String>) -> Self {
         Self {
             code: 2,
@@ -40,7 +40,7 @@ impl Failure {
         }
     }
 
-    /// Creates a failure for an operation that was attempted. Exit code 1.
+    /// Creates a failure with exit code 1: the operation was attempted, but failed.
     pub(crate) fn failed(text: impl Into<String>) -> Self {
         Self {
             code: 1,
@@ -91,8 +91,8 @@ impl From<muster_inference::Error> for Failure {
     }
 }
 
-/// A rejected request changed nothing, so it counts as bad input. So does an unanswered request,
-/// although only its response may have been lost.
+/// A rejected request changed nothing, so it counts as bad input. An unanswered request also counts
+/// as bad input, even though it may have taken effect if only the response was lost.
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let text = error_chain(&error);

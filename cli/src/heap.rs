@@ -24,8 +24,8 @@ fn free_memory(is_on_gpu: bool) -> FreeMemory {
     }
 }
 
-/// Returns freed memory to the OS. Otherwise the allocator holds it for a second and reuses it only
-/// for allocations of similar size.
+/// Returns freed memory to the OS. Otherwise the allocator keeps freed memory for one second, and
+/// reuses it only for allocations of similar size.
 #[expect(
     unsafe_code,
     reason = "calls the allocator's C library to return memory to the OS"

@@ -47,8 +47,8 @@ pub(crate) struct JobRequest {
 }
 
 impl JobRequest {
-    /// Claims a state folder for this job file, so that an unnamed job from another file gets a
-    /// different folder.
+    /// Records this job file as the owner of a state folder, so that an unnamed job from another
+    /// file gets a different folder.
     pub(crate) fn claim_state_folder(&self, state: &Path) {
         name::claim(state, &self.origin);
     }
@@ -59,8 +59,8 @@ impl JobRequest {
     }
 }
 
-/// Reads and checks a job, and prints the remarks about it. `workers` receives the job's
-/// `[workers]` settings, and may return a new maximum number of ranks.
+/// Reads and validates a job, and prints any notices about it. The `workers` callback receives the
+/// job's `[workers]` settings, and may return a new maximum number of ranks.
 pub(crate) fn prepare(
     arguments: &JobArguments,
     workers: impl FnOnce(&WorkersSpec) -> Result<Option<u32>, Failure>,
@@ -82,7 +82,8 @@ pub(crate) fn prepare_local(
     Ok(request)
 }
 
-/// Like [`prepare_local`], for the text of a job file that need not exist. Prints no remarks.
+/// Like [`prepare_local`], but takes the job file's text, so the file need not exist. Prints no
+/// notices.
 pub(crate) fn prepare_text(
     text: &str,
     arguments: &JobArguments,
@@ -158,7 +159,8 @@ fn overrides(set: &[String]) -> Result<Vec<Override>, Failure> {
         .collect::<Result<_, _>>()?)
 }
 
-/// The interval between progress lines while reading a large file, and the delay before the first.
+/// The interval between progress lines while reading a large file. The first line is delayed by the
+/// same amount.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Prints the progress of reading a large file.

@@ -1,6 +1,6 @@
-//! Local runs: a cluster on this machine whose coordinators and workers are child processes of one
-//! command and exit with it. This file starts the coordinator group and builds worker command
-//! lines.
+//! Local runs, which use a cluster on this machine. The coordinators and workers are child
+//! processes of one command, and exit when that command exits. This file starts the coordinator
+//! group and builds worker command lines.
 
 pub(crate) mod allocation;
 pub(crate) mod child_run;
@@ -98,8 +98,8 @@ impl CoordinatorGroup {
         Ok(members)
     }
 
-    /// Rejects a directory used by a group of a different size, because this group would start with
-    /// an empty log and ignore the existing state.
+    /// Rejects a directory that was used by a group of a different size. The new group would start
+    /// with an empty log and ignore the existing state.
     fn check_folders(&self) -> Result<(), Failure> {
         let member_exists = |id: u32| self.folder.join(member_folder_name(id, 2)).exists();
         let is_single_member = self.folder.join(member_folder_name(1, 1)).exists();

@@ -17,15 +17,16 @@ pub(crate) fn log_to_stderr(is_daemon: bool) -> Result<(), Failure> {
     let directives = directives.map(|text| text.to_string_lossy().into_owned());
     let directives = directives.as_deref().unwrap_or(default);
     let mut filter = log_filter(directives)?;
-    // The compiler logs every kernel after each pass, which is tens of megabytes per GPU rank.
+    // The GPU kernel compiler logs every kernel after each pass, which adds up to tens of megabytes
+    // per rank.
     if filter.max_level_hint() >= Some(LevelFilter::INFO)
         && !directives.contains(KERNEL_COMPILER_TARGET)
         && let Ok(directive) = format!("{KERNEL_COMPILER_TARGET}=warn").parse()
     {
         filter = filter.add_directive(directive);
     }
-    // The log store reports the torn tail left by a killed process as corruption. The coordinator
-    // reports real corruption itself.
+    // The Raft log store reports a partly written last entry as corruption, although that is normal
+    // after a kill. The coordinator reports real corruption itself.
     if !directives.contains(RAFT_STORE_TARGET)
         && let Ok(directive) = format!("{RAFT_STORE_TARGET}=off").parse()
     {

@@ -58,7 +58,7 @@ impl RunLocator {
         ))
     }
 
-    /// Resolves a model argument: a file at `path`, or else the job called `name`, or else a
+    /// Resolves a model argument. Tries, in order: a file at `path`, the job called `name`, and a
     /// directory at `path`.
     pub(crate) fn locate_model(&self, name: &str, path: &Path) -> Result<ModelLocation, Failure> {
         let literal_path = ModelLocation {
@@ -123,8 +123,8 @@ impl RunLocator {
         })
     }
 
-    /// Fetches a job's ledger on a separate thread, because job preparation is synchronous and runs
-    /// both inside and outside a runtime.
+    /// Fetches a job's ledger, which lists its checkpoints. Uses a separate thread, because the
+    /// synchronous callers may or may not be inside an async runtime.
     fn fetch_ledger(&self, job: &str) -> Result<v1::LedgerReply, Failure> {
         let fetch = || {
             let runtime = tokio::runtime::Builder::new_current_thread()

@@ -11,9 +11,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::failure::{Failure, Outcome};
 
-/// The path of the running executable. It stays valid after an upgrade replaces or removes the
-/// file. This matters because children from another build could compute different results and would
-/// be rejected.
+/// The path of the running executable. The path stays valid after an upgrade replaces or removes
+/// the file, so child processes always run the same build as their parent. A different build could
+/// compute different results and would be rejected.
 pub(crate) const CURRENT_EXE: &str = "/proc/self/exe";
 
 /// Raises the open file limit and sets the process name.
@@ -39,7 +39,7 @@ pub(crate) fn raise_open_file_limit() {
     }
 }
 
-/// Sets the name that `ps`, `top` and `killall` see from `argv[0]`. A process started through
+/// Sets the process name from `argv[0]`, for `ps`, `top` and `killall`. A process started through
 /// [`CURRENT_EXE`] would otherwise be called `exe`.
 fn set_process_name() {
     let argv0 = std::env::args_os().next().unwrap_or_default();

@@ -13,7 +13,8 @@ use crate::failure::Failure;
 use crate::local::past_runs;
 use crate::render::output::eprint_line;
 
-/// The fixed columns of an exported table. A program's metric with one of these names is renamed.
+/// The columns that every exported table has. A user-defined metric with one of these names gets
+/// the prefix `own_`.
 const FIXED_COLUMNS: [&str; 3] = ["job", "step", "time"];
 
 /// One step's metric values, indexed like [`Steps::names`].
@@ -129,7 +130,8 @@ impl Steps {
             What::Submitted { from_step, .. } | What::Generation { from_step, .. }
                 if event.history > self.history =>
             {
-                // A new history voids all steps after the one from which it resumes.
+                // The history id increases at each rollback or resubmission. Discard all steps
+                // after the point from which the job resumes.
                 self.history = event.history;
                 self.rows.retain(|row| row.step <= *from_step);
             }

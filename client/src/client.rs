@@ -24,8 +24,8 @@ const JOBS_PER_PAGE: u32 = 2_000;
 pub struct Options {
     /// The time limit for retrying a call while no coordinator responds.
     pub timeout: Duration,
-    /// Whether a follower may serve possibly stale jobs, workers and ledgers. Events and rank
-    /// output always come from the leader.
+    /// Whether a non-leader coordinator may answer queries about jobs, workers and ledgers,
+    /// possibly with stale data. Events and rank output always come from the leader.
     pub allows_stale: bool,
     /// A hint appended to the error message if no coordinator responds. May be empty.
     pub advice: String,
@@ -42,9 +42,9 @@ impl Default for Options {
 }
 
 /// A client for a cluster's coordinators. Clones share the connection. A call that gets no response
-/// is retried, also on other coordinators, and takes effect at most once, except for
-/// [`Client::change_group`] and [`Client::transfer`]. See [`Error`] for the ways in which calls can
-/// fail.
+/// is retried, also on other coordinators. Despite retries, a call takes effect at most once. The
+/// exceptions are [`Client::change_group`] and [`Client::transfer`]. See [`Error`] for the ways in
+/// which calls can fail.
 #[derive(Clone, Debug)]
 pub struct Client {
     coordinators: Coordinators,
@@ -170,7 +170,8 @@ impl Client {
             .await
     }
 
-    /// Returns a job's ledger (which worlds ran which steps) and its checkpoints.
+    /// Returns a job's checkpoints and its ledger. The ledger records the steps that each world
+    /// (process group) ran.
     pub async fn ledger(&self, job: &str) -> Result<v1::LedgerReply, Error> {
         let request = || {
             let job = job.to_owned();
@@ -262,9 +263,10 @@ impl Client {
         Ok(reply.await?.message)
     }
 
-    /// Transfers leadership to coordinator `to` (0 selects the one with the longest log), and
-    /// returns a message that describes the result. This call has no request id: if a response is
-    /// lost, the retry may be rejected or, with 0, transfer leadership again.
+    /// Transfers leadership to coordinator `to`, and returns a message that describes the result.
+    /// If `to` is 0, selects the coordinator with the longest log. This call has no request id: if
+    /// a response is lost, the retry may be rejected. If `to` is 0, the retry may instead transfer
+    /// leadership again.
     pub async fn transfer(&self, to: u64) -> Result<String, Error> {
         let reply = self.coordinators.call_operators(|mut rpc| async move {
             Ok(rpc.transfer(v1::TransferRequest { to }).await?.into_inner())

@@ -18,7 +18,8 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// Lazily opened connections to the coordinators. Clones share the connection and route.
+/// Lazily opened connections to the coordinators. Clones share the connection and the presumed
+/// leader.
 #[derive(Clone, Debug)]
 pub(crate) struct Coordinators {
     /// The connection to the coordinator that last responded.
@@ -28,7 +29,7 @@ pub(crate) struct Coordinators {
     hint: String,
 }
 
-/// The route to the leader, and a connection to one coordinator.
+/// The leader resolver, and a connection to one coordinator.
 #[derive(Clone, Debug)]
 struct Connection {
     route: LeaderResolver,
@@ -37,7 +38,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Returns a channel to the route's current address.
+    /// Returns a channel to the address that the resolver currently selects.
     fn channel(&mut self) -> Result<Channel, Status> {
         let address = self.route.current();
         if let Some((_, channel)) = self
@@ -168,8 +169,8 @@ impl Coordinators {
         rejection_message(self.connection().route.current(), status)
     }
 
-    /// Records that a stream from the current coordinator broke with this status, so that the route
-    /// can choose where the next call goes.
+    /// Records that a stream from the current coordinator broke with this status, so that the
+    /// resolver can choose the address for the next call.
     pub(crate) fn record_stream_error(&self, status: &Status) {
         // The caller always waits, so the suggested delay is ignored.
         let _ = self.connection().route.record_error(status);

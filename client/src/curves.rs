@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use crate::client::Client;
 use crate::error::Error;
 
-/// The kind of checkpoint marks. Only the last of consecutive checkpoint marks is kept.
+/// The `kind` value of a checkpoint mark. If several checkpoint marks are consecutive, only the
+/// last is kept.
 const CHECKPOINT_KIND: &str = "checkpoint";
 
 /// The maximum number of marks to keep. The oldest are dropped first.
@@ -23,7 +24,8 @@ pub enum Of {
     Worker(String),
 }
 
-/// The curves of a job or machine, and the events (marks) that occurred along them.
+/// The metric curves of a job or machine, and their marks. A mark is an event, such as a
+/// checkpoint, that is shown on the curves.
 #[derive(Clone, Debug, Default)]
 pub struct Curves {
     curves: BTreeMap<String, Vec<(u64, f32)>>,

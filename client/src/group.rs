@@ -15,7 +15,7 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct GroupStatus {
     /// All members, each with its own status, or `None` if it did not respond.
     pub members: Vec<(v1::MemberView, Option<v1::GroupReply>)>,
-    /// The leader's response, if there was one.
+    /// The leader's response, or `None` if no leader responded.
     pub leader: Option<v1::GroupReply>,
     /// The response of the member that was called first.
     first_reply: v1::GroupReply,
@@ -100,9 +100,11 @@ pub async fn ask_member(address: String) -> Option<v1::GroupReply> {
     Client::new(vec![address], options).ok()?.group().await.ok()
 }
 
-/// Returns a member's own status. `reply` came from the member's registered address, and
-/// `first_reply` from the member that was called first. That member's response is used regardless
-/// of its registered address, which may be 0.0.0.0 and would then reach the caller's own machine.
+/// Returns the status that member `id` reported about itself. `reply` came from the member's
+/// registered address, and `first_reply` from the member that was called first.
+///
+/// If `id` is the member that was called first, `reply` is ignored. That member's registered
+/// address may be 0.0.0.0, which would reach the caller's own machine.
 fn member_reply(
     id: u64,
     first_reply: &v1::GroupReply,
@@ -126,8 +128,8 @@ mod tests {
             ..v1::GroupReply::default()
         };
         let first = make_reply(1, 1);
-        // The first member listens on 0.0.0.0, where the caller reaches either nothing or a
-        // coordinator on its own machine.
+        // The first member is registered at 0.0.0.0. A call to that address reaches either nothing
+        // or an unrelated coordinator on the caller's machine.
         for reply in [None, Some(make_reply(2, 1))] {
             assert_eq!(member_reply(1, &first, reply), Some(first.clone()));
         }

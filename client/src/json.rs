@@ -85,7 +85,8 @@ fn machine(machine: &v1::MachineUse) -> Value {
     })
 }
 
-/// Converts a job to JSON, with its ranks, standbys, checkpoints and worlds.
+/// Converts a job to JSON, with its ranks, standbys (processes waiting to join), checkpoints and
+/// worlds (successive process groups).
 #[must_use]
 pub fn job(job: &v1::JobView) -> Value {
     let rank = |rank: &v1::RankView| {
@@ -153,7 +154,7 @@ pub fn job(job: &v1::JobView) -> Value {
     })
 }
 
-/// Converts a partitioned model's assignment of work to ranks to JSON.
+/// Converts the parallel layout of a partitioned model to JSON.
 fn arrangement(arrangement: &v1::Arrangement) -> Value {
     let field = |field: &v1::Field| {
         json!({
@@ -168,7 +169,8 @@ fn arrangement(arrangement: &v1::Arrangement) -> Value {
     })
 }
 
-/// Converts a job's worlds to JSON, in order, each with its ranks and effective steps.
+/// Converts a job's worlds to JSON, oldest first. Each entry lists the world's ranks and the steps
+/// that took effect.
 #[must_use]
 pub fn worlds(ledger: &v1::LedgerReply) -> Vec<Value> {
     let worlds = ledger.worlds.iter().zip(spans(ledger));

@@ -1,6 +1,7 @@
-//! Analysis of a job's ledger, the record of which worlds (sets of ranks) ran which steps. Computes
-//! which steps took effect, were rolled back (void) or were repeated, and checks the worlds and
-//! checkpoints for consistency.
+//! Analysis of a job's ledger, which records the steps that each world (process group) ran.
+//! Computes which steps took effect, were rolled back (void) or were repeated, and checks the
+//! worlds and checkpoints for consistency. A history is an id that increases at each rollback or
+//! resubmission.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +40,7 @@ pub fn spans(ledger: &v1::LedgerReply) -> Vec<Span> {
         let last = first.max(end).max(world.last_step.unwrap_or_default());
         let later = worlds[index + 1..].iter();
         let later = later.map(|later| {
-            // A checkpoint committed by another log does not build on any earlier step of this job.
+            // A checkpoint from another cluster does not build on any earlier step of this job.
             let is_foreign = is_foreign(ledger, later.first_step, later.history);
             (if is_foreign { 0 } else { later.first_step }, later.history)
         });
@@ -59,7 +60,7 @@ pub fn spans(ledger: &v1::LedgerReply) -> Vec<Span> {
     worlds.iter().enumerate().map(span).collect()
 }
 
-/// Whether a history starts from a checkpoint that another replicated log committed.
+/// Returns true if `history` starts from a checkpoint that another cluster committed.
 fn is_foreign(ledger: &v1::LedgerReply, step: u64, history: u64) -> bool {
     let at_step = ledger
         .committed
@@ -172,7 +173,7 @@ fn hash_errors(worlds: &[v1::WorldRecord]) -> Vec<String> {
     errors
 }
 
-/// Checks that a world's ranks cover every shard exactly once.
+/// Checks that a world's ranks cover a contiguous range of shards from 0, without overlap.
 fn shard_error(world: &v1::WorldRecord) -> Option<String> {
     let mut next = 0;
     for rank in &world.ranks {
@@ -187,7 +188,7 @@ fn shard_error(world: &v1::WorldRecord) -> Option<String> {
     None
 }
 
-/// Checks a manifest against its event and the worlds.
+/// Checks that a checkpoint manifest matches its commit event and belongs to a recorded world.
 fn manifest_error(
     manifest: &v1::Manifest,
     ledger: &v1::LedgerReply,
@@ -206,8 +207,8 @@ fn manifest_error(
         ));
     }
     if (history, manifest.generation) == (0, 0) {
-        // Another log committed this checkpoint and recorded its worlds. The job resumed from the
-        // files.
+        // Another cluster committed this checkpoint, so its world is not in this ledger. The job
+        // resumed from the checkpoint files.
         return None;
     }
     let worlds = &ledger.worlds;
@@ -362,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn job_resumes_from_checkpoint_committed_by_another_log() {
+    fn job_resumes_from_checkpoint_committed_by_another_cluster() {
         let worlds = vec![world(1, 1, 0, Some(4)), world(2, 2, 40, Some(60))];
         let ledger = ledger(worlds, vec![manifest(0, 0, 40), manifest(2, 2, 60)], 60);
         assert_eq!(

@@ -7,8 +7,8 @@
 //! 2. [`json`]: events and views, as printed by `muster show --json` and similar commands.
 //! 3. [`local_clusters`]: discovery of clusters on this machine. [`user_name`] and
 //!    [`state_folder`]: the current user's name and state directory.
-//! 4. [`ledger`]: which steps of each world took effect. [`group`]: the status of a coordinator
-//!    group. [`curves`]: job and machine metrics over steps and time.
+//! 4. [`ledger`]: which ranks ran which steps, and which steps were rolled back. [`group`]: the
+//!    status of a coordinator group. [`curves`]: job and machine metrics over steps and time.
 //!
 //! [`v1`] contains the protobuf messages, and [`event`] the typed events.
 //!

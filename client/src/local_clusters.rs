@@ -24,7 +24,7 @@ const TRAIN_PREFIX: &str = "train ";
 /// A cluster on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalCluster {
-    /// The command that started the cluster, such as `up`, or `train` and the job's name.
+    /// The subcommand that started the cluster, such as `up` or `train JOB_NAME`.
     pub what: String,
     /// The addresses of its coordinators.
     pub coordinators: Vec<String>,
@@ -52,7 +52,7 @@ impl std::fmt::Display for LocalCluster {
     }
 }
 
-/// The reason that a command without a coordinator address needs a cluster.
+/// The kind of cluster that a command looks for when it has no coordinator address.
 #[derive(Clone, Copy, Debug)]
 pub enum Purpose<'a> {
     /// Any cluster is suitable.
@@ -119,7 +119,8 @@ fn host_prefix() -> String {
     prefix_for_host(&machine.nodename().to_string_lossy())
 }
 
-/// Appends `@`, which no host name contains, so that one machine's prefix never starts another's.
+/// Returns the host name followed by `@`. No host name contains `@`, so one machine's prefix never
+/// matches another machine's files.
 fn prefix_for_host(machine: &str) -> String {
     format!("{machine}@")
 }

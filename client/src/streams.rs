@@ -79,8 +79,9 @@ impl Events {
         Self(Records::new(coordinators, request))
     }
 
-    /// Returns the next event, or `None` after the last one unless the request sets `follow`.
-    /// Cancel safe: no event is lost, but the stream must be reopened.
+    /// Returns the next event. After the last event, returns `None`, or waits for more if the
+    /// request sets `follow`. This method is cancel safe: no event is lost, and the next call
+    /// reopens the stream.
     ///
     /// # Errors
     /// Returns an error if no coordinator responds or the request is rejected.
@@ -94,8 +95,9 @@ impl Logs {
         Self(Records::new(coordinators, request))
     }
 
-    /// Returns the next line, or `None` after the last one unless the request sets `follow`. Cancel
-    /// safe: no line is lost, but the stream must be reopened.
+    /// Returns the next line. After the last line, returns `None`, or waits for more if the request
+    /// sets `follow`. This method is cancel safe: no line is lost, and the next call reopens the
+    /// stream.
     ///
     /// # Errors
     /// Returns an error if no coordinator responds or the request is rejected.
@@ -122,7 +124,8 @@ impl<R: StreamRequest> Records<R> {
         }
     }
 
-    /// Returns the next record, or `None` after the last one unless the request sets `follow`.
+    /// Returns the next record. After the last record, returns `None`, or waits for more if the
+    /// request sets `follow`.
     async fn next(&mut self) -> Result<Option<R::Record>, Error> {
         loop {
             let mut stream = match self.stream.take() {

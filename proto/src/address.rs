@@ -12,8 +12,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Shorter limits for callers that can fail over. Another coordinator may already be the leader,
-/// and abandoning a slow one costs only a connection.
+/// Shorter timeouts for callers that can fail over. Another coordinator may already be the leader,
+/// and giving up on a slow coordinator costs only a reconnection.
 const FAILOVER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const FAILOVER_PING_INTERVAL: Duration = Duration::from_secs(1);
 const FAILOVER_PING_TIMEOUT: Duration = Duration::from_secs(3);

@@ -38,7 +38,7 @@ pub use world::{placements, runs, shards};
 pub enum LogEntry {
     /// A change to the replicated state.
     Command(Stamped),
-    /// Observations made by the leader.
+    /// The leader's observations of jobs, which become job events.
     Records(v1::Records),
     /// A group member that identified itself to the leader.
     Seen(v1::Member),
@@ -185,7 +185,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<Stamped, BadMessage
     let command = match message.command.ok_or(BadMessage::Missing("command"))? {
         Wire::Submit(submit) => {
             let submission = Submission::from(submit);
-            // Entries from older builds have no `job_spec`; only their text is used.
+            // Entries from older builds have no `job_spec`, only the text of the job file.
             let spec = message
                 .job_spec
                 .map(job_from_proto)
@@ -280,8 +280,8 @@ impl From<&Submission> for v1::Submit {
     }
 }
 
-/// Converts a submission that is stored with its resolved job, omitting the fields that the job
-/// already covers.
+/// Converts a submission to a message without the job file's text, directory, data digest and
+/// owner. Used when the resolved job is stored too, because it already covers those fields.
 fn without_text(submission: &Submission) -> v1::Submit {
     v1::Submit {
         fresh: submission.fresh,

@@ -14,7 +14,7 @@ pub struct Event {
     pub time: f64,
     /// The name of the job.
     pub job: String,
-    /// The job's history number, which identifies its sequence of committed steps.
+    /// The job's history id, which increases at each rollback or resubmission.
     pub history: u64,
     /// The kind of event and its fields.
     #[serde(flatten)]
@@ -33,7 +33,7 @@ pub enum What {
         #[serde(skip_serializing_if = "Option::is_none", default)]
         workers: Option<u32>,
     },
-    /// A job has a new world (set of ranks).
+    /// A job has a new world (process group), because it started or its ranks changed.
     Generation {
         /// The generation number of the world.
         generation: u64,
@@ -43,7 +43,7 @@ pub enum What {
         from_step: u64,
         /// The reason that the world was created.
         reason: String,
-        /// The BLAKE3 hash of the job's ledger up to this world, in hex.
+        /// The BLAKE3 hash of the job's ledger (its list of worlds) up to this world, in hex.
         #[serde(default)]
         ledger_hash: String,
     },
@@ -110,14 +110,14 @@ pub enum What {
         /// The part of `contribute_ms` spent loading samples, averaged over the ranks.
         #[serde(deserialize_with = "number::nullable", default)]
         data_ms: f64,
-        /// Milliseconds spent before the step waiting to take a checkpoint snapshot, on the rank
-        /// that waited longest.
+        /// The longest time that any rank waited for a checkpoint snapshot before the step, in
+        /// milliseconds.
         #[serde(deserialize_with = "number::nullable", default)]
         checkpoint_ms: f64,
         /// Milliseconds spent on evaluation before the step.
         #[serde(deserialize_with = "number::nullable", default)]
         evaluate_ms: f64,
-        /// The reason that the update was skipped, in one sentence, if it was.
+        /// If the update was skipped, the reason in one sentence.
         #[serde(skip_serializing_if = "Option::is_none", default)]
         skipped: Option<String>,
     },
@@ -185,7 +185,7 @@ pub enum What {
         step: u64,
         /// The number of steps run since the submission, including repeated ones.
         steps_run: u64,
-        /// The number of steps in the final state whose update was skipped.
+        /// The number of skipped updates among the steps that led to the final state.
         #[serde(default)]
         steps_skipped: u64,
         /// The BLAKE3 hash of the parameters, in hex.

@@ -52,7 +52,7 @@ pub fn redirect_address(status: &Status) -> Option<String> {
 /// the connection but never responds must not use up the time for the others.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The timing of the next attempt, which goes to the route's current address.
+/// The timing of the next attempt, which goes to [`LeaderResolver::current`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Retry {
@@ -63,8 +63,8 @@ pub enum Retry {
 }
 
 /// Chooses which coordinator to call, based on the responses so far. A redirect may lead to an
-/// address that was not configured, but only configured addresses are kept: if the redirect fails,
-/// they are tried again.
+/// address that was not configured. If a call to that address fails, the resolver forgets it and
+/// returns to the configured addresses.
 #[derive(Clone, Debug)]
 pub struct LeaderResolver {
     configured: Vec<String>,
@@ -78,7 +78,7 @@ pub struct LeaderResolver {
 }
 
 impl LeaderResolver {
-    /// Creates a route that starts at the first address.
+    /// Creates a resolver that starts at the first address.
     ///
     /// # Errors
     /// Returns an error message if the list is empty or an address is invalid.
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn has_others_with_several_addresses_or_a_redirect() {
+    fn has_fallback_with_several_addresses_or_a_redirect() {
         assert!(route(&["a:1", "b:1"]).has_fallback());
         let mut route = route(&["a:1"]);
         assert!(!route.has_fallback());
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn route_rejects_empty_list_and_invalid_address() {
+    fn resolver_rejects_empty_list_and_invalid_address() {
         assert!(LeaderResolver::new(Vec::new()).is_err());
         let reason = LeaderResolver::new(vec!["a:1".to_owned(), "b".to_owned()]).unwrap_err();
         assert!(reason.starts_with("b: missing port"), "{reason}");

@@ -15,13 +15,13 @@ use crate::PIPELINES;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trace([u8; 16]);
 
-/// The entity that a span represents. Every process derives the same span id from it, except for
-/// `Leaf`.
+/// The entity that a span represents. Every process derives the same span id from the same key. The
+/// exception is `Leaf`, whose id is random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpanKey {
     /// The whole submission.
     Job,
-    /// A world of the job, identified by its generation.
+    /// A world (process group) of the job, identified by its generation number.
     World(u64),
     /// A process of the job, identified by its number.
     Process(u64),

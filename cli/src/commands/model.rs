@@ -28,7 +28,7 @@ struct ModelArguments {
     /// A job name, a job file, an exported model, or a checkpoint directory
     #[arg(value_name = "JOB|FILE")]
     model: PathBuf,
-    /// Use the job's latest parameters instead of its best
+    /// Use the job's latest parameters instead of those with the best validation result
     #[arg(long)]
     newest: bool,
     /// Number of compute threads [default: one per core]

@@ -105,10 +105,10 @@ impl Train {
         let (workers, memory_warning) = match gpus.len() {
             // An explicit --workers is used as given, regardless of memory.
             0 if self.workers.is_some() => (num_processes, None),
-            // The memory needs of a program are unknown.
+            // The memory needs of a user-supplied program are unknown.
             0 if request.job.is_program() => (num_processes, None),
-            // With a partitioned model, fewer ranks need more memory each. The ranks report it if
-            // the model does not fit.
+            // With a partitioned model, using fewer ranks increases the memory that each rank
+            // needs. If the model does not fit, the ranks report an error.
             0 if request.job.spec.workers.partition.is_partitioned() => (num_processes, None),
             0 => limit_by_memory(&request.job.spec, num_processes, &Memory::of_this_process()),
             num_gpus => (u32::try_from(num_gpus).unwrap_or(u32::MAX), None),

@@ -4,11 +4,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The file in a job's state folder that holds the path of the job file it was last run from.
+/// The name of the claim file in a job's state folder. It contains the path of the job file that
+/// last used the folder.
 const CLAIM_FILE: &str = "job-file";
 
-/// Returns the default name for a job file, and the other job file that holds the directory's name,
-/// if any.
+/// Returns the default job name for `file`. If another job file has already claimed the directory's
+/// name, also returns the path of that file.
 pub(super) fn default_for_file(file: &Path, runs_dir: &Path) -> (String, Option<PathBuf>) {
     let text =
         |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
@@ -19,7 +20,8 @@ pub(super) fn default_for_file(file: &Path, runs_dir: &Path) -> (String, Option<
 }
 
 /// Returns the first name that no other job file has claimed: `preferred`, `fallback`, or
-/// `fallback` with a numeric suffix. Also returns the file that holds `preferred`, if any.
+/// `fallback` with a numeric suffix. If another job file has claimed `preferred`, also returns the
+/// path of that file.
 pub(crate) fn first_unclaimed_name(
     preferred: String,
     fallback: &str,

@@ -26,8 +26,8 @@ pub(crate) struct RankOptions {
     pub(crate) ranks: Option<u32>,
     /// The number of ranks that share one GPU.
     pub(crate) per_gpu: NonZero<u32>,
-    /// The number of identical machines in the run. With several, a CPU job gets one rank per
-    /// machine.
+    /// The number of identical machines in the run. If there are several, a CPU job defaults to one
+    /// rank per machine.
     pub(crate) machines: u32,
 }
 

@@ -1,5 +1,6 @@
-//! Setup and teardown of a validated job on this machine: its directory and lock, the previous run,
-//! and shutting down the child processes. [`super::run`] drives the job in between.
+//! Setup and teardown of a validated job on this machine. Setup locks the job's directory and
+//! handles any previous run. Teardown stops the child processes. [`super::run`] drives the job in
+//! between.
 
 use std::path::{Path, PathBuf};
 
@@ -29,8 +30,8 @@ pub(crate) struct LocalOptions {
     /// directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
     state: Option<PathBuf>,
-    /// Additional machines, as ssh host names, over which the ranks are spread. They must share the
-    /// state directory, the data and the program, and have muster at the same path
+    /// Additional machines to run ranks on, as ssh host names. All machines must share the state
+    /// directory, the data and the program, and have muster at the same path
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     hosts: Vec<String>,
     /// Print only events, one JSON object per line
@@ -64,9 +65,9 @@ impl LocalOptions {
         &self.hosts
     }
 
-    /// Returns the parent of all job state directories. Programs that manage their own state use a
-    /// separate one. Their runs are discarded, which must not delete the steps of a job with the
-    /// same name.
+    /// Returns the parent of all job state directories. Programs that manage their own checkpoints
+    /// (`has_steps` is false) use a separate parent. Their state directories are cleared on every
+    /// run, and this must not delete the saved state of a training job with the same name.
     pub(crate) fn runs_dir(&self, has_steps: bool) -> Result<PathBuf, Failure> {
         let folder = state_folder(self.state.as_deref())?;
         Ok(folder.join(if has_steps { "train" } else { "run" }))
@@ -86,7 +87,7 @@ pub(crate) struct LocalJob<'a> {
     pub(crate) shares_gpus: bool,
     /// The number of compute threads per rank.
     pub(crate) threads: usize,
-    /// The number of coordinators. `None` means as many as in the last run, or one.
+    /// The number of coordinators. `None` means as many as in the last run, or 1 for a first run.
     pub(crate) coordinators: Option<u32>,
     /// The ranks whose program output is shown. Empty means all.
     pub(crate) visible_ranks: Vec<u32>,
@@ -215,7 +216,7 @@ impl LocalJob<'_> {
     fn load_previous_run(&self, folder: &Path) -> Result<(u32, Option<PreviousRun>), Failure> {
         if self.request.job.spec.restarts.is_some() {
             let num_coordinators = previous_group_size(folder);
-            // A program that manages its own state resumes nothing from here.
+            // The program manages its own checkpoints, so the previous run is not needed.
             PreviousRun::discard(folder)?;
             return Ok((num_coordinators, None));
         }

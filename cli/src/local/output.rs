@@ -17,7 +17,7 @@ const MAX_TRACEBACK_LINES: usize = 100;
 /// The first line of a Python traceback.
 const TRACEBACK_HEADER: &str = "Traceback (most recent call last)";
 
-/// A failed job. Both fields are set if its program caused the failure.
+/// The details of a job failure. Both fields are set if the job's program caused the failure.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct JobFailure {
     pub(super) rank: Option<u32>,
@@ -37,7 +37,8 @@ struct OutputState {
     visible_ranks: Vec<u32>,
     /// The sequence number of the next line.
     next_seq: u64,
-    /// The newest generation in which a traceback occurred.
+    /// The newest generation in which a traceback occurred. The generation increases whenever the
+    /// job's ranks restart or change.
     generation: u64,
     /// The first traceback of each rank in that generation.
     tracebacks: BTreeMap<u32, Traceback>,
@@ -83,8 +84,9 @@ impl Output {
         self.follower = Some((task, client.clone(), job.to_owned()));
     }
 
-    /// Prints the remaining output. If a job with several ranks failed, repeats the traceback of
-    /// the rank that failed first, or else of the lowest rank: others may only report a lost peer.
+    /// Prints the remaining output. If a job with several ranks failed, also repeats one traceback.
+    /// Prefers the traceback of the rank that failed first, because the other ranks may only report
+    /// a lost peer. Falls back to the lowest rank that has a traceback.
     pub(super) async fn finish(mut self, failure: Option<JobFailure>) {
         let Some((task, client, job)) = self.follower.take() else {
             return;

@@ -7,8 +7,8 @@
 //! JOB/*  --entry by entry-->  JOB/replacing/  --one rename-->  JOB/replaced/  --one rename-->  JOB/removed/
 //!        <--entry by entry--                  <--one rename--
 //! ```
-//! `replaced` is therefore always complete, however the command is interrupted. The next command
-//! moves back anything in `replacing` and deletes anything in `removed`.
+//! `replaced` is therefore always complete, no matter when the command is interrupted. The next
+//! command moves back anything in `replacing` and deletes anything in `removed`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -39,9 +39,8 @@ pub(super) struct PreviousRun {
 }
 
 impl PreviousRun {
-    /// Moves the last run to the backup directory, if there is one. If the last run has no
-    /// checkpoint and itself replaced an older run, the older run stays the backup and the last run
-    /// is deleted.
+    /// Moves the last run, if any, to the backup directory. As an exception, if a backup already
+    /// exists and the last run has no checkpoint, keeps that backup and deletes the last run.
     pub(super) fn back_up(folder: &Path) -> Result<Option<Self>, Failure> {
         let previous = Self::open(folder)?;
         let exists = previous.move_to_backup();
@@ -64,7 +63,7 @@ impl PreviousRun {
                 self.remove_current()?;
                 return Ok(true);
             };
-            // The last run exited before it deleted the run that it replaced.
+            // The last run exited before it could delete the backup, so delete the backup here.
             self.remove(&latest_checkpoints);
         }
         let entries = self.entries()?;
@@ -81,8 +80,8 @@ impl PreviousRun {
         result.map(|()| true)
     }
 
-    /// Returns the run that the last run replaced, if its backup still exists. If the last run
-    /// completed no step, restores the older run and returns `None`.
+    /// Returns the backup that an earlier `--fresh` run left behind, if any. If that `--fresh` run
+    /// completed no step, restores the backup instead and returns `None`.
     pub(super) fn load_backup(folder: &Path) -> Result<Option<Self>, Failure> {
         let previous = Self::open(folder)?;
         if !previous.backup_dir().exists() {
@@ -96,10 +95,10 @@ impl PreviousRun {
         Ok(None)
     }
 
-    /// Moves this run back in place of the newer one, which completed no step.
+    /// Restores the backup, replacing a newer run that completed no step.
     pub(super) fn restore(self) -> Result<(), Failure> {
         if !self.backup_dir().exists() {
-            // The user deleted it to free disk space.
+            // The user deleted the backup to free disk space.
             return Ok(());
         }
         let result = self.remove_current().and_then(|()| {
@@ -165,9 +164,9 @@ impl PreviousRun {
         })
     }
 
-    /// Returns the checkpoint directories that the run's own coordinator assigned to the job.
-    /// Checkpoints in history 0 are excluded: they belong to another cluster from which the run
-    /// resumed.
+    /// Returns the checkpoint directories that the run's own coordinator assigned to the job. Skips
+    /// events with `history` 0, which describe checkpoints that the run adopted from another
+    /// cluster.
     fn checkpoint_folders(&self, run: &Path) -> BTreeSet<PathBuf> {
         let prefix = format!("{}-", self.job_name());
         let local_events = self.read_events(run).filter(|event| event.history > 0);

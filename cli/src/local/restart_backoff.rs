@@ -11,7 +11,8 @@ const MAX_FAST_FAILURES: u32 = 5;
 /// The initial delay. Each further fast failure doubles it.
 const INITIAL_DELAY: Duration = Duration::from_millis(100);
 
-/// Explains why a child is not restarted. Follows the description of its last exit.
+/// Returns a message that explains why a child is not restarted. Callers append it to the
+/// description of the child's last exit.
 pub(super) fn restart_limit_message() -> String {
     format!(
         "it exited within {} s of starting {MAX_FAST_FAILURES} times in a row and will not \

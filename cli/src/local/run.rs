@@ -21,7 +21,7 @@ use crate::local::tasks::{Rendezvous, WorkerSettings};
 use crate::local::{CoordinatorGroup, Supervisor, addresses, worker_spec};
 use crate::render::report::Reporter;
 
-/// The timeout for this run's own coordinator. It is long because the coordinator may be
+/// The timeout for requests to this run's coordinator. It is long because the coordinator may be
 /// restarting.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -48,9 +48,9 @@ pub(super) struct Run<'a> {
     pub(super) final_event: Option<(Event, String)>,
     /// Set once the job has failed.
     pub(super) failure: Option<JobFailure>,
-    /// The run that this one replaces, until this one has a checkpoint.
+    /// The backup of the previous run. It is kept until the current run has a checkpoint.
     pub(super) previous: Option<PreviousRun>,
-    /// The task that deletes the previous run once this one has a checkpoint.
+    /// The task that deletes the previous run after the current run's first checkpoint.
     pub(super) removal: Option<JoinHandle<()>>,
     /// Whether this run has completed a step.
     pub(super) has_stepped: bool,
@@ -92,8 +92,8 @@ impl Run<'_> {
         let mut has_workers = false;
         loop {
             let submit = v1::Submit {
-                // This run holds the directory lock, so the job has no processes until it starts
-                // workers.
+                // This run holds the directory lock, so no process of the job can be alive before
+                // this run starts its workers.
                 alone: !has_workers,
                 ..self.request.to_proto()
             };
@@ -153,8 +153,8 @@ impl Run<'_> {
             let Some((state, stop_requested)) = outcome else {
                 return Ok(ExitCode::from(INTERRUPTED));
             };
-            // An earlier run requested a stop and was killed before the job stopped. This run did
-            // not request it, so resubmit the job.
+            // The stop request came from an earlier run, which was killed before the job stopped.
+            // Resubmit the job, because the current run should continue.
             if state == "interrupted" && !stop_requested {
                 continue;
             }
@@ -219,7 +219,8 @@ impl Run<'_> {
         }
     }
 
-    /// Deletes the previous run if this one has a checkpoint, that is, if `path` is not empty.
+    /// Deletes the previous run once the current run has a checkpoint. `path` is the checkpoint
+    /// directory, or empty if there is no checkpoint.
     fn remove_previous(&mut self, path: String) {
         if let Some(previous) = self.previous.take_if(|_| !path.is_empty()) {
             // Deleting many gigabytes must not delay event reporting.
@@ -246,7 +247,8 @@ impl Run<'_> {
     /// Returns the exit code of the program that failed, or else the code for the job's state.
     fn exit_code(&self, state: &str) -> ExitCode {
         let program_code = self.failure.and_then(|failure| failure.exit_code);
-        // A batch script would mistake this code for an interruption and requeue the run.
+        // Do not pass on exit code 130. A batch script would mistake it for an interruption and
+        // requeue the run.
         let program_code = program_code.filter(|code| *code != INTERRUPTED);
         program_code.map_or_else(|| exit_code_for_state(state), ExitCode::from)
     }
@@ -286,7 +288,8 @@ impl Run<'_> {
         Ok(count)
     }
 
-    /// Returns the worker settings for the other tasks, which match this task's.
+    /// Returns the worker settings for the other machines of a multi-machine run. They match this
+    /// machine's settings.
     fn worker_settings(&self, join: &[String]) -> WorkerSettings {
         let gpus = if self.gpus.is_empty() { "none" } else { "all" };
         WorkerSettings {
@@ -322,12 +325,13 @@ impl Run<'_> {
     }
 }
 
-/// The time that the job waits for workers beyond its minimum. It is long because all workers are
-/// about to connect, unless one fails to start.
+/// The time that the job waits for more workers once it has its minimum. A long wait is harmless,
+/// because all workers connect promptly unless one fails to start.
 const GATHER_MS: &str = "30000";
 
-/// The time after which a silent worker is considered dead. Such a worker belongs to an earlier run
-/// with more workers. Its processes exited with that run, and orphaned ranks exit after 30 s.
+/// The time after which a silent worker is considered dead. In a local run, a silent worker is left
+/// over from an earlier run that had more workers. The worker exited with that run, and any
+/// orphaned ranks exit after 30 s.
 const FALLBACK_AFTER_MS: &str = "40000";
 
 /// A job whose events are being followed.

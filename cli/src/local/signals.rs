@@ -2,8 +2,9 @@
 //!
 //! Most senders signal several processes of a run. A terminal signals its foreground group, Slurm
 //! and systemd signal every process of a job, and `timeout` signals its child and then its own
-//! group. Therefore only the process that the user started acts on these signals. Its children, and
-//! the ranks of any worker, ignore them and stop only on [`PARENT_SIGNAL`] from their parent.
+//! group. Therefore only the process that the user started acts on these signals. Its child
+//! processes and all ranks ignore these signals, and stop only when their parent sends
+//! [`PARENT_SIGNAL`].
 
 use std::time::{Duration, Instant};
 
@@ -79,8 +80,7 @@ impl RequestHistory {
             Kind::Interrupt => match (self.last_sigint.replace(now), self.last_sigterm) {
                 (Some(time), _) => is_outside_window(time, SIGINT_DEDUP_WINDOW),
                 (None, Some(time)) => is_outside_window(time, FORWARDED_SIGTERM_WINDOW),
-                // After any other signal, the user knows that the run is stopping and wants to
-                // force it.
+                // A different signal has already requested a stop, so this Ctrl-C forces it.
                 (None, None) => !is_first,
             },
             Kind::Terminate => {
@@ -106,7 +106,8 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Installs handlers for all stop signals except those inherited as ignored, as under `nohup`.
+    /// Installs handlers for the stop signals. Skips any signal that this process inherited as
+    /// ignored, as under `nohup`.
     pub(crate) fn new() -> Result<Self, Failure> {
         let ignored = IgnoredSignals::current();
         let (sender, received) = mpsc::unbounded_channel();
@@ -143,8 +144,8 @@ impl Signals {
     }
 }
 
-/// Makes a rank, which has no async runtime, ignore all stop signals except its worker's. That
-/// signal calls `on_stop`.
+/// Makes a rank ignore the stop signals, and call `on_stop` when its worker sends
+/// [`PARENT_SIGNAL`]. Listens on a dedicated thread, because a rank has no async runtime.
 pub(crate) fn listen_in_rank(on_stop: fn()) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
@@ -269,7 +270,7 @@ mod tests {
         }
         let third = [(Warning, 0), (Terminate, 60_000), (Terminate, 70_000)];
         assert_eq!(requests_for(&third), [GRACEFUL, None, IMMEDIATE]);
-        // A second Ctrl-C counts, however a launcher forwarded the first.
+        // A second Ctrl-C forces a stop, even if a launcher forwarded the first as SIGTERM.
         let through_a_launcher = [(Interrupt, 0), (Terminate, 1), (Interrupt, 600)];
         assert_eq!(
             requests_for(&through_a_launcher),

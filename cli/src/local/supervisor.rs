@@ -1,7 +1,8 @@
 //! Supervises the coordinators and workers of a local cluster, and restarts them when they exit.
-//! All children and grandchildren read one pipe, the lifeline, as standard input. Only this process
-//! holds the write end, so none of them outlives it, however it exits. If only a worker crashes,
-//! its ranks keep running and the restarted worker adopts them.
+//! All descendant processes share one pipe, the lifeline, as standard input, and exit when it
+//! closes. Only the supervisor holds the write end, so no descendant outlives the supervisor, even
+//! after a crash. If only a worker crashes, its ranks keep running and the restarted worker adopts
+//! them.
 
 use std::io::{PipeReader, PipeWriter, pipe};
 use std::net::SocketAddr;
@@ -110,7 +111,8 @@ pub(crate) async fn start_coordinator(
         // Retry only after a kill. A coordinator that exited by itself would fail the same way
         // again.
         let was_killed = status.is_some_and(|status| status.signal().is_some());
-        // The coordinator never became ready, which counts as a fast failure however long it ran.
+        // The coordinator never became ready. This counts as a fast failure, regardless of how long
+        // it ran.
         let delay = backoff.next_delay(Duration::ZERO).filter(|_| was_killed);
         let Some(delay) = delay else {
             let message = describe_exit(spec, status, running.log_start);
@@ -181,7 +183,8 @@ pub(crate) struct Supervisor {
     failure_tx: mpsc::UnboundedSender<Failure>,
     /// Failures of children that will not be restarted. These are fatal for the command.
     pub(crate) failure_rx: mpsc::UnboundedReceiver<Failure>,
-    /// The standard input of all children, which exit when it is closed. Nothing is written to it.
+    /// The standard input of all children. Nothing is written to this pipe, but the children exit
+    /// when it closes.
     lifeline: Arc<PipeReader>,
     _lifeline_writer: PipeWriter,
 }
@@ -242,7 +245,7 @@ impl Supervisor {
     }
 
     /// Asks all children to exit and waits for them, killing any that time out. Workers stop first,
-    /// because their ranks' final state counts only once a coordinator has recorded it.
+    /// so that the coordinators can still record the final state of the ranks.
     pub(crate) async fn shutdown(self) {
         self.workers.shutdown().await;
         self.coordinators.shutdown().await;

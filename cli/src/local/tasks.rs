@@ -1,6 +1,6 @@
-//! Multi-machine runs, made of tasks started by `srun` or ssh. The first task drives the run, with
-//! a coordinator and its share of the workers. The other tasks only provide workers until the run
-//! finishes.
+//! Multi-machine runs. As in Slurm, a task is one `muster` process, started by `srun` or over ssh.
+//! The first task drives the run, and hosts the coordinator and its share of the workers. The other
+//! tasks only provide workers until the run finishes.
 //!
 //! ```text
 //! task 0: coordinator, workers, the job's events     tasks 1, 2, ...: workers
@@ -27,8 +27,9 @@ use task::Task;
 
 pub(crate) use rendezvous::{Rendezvous, WorkerSettings};
 
-/// Calls `run` in the first task, and makes the other tasks provide workers for it. The tasks are
-/// those of the Slurm step, or are started on `hosts`. In a single-task run, `run` receives `None`.
+/// Calls `run` in the first task. Every other task starts a worker instead. If `hosts` is not
+/// empty, the other tasks are started there over ssh. Otherwise they come from the Slurm step. If
+/// there is only one task, `run` receives `None`.
 pub(crate) async fn run_on_all_tasks(
     state: Option<&Path>,
     hosts: &[String],
@@ -96,7 +97,8 @@ async fn provide_worker(task: &Task, state: &Path) -> Outcome {
         0 => machine,
         number => format!("{machine}-{number}"),
     };
-    // Use one directory per step, because another run may also have a worker on this machine.
+    // Use one directory per Slurm step or ssh launch, because another run may also have a worker on
+    // this machine.
     let workers_dir = state.join("lent");
     remove_expired_folders(&workers_dir);
     let folder = workers_dir.join(&task.step);

@@ -49,8 +49,8 @@ pub(crate) struct EventFormatter {
     last_evaluated_step: Option<u64>,
     /// Whether the job runs a program.
     is_program: bool,
-    /// The time in seconds at which an evaluation was last printed, if evaluations are throttled.
-    /// Checkpoints are then not printed.
+    /// The time in seconds at which an evaluation was last printed, or `None` if output is not
+    /// throttled. Throttled output also omits checkpoint events.
     last_evaluation_s: Option<f64>,
 }
 

@@ -29,7 +29,8 @@ pub(crate) struct RunSummary {
 }
 
 impl RunSummary {
-    /// Returns a metric of the parameters that commands load: the best if kept, or else the last.
+    /// Returns a metric of the run's best parameters, or of its last parameters if the run does not
+    /// keep the best. Commands that load a model make the same choice.
     fn metric(&self, name: &str) -> Option<f64> {
         let value = self
             .metrics
@@ -90,8 +91,8 @@ pub(crate) fn table(runs: &[RunSummary]) -> String {
     let mut keys: Vec<&str> = differing_keys(runs.iter().map(|run| &run.settings))
         .into_iter()
         .collect();
-    // Put the user's choices before data-derived keys, and keys that all runs have before the
-    // others.
+    // List `data.*` keys last, because many are derived from the data and not chosen by the user.
+    // Within each group, list first the keys that the most runs have.
     keys.sort_by_cached_key(|key| {
         (
             key.starts_with("data."),

@@ -106,7 +106,8 @@ fn millis(micros: u32) -> String {
     }
 }
 
-/// Formats one job with its ranks, standbys, checkpoints and worlds.
+/// Formats one job with its ranks, standbys (processes waiting to join), checkpoints and membership
+/// changes.
 pub(crate) fn job(job: &v1::JobView) -> String {
     let mut text = format!(
         "job {}: {}{}\nstep {}, history {}, generation {}, ranks {}\nidentity {}",
@@ -224,7 +225,8 @@ pub(crate) fn job(job: &v1::JobView) -> String {
     text
 }
 
-/// Formats the assignment of a partitioned model's sections to ranks, and the reason for it.
+/// Formats the parallel layout of a partitioned model: the layers on each rank, and the reason that
+/// this layout was chosen.
 fn arrangement(arrangement: &v1::Arrangement) -> String {
     let row = |(rank, field): (usize, &v1::Field)| {
         vec![
@@ -254,7 +256,7 @@ pub(crate) fn rank_time(time: &RankTime) -> String {
     format!("{total_s:.1} s: {}", parts.join(", "))
 }
 
-/// Returns a line for a straggler, which names the phase in which it is slow.
+/// If the rank is a straggler, returns a line that names its slow phase.
 fn straggler_line(rank: &v1::RankView) -> Option<String> {
     let v1::RankView {
         rank,

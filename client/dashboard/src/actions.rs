@@ -1,5 +1,5 @@
-//! HTTP routes that modify the cluster. They require the server's access key, and are disabled if
-//! it has none.
+//! HTTP routes that modify the cluster. These routes require the server's access key. A server
+//! without a key rejects them all.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ async fn require_key(
 ) -> Result<Response, ApiError> {
     let presented = request.headers().get(header::AUTHORIZATION);
     let presented = presented.and_then(|text| text.to_str().ok()?.strip_prefix("Bearer "));
-    // Comparing digests takes the same time wherever the two keys differ.
+    // Compare digests, so that the timing does not reveal where the two keys differ.
     let digest = |key: &str| blake3::hash(key.as_bytes());
     if app.key.is_some() && app.key.as_deref().map(digest) == presented.map(digest) {
         return Ok(next.run(request).await);

@@ -24,8 +24,8 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Returns the sequence number, event kind and payload for a subscriber that last received
-    /// update `last`.
+    /// Returns the sequence number, event kind and payload to send to a subscriber. `last` is the
+    /// sequence number that the subscriber received most recently.
     pub(crate) fn update_after(&self, last: Option<u64>) -> (u64, &'static str, &str) {
         match last {
             Some(last) if last + 1 == self.sequence => (self.sequence, "changes", &self.changes),
@@ -34,7 +34,7 @@ impl Snapshot {
     }
 }
 
-/// The cluster state shared by all open dashboards. Polling pauses while there are none.
+/// The cluster state shared by all open dashboards. Polling pauses while no dashboard is open.
 #[derive(Clone, Debug)]
 pub struct Overview {
     latest: watch::Sender<Snapshot>,
@@ -77,8 +77,8 @@ impl Overview {
                 full: state.to_string().into(),
                 changes: changes(&previous, &state).to_string().into(),
             });
-            // Without a leader there are no jobs or workers, so keep the previous ones as the
-            // baseline.
+            // Without a leader, the state lists no jobs or workers. Keep the previous state as the
+            // baseline for the next diff.
             if state["jobs"].is_array() {
                 previous = state;
             }
@@ -134,7 +134,7 @@ pub async fn current(client: &Client) -> Result<Value, Error> {
 fn worker(node: &v1::NodeView) -> Value {
     let mut worker = json::node(node);
     if node.connected {
-        // Otherwise every heartbeat would count as a change.
+        // Reset the heartbeat age, or every heartbeat would count as a change.
         worker["last_seen_ms_ago"] = 0.into();
     }
     worker

@@ -1,4 +1,4 @@
-//! The HTTP server.
+//! The dashboard's HTTP server: static files, the JSON API and Prometheus metrics.
 
 use std::fmt;
 use std::io;
@@ -317,7 +317,7 @@ async fn timeline(State(app): State<App>) -> Result<Json<Value>, ApiError> {
 /// The requested range and resolution of curves.
 #[derive(Debug, Default, Deserialize)]
 struct CurveRange {
-    /// A step, or seconds since the Unix epoch.
+    /// The start of the range: a step for a job, or seconds since the Unix epoch for a worker.
     #[serde(default)]
     from: u64,
     #[serde(default)]

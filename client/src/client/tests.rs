@@ -442,13 +442,14 @@ async fn attempt_cut_short_by_deadline_keeps_earlier_failure() {
         let a = start_with_hang(&no_leader, Some(2)).await;
         failure_message(&client(&[&a.address], timeout)).await
     };
-    // A coordinator that had a full attempt is reported as timed out, whatever it returned earlier.
+    // A coordinator that hangs for a full attempt timeout is reported as timed out, regardless of
+    // its earlier responses.
     with_growing_timeout(
         leader::ATTEMPT_TIMEOUT + Duration::from_secs(2),
         async |timeout| check_contains(&hang_failure(timeout).await, &["request timed out"]),
     )
     .await;
-    // With a shorter deadline, the attempt was only cut short.
+    // With a shorter deadline, the last attempt is cut short, so the earlier failure is reported.
     let mut texts = Vec::new();
     for timeout in [1_000, 1_500, 1_900].map(Duration::from_millis) {
         assert!(timeout < leader::ATTEMPT_TIMEOUT);

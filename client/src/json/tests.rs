@@ -1,4 +1,4 @@
-//! Tests of the JSON for jobs, workers and worlds.
+//! Tests of the JSON for jobs, workers and worlds (a job's successive process groups).
 
 use super::*;
 

@@ -1,5 +1,6 @@
-//! Run-length encoding of the shards assigned to each rank. Every rank receives the whole layout,
-//! so one entry per rank would make the traffic quadratic in the world size.
+//! Run-length encoding of the layout, which lists the logical shards (slices of each batch)
+//! assigned to each rank. Every rank receives the whole layout, so one entry per rank would make
+//! the traffic quadratic in the world size.
 
 use muster_cluster::tree::IndexRange;
 
@@ -10,8 +11,8 @@ use crate::v1;
 const MAX_RANKS: u64 = 1 << 20;
 
 /// Encodes the shards of each rank. Consecutive ranks with the same number of shards share one
-/// entry, so the default split needs two entries, and a rebalanced one needs one per change in
-/// size.
+/// entry. The default split therefore needs at most two entries. A rebalanced split needs a new
+/// entry wherever the number of shards changes.
 #[must_use]
 pub fn layout(runs: &[IndexRange]) -> Vec<v1::EqualRanks> {
     let mut layout: Vec<v1::EqualRanks> = Vec::new();

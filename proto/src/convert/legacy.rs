@@ -1,6 +1,6 @@
-//! Reads jobs from the snapshots of builds that predate the `Job` message. These store the
-//! submitted text, which is resolved again, and the job as that build resolved it. Only the
-//! settings that may have changed since submission are read from the latter.
+//! Reads jobs from snapshots written before the `Job` message existed. Such a snapshot stores both
+//! the submitted job file and the old build's resolved job. The job file is parsed again. The old
+//! resolved job supplies only the settings that may have changed since submission.
 
 use muster_cluster::command::Submission;
 use muster_cluster::job::spec::StopSpec;
@@ -12,8 +12,9 @@ use super::spec::{checkpoint_from_proto, validate, workers_from_proto};
 use super::values::job_name;
 use crate::v1;
 
-/// Rebuilds a job from its text and its later changes. If this build cannot resolve the text, the
-/// job and the snapshot still load: the job keeps its name, worker settings, checkpoints and text.
+/// Rebuilds a job from its job file and its later changes. If this build cannot resolve the job
+/// file, returns a placeholder job so that the snapshot still loads. The placeholder keeps the
+/// name, the worker and checkpoint settings, and the job file's text.
 pub(super) fn rebuild_job(
     submission: Option<v1::Submit>,
     stored: Option<v1::StoredJobSpec>,
@@ -36,7 +37,7 @@ pub(super) fn rebuild_job(
     }
     let mut table = Table::default();
     table.set("draft", &submission.draft, Decides::State);
-    // The ranks of a world cover all shards in order, so the last rank gives the count.
+    // Shards are assigned to ranks in order, so the last rank's range ends at the shard count.
     let last_rank = ledger.last().and_then(|world| world.ranks.last());
     let spec = JobSpec {
         name: job_name(&stored.name)?,

@@ -1,6 +1,6 @@
-//! A compact encoding of the addresses of a world's ranks. Any two ranks may connect, so each needs
-//! every address. The first rank on a host takes 7 bytes and each further one 3, compared with
-//! about 20 for a string.
+//! A compact encoding of the network addresses of a job's ranks. Any two ranks may connect, so each
+//! rank needs every address. The first rank on an IPv4 host takes 7 bytes, and each further rank
+//! takes 3 bytes. An address string would take about 20.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

@@ -1,6 +1,7 @@
-//! Conversions of a resolved job and its settings table, for the log, snapshots and ranks. One
-//! build resolves a job, and all others read the result. See [`super::legacy`] for jobs stored by
-//! older builds.
+//! Protobuf conversions of a resolved (parsed and validated) job and its table of settings. The
+//! messages are stored in the Raft log and snapshots, and sent to ranks. A job is resolved only
+//! once, and every other build reads the result. See [`super::legacy`] for jobs stored by older
+//! builds.
 
 use std::path::PathBuf;
 
@@ -71,8 +72,8 @@ pub fn job_from_proto(message: v1::Job) -> Result<JobSpec, BadMessage> {
     Ok(spec)
 }
 
-/// Rejects a job that would break later code, which divides by the number of shards and splits them
-/// among `min` to `max` workers.
+/// Checks that `0 < min <= max <= num_shards`. Later code relies on this when it divides by the
+/// number of shards and splits the shards among the workers.
 pub(super) fn validate(spec: &JobSpec) -> Result<(), BadMessage> {
     let (shards, WorkersSpec { min, max, .. }) = (spec.num_shards, spec.workers);
     if 0 < min && min <= max && max <= shards {
@@ -105,7 +106,8 @@ pub fn table_to_proto(table: &Table) -> v1::Table {
 #[must_use]
 pub fn table_from_proto(message: v1::Table) -> Table {
     let entry = |(key, entry): (String, v1::Entry)| {
-        // An unknown number decodes as the first variant, `State`.
+        // `Decides` describes what changing the key affects. An unknown value decodes as the first
+        // variant, `State`.
         let decides = match entry.decides() {
             v1::Decides::State => Decides::State,
             v1::Decides::Steps => Decides::Steps,

@@ -1,4 +1,5 @@
-//! Conversions of the jobs, members and remembered responses in a snapshot.
+//! Protobuf conversions for the contents of a Raft snapshot: jobs, group members, and the responses
+//! that are cached for retried requests.
 
 use std::collections::BTreeMap;
 
@@ -219,7 +220,7 @@ fn world_record_to_proto(entry: &LedgerEntry) -> v1::WorldRecord {
     }
 }
 
-/// Converts a remembered response to its snapshot form.
+/// Converts a cached response to its snapshot form.
 #[must_use]
 pub fn answered(stamp_ms: u64, request: RequestId, answer: &CachedAnswer) -> v1::Answered {
     use v1::answered::Answer as Wire;
@@ -261,7 +262,7 @@ pub fn answered(stamp_ms: u64, request: RequestId, answer: &CachedAnswer) -> v1:
     }
 }
 
-/// Reads a remembered response from a snapshot. Returns its timestamp, request id and result.
+/// Reads a cached response from a snapshot. Returns its timestamp, request id and result.
 ///
 /// # Errors
 /// Returns an error if a field is missing or invalid.

@@ -1,4 +1,5 @@
-//! Converts a worker's registration, its GPUs and its numerics class.
+//! Protobuf conversions of a worker's registration, its GPUs and their numerics classes. A numerics
+//! class identifies the build and hardware kind, which determine floating-point rounding.
 
 use muster_cluster::device::{Gpu, NumericsClass};
 use muster_cluster::ids::{Incarnation, WorkerName};
@@ -61,7 +62,8 @@ impl From<&Gpu> for v1::Gpu {
     }
 }
 
-/// Converts a message to a GPU. Its class must name a GPU, or it would be mistaken for a CPU class.
+/// Converts a message to a GPU. The numerics class must name a GPU model, or the class would be
+/// mistaken for that of a CPU.
 fn gpu_from_proto(message: v1::Gpu) -> Result<Gpu, BadMessage> {
     let class = message.class.filter(|class| !class.gpu.is_empty());
     Ok(Gpu {

@@ -1,5 +1,5 @@
-//! Conversions of worlds and their parts: ranks, shards, optimizer state segments, and the plan
-//! for completing an interrupted step.
+//! Protobuf conversions of a world (a job's current process group) and its parts: ranks, shards,
+//! segments (slices of the optimizer state), and the plan for completing an interrupted step.
 
 use muster_cluster::Device;
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, RankId, Step};

@@ -200,7 +200,7 @@ impl Chaos {
         }
     }
 
-    /// Kills or pauses one process, or returns false if there is none. A paused process is always
+    /// Kills or pauses `victim`. Returns false if `victim` is `None`. A paused process is always
     /// resumed, even if this future is dropped.
     async fn kill_or_pause(
         &self,
@@ -230,8 +230,8 @@ impl Chaos {
         Ok(true)
     }
 
-    /// Cuts the links of one worker, or returns false if there is none. The links are always
-    /// restored, even if this future is dropped.
+    /// Cuts the network links of `worker`. Returns false if `worker` is `None`. The links are
+    /// always restored, even if this future is dropped.
     async fn partition(
         &self,
         worker: Option<WorkerProcesses>,

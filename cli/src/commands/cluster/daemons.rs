@@ -88,8 +88,8 @@ struct Coordinator {
     /// Time that a job with its minimum number of ranks waits for more before it starts
     #[arg(long, value_name = "MS", default_value_t = Timeouts::default().gather_ms, value_parser = clap::value_parser!(u64).range(..=600_000))]
     gather_ms: u64,
-    /// Time after which an unresponsive machine is considered dead. A job whose state exists only
-    /// there then falls back to its last checkpoint
+    /// Time after which an unresponsive machine is considered dead. If that machine held the only
+    /// copy of a job's state, the job falls back to its last checkpoint
     #[arg(long, value_name = "MS", default_value_t = Timeouts::default().fallback_after_ms, value_parser = clap::value_parser!(u64).range(1_000..=86_400_000))]
     fallback_after_ms: u64,
     /// Accept requests from all users of this machine, not only the one who started the coordinator
@@ -237,8 +237,8 @@ pub(crate) struct Worker {
     /// Compute threads per rank [default: an equal share of the cores]
     #[arg(long, value_name = "N", value_parser = parse_nonzero::<std::num::NonZero<usize>>)]
     threads: Option<std::num::NonZero<usize>>,
-    /// Serve this machine's Prometheus metrics at /metrics on this address; coordinators serve
-    /// those of all workers
+    /// Serve this machine's Prometheus metrics at /metrics on this address; coordinators also serve
+    /// the metrics of all workers
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     metrics: Option<String>,
     /// Time that ranks keep running after they lose their worker

@@ -1,6 +1,6 @@
 //! `muster doctor`: checks this machine and suggests a fix for each problem. [`gather`] collects
-//! the [`machine_info`], and [`checks`] evaluates it without any IO. On request, [`compute`]
-//! verifies the results that GPUs compute.
+//! the [`machine_info`], and [`checks`] evaluates it without any IO. With `--compute`, [`compute`]
+//! also compares GPU results with CPU results.
 
 mod checks;
 mod compute;
@@ -47,8 +47,8 @@ pub(crate) struct Doctor {
     /// State directory to check [default: muster in the XDG state directory]
     #[arg(long, value_name = "FOLDER", env = "MUSTER_STATE")]
     state: Option<PathBuf>,
-    /// Run every model operation and state kernel on each GPU, and compare the results with the
-    /// CPU's; the first run takes about a minute to compile kernels
+    /// Run every model operation and training-state kernel on each GPU, and compare the results
+    /// with the CPU's; the first run takes about a minute to compile kernels
     #[arg(long)]
     compute: bool,
     /// Run the NCCL self-check with this many ranks, one of which is killed; ranks share GPUs if

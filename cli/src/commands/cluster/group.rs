@@ -353,7 +353,7 @@ impl Remove {
     }
 }
 
-/// Whether this member number was assigned at some point and is absent from the current group.
+/// Returns true if member `id` once existed, and the up-to-date reply `after` does not list it.
 fn is_removed(id: u64, before: &v1::GroupReply, after: &v1::GroupReply) -> bool {
     let was_assigned = id <= before.newest_member;
     let is_newer = after.committed >= before.committed;

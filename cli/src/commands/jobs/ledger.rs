@@ -1,6 +1,6 @@
-//! `muster ledger`: lists the steps that each world (set of ranks) of a job ran. `--verify` checks
-//! that the ledger, the checkpoints and the data agree: `muster-client` validates the list of
-//! worlds, and `muster-rank` reads the data and checkpoint files.
+//! `muster ledger`: prints a job's ledger, which records the steps that each world (process group)
+//! ran. `--verify` checks that the ledger, the checkpoints and the data agree: `muster-client`
+//! validates the list of worlds, and `muster-rank` reads the data and checkpoint files.
 
 use std::process::ExitCode;
 
@@ -31,7 +31,8 @@ use crate::render::show;
 pub(crate) struct Ledger {
     /// The job's name
     job: String,
-    /// Check the sample trace, the data and the checkpoints against the ledger
+    /// Check the data, the checkpoints and the sample trace (the running hash of the samples read)
+    /// against the ledger
     #[arg(long)]
     verify: bool,
     #[command(flatten)]
@@ -41,8 +42,8 @@ pub(crate) struct Ledger {
     json: bool,
 }
 
-/// A running job may delete an old checkpoint during verification, which is then retried with the
-/// newer ledger.
+/// The maximum number of verification attempts. A running job may delete an old checkpoint while it
+/// is being verified. Verification is then retried with the newer ledger.
 const MAX_ATTEMPTS: u32 = 5;
 
 impl Ledger {

@@ -36,7 +36,8 @@ impl Submit {
         }
         let (_, jobs) = sweep::variants(&self.job, Path::new(""))?;
         for (index, job) in jobs.iter().enumerate() {
-            // Exit code 2 would wrongly imply that nothing was changed.
+            // Once a job has been submitted, fail with exit code 1. Exit code 2 would wrongly imply
+            // that nothing was changed.
             self.submit(&job.request).await.map_err(|failure| {
                 if index > 0 {
                     Failure::failed(failure.text)

@@ -1,5 +1,5 @@
-//! `muster evaluate`: evaluates a model in this process, or on several ranks that each run this
-//! command on a share of the samples.
+//! `muster evaluate`: evaluates a model, either in this process or on several ranks. Each rank runs
+//! this same command on its share of the samples.
 
 mod report;
 
@@ -73,7 +73,8 @@ impl Evaluate {
                 .ok()
                 .and_then(|rank| rank.parse().ok())
                 .unwrap_or(0);
-            // Report a data error as a result, because a restart would not fix it.
+            // Write a data error to the result file instead of failing, because restarting the rank
+            // would not fix the error.
             let share = evaluate_rank(rank).map_err(|failure| failure.text);
             fs::write(
                 folder.join(rank.to_string()),

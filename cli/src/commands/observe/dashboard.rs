@@ -1,5 +1,5 @@
-//! Serving the web dashboard. Each coordinator serves a read-only one, and `muster dashboard`
-//! serves one that can also control the cluster.
+//! Starts the web dashboard. Each coordinator serves a read-only dashboard. `muster dashboard`
+//! serves a dashboard that can also control the cluster.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -24,7 +24,7 @@ use crate::startup::{resolve_listen_address, secret};
 /// The offset of the dashboard's default port from its coordinator's port.
 const PORT_OFFSET: u16 = 80;
 
-/// The time that the dashboard waits for a leader before it reports that there is none.
+/// The time that the dashboard waits for a leading coordinator before it reports an error.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The start of the ephemeral port range. A fixed port in this range could collide with another
@@ -115,8 +115,8 @@ pub(crate) enum Dashboard {
 }
 
 impl Dashboard {
-    /// Binds the `--dashboard` address. If it is taken, a supervised coordinator falls back to
-    /// [`Self::DefaultPort`] so that it can still restart.
+    /// Binds the `--dashboard` address. If the address is in use, a supervised coordinator falls
+    /// back to [`Self::DefaultPort`], so that its restart does not fail.
     pub(crate) async fn listen(
         address: Option<&str>,
         is_supervised: bool,

@@ -27,8 +27,8 @@ impl Train {
         let (base, jobs) = variants(&self.job, &folder)?;
         jobs.iter()
             .try_for_each(|job| self.check_earlier_run(job))?;
-        // Claim the base name, or an unnamed job from another file in this directory would get the
-        // same run names.
+        // Reserve the sweep's base name. Otherwise an unnamed job from another file in this
+        // directory would get the same run names.
         std::fs::create_dir_all(folder.join(&base))?;
         jobs[0].request.claim_state_folder(&folder.join(&base));
         let concurrency = jobs
@@ -77,8 +77,9 @@ impl Train {
         self.report_results(&jobs, summaries)
     }
 
-    /// Rejects a job if an earlier run with its name used different settings, because its results
-    /// would be ranked under the wrong settings. Extending the training duration is allowed.
+    /// Rejects a job if an earlier run with the same name used different settings. Otherwise the
+    /// earlier results would be ranked under the wrong settings. Extending the training duration is
+    /// allowed.
     fn check_earlier_run(&self, job: &Variant) -> Result<(), Failure> {
         let spec = &job.request.job.spec;
         let old = self
@@ -114,14 +115,14 @@ impl Train {
         }
     }
 
-    /// Returns the number of ranks of a CPU job, or `None` for a GPU job, which gets its usual
-    /// allocation.
+    /// Returns the number of ranks of a CPU job. Returns `None` for a GPU job, whose child process
+    /// chooses the number as usual.
     fn num_ranks(&self, job: &Variant) -> Option<u32> {
         let workers = &job.request.job.spec.workers;
         (workers.device == DeviceSpec::Cpu).then(|| self.workers.unwrap_or(workers.min))
     }
 
-    /// Returns the number of such jobs that fit in this machine's cores and memory.
+    /// Returns the number of copies of `job` that fit in this machine's cores and memory at once.
     fn max_concurrency(&self, job: &Variant, num_cores: u32) -> usize {
         let spec = &job.request.job.spec;
         let max_processes = num_cores as usize / self.threads.map_or(1, NonZero::get);

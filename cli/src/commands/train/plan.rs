@@ -1,4 +1,5 @@
-//! `muster plan`: runs the partition planner offline, for ranks described on the command line.
+//! `muster plan`: estimates how a model would be partitioned across ranks, without training it. The
+//! command line describes the number of ranks, their memory and their network bandwidth.
 
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -163,7 +164,8 @@ fn with_partitioning(mut workers: WorkersSpec) -> WorkersSpec {
     workers
 }
 
-/// Whether every section can be profiled within half of the free memory.
+/// Returns true if each model section (group of layers) can be profiled within half of the free
+/// memory.
 fn can_be_profiled(model: &Model, free_bytes: u64) -> bool {
     model.sections.iter().all(|section| {
         let activations = section.saved_bytes + section.recorded_bytes + section.temporary_bytes;

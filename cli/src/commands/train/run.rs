@@ -31,9 +31,10 @@ use crate::startup::raise_open_file_limit;
      130 interrupted; otherwise the exit code of the failed program."
 )]
 pub(crate) struct Run {
-    /// Number of ranks: N; MIN:MAX for an elastic job that continues with fewer ranks if some
-    /// cannot start (always the case with --shards); gpu for one per GPU; or auto for one per GPU,
-    /// or per core without GPUs [default: 1, or the number of tasks in a Slurm step]
+    /// Number of ranks: N, MIN:MAX, gpu or auto. MIN:MAX makes the job elastic: it continues with
+    /// fewer ranks if some cannot start. A job with --shards is elastic even without MIN:MAX. gpu
+    /// starts one rank per GPU. auto does the same, but starts one rank per core if there are no
+    /// GPUs [default: 1, or the number of tasks in a Slurm step]
     #[arg(long, value_name = "N")]
     nproc: Option<NumRanks>,
     /// Number of ranks per machine, as in torchrun
@@ -174,8 +175,8 @@ impl Run {
         job.run().await
     }
 
-    /// Chooses the default job name. A program with the same name started in another directory is a
-    /// different job, whose saved steps must not be reused.
+    /// Chooses the default job name. Programs with the same name in different directories are
+    /// different jobs, and must not resume from each other's saved state.
     fn unclaimed_name(&self, folder: &Path) -> Result<String, Failure> {
         let preferred = derive_job_name(&self.command);
         let folder_name = folder.file_name().unwrap_or_default().to_string_lossy();
@@ -193,7 +194,8 @@ impl Run {
         if self.shards.is_some() || !is_in_use(&runs_dir.join(&name)) {
             return Ok(name);
         }
-        // A program without shards keeps no state, so several copies may run at once.
+        // Without --shards, Muster saves no state for the program, so several copies may run at
+        // once.
         let mut numbered = (2..).map(|number| format!("{name}-{number}"));
         let free = numbered.find(|name| !is_in_use(&runs_dir.join(name)));
         Ok(free.unwrap_or(name))
@@ -205,8 +207,8 @@ impl Run {
         let (min, max, num_gpus) = self.requested_ranks(num_machines)?;
         let requested = self.nproc.or(self.nproc_per_node);
         let has_explicit_min = matches!(requested, Some(NumRanks::Range(..)));
-        // muster.Run steps do not depend on any particular rank, so survivors need not wait for a
-        // replacement.
+        // With --shards, any rank can compute any part of a step. The surviving ranks can therefore
+        // continue without waiting for a replacement.
         let min = if self.shards.is_some() && !has_explicit_min {
             1
         } else {

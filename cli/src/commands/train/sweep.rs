@@ -13,7 +13,7 @@ use crate::render::output::{eprint_line, escape_control_chars};
 const MAX_RUNS: usize = 1000;
 const MAX_NAME_LEN: usize = 63;
 
-/// Keys with one value each.
+/// The `(key, value)` pairs of one combination.
 type Values = Vec<(String, String)>;
 
 /// One job of a sweep.
@@ -130,8 +130,8 @@ fn combinations(set: &[String]) -> Result<Vec<Values>, String> {
     Ok(grid)
 }
 
-/// Names a job after its own values only, so that a sweep extended with more values reuses existing
-/// runs.
+/// Builds a job's name from `base` and the job's swept values. The name does not depend on the
+/// other jobs, so a sweep that is extended with more values reuses its existing runs.
 fn variant_name(base: &str, values: &Values) -> String {
     let mut name = base.to_owned();
     for (key, value) in values {

@@ -1,4 +1,5 @@
-//! Starts the other tasks of a multi-machine run over ssh, for use without a batch system.
+//! Launches a multi-machine run over ssh, for use without a batch system. This process is the first
+//! task of the run, and starts one more task (a `muster` process) on each host.
 
 use std::process::Stdio;
 
@@ -18,7 +19,7 @@ const FORWARDED_VARIABLES: [&str; 5] = [
     "MUSTER_STATE",
 ];
 
-/// The variable that passes a remote process its task description.
+/// The environment variable that holds a remote process's [`Task`], as JSON.
 const TASK_ENV_VAR: &str = "MUSTER_TASK";
 
 /// The variable in which sshd provides the client's address.
@@ -34,7 +35,8 @@ pub(super) fn first_task(hosts: &[String]) -> Result<Task, Failure> {
              gpu2,gpu3"
         )));
     }
-    // A random step name prevents other processes from joining by accident or by guessing.
+    // The step name identifies the run in the handshake. A random name prevents other processes
+    // from joining by accident or by guessing.
     let step = secret()?;
     Ok(Task {
         number: 0,

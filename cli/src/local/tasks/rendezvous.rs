@@ -1,6 +1,7 @@
-//! The rendezvous of the tasks of a run. The first task listens. Each other task connects and sends
-//! the step name, which is echoed back. The first task later sends one line with the worker
-//! settings and one with the run's exit code.
+//! The rendezvous protocol between the tasks (`muster` processes) of a multi-machine run. The first
+//! task listens. Each other task connects and sends the step name, which identifies the run. The
+//! first task echoes the name back. Later it sends one line with the worker settings, and then one
+//! line with the run's exit code.
 
 use std::io;
 use std::net::IpAddr;
@@ -71,7 +72,7 @@ async fn listen(task: &Task) -> Result<TcpListener, Failure> {
     )))
 }
 
-/// Returns the connection if the peer sends this step's handshake line.
+/// Returns the connection if the peer sends the expected handshake line.
 async fn accept_handshake(stream: TcpStream, handshake: &str) -> Option<BufReader<TcpStream>> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
@@ -212,7 +213,7 @@ async fn serve(
     }
 }
 
-/// Another task's connection to the first task.
+/// A connection to the first task, held by each of the other tasks.
 pub(super) struct FirstTaskConnection(BufReader<TcpStream>);
 
 /// The first task's message after it has prepared its job.

@@ -24,8 +24,8 @@ pub(super) fn task(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<T
     let step = number("SLURM_STEP_ID")?.unwrap_or_default();
     let nodes = variable("SLURM_STEP_NODELIST").unwrap_or_default();
     let first = first_host(&nodes);
-    // A Slurm node name may not resolve. The node that runs `srun` from a batch script is the first
-    // node.
+    // A Slurm node name may not resolve, so also try the address of the node that ran `srun`. In a
+    // batch script, that is the first node.
     let launched_from = variable("SLURM_LAUNCH_NODE_IPADDR");
     Ok(Some(Task {
         number: number("SLURM_PROCID")?.ok_or("SLURM_PROCID is missing; srun sets it")?,

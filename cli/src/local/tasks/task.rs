@@ -1,4 +1,5 @@
-//! The identity of one task in a multi-machine run, and the rendezvous ports.
+//! Describes one task (one `muster` process) of a multi-machine run, and derives the ports on which
+//! the tasks find each other.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +13,8 @@ pub(super) struct Task {
     /// The task's index among those on this machine.
     #[serde(rename = "number_here")]
     pub(super) local_index: u32,
-    /// The step name, which uniquely identifies the run.
+    /// A name that uniquely identifies the run: the Slurm job and step ids, or a random string for
+    /// a launch over ssh.
     pub(super) step: String,
     /// The candidate host names or addresses of the first task.
     pub(super) hosts: Vec<String>,

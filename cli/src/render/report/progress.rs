@@ -16,8 +16,8 @@ pub(super) struct Progress {
     samples_per_s: f64,
     /// The smoothed step time in seconds.
     step_s: Option<f64>,
-    /// The tenth of the run reached at the last progress line, and that line's time in seconds
-    /// since the epoch. Before the first line, this is the time of the first step.
+    /// The progress (in tenths of the run) and the Unix time at which the last line was printed.
+    /// Until the first line, the time is that of the first step.
     last_line: (u64, f64),
 }
 
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_line_is_due_every_tenth_and_every_minute() {
+    fn progress_line_is_due_every_ten_percent_and_every_minute() {
         let mut progress = Progress::default();
         let due = [
             (1, 100.0),

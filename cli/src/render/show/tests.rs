@@ -15,7 +15,7 @@ fn columns_are_as_wide_as_their_widest_cell() {
 }
 
 #[test]
-fn job_is_shown_with_its_ranks_checkpoints_and_worlds() {
+fn job_is_shown_with_its_ranks_checkpoints_and_generations() {
     let file = |bytes| v1::FileRef {
         bytes,
         ..Default::default()

@@ -2,11 +2,11 @@
 //! are dropped, so connections stay open but silent. No process is stopped, no firewall rule is
 //! changed, and traffic within the set continues.
 //!
-//! Each socket is duplicated from its process with `pidfd_getfd`, which requires ptrace permission,
-//! and gets a filter that drops every packet. If the peer is a known local process, its socket is
-//! filtered too. A remote peer keeps receiving data until the TCP window fills. Ranks that
-//! communicate through shared memory also have a socket for wakeups and heartbeats. That socket is
-//! cut, but the shared memory cannot be.
+//! Each socket is duplicated from its process with `pidfd_getfd`, which requires ptrace permission.
+//! A filter that drops every packet is then attached to the socket. If the peer is a known local
+//! process, its socket is filtered too. A remote peer keeps receiving data until the TCP window
+//! fills. Ranks that communicate through shared memory also have a socket for wakeups and
+//! heartbeats. That socket is filtered, but the shared memory stays accessible.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

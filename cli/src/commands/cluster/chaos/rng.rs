@@ -29,7 +29,8 @@ impl Rng {
 
     /// Samples a delay from an exponential distribution with this mean.
     pub(super) fn exponential_delay(&mut self, mean: Duration) -> Duration {
-        // The fraction is below 1, so the logarithm is finite: at most 37 times the mean.
+        // The sample is below 1, so the logarithm is finite. The delay is at most 37 times the
+        // mean.
         mean.mul_f64(-(1.0 - self.next_f64()).ln())
     }
 
@@ -85,7 +86,7 @@ mod tests {
         let average = delays.iter().sum::<Duration>().as_secs_f64() / f64::from(NUM_SAMPLES);
         // The standard error is 2 s / sqrt(20000) = 0.014 s. Allow five times that.
         assert!((average - 2.0).abs() < 0.071, "{average}");
-        // 1/e of an exponential distribution is above its mean.
+        // In an exponential distribution, a fraction 1/e of the samples exceeds the mean.
         let num_above = delays.iter().filter(|delay| **delay > mean).count();
         assert!((7_000..7_716).contains(&num_above), "{num_above}");
     }

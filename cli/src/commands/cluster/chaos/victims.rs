@@ -1,6 +1,7 @@
 //! Finds and signals the processes that `muster chaos` may target. The coordinator reports process
-//! ids that may belong to other machines. Each process is therefore opened as a pidfd first, which
-//! guards against id reuse, and is targeted only if its command line has the expected role.
+//! ids that may belong to other machines, so a process is targeted only if its command line has the
+//! expected role. The process is opened as a pidfd before this check, which guards against id
+//! reuse.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -123,7 +124,8 @@ pub(super) fn workers(job: &v1::JobView, coordinator: Option<u32>) -> Vec<Worker
     workers.collect()
 }
 
-/// Returns the job's local ranks followed by its standbys, each with its worker's name.
+/// Returns the job's local ranks, followed by its local standbys (processes that replicate the
+/// training state before they join). Each process is paired with its worker's name.
 fn ranks(job: &v1::JobView) -> impl Iterator<Item = (Victim, &str)> {
     let job_name = Some(job.job.as_str());
     let ranks = job.ranks.iter().filter_map(move |rank| {
@@ -140,8 +142,8 @@ fn ranks(job: &v1::JobView) -> impl Iterator<Item = (Victim, &str)> {
 }
 
 impl Victim {
-    /// Opens the process with this id if it is a `muster` process of this kind and, when `job` is
-    /// given, belongs to that job.
+    /// Opens the process with this id if it is a `muster` process of this kind. If `job` is given,
+    /// the process must also belong to that job.
     fn find(kind: ProcessKind, pid: u32, name: String, job: Option<&str>) -> Option<Self> {
         let pidfd = pidfd_open(to_pid(pid)?, PidfdFlags::empty()).ok()?;
         let has_role = is_muster(&read_proc_file(pid, "cmdline")?, kind.as_str())
@@ -200,7 +202,7 @@ fn split_at_nul(text: &str) -> impl Iterator<Item = &str> {
     text.split('\0')
 }
 
-/// Whether a command line is that of `muster` in this role.
+/// Returns true if the command line runs `muster` with the subcommand `role`.
 fn is_muster(command: &str, role: &str) -> bool {
     let mut words = split_at_nul(command);
     let program = words.next().unwrap_or_default();
@@ -208,8 +210,8 @@ fn is_muster(command: &str, role: &str) -> bool {
     program == "muster" && words.next() == Some(role)
 }
 
-/// Returns the process id of a rank's current worker daemon, which may differ from the one that
-/// started the rank. The id is read from the file that the rank uses to find its daemon.
+/// Returns the process id of a rank's current worker daemon. The daemon may have restarted since it
+/// launched the rank, so the id is read from the file that the rank uses to find its daemon.
 fn daemon_pid(rank: u32) -> Option<u32> {
     let environment = read_proc_file(rank, "environ")?;
     let mut variables = split_at_nul(&environment);

@@ -128,10 +128,11 @@ fn file_system_name(magic: u64) -> Option<&'static str> {
 }
 
 fn check_disk(disk: &Disk) -> Vec<Finding> {
-    /// Enough for a few checkpoints of a small model. Below this, the next one may not fit.
+    /// Enough for a few checkpoints of a small model. With less, the next checkpoint may not fit.
     const MIN_FREE_BYTES: u64 = GIB;
     const RECOMMENDED_FREE_BYTES: u64 = 10 * GIB;
-    /// Every coordinator commit waits for a sync. Above this, commits are slower than heartbeats.
+    /// Every coordinator commit waits for a disk sync. Above this latency, a commit takes longer
+    /// than the heartbeat interval.
     const MAX_SYNC_US: u64 = 20_000;
     let folder = disk.folder.display();
     let kind = disk.magic.and_then(file_system_name);
@@ -234,8 +235,8 @@ fn check_clock(clock: &Clock) -> Vec<Finding> {
 }
 
 fn check_peer(peer: &Peer) -> Finding {
-    /// A step's all-reduce waits for thousands of messages. Above this, the peer is in another
-    /// city.
+    /// The highest acceptable connection latency. A step's all-reduce waits for thousands of
+    /// messages, and a higher latency suggests that the peer is in another city.
     const MAX_CONNECT_US: u64 = 10_000;
     /// The Ethernet MTU. A smaller one indicates a tunnel.
     const ETHERNET_MTU: u32 = 1_500;

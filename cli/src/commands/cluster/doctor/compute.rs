@@ -1,5 +1,5 @@
-//! Compares the results of a device's operations and kernels with the host's. Drivers and libraries
-//! are checked separately, without computing anything.
+//! Runs tensor operations and kernels on a GPU, and compares the results with the host CPU's.
+//! Drivers and libraries are checked elsewhere.
 
 use muster_cluster::Device;
 use muster_models::{KernelCheck, OperationCheck};

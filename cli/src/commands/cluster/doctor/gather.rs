@@ -21,8 +21,8 @@ use crate::failure::Failure;
 /// The timeout for network requests.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The number of connections made to a peer. The fastest one counts, because slower ones include
-/// delays unrelated to either machine.
+/// The number of test connections to each peer. Only the fastest is reported, because slower
+/// attempts include delays unrelated to either machine.
 const NUM_CONNECTIONS: u32 = 3;
 
 /// The number of small writes that are timed.
@@ -95,8 +95,8 @@ fn system() -> System {
 }
 
 fn disk(folder: &Path) -> Disk {
-    // Do not create the directory. If it is missing, it will be on the same disk as its nearest
-    // ancestor.
+    // Do not create the directory. If it is missing, inspect its nearest existing ancestor, which
+    // is on the disk where the directory would be created.
     let existing_dir = folder.ancestors().find(|path| path.is_dir());
     let existing_dir = existing_dir.unwrap_or(Path::new("/"));
     let system = rustix::fs::statfs(existing_dir).ok();

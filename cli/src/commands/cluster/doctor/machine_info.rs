@@ -30,8 +30,8 @@ pub(super) struct System {
     pub(super) features: Vec<&'static str>,
     /// The memory available to ranks, taking cgroup limits into account.
     pub(super) memory: Memory,
-    /// The numerics class, which determines the exact results of CPU ranks, or the reason that it
-    /// is unknown.
+    /// The numerics class (the build and CPU kind, which determine floating-point rounding), or the
+    /// error that occurred while determining it.
     pub(super) class: Result<NumericsClass, String>,
 }
 

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use crate::render::output::escape_control_chars;
 use crate::render::show::table;
 
-/// The largest confusion matrix shown. With more classes, this many of the most frequent confusions
-/// are listed instead.
+/// The maximum number of classes for which the full confusion matrix is shown. With more classes,
+/// only the `MAX_MATRIX_SIZE` most frequent confusions are listed.
 const MAX_MATRIX_SIZE: usize = 20;
 
 fn percent(fraction: f64) -> String {

@@ -1,6 +1,5 @@
-//! Merges a job's two coordinator streams: its events, formatted as in `muster train`, and the
-//! output of its ranks. Existing records are merged by time. New records are printed as they
-//! arrive.
+//! Merges a job's events and the output of its ranks into one log. Events are formatted as in
+//! `muster train`. Existing records are merged by time. New records are printed as they arrive.
 
 use muster_client::{Client, Error, json};
 use muster_proto::v1;
@@ -141,8 +140,8 @@ impl MergedLog<'_> {
     }
 }
 
-/// Returns an event's time in seconds since the epoch, or 0 for an unknown event from a newer
-/// build, which is not printed.
+/// Returns an event's time in seconds since the epoch. Returns 0 for an unknown event from a newer
+/// build. Such events are not printed.
 fn event_time(record: &v1::EventRecord) -> f64 {
     json::event(record).map_or(0.0, |event| event.time)
 }

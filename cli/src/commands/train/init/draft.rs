@@ -33,7 +33,7 @@ learning_rate = 0.001
 pub(super) struct DraftOptions<'a> {
     pub(super) name: &'a str,
     pub(super) data: &'a Path,
-    /// The same path as it is written in the job file.
+    /// The path of the data file, as it is written in the job file.
     pub(super) source: &'a str,
     pub(super) label: Option<&'a str>,
     pub(super) family: Option<&'a str>,
