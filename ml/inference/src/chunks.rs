@@ -19,8 +19,8 @@ pub(crate) struct Chunk {
     pub(crate) batch: Batch,
     /// The 1-based row number of each sample.
     pub(crate) rows: Vec<u64>,
-    /// The rows read for this chunk, including dropped ones. Empty for a job's own validation
-    /// samples.
+    /// The range of row numbers read for this chunk, including dropped rows. Empty if the chunk
+    /// comes from a job's validation set.
     pub(crate) read: Range<u64>,
 }
 

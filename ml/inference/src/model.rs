@@ -1,4 +1,5 @@
-//! A trained model, rebuilt from its model card and parameters.
+//! A trained model, rebuilt from its parameters and its model card. The card is the metadata that
+//! describes the model's architecture and inputs.
 
 use std::fmt;
 use std::path::Path;
@@ -41,8 +42,8 @@ pub(crate) struct Scores {
 }
 
 impl Scores {
-    /// Returns each sample's highest-scoring class (the first one on a tie) and its
-    /// log-probabilities.
+    /// Returns the highest-scoring class and the log-probabilities of each sample. The first class
+    /// wins a tie.
     pub(crate) fn rows(&self) -> impl Iterator<Item = (usize, &[f32])> {
         let argmax = |row: &[f32]| {
             (0..row.len()).fold(

@@ -14,8 +14,8 @@ pub struct SamplingOptions {
     pub temperature: f64,
     /// The number of most likely tokens to sample from, at least 1.
     pub top_k: usize,
-    /// The nucleus sampling threshold: of the `top_k` tokens, only the most likely ones that make
-    /// up this fraction of their probability are kept.
+    /// The nucleus sampling threshold, applied after `top_k`. The most likely tokens are kept until
+    /// they cover this fraction of the remaining probability.
     pub top_p: f64,
     /// The random seed. The same seed produces the same text.
     pub seed: u64,
@@ -26,7 +26,7 @@ pub struct Generator<'a> {
     model: &'a Model,
     sampling: SamplingOptions,
     decoder: Box<dyn Decoder>,
-    /// The most recent tokens, of which the decoder has read the first `num_read`.
+    /// The most recent tokens. The decoder has read the first `num_read` of them.
     window: Vec<u32>,
     num_read: usize,
     num_written: u64,
@@ -85,7 +85,8 @@ impl<'a> Generator<'a> {
         })
     }
 
-    /// Samples the next token, and returns it with the model's unadjusted probability for it.
+    /// Samples the next token. Returns the token and its probability before temperature and
+    /// filtering are applied.
     ///
     /// # Errors
     /// Returns an error if the model's output is not finite.

@@ -18,17 +18,18 @@ use crate::{data, validate};
 #[derive(Debug)]
 pub struct CheckedJob {
     file: JobFile,
-    /// Resolved with placeholders for the values that depend on the data.
+    /// The job specification, with placeholders for the values that depend on the data.
     provisional: JobSpec,
-    /// `None` for a program.
+    /// The job's settings for reading its data file; `None` if the job runs a user's program.
     hints: Option<DataHints>,
-    /// The model card of the model that `model.from` names.
+    /// The metadata of the saved model in `model.from`.
     saved: Option<Card>,
 }
 
 impl JobFile {
-    /// Validates the job's keys. If the job has `model.from`, `locate` receives its value and the
-    /// path that the value denotes, and finds the model; see [`crate::model_at_path`].
+    /// Validates the job's keys. If the job sets `model.from`, calls `locate` to find that model.
+    /// `locate` receives the key's value both as written and resolved as a path; see
+    /// [`crate::model_at_path`].
     ///
     /// # Errors
     /// Returns an error if a key is missing or invalid, or the saved model cannot be used.

@@ -1,5 +1,5 @@
 //! Completes a job's data settings. The data file is read once, and the values detected in it are
-//! added to the draft.
+//! added to the draft (the parsed but not yet validated job file).
 
 use std::path::Path;
 
@@ -32,7 +32,7 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
         return placeholders;
     }
     if hints.num_features.is_none() {
-        // The smallest image that every convolution of the model can halve.
+        // Use the smallest image size that can be halved once per convolution.
         let side = match draft.value("model.channels") {
             Some(Value::Wholes(channels)) => 1 << channels.len().min(12),
             _ => 4,
@@ -122,8 +122,8 @@ fn overrides(
             overrides.push(Override::found("data.num_classes", &number));
         }
     }
-    // A job with data hints always records the result of the inspection, even if it is empty. So
-    // does a resubmitted job, whose file may since have been saved in another form.
+    // `data.reading` records how the file is parsed. Set it even to an empty value if the job has
+    // data hints or already has the key. A resubmitted job's file may have changed format.
     let has_reading = draft.value("data.reading").is_some();
     if !found.reading.is_empty() || has_hints(draft) || has_reading {
         overrides.push(Override::found("data.reading", &found.reading));

@@ -1,5 +1,5 @@
-//! Finds self-describing checkpoints in a job's checkpoint directory that no coordinator log
-//! records. This lets a job resume on a new machine, or after its state directory is lost.
+//! Finds checkpoints by scanning a job's checkpoint directory, without using the coordinator's log.
+//! This lets a job resume on a new machine, or after its state directory is lost.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,8 +15,8 @@ use muster_trainer::checkpoint::{self, Description};
 /// directory.
 ///
 /// `project` is the job file's directory. A job named after that directory changes its name when
-/// the directory is renamed. Checkpoints inside the project are then accepted under any name if the
-/// job identity matches.
+/// the directory is renamed. For such a job, checkpoints inside the project are accepted under any
+/// name if the identity (the fingerprint of the settings that affect results) matches.
 pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1::Found> {
     let folder = spec.checkpoint.folder.as_ref()?;
     let settings = spec.work.table.settings();

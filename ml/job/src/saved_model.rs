@@ -1,5 +1,5 @@
-//! Completes a fine-tuning job from the saved model in `model.from`: its path, its digest, and the
-//! settings in its model card.
+//! Completes a fine-tuning job from the saved model in `model.from`. The job inherits the model's
+//! path and digest, and settings from its model card (the metadata saved with the model).
 
 use std::path::{Path, PathBuf};
 

@@ -36,7 +36,8 @@ fn unallocated_trainer(recipe: &Recipe, dataset: Dataset) -> Result<Trainer, Err
     Trainer::partitioned(recipe, learner, dataset).map_err(Error::with_causes)
 }
 
-/// Checks that there are no more pipeline stages than the model has sections.
+/// Checks that the number of pipeline stages does not exceed the number of sections (indivisible
+/// groups of layers) in the model.
 fn check_stages(partition: Partition, model: &Model) -> Result<(), Error> {
     let num_sections = model.sections.len();
     match partition.stages() {

@@ -1,10 +1,10 @@
 //! Computes the BLAKE3 hash of all parameters when they are sharded across ranks.
 //!
-//! BLAKE3 is a tree hash over 1 KiB chunks, and its tree has the same shape as the reduction tree
-//! over shards. Segments start at chunk boundaries, so each rank can hash the subtrees inside its
-//! own segments.
+//! The arena is the flat parameter buffer, and a segment is one of its 32 contiguous slices.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! BLAKE3 is a tree hash over 1 KiB chunks. Its tree has the same shape as the gradient reduction
+//! tree, so this module reuses [`tree`]. Segments start at chunk boundaries, so each rank can hash
+//! the subtrees inside its own segments.
 
 use std::collections::BTreeMap;
 

@@ -7,6 +7,9 @@
 //! ```
 //! An unpartitioned model is the run of all its sections, so both cases use the same code, and
 //! every [`Chain`] is automatically a [`Learner`].
+//!
+//! An *entry* is one named tensor of the model. A *contribution* is the gradient that one
+//! micro-batch produces for an entry, or the new value if the entry is a buffer.
 
 use std::fmt;
 use std::ops::Range;
@@ -109,7 +112,8 @@ pub type GradientHook<'a> = &'a mut dyn FnMut(usize, &Tensor<1>);
 #[deprecated(note = "renamed to `GradientHook`")]
 pub type Tell<'a> = GradientHook<'a>;
 
-/// Like [`GradientHook`], but receives the arena offset of the values instead of an entry index.
+/// Like [`GradientHook`], but receives an offset into the flat parameter buffer instead of an entry
+/// index.
 pub type PartHook<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
 /// Overwrites an entry's initial values with the saved ones, if there are any.

@@ -3,18 +3,19 @@
 //!
 //! Files are named after their content, not after the rank that wrote them:
 //!
-//! - `params` holds the arena (the flat parameter vector).
-//! - `optimizer` holds the optimizer state. If that state is sharded across ranks, each segment has
-//!   a separate file instead: `optimizer.00` and so on.
-//! - A partitioned model has a `head` without tensors, and `segment.00` and so on, each with one
-//!   segment's parameters and optimizer state, because a rank holds only its own segments.
+//! - `params` holds all parameters.
+//! - `optimizer` holds the optimizer state. If that state is sharded across ranks, each segment
+//!   (one of 32 slices of the state) has a separate file instead: `optimizer.00` and so on.
+//! - A partitioned model has a metadata-only `head` file, plus the files `segment.00` and so on.
+//!   Each holds one segment's parameters and optimizer state, because a rank has only its own
+//!   segments.
 //!
 //! All are safetensors files that PyTorch can read. A description file (`description`) next to them
-//! lets another machine discover the checkpoint. The coordinator and `rank` decide which files
+//! lets another machine discover the checkpoint. The coordinator and the ranks decide which files
 //! belong to a committed checkpoint and which rank writes each file.
 //!
-//! A checkpoint includes a model card (`card`), so the model can be loaded or exported without its
-//! job (`saved`).
+//! A checkpoint includes a model card (`card`), which describes the model's architecture and
+//! inputs. The model can therefore be loaded or exported without its job (`saved`).
 
 mod card;
 mod content;

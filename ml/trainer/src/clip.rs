@@ -1,12 +1,11 @@
-//! Gradient clipping by global norm, like PyTorch's `clip_grad_norm_`. The norm uses a fixed
-//! summation order, with [`LANES`] partial sums per block of 64 Ki arena elements, so it is
-//! deterministic.
+//! Gradient clipping by global norm, like PyTorch's `clip_grad_norm_`. The norm is deterministic
+//! because its summation order is fixed: each block of 64 Ki elements has [`LANES`] partial sums.
 
 use std::ops::Range;
 
 use crate::arena::{Group, Layout};
 
-/// The block length, in arena elements. Changing it changes the results.
+/// The block length, in elements. Changing it changes the results.
 pub const BLOCK: usize = 64 * 1024;
 
 /// The number of partial sums per block: the square of element `i` goes to sum `i % LANES`.
@@ -35,7 +34,7 @@ pub fn global_norm(layout: &Layout, sum: &[f32], divisor: f32) -> f64 {
     squares.fold(0.0, |sum, squares| sum + squares).sqrt()
 }
 
-/// Returns the sum of squares of `block / divisor`, where `block` starts at arena offset `start`.
+/// Returns the sum of squares of `block / divisor`. `start` is the block's offset in the gradient.
 pub(crate) fn block_squares(layout: &Layout, start: usize, block: &[f32], divisor: f32) -> f64 {
     let mut lanes = [0.0_f64; LANES];
     let entries = layout.entries_in(start..start + block.len());
@@ -171,7 +170,7 @@ mod tests {
         assert_eq!(norm, 35_000.0_f64.sqrt());
         assert_eq!(global_norm(&layout, &gradient, 2.0), norm / 2.0);
         let factor = factor(norm, 2.0).expect("the norm exceeds the limit");
-        // Scale in two parts, as with segments.
+        // Scale in two parts, as ranks with sharded optimizer state do.
         for range in [0..50_000, 50_000..layout.len()] {
             scale(&layout, &mut gradient[range.clone()], range, factor);
         }

@@ -95,8 +95,8 @@ impl Dataset {
         self.rows(ids.iter().map(|&id| self.row(id)))
     }
 
-    /// Returns the zero-based data file row of a training sample. The trace hashes these row
-    /// numbers.
+    /// Returns the zero-based data file row of a training sample. These row numbers go into the
+    /// running hash of the samples read ([`crate::trace`]).
     ///
     /// # Panics
     /// Panics if `id` is not less than [`Dataset::train_len`].

@@ -84,8 +84,8 @@ impl NotFinite {
         })
     }
 
-    /// Searches the part of a vector that starts at `start`. Returns the earlier of the result and
-    /// `previous`, the result from other parts.
+    /// Searches `values`, a slice that begins at offset `start` of a larger vector. `previous` is
+    /// the result from other slices. Returns whichever result has the lower index.
     pub(crate) fn find_in_part(
         previous: Option<Self>,
         start: usize,
@@ -106,7 +106,7 @@ impl NotFinite {
             .min_by_key(|candidate| candidate.index)
     }
 
-    /// Describes the value and its entry, for example `NaN in conv1.weight, element 12`.
+    /// Describes the value and the tensor it is in, for example `NaN in conv1.weight, element 12`.
     pub(crate) fn describe(self, layout: &Layout) -> String {
         let index = self.index;
         let entry = layout.entries().iter().find(|entry| {
@@ -126,18 +126,18 @@ impl NotFinite {
 /// The reason why a step's update cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NonFiniteCause {
-    /// A shard's contribution is not finite.
+    /// The gradient of a shard (micro-batch) is not finite.
     Contribution {
         /// The first affected shard.
         shard: ShardId,
-        /// A description of the first non-finite value in that shard's contribution.
+        /// A description of the first non-finite value in that shard's gradient.
         description: String,
         /// The zero-based data file rows of the shard's samples.
         rows: Vec<u64>,
         /// The number of other affected shards.
         num_others: usize,
     },
-    /// All contributions are finite, but their sum is not.
+    /// Each shard's gradient is finite, but their sum is not.
     Sum {
         /// A description of the first non-finite value.
         description: String,

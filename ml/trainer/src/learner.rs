@@ -9,8 +9,8 @@ use muster_tensor::{Device, Tensor, Unreadable};
 use crate::arena::{Arena, Layout};
 use crate::chain::Chain;
 
-/// A trainable model, computed one logical shard at a time. This is a rank's only interface to the
-/// model.
+/// A trainable model, computed one logical shard (micro-batch) at a time. This is a rank's only
+/// interface to the model.
 ///
 /// A learner keeps no state between calls. Given the same arena, samples and random numbers, its
 /// results must be bitwise identical.
@@ -27,7 +27,7 @@ pub trait Learner: Send + Sync {
         None
     }
 
-    /// Returns the model as a chain of sections, or `None` if it cannot be partitioned.
+    /// Returns the model as a chain of layer groups, or `None` if it cannot be partitioned.
     fn chain(&self) -> Option<&dyn Chain> {
         None
     }

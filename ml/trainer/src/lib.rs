@@ -5,16 +5,16 @@
 //!    partitioned.
 //! 2. [`arena`]: all parameters of a model as one flat [`vector`], and the layout that names its
 //!    tensors.
-//! 3. [`trainer`]: a job's training state and the training step. For a partitioned model, a
-//!    [`passage`] runs a shard through some sections, [`sums`] holds a rank's part of the gradient
-//!    sum, and [`arena_hash`] combines the hash of all parameters.
+//! 3. [`trainer`]: a job's training state and the training step. For a partitioned model,
+//!    [`passage`] runs a shard (micro-batch) through some of the layers. [`sums`] holds a rank's
+//!    part of the gradient sum, and [`arena_hash`] computes the hash of all parameters.
 //! 4. [`data`]: the samples, in the order defined by [`permutation`].
 //! 5. [`optimizers`], [`optimizer`], [`clip`] and [`schedule`]: optimizers, gradient clipping and
 //!    learning rate schedules. [`recipe`]: the job settings that configure them.
 //! 6. [`rng`]: counter-based random numbers that depend only on where they are used.
 //! 7. [`segments`]: how optimizer state is split so that it can be sharded across ranks.
-//! 8. [`notes`]: the metadata sent with each contribution. [`trace`]: a hash of the samples read.
-//!    [`finite`]: NaN and infinity detection.
+//! 8. [`notes`]: the metadata sent with each shard's gradient. [`trace`]: a hash of the samples
+//!    read. [`finite`]: NaN and infinity detection.
 //! 9. `device` (feature `cube`): the same operations on device memory.
 //! 10. [`checkpoint`]: checkpoint files and saved models. [`best`]: best-model selection and early
 //!     stopping.
@@ -25,8 +25,8 @@
 //! Guarantees:
 //!
 //! - Results do not depend on the number of ranks, on threads or on timing.
-//! - A gradient with NaN or infinite values never changes the parameters or the optimizer state,
-//!   and the shard notes show every rank which shard produced it (`finite`).
+//! - A gradient with NaN or infinite values never changes the parameters or the optimizer state.
+//!   Every rank learns from the notes which shard produced it (`finite`).
 
 pub mod arena;
 pub mod arena_hash;

@@ -1,8 +1,8 @@
-//! Shard notes: the metadata that ranks exchange with each contribution. A note has the shard id,
-//! the metrics and a digest of the samples read. Notes come from other ranks, so decoding treats
-//! them as untrusted.
+//! Shard notes: the metadata that ranks exchange with the gradient of each shard (micro-batch). A
+//! note has the shard id, the metrics and a digest of the samples read. Notes come from other
+//! ranks, so decoding treats them as untrusted.
 //!
-//! `collective` and `rank` transport the notes. The wire format is:
+//! Other crates transport the notes. The wire format is:
 //!
 //! ```text
 //! note    = shard: u32, digest: 32 bytes, not finite: u8 (0 none, 1 NaN, 2 inf, 3 -inf),
@@ -24,16 +24,16 @@ const MAX_METRICS: u32 = 1024;
 /// The maximum length of a metric name, in bytes.
 const MAX_NAME_LEN: usize = 255;
 
-/// The metadata of one logical shard's contribution to a step.
+/// The metadata of one shard in one step.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ShardNote {
-    /// The shard that produced the contribution.
+    /// The shard's id.
     pub shard: ShardId,
     /// Metrics summed over the shard's samples.
     pub metrics: Metrics,
     /// The BLAKE3 hash of the row numbers of the samples read, each as a little-endian u64.
     pub digest: [u8; 32],
-    /// The first non-finite value in the contribution.
+    /// The first non-finite value in the shard's gradient.
     pub not_finite: Option<NotFinite>,
 }
 

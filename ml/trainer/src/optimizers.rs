@@ -1,5 +1,5 @@
 //! The available optimizers, each with one file and one line in [`ALL`]. They implement only the
-//! elementwise update rule; [`crate::optimizer`] handles segments and device placement.
+//! elementwise update rule; [`crate::optimizer`] handles state sharding and device placement.
 
 pub mod adam;
 pub mod adamw;

@@ -1,6 +1,9 @@
-//! A *passage*: one shard's forward and backward passes through the sections that a rank computes
-//! in a partitioned model. Parameters are supplied for each pass. Activations are either kept for
-//! the next run of sections or sent to another rank as plain values.
+//! A *passage*: the forward and backward passes of one shard (micro-batch) on one rank of a
+//! partitioned model.
+//!
+//! The rank computes *runs* of consecutive sections, which are indivisible groups of layers. The
+//! caller supplies the parameters for each pass. Activations are either kept for the next run or
+//! sent to another rank as plain values.
 //!
 //! ```text
 //!   [receive] forward(run) ... [send | receive] ... backward [send] take(entry) ... note
@@ -162,8 +165,8 @@ impl<'a> Passage<'a> {
         self.contributions.add(gradients.entries);
     }
 
-    /// Removes and returns the shard's contribution to an entry. All sections that use the entry
-    /// must have finished.
+    /// Removes and returns the shard's gradient for the layout entry (tensor) at `index`. All
+    /// sections that use the entry must have finished.
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
@@ -177,7 +180,7 @@ impl<'a> Passage<'a> {
         Ok(values)
     }
 
-    /// Returns this rank's note for the shard. Call it after all contributions have been taken.
+    /// Returns the shard's metadata from this rank. Call it after all gradients have been taken.
     #[must_use]
     pub fn note(self) -> ShardNote {
         ShardNote {

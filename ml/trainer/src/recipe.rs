@@ -1,5 +1,6 @@
-//! The recipe: a job's data, training, optimizer and schedule settings, parsed from its table into
-//! typed values. Model options stay in the table for the model family to read.
+//! The recipe: a job's data, training, optimizer and schedule settings as typed values. They are
+//! parsed from the job's [`Table`], which holds its resolved settings as strings. Model options
+//! stay in the table for the model family to read.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +56,7 @@ pub struct TrainSpec {
     pub audit_every: Option<u64>,
     /// The floating-point precision of the model's computation.
     pub precision: Precision,
-    /// The order in which ranks sum their contributions.
+    /// The order in which ranks sum their gradients.
     pub reduction: Reduction,
     /// The activation checkpointing mode. It does not affect results.
     pub recompute: Recompute,
@@ -71,11 +72,11 @@ pub enum Precision {
     Bf16,
 }
 
-/// The order in which a step's contributions are summed across ranks.
+/// The order in which a step's gradients are summed across ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reduction {
-    /// Along the canonical tree over logical shards. Results are bitwise identical for any number
-    /// of ranks.
+    /// Along a fixed binary tree over the micro-batches. Results are bitwise identical for any
+    /// number of ranks.
     Canonical,
     /// NCCL's all-reduce on GPUs, which transfers fewer bytes. Results depend on the number of
     /// ranks. Vectors exchanged through host memory still use the canonical order.
@@ -126,7 +127,7 @@ pub fn sections() -> [Section; 4] {
     ]
 }
 
-/// The keys of the `[train]` section.
+/// The keys of the `[train]` section. [`Decides`] states what changing a key affects.
 const TRAIN_KEYS: [Key; 14] = [
     Key::whole("seed", 0, MAX_SEED, "0")
         .or_example()
@@ -230,7 +231,7 @@ const TRAIN_KEYS: [Key; 14] = [
 ];
 
 impl Recipe {
-    /// Parses a job's recipe and verifies its identity.
+    /// Parses a job's recipe, and checks that the settings hash to the job's [`Self::identity`].
     ///
     /// # Errors
     /// Returns an error if the table was written by a build with different keys, or does not match
@@ -280,8 +281,9 @@ impl Recipe {
         if let Some(end) = &end {
             keys.insert("schedule.decay_steps", end);
         }
-        // The device affects results through the numerics class, not the identity. This constant
-        // key is part of existing identities, and removing it would invalidate their checkpoints.
+        // The real device is not part of the identity; hardware is compared separately. This
+        // constant key is part of existing identities, and removing it would invalidate their
+        // checkpoints.
         keys.insert("workers.device", "cpu");
         identity(&keys)
     }

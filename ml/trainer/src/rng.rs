@@ -11,8 +11,8 @@ pub use muster_data::philox::philox;
 pub(crate) use muster_data::philox::{MULTIPLIERS, ROUNDS, WEYL};
 
 /// An infinite sequence of random words. The first half of the Philox counter is the position in
-/// the stream. The key and the second half are 128 bits of a hash of the stream's name, so streams
-/// do not overlap.
+/// the stream. A 128-bit hash of the stream's name supplies the Philox key and the second half of
+/// the counter, so streams do not overlap.
 #[derive(Clone, Copy, Debug)]
 struct PhiloxStream {
     key: [u32; 2],
@@ -83,7 +83,7 @@ fn to_unit_interval(word: u32) -> f32 {
     (word >> 8) as f32 / 16_777_216.0
 }
 
-/// The random number generator for one logical shard in one step.
+/// The random number generator for one logical shard (micro-batch) in one step.
 #[derive(Clone, Debug)]
 pub struct ShardRng {
     seed: u64,
@@ -147,8 +147,8 @@ impl RngStream {
         });
     }
 
-    /// Returns the threshold that a word's upper 24 bits fall below with probability `keep_prob`,
-    /// and `1 / keep_prob`.
+    /// Returns the keep threshold and the scale `1 / keep_prob`. The upper 24 bits of a random word
+    /// are below the threshold with probability `keep_prob`.
     pub(crate) fn threshold(&self, keep_prob: f32) -> (u32, f32) {
         assert!(
             keep_prob > 0.0 && keep_prob <= 1.0,

@@ -66,7 +66,7 @@ pub fn section() -> Section {
     }
 }
 
-/// Adds the implied `decay_steps` of a cosine schedule to a job's table.
+/// Sets `decay_steps` to the whole job if a cosine schedule does not specify it.
 pub fn add_implied_keys(table: &mut Table) {
     let key = "schedule.decay_steps";
     if table.get("schedule.kind") == Some("cosine") && table.get(key).is_none() {
@@ -74,8 +74,8 @@ pub fn add_implied_keys(table: &mut Table) {
     }
 }
 
-/// Returns the end of a whole-job decay as it is hashed into the job's identity, or `None` for
-/// other schedules.
+/// Returns the job's length as a string if the decay spans the whole job, and `None` otherwise. The
+/// string goes into the fingerprint of the settings that affect results.
 pub(crate) fn decay_end(spec: &ScheduleSpec, stop: StopSpec) -> Option<String> {
     match (spec.kind, stop) {
         (

@@ -27,8 +27,8 @@ pub struct Snapshot {
     pub(crate) layout: Layout,
     /// The parameters; `None` if only optimizer state was copied.
     pub(crate) arena: Option<Vec<f32>>,
-    /// For a partitioned model: the parameters of the copied segments. `arena_hash` then covers all
-    /// parameters.
+    /// For a partitioned model: the parameters of the copied segments. In that case, `arena_hash`
+    /// holds the hash of the whole model's parameters.
     pub(crate) partitioned: BTreeMap<u32, Vec<f32>>,
     pub(crate) arena_hash: Option<String>,
     pub(crate) optimizer: State,
@@ -98,7 +98,7 @@ impl Snapshot {
     }
 }
 
-/// The position of a training state (step and trace), without its values.
+/// The position of a training state: its step and the samples read so far, without any tensors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     /// The number of completed steps.

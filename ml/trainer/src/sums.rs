@@ -1,8 +1,9 @@
-//! A step's gradient sum on a rank that holds only some segments of the model. The sum arrives in
-//! parts, in any order. The rank stores the parts for its own segments, and computes either the
-//! entire gradient norm or some of its blocks while other ranks compute the rest.
+//! A step's gradient sum on a rank that holds only some segments of the model. A segment is one of
+//! 32 contiguous slices of the parameters.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! The sum arrives in parts, in any order, and the rank stores the parts for its own segments. The
+//! gradient norm is computed in blocks. A rank either computes all blocks, or computes some and
+//! receives the rest from other ranks.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -68,8 +69,8 @@ impl IncomingSums {
         }
     }
 
-    /// Adds `values` to the norm. Each block must be counted by a single rank, and each element
-    /// once.
+    /// Adds `values`, which start at offset `start`, to the norm. Each block must be counted by a
+    /// single rank, and each element exactly once.
     pub fn count(&mut self, start: usize, values: &[f32]) {
         let range = start..start + values.len();
         self.not_finite = NotFinite::find_in_part(self.not_finite, start, values);
@@ -111,8 +112,9 @@ impl IncomingSums {
         }
     }
 
-    /// Encodes this rank's partial results for other ranks: the first non-finite value (index, kind
-    /// starting at 1), then each block (index, f64 bits of its sum of squares).
+    /// Encodes this rank's partial results as pairs of words for other ranks. The first pair is the
+    /// index and kind of the first non-finite value; kind 0 means none. Each further pair is a
+    /// block's index and the f64 bits of its sum of squares.
     #[must_use]
     pub fn partial_norm(&self) -> Vec<u64> {
         let found = self

@@ -6,9 +6,10 @@
 //!         reads arena, samples                        updates arena, optimizer, step, trace
 //! ```
 //!
-//! This module is independent of the number of ranks: a shard's contribution (its gradient and
-//! metrics) depends only on the state, the step and the shard id. See [`crate::checkpoint`] for
-//! checkpoint files.
+//! A *contribution* is the gradient of one shard (micro-batch). It comes with a *note*, which holds
+//! the shard's metrics and a digest of its samples. A contribution depends only on the state, the
+//! step and the shard id, so this module is independent of the number of ranks. See
+//! [`crate::checkpoint`] for checkpoint files.
 
 mod contribution;
 mod costs;
@@ -56,6 +57,7 @@ pub struct Trainer {
     dataset: Dataset,
     layout: Layout,
     segment_layout: SegmentLayout,
+    /// The parameters, as one flat buffer or as slices of it.
     arena: Storage,
     optimizer: AnyOptimizer,
     order: SampleOrder,
@@ -69,6 +71,7 @@ pub struct Trainer {
     num_shards: u32,
     total_steps: u64,
     step: Step,
+    /// The running hash of the samples read.
     trace: [u8; 32],
     identity: String,
     read_time: Duration,
@@ -134,9 +137,9 @@ impl Trainer {
         Self::with_state(recipe, learner, dataset, layout, state)
     }
 
-    /// Like [`Self::new`], for parameters that are sharded across ranks. The trainer holds no
-    /// parameters until [`Self::retain_segments`] selects segments and [`Self::begin`] or [`Self::restore`]
-    /// fills them.
+    /// Like [`Self::new`], for parameters that are sharded across ranks. The trainer starts without
+    /// parameters. Select its segments (slices of the state) with [`Self::retain_segments`], then
+    /// fill them with [`Self::begin`] or [`Self::restore`].
     ///
     /// # Errors
     /// Returns the same errors as [`Self::new`].
@@ -210,7 +213,7 @@ impl Trainer {
         })
     }
 
-    /// The length of the arena, and therefore of every contribution.
+    /// The length of the arena (the flat parameter buffer), and therefore of every contribution.
     #[must_use]
     pub fn num_elements(&self) -> usize {
         self.layout.len()
@@ -277,7 +280,8 @@ impl Trainer {
     ) -> Result<StepReport, Error> {
         let reduced = reduced.into();
         self.check_len(reduced.len())?;
-        // Divide instead of multiplying by a rounded 1/L, so that each mean is rounded once.
+        // Divide by the shard count instead of multiplying by its reciprocal, so that each mean is
+        // rounded once.
         let stats = self.vector_stats(reduced, self.num_shards as f32)?;
         self.run_step(stats, notes, |trainer, norm, learning_rate| {
             trainer.update(reduced, norm, learning_rate)
@@ -386,7 +390,7 @@ impl Trainer {
         hex(self.trace)
     }
 
-    /// Returns the hex digest that identifies the job.
+    /// Returns the fingerprint of the settings that affect results, in hex.
     #[must_use]
     pub fn identity(&self) -> &str {
         &self.identity

@@ -42,7 +42,7 @@ pub trait Training: std::fmt::Debug {
     fn trace(&self) -> String;
     fn head(&self) -> Head;
 
-    /// The length of a contribution.
+    /// The length of a contribution (one shard's gradient).
     fn num_elements(&self) -> usize;
     fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error>;
     fn contribute_with_hook(
@@ -63,8 +63,8 @@ pub trait Training: std::fmt::Debug {
     fn on_evaluation(&mut self, _means: &BTreeMap<String, f64>) -> Result<(), Error> {
         Ok(())
     }
-    /// Whether evaluations are part of the state. If so, a world that resumes right after an
-    /// evaluation repeats it for the ranks that missed it.
+    /// Whether evaluation results are part of the state. If so, a job that resumes right after an
+    /// evaluation repeats the evaluation for the ranks that missed it.
     fn tracks_best(&self) -> bool {
         false
     }
@@ -84,7 +84,7 @@ pub trait Training: std::fmt::Debug {
     fn arena_hash(&self) -> Result<String, DeviceError>;
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError>;
 
-    /// Called with the rank's index and the world size when it joins a world.
+    /// Called with the rank's index and the world size when the rank joins a process group.
     fn on_world_joined(&mut self, _rank: u32, _size: u32) {}
 
     /// Called after the rank's last step, once its state has been copied. `stopped` means that the

@@ -1,4 +1,4 @@
-//! A flat f32 vector in host or device memory, used for parameters, contributions and their sums.
+//! A flat f32 vector in host or device memory, used for parameters, gradients and gradient sums.
 //! Operations leave their results in the same memory as their inputs.
 
 use std::borrow::Cow;

@@ -1,6 +1,7 @@
-//! An attached program: a separate process that computes a job's steps. It produces contributions
-//! (per-shard gradients) and applies their mean with its own optimizer. Its gradients and state are
-//! stored in shared memory owned by this process, so they survive a crash of the program.
+//! An attached program: a user's training script that computes a job's steps in a separate process.
+//! It produces contributions (per-shard gradients) and applies their mean with its own optimizer.
+//! Its gradients and state are stored in shared memory that the rank owns, so they survive a crash
+//! of the program.
 //!
 //! ```text
 //! memory = gradient (n values), state
@@ -79,7 +80,7 @@ fn unavailable(reason: impl std::fmt::Display) -> Error {
 
 impl Attached {
     /// Starts the program and waits until it has built its model. `binary` is the executable to run
-    /// as the keeper.
+    /// as the keeper, the process that supervises the program.
     ///
     /// # Errors
     /// Returns an error if the program fails before that point or exits without running a step.
@@ -143,8 +144,8 @@ impl Attached {
         sum_of_squares.sqrt()
     }
 
-    /// Sends the welcome message, and waits until the program has written its state to shared
-    /// memory or loaded the state that is already there.
+    /// Replies to the program's first message. Then waits until the program has written its initial
+    /// state to shared memory or, if `step` is given, loaded the state from there.
     fn send_welcome(&mut self, step: Option<Step>) -> Result<(), Error> {
         let welcome = Welcome {
             memory: self.memory.path(),
@@ -312,7 +313,8 @@ impl Training for Attached {
         let means = metrics.means();
         self.save_undo_state();
         let (norm, request) = loop {
-            // Rewritten after a crash, because the program may have clipped it in place.
+            // Write the mean again on each attempt, because the program may have clipped it in
+            // place.
             let norm = self.write_mean(&sums);
             match self.exchange(Reply::Update(&means)) {
                 Ok(request) => break (norm, request),

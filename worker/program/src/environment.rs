@@ -1,6 +1,8 @@
-//! The environment variables that give a program its position in a world: those that `torchrun`
-//! sets, plus those of other frameworks. The latter are set only for a program that uses the
-//! framework, because some libraries would take them as a sign of another launcher.
+//! The environment variables that give a program its position in a world (the job's current process
+//! group).
+//!
+//! The variables of `torchrun` are always set. Those of other frameworks are set only if the
+//! program uses that framework, because some libraries would otherwise assume a different launcher.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -111,7 +113,7 @@ pub enum Framework {
     Jax,
     /// `tf.distribute.MultiWorkerMirroredStrategy()`.
     TensorFlow,
-    /// MPICH's `MPI_Init`; the first address belongs to a [`crate::pmi::Pmi`].
+    /// MPICH's `MPI_Init`. Rank 0's address must be that of a [`crate::pmi::Pmi`] server.
     Mpi,
     /// `mxnet.kvstore.create("dist_sync")`, which needs parameter servers and a scheduler. Each is
     /// another instance of the same program, which MXNet turns into a server on import.

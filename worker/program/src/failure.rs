@@ -26,8 +26,8 @@ pub fn describe(exit_reason: &ExitReason, log: &str) -> String {
     }
 }
 
-/// Returns the tail of the output of this process and its program: the file that standard error is
-/// redirected to, from offset `start`.
+/// Returns the tail of the log, starting no earlier than offset `start`. The log is the file that
+/// standard error is redirected to. It holds the output of both this process and its program.
 ///
 /// # Errors
 /// Returns an error if standard error is not a file.

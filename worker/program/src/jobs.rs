@@ -1,4 +1,8 @@
-//! Jobs that run a program: the job file schema, and the validation that the coordinator uses.
+//! Jobs that run a user's program instead of a built-in model: their job file schema, and the
+//! validation that the coordinator uses.
+//!
+//! Each key declares with [`Decides`] what changing it affects. A [`Table`] holds a job's resolved
+//! settings.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,8 +32,8 @@ pub struct ProgramSpec {
     pub threads: u32,
     /// Python modules to import once for all launches; `None` selects slow imports automatically.
     pub preload: Option<Vec<String>>,
-    /// The number of shards per step if the program passes its gradients to Muster; `None` if it
-    /// manages its own state.
+    /// The number of shards (micro-batches) per step, if the program passes its gradients to
+    /// Muster. `None` if the program manages its own state.
     pub num_shards: Option<u32>,
 }
 
@@ -116,7 +120,8 @@ pub fn is_program(text: &str) -> bool {
     document.is_ok_and(|document| document.contains_key("program"))
 }
 
-/// Returns the text of a job file that runs `command`, with additional keys whose values are TOML.
+/// Returns the text of a job file that runs `command`. `keys` are additional settings, with their
+/// values in TOML syntax.
 #[must_use]
 pub fn draft(command: &[String], keys: &[(&str, String)]) -> String {
     let command: toml_edit::Array = command.iter().collect();

@@ -1,6 +1,6 @@
-//! The keeper: a supervisor process between a rank and its program. It kills every process that the
-//! program leaves behind, even if the rank itself was killed. It detects the rank's exit through
-//! its standard input, which only the rank holds open.
+//! The keeper: a supervisor process between a rank and the user's program. The keeper kills every
+//! process that the program leaves behind, even if the rank itself was killed. Only the rank holds
+//! the keeper's standard input open, so end of input means that the rank has exited.
 //!
 //! ```text
 //! rank ══ requests, exits ══ keeper ── program ── its data loaders
@@ -189,8 +189,8 @@ impl Keeper {
                     state.signal(Signal::KILL);
                     state.on_program_exit(&ExitReason::Signal(Signal::KILL.as_raw()));
                 }
-                // Replace an interpreter that was killed. One that never worked would only fail
-                // again.
+                // Replace the interpreter only if it has started a program. Otherwise a new
+                // interpreter would probably fail too.
                 let has_forked = std::mem::take(&mut state.has_forked);
                 let to_prepare = state.prepared.take().filter(|_| has_forked);
                 drop(state);

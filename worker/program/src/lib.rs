@@ -1,13 +1,14 @@
-//! Runs programs as ranks: scripts written for `torchrun`, started once for each rank of a world.
+//! Runs user programs, such as scripts written for `torchrun`. A program is started once for each
+//! rank of a world (the job's current process group).
 //!
 //! 1. [`jobs`]: the job file schema for programs, and the validation that the coordinator uses.
 //! 2. [`environment`]: the environment variables that give a program its position in the world.
-//! 3. [`store`]: the key-value store through which its processes find each other.
+//! 3. [`store`]: the key-value store through which the program's processes find each other.
 //! 4. [`pmi`]: the rendezvous service for MPI programs.
 //! 5. [`keeper`]: the parent process of a program, which kills everything the program leaves
 //!    behind.
 //! 6. [`attached`]: a program that computes a job's steps and whose state survives a crash.
-//! 7. [`order`]: the sample order of such a program, used to verify a ledger.
+//! 7. [`order`]: the sample order of such a program, used to verify which samples a job read.
 //! 8. [`failure`]: extracts the cause of a program's failure from its output.
 //!
 //! This crate does not manage worlds or talk to coordinators.

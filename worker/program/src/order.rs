@@ -1,11 +1,13 @@
 //! The order in which a `muster.Run` program reads its samples. Reproduces PyTorch's `randperm`, so
-//! that a ledger's trace can be recomputed without running the program.
+//! that a job's trace (the running hash of the samples read) can be recomputed without running the
+//! program.
 
 use muster_trainer::Head;
 use rand_mt::Mt;
 use sha2::{Digest as _, Sha256};
 
-/// Marks the start of the state trailer that describes the sample order.
+/// Marks the start of the trailer: the last bytes of a program's saved state, which describe the
+/// sample order.
 const MAGIC: &[u8; 8] = b"samples\x01";
 const TRAILER_BYTES: usize = 32;
 

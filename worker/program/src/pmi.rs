@@ -23,7 +23,7 @@ const MAX_STORED_BYTES: usize = 256 << 20;
 /// The key that a program reads to find out which ranks share a machine.
 const PROCESS_MAPPING_KEY: &str = "PMI_process_mapping";
 
-/// A PMI server for the programs of one world.
+/// A PMI server for one world (the job's current process group).
 #[derive(Debug)]
 pub struct Pmi {
     port: Port,
@@ -79,8 +79,8 @@ impl Pmi {
     }
 }
 
-/// Formats the rank-to-machine mapping. Each run of consecutive ranks on one machine becomes the
-/// machine's number, 1, and the length of the run.
+/// Formats the rank-to-machine mapping. Each run of consecutive ranks on one machine is written as
+/// `(machine index,1,number of ranks)`.
 fn process_mapping(hosts: &[IpAddr]) -> String {
     let mut seen_hosts: Vec<IpAddr> = Vec::new();
     let runs = hosts.chunk_by(|host, next| host == next).map(|run| {

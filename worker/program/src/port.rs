@@ -1,4 +1,4 @@
-//! A TCP listener for the programs of one world. Dropping it closes all connections.
+//! A TCP listener that serves each client on its own thread. Dropping it closes all connections.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,6 +1,6 @@
-//! The key-value store that the PyTorch processes of one world use for rendezvous. It implements
-//! PyTorch 2's `TCPStore` protocol and replaces the store that rank 0 would serve. Each world has a
-//! new store, so no rank reads values written by a failed one.
+//! The key-value store that a job's PyTorch processes use for rendezvous. It implements PyTorch 2's
+//! `TCPStore` protocol and replaces the store that rank 0 would serve. Each new process group gets
+//! a new store, so no rank reads values left by a group that failed.
 //!
 //! A request is an opcode byte followed by its arguments. All numbers are little-endian. A string
 //! is a u64 length followed by its bytes; a list is a u64 length followed by its strings.

@@ -1,4 +1,5 @@
-//! The layout of an arena: the name, shape, offset and parameter group of each tensor.
+//! The layout of an arena (the flat parameter buffer): the name, shape, offset and parameter group
+//! of each tensor.
 
 use std::ops::Range;
 
@@ -9,8 +10,8 @@ pub enum Group {
     Weight,
     /// A bias or a scale: updated by the optimizer, without weight decay.
     Bias,
-    /// A buffer, such as a running mean. Each logical shard contributes a new value instead of a
-    /// gradient, and the update stores their mean.
+    /// A buffer, such as a running mean. Each micro-batch produces a new value instead of a
+    /// gradient, and the update stores the mean of these values.
     Buffer,
 }
 

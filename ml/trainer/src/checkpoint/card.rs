@@ -84,7 +84,7 @@ impl Card {
         })
     }
 
-    /// Returns the settings as a job table.
+    /// Returns the settings as a [`Table`], the type that holds a job's resolved settings.
     #[must_use]
     pub fn table(&self) -> Table {
         let mut table = Table::default();

@@ -1,6 +1,6 @@
-//! The checkpoint description: a small JSON file next to the data files, written last, when the
-//! checkpoint is committed. It is used to discover checkpoints that are not in the coordinator's
-//! log, for example on a new machine.
+//! The checkpoint description: a small JSON file next to the data files. It is written last, when
+//! the checkpoint is committed. Descriptions make it possible to find checkpoints that are not in
+//! the coordinator's log, for example on a new machine.
 //!
 //! ```text
 //! FOLDER/JOB-<cluster>/step-00000900-manifest-<hash>.json
@@ -40,7 +40,7 @@ pub struct Description {
     pub settings: Table,
     /// The checkpoint's files and hashes. The manifest's folder is not written to the file.
     pub manifest: Manifest,
-    /// The start time of the world that wrote the checkpoint, in milliseconds since the Unix epoch.
+    /// The time at which the writing process group started, in milliseconds since the Unix epoch.
     pub stamp_ms: u64,
 }
 
@@ -50,15 +50,19 @@ struct DescriptionJson {
     version: u32,
     job: String,
     step: u64,
+    /// An id that increases at each rollback or resubmission.
     history: u64,
+    /// The number of the process group that wrote the checkpoint.
     generation: u64,
     stamp_ms: u64,
-    /// The job's digest, which is also stored in the metadata of the data files.
+    /// The fingerprint of the settings that affect results. The data files also store it.
     identity: String,
     settings: SettingsJson,
     files: Vec<FileJson>,
+    /// The hash of all parameters.
     arena_hash: String,
     optimizer_hash: String,
+    /// The running hash of the samples read.
     trace: String,
 }
 
@@ -265,7 +269,8 @@ mod tests {
         JobName::new("digits").expect("valid job name")
     }
 
-    /// Writes a checkpoint and its description for the given history.
+    /// Writes a checkpoint and its description. `history` is the id that increases at each rollback
+    /// or resubmission.
     fn write(folder: &Path, history: u64, step: u64, stamp_ms: u64) -> Description {
         let file = |content| {
             let bytes = format!("{content} of {history} at {step}");

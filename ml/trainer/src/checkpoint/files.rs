@@ -1,11 +1,10 @@
 //! Durable writing, verified reading and cleanup of checkpoint files in a folder.
 //!
 //! ```text
-//! publish:  .NAME.PID-N.tmp --write, fsync--> --link, never replacing--> NAME --fsync folder-->
-//! durable
-//!                                         or --rename, never replacing-->
+//! publish:  .NAME.PID-N.tmp --write, fsync, link or rename--> NAME --fsync folder--> durable
 //! ```
-//! The rename is the fallback for file systems without hard links (FAT, many FUSE mounts).
+//! An existing file is never replaced. The rename is the fallback for file systems without hard
+//! links (FAT, many FUSE mounts).
 //!
 //! `NAME` is `step-<step>-<logical>-<first 16 hex digits of BLAKE3>.safetensors`. Files are
 //! therefore content-addressed: equal content has the same name, and a name is never reused for
@@ -335,13 +334,14 @@ pub fn check_writable(folder: &Path) -> Result<(), CheckpointError> {
     fs::remove_file(&probe).map_err(write_error)
 }
 
-/// Removes checkpoint files that no manifest refers to: those that are not in `referenced` and
-/// whose step is at most the newest step in `referenced`.
+/// Removes obsolete checkpoint files. A file is obsolete if it is not in `referenced` and its step
+/// is at most the newest step in `referenced`.
 ///
-/// Files of later steps may belong to a checkpoint in progress, so they are kept unless their
-/// history has been superseded. Temporary files from interrupted writes are removed once their step
-/// is below the newest. Returns the removed names in order, with each description before its data
-/// files.
+/// Files of later steps may belong to a checkpoint in progress. They are kept unless they were
+/// written in an earlier history, that is, before a rollback or resubmission. Temporary files from
+/// interrupted writes are removed once their step is below the newest.
+///
+/// Returns the removed names in order, with each description before its data files.
 ///
 /// # Errors
 /// Returns an error if the folder cannot be read or a file cannot be removed.
@@ -377,8 +377,8 @@ pub fn remove_retired(
     Ok(stale.into_iter().collect())
 }
 
-/// Returns the descriptions of checkpoints whose files are not all kept, and the data files of
-/// checkpoints from a superseded history.
+/// Returns the names of obsolete description files, and of the data files that were written in an
+/// earlier history.
 fn stale_descriptions(
     folder: &Path,
     newest: u64,

@@ -1,24 +1,27 @@
 //! The checkpoint file format, version 1.
 //!
-//! Each file is a safetensors file with the metadata key `muster`, whose value is a JSON object
-//! with the keys `version`, `job`, `identity`, `history`, `step` and `trace`, in this order. Equal
-//! states encode to identical bytes. If classes are named or features were standardized, the object
-//! in `params` also has the key `data`, with the names of the `classes` and the `means` and
-//! `deviations` of the features.
+//! Each file is a safetensors file with the metadata key `muster`. Its value is a JSON object with
+//! the keys `version`, `job`, `identity`, `history`, `step` and `trace`, in this order. `trace` is
+//! the running hash of the samples read; see [`Meta`] for `identity` and `history`. Equal states
+//! encode to identical bytes.
+//!
+//! If classes are named or features were standardized, the object in `params` also has the key
+//! `data`. It holds the names of the `classes`, and the `means` and `deviations` of the features.
 //!
 //! All tensors are f32:
 //!
-//! - `params` has one tensor per layout entry, with the entry's name.
+//! - `params` has one tensor per layout entry (a parameter or buffer), with the entry's name.
 //! - `optimizer` has one tensor per state vector and non-buffer entry, named `<vector>.<entry>`.
-//! - `optimizer.NN` has the same for segment `NN` only. If the segment covers only the elements
-//!   `a..b` of a flattened entry, the tensor is named `<vector>.<entry>[a..b]`.
+//! - `optimizer.NN` has the same for segment `NN`, one of 32 slices of the state. If the segment
+//!   covers only the elements `a..b` of a flattened entry, the tensor is named
+//!   `<vector>.<entry>[a..b]`.
 //! - `segment.NN` has those tensors plus the segment's parameters, named `<entry>` or
 //!   `<entry>[a..b]`.
 //! - `head` has the metadata of `params` and no tensors.
 //!
-//! If the job keeps its best parameters, the object has the key `best`, and those parameters,
-//! including buffers, are stored as an additional vector named `best`. The metadata of `params` and
-//! `head` also contains the model [`Card`].
+//! If the job keeps its best parameters, the object has the key `best`. Those parameters, including
+//! buffers, are stored as an additional vector named `best`. The metadata of `params` and `head`
+//! also contains the model [`Card`].
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -38,14 +41,14 @@ pub(super) const VERSION: u32 = 1;
 pub(super) const METADATA_KEY: &str = "muster";
 pub(super) const BEST_VECTOR: &str = "best";
 
-/// The job and the history that a checkpoint belongs to.
+/// The metadata that ties a checkpoint to its job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Meta {
     /// The name of the job.
     pub job: JobName,
-    /// The hex digest that identifies the job.
+    /// The fingerprint of the settings that affect results, in hex.
     pub identity: String,
-    /// The history in which the checkpoint was written.
+    /// An id that increases at each rollback or resubmission of the job.
     pub history: History,
 }
 
@@ -195,7 +198,7 @@ pub(super) struct TensorSlice<'a> {
     entry: &'a Entry,
     /// The name of the optimizer state vector; `None` for parameters.
     vector: Option<&'a str>,
-    /// The part's element range in the arena.
+    /// The part's element range in the flat parameter buffer.
     pub(super) overlap: Range<usize>,
 }
 

@@ -27,11 +27,13 @@ pub(crate) struct Reader<'a> {
     layout: &'a Layout,
     /// The `params` or `head` file.
     primary: ParsedFile<'a>,
+    /// The running hash of the samples read.
     trace: [u8; 32],
 }
 
 impl<'a> Reader<'a> {
-    /// Opens a checkpoint, which must belong to the job with the digest `identity`.
+    /// Opens a checkpoint. Its stored identity (the fingerprint of the settings that affect
+    /// results) must equal `identity`.
     pub(crate) fn new(
         files: &'a Files,
         layout: &'a Layout,

@@ -38,7 +38,8 @@ pub struct SavedError {
 #[derive(Debug)]
 pub struct SavedModel {
     path: PathBuf,
-    /// The model card; `None` for files written by other programs or by older Muster versions.
+    /// The model card, which describes the model's architecture and inputs. `None` for files
+    /// written by other programs or by older Muster versions.
     pub card: Option<Card>,
     /// Whether names and shapes follow PyTorch's conventions.
     pub is_pytorch: bool,

@@ -1,5 +1,8 @@
-//! Tests of the checkpoint format: state round-trips, and invalid files are rejected with an error
-//! that names the file.
+//! Tests of the checkpoint format. Saved state must load back unchanged, and an invalid file must
+//! be rejected with an error that names the file.
+//!
+//! The parameters are one flat buffer, the arena. A sharded checkpoint has one file per segment
+//! (one of 32 slices of the state).
 
 mod folder;
 mod partitioned;
@@ -18,7 +21,9 @@ use crate::optimizer::State;
 use crate::segments::{self, SegmentLayout};
 use crate::snapshot::Snapshot;
 
+/// The job's identity: the fingerprint of the settings that affect its results.
 const IDENTITY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
+/// The names of Adam's state vectors.
 const VECTORS: [&str; 2] = ["exp_avg", "exp_avg_sq"];
 
 fn layout() -> Layout {
@@ -40,11 +45,13 @@ fn snapshot() -> Snapshot {
         partitioned: BTreeMap::new(),
         arena_hash: None,
         step: Step(7),
+        // The trace is the running hash of the samples read. Any 32 bytes work here.
         trace: *blake3::hash(b"a trace").as_bytes(),
         arena: Some(numbers(0.25)),
         optimizer: build_state(&layout, numbers),
         layout,
         facts: TableStats::default(),
+        // No model card, the metadata that describes the model's architecture and inputs.
         card: None,
         best: None,
     }
@@ -80,6 +87,7 @@ fn meta() -> Meta {
     Meta {
         job: JobName::new("digits").expect("valid job name"),
         identity: IDENTITY.to_owned(),
+        // The history is an id that increases at each rollback or resubmission.
         history: History(2),
     }
 }
@@ -127,7 +135,7 @@ fn assert_matches_snapshot(restored: &RestoredState) {
     assert_eq!(restored.segments, expected.optimizer.segments);
 }
 
-/// Decodes the files as a trainer that holds the segments of `state` would.
+/// Decodes the parameters, and only those optimizer segments that are present in `state`.
 fn decode_segments(
     files: &Files,
     layout: &Layout,
@@ -152,10 +160,10 @@ fn encoding_is_deterministic_and_round_trips() {
     assert_matches_snapshot(&decode(&params, &optimizer).expect("a complete checkpoint"));
 }
 
-/// The recorded files pin the format. Regenerate them with `UPDATE_EXPECT=1` only for a new format
-/// version.
+/// Compares the encoding with the golden files checked in under `testdata/checkpoint-v1`.
+/// Regenerate them with `UPDATE_EXPECT=1` only for a new format version.
 #[test]
-fn recorded_files_of_version_1_are_read_and_written() {
+fn version_1_golden_files_are_read_and_reproduced() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/checkpoint-v1");
     let paths = FILES.map(|file| folder.join(format!("{file}.safetensors")));
     if std::env::var_os("UPDATE_EXPECT").is_some() {
@@ -173,7 +181,7 @@ fn recorded_files_of_version_1_are_read_and_written() {
     );
 }
 
-/// Returns a snapshot with entries larger than a segment, so that some end in the middle of one.
+/// Returns a snapshot whose tensors span several segments and do not end at segment boundaries.
 fn large_snapshot() -> Snapshot {
     let mut layout = Layout::default();
     layout.push("fc1.weight", [50, 1000], Group::Weight);

@@ -1,6 +1,6 @@
-//! CubeCL kernels for every Burn device: optimizer updates, sums along the canonical reduction
-//! tree, dropout masks, norms and detection of non-finite values. Each must be bitwise identical to
-//! its host implementation. `ops` and `memory` launch them.
+//! CubeCL kernels for every Burn device: optimizer updates, fixed-order tree sums, dropout masks,
+//! norms and detection of non-finite values. Each must be bitwise identical to its host
+//! implementation. The `ops` and `memory` modules launch them.
 //!
 //! Every product is rounded before it is added ([`rounded_mul`]). Otherwise GPU compilers would
 //! contract `a * b + c` into a fused multiply-add, and the results would differ from the host's.
@@ -42,8 +42,8 @@ fn unpack_group(groups: &[u32], pos: usize) -> u32 {
     (groups[pos / 16] >> ((pos % 16) as u32 * 2)) & 3
 }
 
-/// Converts an element's sum over the shards to its gradient: the mean, multiplied by the clipping
-/// factor unless the element belongs to a buffer.
+/// Converts an element's sum over all shards (micro-batches) to its gradient. The gradient is the
+/// mean times the clipping factor. Buffers are not clipped.
 #[cube]
 fn scaled_gradient(sum: f32, group: u32, num_shards: f32, factor: f32) -> f32 {
     let mean = sum / num_shards;
@@ -54,7 +54,7 @@ fn scaled_gradient(sum: f32, group: u32, num_shards: f32, factor: f32) -> f32 {
     gradient
 }
 
-/// `torch.optim.SGD` without momentum. Matches `Sgd::plain`.
+/// `torch.optim.SGD` without momentum. Matches `Sgd::update`.
 #[cube(launch)]
 pub(crate) fn sgd(
     grad_sums: &[f32],
@@ -80,7 +80,7 @@ pub(crate) fn sgd(
     }
 }
 
-/// `torch.optim.SGD` with momentum. Matches `Sgd::with_momentum`.
+/// `torch.optim.SGD` with momentum. Matches `Sgd::update`.
 #[cube(launch)]
 pub(crate) fn sgd_momentum(
     grad_sums: &[f32],
@@ -113,8 +113,8 @@ pub(crate) fn sgd_momentum(
 }
 
 /// `torch.optim.Adam` and `AdamW`. Matches `Adam::update`. Weights are first multiplied by
-/// `decay_factor` (AdamW's decoupled decay), then `decay` times the weight is added to the gradient
-/// (Adam's L2 penalty).
+/// `weight_decay_factor` (AdamW's decoupled decay). Then `weight_decay` times the weight is added
+/// to the gradient (Adam's L2 penalty).
 #[cube(launch)]
 pub(crate) fn adam(
     grad_sums: &[f32],
@@ -162,7 +162,7 @@ pub(crate) fn adam(
 }
 
 /// Sums `parts`, each as long as `sum`, by running `values[into] += values[from]` for each of
-/// `additions` in order. The caller orders `additions` to follow the canonical tree. Matches
+/// `additions` in order. The caller orders `additions` to follow the fixed reduction tree. Matches
 /// [`super::memory::sum_on_host`].
 #[cube(launch)]
 pub(crate) fn sum(
@@ -240,9 +240,10 @@ pub(crate) fn mask(
     }
 }
 
-/// Computes two values for each lane of each block: the f64 sum of squares of `value / divisor`,
-/// excluding buffers, and the position in the block of the first non-finite value (`u32::MAX` if
-/// there is none).
+/// Computes two values for each lane of each block:
+///
+/// - The f64 sum of squares of `value / divisor`, excluding buffers.
+/// - The position in the block of the first non-finite value, or `u32::MAX` if there is none.
 #[cube(launch)]
 pub(crate) fn lane_stats(
     values: &[f32],

@@ -1,9 +1,10 @@
-//! Raw access to a vector's device memory, for code outside the tensor library that transfers
-//! vectors between devices. Provides the address, and sums over memory ranges.
+//! Raw access to a vector's device memory, for code that transfers vectors between devices without
+//! the tensor library. Exposes the memory's address, and adds memory ranges elementwise.
 //!
-//! The address refers to the vector's current values: the tensor library's deferred operations on
-//! it are queued on the device before the address is returned. Code that writes to the address must
-//! call [`flush`](Memory::flush) first, and must finish before the vector is used again.
+//! Before an address is returned, the tensor library's deferred operations on the vector are queued
+//! on the device. The address therefore refers to the vector's current values. Code that writes to
+//! the address must call [`flush`](Memory::flush) first, and must finish before the vector is used
+//! again.
 #![allow(
     unsafe_code,
     reason = "kernel arguments are built from raw ranges of device memory"
@@ -184,9 +185,9 @@ impl<'a> Part<'a> {
     }
 }
 
-/// Queues the sum of `parts` into `output`, without waiting for the device. One part is copied, and
-/// no parts give zeros. All must have the same length, and no part may overlap `output`. Each of
-/// `additions` is an addition `(into, from)`, as in [`sum_on_host`].
+/// Queues the sum of `parts` into `output`, without waiting for the device. A single part is
+/// copied, and an empty list gives zeros. Every part must have the length of `output` and must not
+/// overlap it. `additions` lists `(into, from)` pairs, as in [`sum_on_host`].
 ///
 /// # Errors
 /// Returns an error if the lengths differ, the additions do not reduce to a single sum, or a kernel

@@ -1,5 +1,7 @@
 //! Exposes the kernels as Burn tensor operations, so they are ordered with the device's other
 //! operations. All vectors are flat, and integer tensors hold arbitrary 32-bit words.
+//!
+//! The `arena_` operations work on the flat parameter buffer, or on a vector of the same length.
 #![allow(
     unsafe_code,
     reason = "kernel arguments are built from a raw buffer and an unchecked length"

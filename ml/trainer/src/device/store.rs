@@ -13,7 +13,8 @@ use crate::vector::DeviceError;
 /// Sets `file` as this process's kernel cache. The file need not exist yet, and no other process
 /// may have it open. Must be called before any computation on a device.
 pub fn open(file: &Path) {
-    // Load the configuration first. If loaded later, it would replace this file with its own.
+    // Load CubeCL's configuration first. Loading it later would replace `file` with the configured
+    // cache.
     let _ = CubeClRuntimeConfig::get();
     environment::load(file);
 }

@@ -198,8 +198,8 @@ impl DeviceOptimizer {
     }
 
     /// Applies update number `t` (starting at 1) to all segments held and returns the new
-    /// parameters. `grad_sums` is the sum of `num_shards` contributions, and their mean is scaled
-    /// by the clipping `factor`.
+    /// parameters. `grad_sums` is the sum of `num_shards` gradients, and their mean is scaled by
+    /// the clipping `factor`.
     pub(crate) fn step(
         &mut self,
         parameters: &Tensor<1>,

@@ -1,4 +1,5 @@
-//! Tests of optimizer segment handling that apply to every update rule.
+//! Tests of sharded optimizer state, which is split into 32 contiguous slices called segments. The
+//! tested behaviour is the same for every update rule.
 
 use super::*;
 use crate::optimizers::adam::Moments;
@@ -7,7 +8,7 @@ use crate::optimizers::sgd::Sgd;
 
 const LEARNING_RATE: f64 = 0.01;
 
-/// Prepends an entry of varying size, which shifts the segment boundaries within the other entries.
+/// Prepends a tensor of varying size, which shifts the segment boundaries within the other tensors.
 #[test]
 fn segment_boundaries_do_not_affect_results() {
     let spec = OptimizerSpec {

@@ -72,7 +72,7 @@ pub trait Rule: fmt::Debug + Send + Sync {
 #[cfg(feature = "cube")]
 #[derive(Debug)]
 pub struct OnDevice<'a> {
-    /// The summed contributions, which `scale` converts to the gradient.
+    /// The sum of the per-shard gradients. `scale` converts it to the clipped mean.
     pub(crate) grad_sums: muster_tensor::Tensor<1>,
     pub(crate) scale: Scale,
     pub(crate) parameters: muster_tensor::Tensor<1>,

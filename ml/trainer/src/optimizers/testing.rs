@@ -35,8 +35,8 @@ fn gradient(step: u64, element: usize) -> f64 {
     f64::from((wave * 2.0 + 0.1) as f32)
 }
 
-/// Runs fifty steps with `rule` and with `formula`, and compares the results. The formula returns
-/// an element's new parameter and has two state values per element, initially 0.
+/// Runs fifty steps with `rule` and with `formula`, and compares the results. `formula` returns an
+/// element's new parameter value. It receives two mutable state values per element, initially 0.
 pub(super) fn assert_matches_formula(
     rule: impl Rule + 'static,
     formula: impl Fn(&mut [f64; 2], &Element) -> f64,

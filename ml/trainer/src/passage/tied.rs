@@ -1,9 +1,11 @@
 //! Sends the first pipeline stage's gradient for a tied weight to the last stage. The last stage
-//! adds it to its own gradient before any shards are summed, which matches the order in an
-//! unpartitioned model. For an embedding, only a few rows are sent.
+//! adds the two gradients before any micro-batches are summed. This matches the summation order of
+//! an unpartitioned model. For an embedding, only a few rows are sent.
 //!
 //! ```text
-//! message = parts;  part = 0, all values | width, number of rows, row indices, row values
+//! message     = a sequence of dense or sparse parts
+//! dense part  = 0, all values
+//! sparse part = width, number of rows, row indices, row values
 //! ```
 //! All fields are little-endian 32-bit words.
 
@@ -14,7 +16,7 @@ use crate::chain::Contribution;
 use crate::learner::LearnerError;
 
 impl Passage<'_> {
-    /// Removes the shard's contribution to a tied entry and encodes it as a message.
+    /// Removes this stage's gradient for the tied weight at `index` and encodes it as a message.
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
@@ -26,7 +28,7 @@ impl Passage<'_> {
         Ok(bytes)
     }
 
-    /// Adds the contribution in a message from [`Self::take_tied`].
+    /// Adds the gradient in a message from [`Self::take_tied`].
     ///
     /// # Errors
     /// Returns an error if the message is not valid for this entry.

@@ -39,8 +39,8 @@ fn mean(values: &[f32], transform: impl Fn(f64) -> f64) -> f64 {
         / values.len() as f64
 }
 
-/// Every job's results depend on these streams. A different derivation requires a new purpose
-/// string.
+/// Every job's results depend on these streams. If their derivation changes, the `purpose` string
+/// passed to `PhiloxStream::new` must change too.
 #[test]
 fn streams_match_recorded_values() {
     let mut first = [0.0; 3];
@@ -72,7 +72,7 @@ fn an_element_does_not_depend_on_how_many_are_drawn() {
 }
 
 #[test]
-fn seed_step_shard_and_site_each_select_a_different_stream() {
+fn seed_step_shard_and_name_each_select_a_different_stream() {
     let seeds = [
         (0, 0, 0),
         (1, 0, 0),

@@ -1,4 +1,4 @@
-//! Computes one shard's contribution (gradient and metrics) to the next step.
+//! Computes a contribution: the gradient of one shard (micro-batch) for the next step.
 
 use std::time::Instant;
 
@@ -10,18 +10,19 @@ use crate::rng::ShardRng;
 use crate::{Batch, ShardNote, Vector, trace};
 
 impl Trainer {
-    /// Computes one logical shard's contribution to the next step and writes it to `out`. If the
-    /// arena is on a device, `out` is replaced by a vector on that device.
+    /// Computes one shard's contribution and writes it to `out`. Returns the shard's metrics and
+    /// other metadata. If the parameters are on a device, `out` is replaced by a vector on that
+    /// device.
     ///
     /// # Errors
-    /// Returns an error if the shard does not exist, `out` has a different length than the arena,
-    /// or the learner rejects the samples.
+    /// Returns an error if the shard does not exist, `out` does not have one value per parameter,
+    /// or the model rejects the samples.
     pub fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardNote, Error> {
         self.contribute_with_hook(shard, out, &mut |_, _| {})
     }
 
-    /// Like [`Self::contribute`], but a chain on the host passes parts of the contribution to a
-    /// hook as soon as they are complete.
+    /// Like [`Self::contribute`], but passes parts of the gradient to `on_gradient` as soon as they
+    /// are complete. The hook is called only for a [`chain::Chain`] model that runs on the host.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::contribute`].

@@ -1,6 +1,6 @@
-//! Profiles a model's sections for partition planning. Sizes are reported by the model. Times are
-//! measured on synthetic values, for one section of each kind. Neither needs the job's state or
-//! more than one section in memory.
+//! Profiles a model's sections (indivisible groups of layers) for partition planning. The model
+//! reports their sizes. Times are measured on synthetic values, once for all sections with the same
+//! shapes. Profiling needs no training state and holds only one section in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
@@ -93,7 +93,7 @@ impl Trainer {
         })
     }
 
-    /// Times one shard in one section of each kind, using the clock `now`.
+    /// Times one micro-batch in each distinct section, using the clock `now`.
     ///
     /// # Errors
     /// Returns an error if the model cannot be partitioned or rejects the samples.

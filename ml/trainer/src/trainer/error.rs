@@ -84,7 +84,7 @@ pub enum Error {
         /// The actual length.
         found: usize,
     },
-    /// The notes do not cover every shard exactly once, in order.
+    /// The per-shard metadata (notes) does not cover every shard exactly once, in order.
     #[error(
         "step {step}: expected one note for each of shards 0 to {last} in order, found {found}"
     )]

@@ -1,8 +1,9 @@
 //! Tracks the best evaluation and its parameters as part of the training state (ADR 26).
 //!
-//! An evaluation becomes part of the state only with the next step, so ranks at the same step have
-//! the same state whether or not they have evaluated it yet. The best parameters are stored by
-//! segment and are transferred with the optimizer state.
+//! An evaluation becomes part of the state only with the next step. Ranks at the same step
+//! therefore have the same state, even if only some have run that step's evaluation. The best
+//! parameters are stored by segment (one of 32 slices of the state) and are transferred with the
+//! optimizer state.
 
 use std::collections::BTreeMap;
 
@@ -104,8 +105,8 @@ impl Trainer {
         self.optimizer.vector_names().len() + usize::from(self.tracks_best())
     }
 
-    /// Splits off and stores the best parameters at the end of a segment's values, and returns the
-    /// optimizer's part.
+    /// Splits a segment's `values` into optimizer state and trailing best parameters. Stores the
+    /// best parameters and returns the optimizer state.
     pub(super) fn split_segment(&mut self, segment: u32, mut values: Vec<f32>) -> (u32, Vec<f32>) {
         if self.tracks_best() {
             let best = values.split_off(values.len() - self.segment_layout.range(segment).len());

@@ -129,8 +129,8 @@ impl Trainer {
         }
     }
 
-    /// Adopts the step and trace of another rank of the same job. The caller must then also copy
-    /// that rank's parameters and segments.
+    /// Adopts the position (step and hash of the samples read) of another rank of the same job. The
+    /// caller must then also copy that rank's parameters and segments.
     pub fn set_head(&mut self, head: Head) {
         self.step = head.step;
         self.trace = head.trace;

@@ -1,8 +1,8 @@
-//! Training with a partitioned model. A trainer holds, in host memory, only the parameters of the
-//! segments whose optimizer state it holds. The model is computed section by section
-//! ([`crate::passage`]), with parameters that the ranks exchange.
+//! Training with a partitioned model. Each trainer holds the parameters and optimizer state of only
+//! some segments, in host memory. A segment is one of 32 contiguous slices of the parameters.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! The model is computed one section (an indivisible group of layers) at a time, and ranks exchange
+//! the parameters that each section needs. See [`crate::passage`].
 
 use super::parameters::Storage;
 use super::{Error, StepReport, Trainer};
@@ -92,7 +92,7 @@ impl Trainer {
         Ok(())
     }
 
-    /// Reads the inputs for a logical shard's contribution to the next step.
+    /// Reads the inputs of one shard (micro-batch) for the next step.
     ///
     /// # Errors
     /// Returns an error if the shard does not exist.

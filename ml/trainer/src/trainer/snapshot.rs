@@ -24,8 +24,9 @@ impl Trainer {
         self.partial_snapshot(true, &segments::all().collect())
     }
 
-    /// Copies the optimizer state segments in `requested` that this rank holds, and the arena if
-    /// `with_parameters` is set. Segments of a partitioned model include their parameters.
+    /// Copies each optimizer state segment that is in `requested` and is held by this rank. Also
+    /// copies the arena if `with_parameters` is set. Segments of a partitioned model include their
+    /// parameters.
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
@@ -78,8 +79,8 @@ impl Trainer {
     }
 
     /// Restores the state from checkpoint `files`, keyed by logical name. Only the optimizer state
-    /// segments that this rank holds are read. The files must belong to the job with the digest
-    /// `identity`.
+    /// segments that this rank holds are read. The files must carry `identity`, the fingerprint of
+    /// the job's settings.
     ///
     /// # Errors
     /// Returns an error if a file is missing or invalid, belongs to a different job, model or

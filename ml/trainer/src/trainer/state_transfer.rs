@@ -10,7 +10,7 @@ use super::{Error, Head, Trainer};
 use crate::vector::DeviceError;
 
 impl Trainer {
-    /// Returns the state's step and trace, without its values.
+    /// Returns the state's position: its step and the running hash of the samples read.
     #[must_use]
     pub fn head(&self) -> Head {
         Head {
@@ -45,9 +45,9 @@ impl Trainer {
         Ok(values)
     }
 
-    /// Replaces the state with that of other ranks of the same job. `parts` are results of
-    /// [`Self::values`] on ranks that hold the same optimizer state segments as this one.
-    /// Concatenated, they must cover all values.
+    /// Replaces this rank's state with one received from other ranks of the same job. `parts` are
+    /// results of [`Self::values`], and together must cover all values in order. The senders must
+    /// hold the same optimizer state segments as this rank.
     ///
     /// # Errors
     /// Returns [`Error::WrongLength`] if the total length is wrong. The state is then unchanged.

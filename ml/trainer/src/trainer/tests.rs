@@ -1,4 +1,7 @@
-//! Tests of the trainer, using a minimal linear regression learner.
+//! Tests of the trainer, using a minimal linear regression model.
+//!
+//! Each step is split into shards (micro-batches). A shard produces a gradient and a note, which
+//! holds its metrics and a digest of its samples. The trace is the running hash of those digests.
 
 mod invalid_calls;
 mod not_finite;
@@ -320,7 +323,8 @@ fn only_the_segment_owner_updates_parameters_and_others_copy_them() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
     let (mut owner, mut other) = (trainer(&spec), trainer(&spec));
-    // Such a small arena fits entirely in the last segment.
+    // The arena (the flat parameter buffer) is so small that it lies entirely in the last of the 32
+    // segments. `other` keeps only the empty first segment.
     other.retain_segments(&BTreeSet::from([0]));
     let before = other.arena_hash();
     for _ in 0..3 {
@@ -390,7 +394,7 @@ fn state_transfer_works_for_any_split_into_parts() {
 }
 
 #[test]
-fn seed_determines_the_trace_and_the_arena() {
+fn seed_determines_the_sample_order_and_the_parameters() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let run_with_seed = |seed| {
         let mut spec = job(folder.path(), ADAMW);

@@ -35,7 +35,7 @@ impl Trainer {
         }
     }
 
-    /// Finds the first non-finite value in a contribution.
+    /// Finds the first non-finite value in one shard's gradient.
     pub(super) fn not_finite(&self, vector: &Vector) -> Result<Option<NotFinite>, Error> {
         match vector {
             Vector::Host(values) => Ok(NotFinite::find(values)),
@@ -43,8 +43,8 @@ impl Trainer {
         }
     }
 
-    /// Updates the parameters and optimizer state from a step's sum. `norm` is the norm of its mean
-    /// over the shards.
+    /// Updates the parameters and optimizer state from `reduced`, the sum of all shards' gradients.
+    /// `norm` is the norm of the mean gradient.
     pub(super) fn update(
         &mut self,
         reduced: View<'_>,
@@ -119,8 +119,8 @@ impl Trainer {
     }
 
     /// Returns the reason why a step's sum cannot be applied, if any. The result depends only on
-    /// the sum and the notes, so all ranks reach the same decision, including one that receives
-    /// them later.
+    /// the sum and the notes (per-shard metadata). All ranks therefore reach the same decision,
+    /// including a rank that replays the step later.
     pub(super) fn diagnose(
         &self,
         not_finite: Option<NotFinite>,

@@ -1,4 +1,4 @@
-//! The process of an attached program: starting it, accepting its connection and handling its exit.
+//! Starts a user's training program, accepts its connection to the rank, and handles its exit.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
@@ -57,7 +57,7 @@ fn no_step_error() -> Error {
 }
 
 impl Process {
-    /// Starts the program and waits for its hello.
+    /// Starts the program and waits for its first message, the [`Hello`].
     pub(super) fn start(spec: &ProgramSpec, binary: &Path) -> Result<(Self, Hello), Error> {
         let (events, receiver) = channel();
         let (listener, name) = listen().map_err(unavailable)?;
@@ -117,8 +117,8 @@ impl Process {
         Ok((process, hello))
     }
 
-    /// Starts or restarts the program and waits for its hello. Restarts it if it is killed before
-    /// sending the hello.
+    /// Launches the program and waits for its hello. If the program is killed before sending the
+    /// hello, launches it again.
     pub(super) fn launch_and_wait_for_hello(&mut self) -> Result<Hello, Error> {
         loop {
             self.log_start = log_length();
@@ -157,7 +157,7 @@ impl Process {
         &mut self.stream
     }
 
-    /// Resets the failure count after the program has responded.
+    /// Resets the kill count after the program has responded.
     pub(super) fn reset_kill_count(&mut self) {
         self.num_kills = 0;
     }

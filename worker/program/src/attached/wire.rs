@@ -1,5 +1,6 @@
-//! The protocol between a program and its rank, over a Unix socket. The program sends a hello and
-//! then requests; each request gets one reply. All numbers are little-endian.
+//! The protocol between a user's training program and its rank, over a Unix socket. The program
+//! sends a hello, which the rank answers with a welcome. The program then sends requests, and each
+//! gets one reply. All numbers are little-endian.
 //!
 //! ```text
 //! hello, welcome = length: u32, JSON
@@ -31,7 +32,8 @@ const MAX_NAME_BYTES: usize = 255;
 pub(super) struct Hello {
     /// The name and shape of each state tensor, in order; parameters and buffers come first.
     pub(super) tensors: Vec<(String, Vec<usize>)>,
-    /// The number of tensors that are parameters or buffers. A contribution has values for these.
+    /// The number of tensors that are parameters or buffers. Each shard (micro-batch) produces a
+    /// gradient or a new value for these.
     pub(super) num_of_model: usize,
     /// The total number of steps.
     pub(super) total_steps: u64,
@@ -148,12 +150,12 @@ impl Hello {
         layout
     }
 
-    /// Returns the length of a contribution.
+    /// Returns the number of values that one shard produces: gradients and new buffer values.
     pub(super) fn num_elements(&self) -> usize {
         self.num_values(self.num_of_model)
     }
 
-    /// Returns the number of gradient values in a contribution.
+    /// Returns the number of gradient values that one shard produces.
     pub(super) fn num_gradients(&self) -> usize {
         self.num_values(self.num_with_gradient)
     }

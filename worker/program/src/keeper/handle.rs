@@ -1,5 +1,5 @@
-//! The rank's handle to a keeper (the process that supervises a program): starts it, sends it
-//! requests and receives the program's exit status.
+//! The rank's handle to a keeper, the process that supervises a user's program. The handle starts
+//! the keeper, sends it requests and receives the program's exit status.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -59,8 +59,8 @@ impl Program {
         writeln!(self.requests, "{line}")
     }
 
-    /// Prepares an interpreter for a Python program by importing `modules` or, by default, the slow
-    /// modules that the program needs. Does nothing for other programs.
+    /// Starts a Python interpreter that imports `modules` in advance. If `modules` is `None`, the
+    /// program's slow imports are detected automatically. Does nothing for non-Python programs.
     ///
     /// # Errors
     /// Returns an error if the keeper has exited.
@@ -93,7 +93,7 @@ impl Program {
 impl Drop for Program {
     fn drop(&mut self) {
         // Dropping the handle closes the keeper's input, so the keeper kills its children and
-        // exits. Whichever process terminates this one reaps it.
+        // exits. Reap the keeper only if it has already exited, without blocking.
         let _ = self.keeper.try_wait();
     }
 }

@@ -32,9 +32,9 @@ pub(super) struct Interpreter {
 }
 
 impl Launch {
-    /// Returns the script or module of a Python program with its arguments: the part of the command
-    /// after the interpreter. Returns `None` for other programs, or if the interpreter has options
-    /// other than `-u`.
+    /// Returns the part of a Python command after the interpreter: the script or module, and its
+    /// arguments. Returns `None` for other programs, or if the interpreter has options other than
+    /// `-u`.
     pub(super) fn script(&self) -> Option<&[String]> {
         let (program, rest) = self.command.split_first()?;
         let name = Path::new(program).file_name()?.to_str()?;
@@ -52,8 +52,8 @@ impl Launch {
         (is_python && is_script).then_some(rest)
     }
 
-    /// Returns the modules worth importing once for all starts: torch, which takes seconds, if the
-    /// script imports it.
+    /// Returns the modules to preload. The list contains `torch`, which takes seconds to import, if
+    /// the script imports it. Otherwise it is empty.
     pub(super) fn slow_modules(&self) -> Vec<String> {
         let file = match self.script() {
             Some([option, module, ..]) if option == "-m" => module.replace('.', "/") + ".py",

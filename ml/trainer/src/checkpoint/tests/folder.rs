@@ -75,7 +75,7 @@ fn rename_never_replaces_an_existing_file() {
 }
 
 #[test]
-fn only_corrupt_or_deleted_files_count_as_damage() {
+fn only_corrupt_or_deleted_files_count_as_corruption() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let subfolder = folder.path().join("checkpoints");
     let all = FILES.map(|content| {

@@ -1,12 +1,15 @@
-//! Compatibility test against the recorded files of a partitioned model that keeps its best
-//! parameters.
+//! Checks the checkpoint format of a partitioned model against the golden files in
+//! `testdata/checkpoint-v1`.
+//!
+//! Such a checkpoint has a metadata-only `head` file, and one file per segment (one of 32 slices of
+//! the state). The test also covers the parameters saved from the best evaluation.
 
 use super::*;
 use crate::best::Score;
 
 /// Regenerate the files with `UPDATE_EXPECT=1` only for a new format version.
 #[test]
-fn recorded_segments_of_version_1_are_read_and_written() {
+fn version_1_golden_segment_files_are_read_and_reproduced() {
     let mut snapshot = large_snapshot();
     let (arena, segment_layout) = (
         snapshot.arena.take().expect("the snapshot has an arena"),

@@ -1,4 +1,6 @@
 //! Tests of invalid trainer calls, which must fail and leave the state unchanged.
+//!
+//! A valid step needs one note (per-shard metadata) for each shard (micro-batch), in shard order.
 
 use super::*;
 

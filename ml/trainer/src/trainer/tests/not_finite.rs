@@ -1,5 +1,8 @@
-//! Tests of steps with non-finite gradients. They are rejected or skipped, and skipping keeps all
-//! ranks bitwise identical.
+//! Tests of steps with non-finite gradients. Such a step is rejected or skipped, and skipping keeps
+//! all ranks bitwise identical.
+//!
+//! Each shard (micro-batch) reports its first non-finite value in its note, the metadata sent with
+//! its gradient.
 
 use super::*;
 use crate::clip;
@@ -103,7 +106,7 @@ fn stop_policy_reports_step_shard_samples_and_value_and_applies_nothing() {
 }
 
 #[test]
-fn overflowing_sum_is_distinguished_from_a_non_finite_contribution() {
+fn overflowing_sum_is_distinguished_from_a_non_finite_shard_gradient() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
     run(&mut trainer, 2);
@@ -111,7 +114,7 @@ fn overflowing_sum_is_distinguished_from_a_non_finite_contribution() {
     let (sum, notes) = reduce_sequentially(&mut trainer);
     for (index, entry) in [(1, "weight, element 1"), (2, "bias, element 0")] {
         let mut overflowed = sum.clone();
-        // The sum of two contributions of this size is infinite.
+        // The sum of two gradients of this size is infinite.
         overflowed[index] = f32::MAX + f32::MAX;
         let error = trainer.apply(&overflowed, &notes).expect_err("not finite");
         let description = format!("inf in {entry}");
@@ -194,8 +197,8 @@ fn skipped_step_counts_but_leaves_parameters_and_optimizer_unchanged() {
     );
 }
 
-/// The decision is the same for any number of ranks, and for a recovering rank that receives a
-/// step's sum and notes from a peer.
+/// The decision to skip is the same for any number of ranks. A recovering rank, which receives a
+/// step's sum and notes from a peer, makes the same decision.
 #[test]
 fn skipping_is_bitwise_identical_for_any_number_of_ranks_and_after_recovery() {
     let folder = tempfile::tempdir().expect("a temporary folder");
