@@ -1,4 +1,5 @@
-//! Reports that background threads and tasks send to the driver.
+//! Reports that background threads and tasks send to the driver, the task that owns the
+//! coordinator's state machine.
 
 use muster_coordinator_core::consensus::{ReplicaId, SnapshotMeta};
 

@@ -250,8 +250,8 @@ pub fn restore(
     );
     let mut identity = initial_identity(group, listen_address, meta.cluster_id)?;
     // The new cluster gets a different id than the original, even if the addresses are the same.
-    // Otherwise a member of the old cluster that comes back late, with its own votes and entries,
-    // could be mistaken for a member of the new one.
+    // Otherwise, a returning member of the old cluster could be mistaken for a member of the new
+    // cluster, despite having different votes and log entries.
     identity.cluster_id = restored_cluster_id(identity.cluster_id, hash);
     let initial_members: Vec<ReplicaId> = identity.initial_members.keys().copied().collect();
     let snapshot = snapshot.in_group(identity.cluster_id, &identity.initial_members);

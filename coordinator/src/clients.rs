@@ -59,8 +59,8 @@ impl ClientsService {
         }
     }
 
-    /// Proposes a command and waits until it is applied. Returns its effect and, for a submission,
-    /// the sequence number of its first event.
+    /// Proposes a command and waits until it is applied. Returns the command's effect and, for a
+    /// submission, the sequence number of the submission's first event.
     async fn apply(&self, request: &[u8], command: Command) -> Result<(Effect, u64), Status> {
         let request = convert::request_id(request)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -115,7 +115,7 @@ impl Clients for ClientsService {
             rules: RULES,
             ..Submission::from(submit)
         };
-        // Parse the job here rather than in the driver, so that it does not block other calls.
+        // Parse the job here, so that parsing does not block the task that runs the state machine.
         let spec = (self.resolve_job)(&submission, None).map_err(|error| {
             Status::failed_precondition(Refusal::BadJob(error.to_string()).to_string())
         })?;

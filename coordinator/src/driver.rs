@@ -39,8 +39,8 @@ const WORKER_SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 /// A checkpoint is valid only once it is committed to the log.
 const WORKER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Maximum number of acknowledgements that a slow worker's stream may lag by. A stream that lags
-/// further is closed, and the worker resends its records.
+/// Maximum number of acknowledgements that a slow worker may fall behind by. Beyond that, the
+/// stream is closed and the worker resends its step records.
 const MAX_ACK_LAG: usize = 4096;
 
 /// An error that stops the driver.
@@ -106,8 +106,8 @@ pub(crate) struct Driver {
     last_leader_change: LeaderChange,
     /// The members that have refused this member while there is no leader.
     refused_by: BTreeSet<ReplicaId>,
-    /// The members whose build would derive a different state from the same log. No messages are
-    /// sent to them.
+    /// The members that run an incompatible build, which would derive a different state from the
+    /// same log. No messages are sent to them.
     incompatible_peers: BTreeSet<ReplicaId>,
     /// Inputs that the state machine has not handled yet.
     inputs: Vec<Input>,
@@ -248,8 +248,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Handles a refusal by another member. This coordinator exits if the problem is on its side;
-    /// otherwise it waits for the other member to be fixed.
+    /// Handles a connection that another member refused. This coordinator exits if it is the cause
+    /// of the problem. Otherwise it waits for the other member to be fixed.
     fn handle_refusal(
         &mut self,
         peer: ReplicaId,
@@ -263,8 +263,8 @@ impl Driver {
         self.refused_by.insert(peer);
         let num_members = coordinator.members().iter().count();
         let num_remaining = num_members.saturating_sub(self.refused_by.len());
-        // Exit if the members that have not refused this one cannot form a majority. A joining
-        // member does not know any members yet.
+        // Exit if the refusals leave too few members to form a majority. Skip that check for a
+        // joining member, which does not know any members yet.
         if *is_fatal || num_members > 0 && num_remaining <= num_members / 2 {
             let peer = peer.0;
             let reason = format!("member {peer} refused this member: {reason}");

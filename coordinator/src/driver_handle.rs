@@ -1,5 +1,5 @@
-//! The handle that services use to call the driver and to watch leadership. The driver itself is in
-//! `driver`.
+//! The handle that the gRPC services use to call the driver and to watch leadership. The driver is
+//! the task that owns the coordinator's state machine; see the `driver` module.
 
 use muster_cluster::command::{Command, RequestId};
 use muster_coordinator_core::consensus::{Change, ReplicaId};
@@ -104,7 +104,8 @@ pub(crate) struct Leadership {
 }
 
 impl Leadership {
-    /// Returns a status that names the leader if this coordinator is not the leader.
+    /// Succeeds if this coordinator is the leader. Otherwise returns an error that names the
+    /// leader.
     pub(crate) fn require_leader(&self) -> Result<(), Status> {
         if self.is_leader {
             return Ok(());
@@ -195,8 +196,8 @@ impl Handle {
         self.leadership.clone()
     }
 
-    /// Waits until this coordinator's leadership in `epoch` ends. Returns the status with which to
-    /// close a stream; it names the new leader.
+    /// Waits until this coordinator's leadership in `epoch` ends. Returns a gRPC status that names
+    /// the new leader, which the caller uses to close its stream.
     pub(crate) async fn leadership_lost(&self, epoch: u64) -> Status {
         let mut leadership = self.leadership.clone();
         let leadership_lost = leadership

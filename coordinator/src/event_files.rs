@@ -1,8 +1,8 @@
 //! Job event streams on disk: one JSON Lines file per job, written by a dedicated thread.
 //!
-//! Events are derived from the replicated log. Those after the log's base snapshot are overwritten
-//! when the log is replayed, so losing them in a crash is harmless. Readers never read past the
-//! length tracked here. This module does not interpret or deduplicate events.
+//! Events are derived from the replicated log. Replaying the log rewrites every event that is newer
+//! than the latest snapshot, so losing those events in a crash is harmless. Readers never read past
+//! the length tracked here. This module does not interpret or deduplicate events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -96,8 +96,8 @@ pub(crate) struct EventFiles {
 }
 
 impl EventFiles {
-    /// Opens the event files in a directory and starts the writer thread. Each file is valid only
-    /// up to its entry in `lengths`, which comes from the log's base snapshot at `index`. If the
+    /// Opens the event files in a directory and starts the writer thread. `lengths` gives the
+    /// number of valid bytes in each file, as recorded in the snapshot at log index `index`. If the
     /// disk fails, `on_failure` is called once on the writer thread.
     pub(crate) fn open(
         folder: &Path,

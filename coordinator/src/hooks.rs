@@ -32,8 +32,8 @@ pub use hook::{Hook, Trigger};
 /// Interval between checks of the cluster's health.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Initial number of bytes read from the end of an event file to find events that the previous
-/// leader may not have delivered.
+/// The number of bytes to read first from the end of an event file. A new leader searches them for
+/// events that the previous leader may not have delivered.
 const TAIL_BYTES: u64 = 64 << 10;
 
 /// Assumed upper bound on the delay between a log entry's timestamp and when it is applied.
@@ -172,7 +172,7 @@ fn undelivered_messages(folder: &Path, until_ms: u64) -> Vec<Message> {
     undelivered
 }
 
-/// Returns a message for each job-finished event in an event file that is later than `until_ms`.
+/// Reads an event file and returns a message for each job-finished event after `until_ms`.
 fn finished_after(path: &Path, until_ms: u64) -> Vec<Message> {
     let read = |num_bytes: u64| {
         let mut file = fs::File::open(path)?;

@@ -1,6 +1,10 @@
-//! Admission control for the coordinator's port. A connection is served only if it starts with the
-//! HTTP/2 preface, a local caller is an allowed user, and the process has file descriptors to
-//! spare. Other connections are refused before they reach the services, and counted.
+//! Admission control for the coordinator's port. A connection is served only if:
+//!
+//! - it starts with the HTTP/2 preface,
+//! - the caller, if local, is an allowed user, and
+//! - the process has file descriptors to spare.
+//!
+//! Other connections are counted and refused before they reach the services.
 
 mod accept;
 mod socket_owner;

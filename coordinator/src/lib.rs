@@ -12,7 +12,7 @@
 //!   threads report to it through `background_report`.
 //! - `http2_guard` admits connections to the gRPC services: `workers`, `clients` (with its reply
 //!   messages in `replies`), `peers` and `operators` (with `backup`).
-//! - `event_files` stores job events, `snapshots` the state, and `logs` the output of ranks.
+//! - `event_files` stores job events, `snapshots` stores the state, and `logs` stores rank output.
 //! - `machines` samples the workers' resource usage into the metrics store.
 //! - `traces` exports job traces to an OpenTelemetry collector, and `hooks` sends notifications.
 //!

@@ -16,7 +16,7 @@ use crate::driver_handle::Handle;
 use crate::hooks::DeliveredUntil;
 use crate::lazy_history::LazyHistory;
 
-/// Time since a machine's last sample after which there is a gap to backfill.
+/// If a machine's last sample is older than this, the gap is backfilled from the leader.
 const BACKFILL_THRESHOLD_S: u64 = 3 * SAMPLE_INTERVAL_S;
 
 /// A worker is not sampled if its last usage report is older than this.

@@ -24,8 +24,8 @@ use crate::snapshots;
 use crate::store::thread::SyncStats;
 use crate::system::free_bytes;
 
-/// Timeout for a leadership transfer. It is shorter than a client's timeout per coordinator, so
-/// that the client receives the outcome.
+/// Timeout for a leadership transfer. It is shorter than the client's request timeout, so that the
+/// client receives the outcome.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The directories and log store statistics reported to operators.

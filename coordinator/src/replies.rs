@@ -1,5 +1,5 @@
-//! Human-readable replies to client commands, and summaries of job events. The replies make no
-//! decisions; each describes what the planner will do given the current state.
+//! Human-readable replies to client commands, and summaries of job events. This module makes no
+//! decisions: each reply only describes what the scheduler will do, given the current state.
 
 use muster_proto::event::What;
 use muster_proto::v1;
@@ -90,8 +90,8 @@ pub(crate) fn scale_reply(job: &v1::JobView, max: u32) -> String {
     }
 }
 
-/// Returns the reply to draining a worker or returning it to service. `jobs` are the jobs with a
-/// process on it.
+/// Returns the reply to a request to drain a worker or return it to service. `jobs` lists the jobs
+/// that have a process on that worker.
 pub(crate) fn drain_reply(worker: &str, drains: bool, jobs: &[v1::JobView]) -> String {
     if !drains {
         return format!("worker {worker} is back in service; jobs may use it again");
@@ -106,8 +106,8 @@ pub(crate) fn drain_reply(worker: &str, drains: bool, jobs: &[v1::JobView]) -> S
     )
 }
 
-/// Returns the reply to abandoning the state held by a job's missing ranks. `job` is the view from
-/// before the command.
+/// Returns the reply to a request to stop waiting for a job's missing ranks and abandon their
+/// state. `job` is the job's status from before the command.
 pub(crate) fn abandon_reply(job: &v1::JobView, committed_step: u64) -> String {
     format!(
         "job {} has stopped waiting for its missing ranks; if no other rank has its state, \

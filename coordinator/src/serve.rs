@@ -46,7 +46,7 @@ use crate::workers::WorkersService;
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The gRPC health check service name that only the leader reports as serving.
+/// The service name for gRPC health checks that succeed only on the leader.
 const LEADER_SERVICE: &str = "leader";
 
 /// An error that prevents a coordinator from starting or continuing.
@@ -210,8 +210,8 @@ pub async fn serve_users(
     let data = options.data.display();
     tracing::info!("the coordinator is listening on {address} and stores its data in {data}");
     ready(address);
-    // Spawn the driver as a task so that it is woken on the threads that run the services, usually
-    // on the caller's own thread.
+    // Run the driver (the state machine's task) on the same thread pool as the services. A service
+    // that wakes it can then usually run it on the same thread.
     let mut driver = AbortOnDrop(tokio::spawn(driver.run(initial_outputs, handle, shutdown)));
     // No graceful server shutdown: it would wait forever, because streams last as long as their
     // workers.

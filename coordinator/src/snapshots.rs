@@ -109,8 +109,8 @@ pub(crate) fn write(folder: &Path, index: u64, snapshot: &Snapshot) -> Result<u6
     result.map_err(|source| SnapshotError::Io { path, source })
 }
 
-/// Removes the snapshots older than the log's base snapshot at `index`, except the newest of them,
-/// which may still be in transfer to a member.
+/// Removes the snapshots older than the one at `index`, where the log starts. The newest of the old
+/// snapshots is kept, because a transfer to another member may still be reading it.
 fn remove_old(folder: &Path, index: u64) -> io::Result<()> {
     let mut indexes = Vec::new();
     for file in fs::read_dir(folder)? {

@@ -1,14 +1,17 @@
 //! The log store: one coordinator's Raft log and hard state on disk, backed by raft-engine.
 //!
-//! Only this module, `format`, `error` and `file_system` depend on raft-engine. `format` encodes
-//! the values, `durable` syncs data left by a killed process, `file_system` detects failed syncs,
-//! `watermark` detects lost batches, `lock` allows one process at a time, and [`thread`] implements
-//! group commit. Interpreting entries and validating the log are left to the consensus layer.
+//! Only this module, `format`, `error` and `file_system` depend on raft-engine. The consensus layer
+//! interprets the entries and validates the log.
+//!
+//! - `format` encodes the entries and the head record, which holds all other state.
+//! - `durable` syncs data left by a killed process.
+//! - `file_system` detects failed syncs, and `watermark` detects lost batches.
+//! - `lock` allows one process at a time.
+//! - [`thread`] implements group commit.
 //!
 //! Appended entries are buffered in memory until [`Store::sync`] writes them as one engine batch
-//! and syncs the file. So at most one batch on disk is not durable, and it is the last one. This
-//! matters because the engine verifies every byte of only the last batch when it opens, and no
-//! earlier batch can be torn.
+//! and syncs the file. Only the last batch on disk can therefore be torn by a crash. This matters
+//! because the engine fully verifies only the last batch when it opens.
 
 mod durable;
 mod error;
@@ -208,8 +211,9 @@ impl Store {
         Ok(())
     }
 
-    /// Sets the log's base snapshot, which must already be durable and cover entries in the log.
-    /// Those entries remain until [`Store::discard`]. The change is durable after [`Store::sync`].
+    /// Sets the snapshot that the log starts from. The snapshot must already be durable and cover
+    /// entries in the log. Those entries remain until [`Store::discard`]. The change is durable
+    /// after [`Store::sync`].
     pub fn set_snapshot(&mut self, mark: &SnapshotMeta) {
         // A newer snapshot may have been received in the meantime.
         if mark.index > self.head.start.index {
@@ -218,8 +222,9 @@ impl Store {
         }
     }
 
-    /// Removes the entries up to `through` that the snapshot covers, at the next [`Store::sync`].
-    /// It is harmless if they reappear after a power loss.
+    /// Removes the entries up to index `through` at the next [`Store::sync`]. Entries that the
+    /// snapshot does not cover are kept. It is harmless if removed entries reappear after a power
+    /// loss.
     pub fn discard(&mut self, through: u64) {
         let index = through.min(self.head.start.index) + 1;
         self.batch

@@ -1,5 +1,6 @@
-//! Exports each job submission as an OpenTelemetry trace. The leader emits spans as events are
-//! applied. Spans are derived from the replicated state, so a new leader continues the same trace.
+//! Exports each job submission as an OpenTelemetry trace, with a span for each world (the job's
+//! process group at one time). The leader emits spans as events are applied. Spans are derived from
+//! the replicated state, so a new leader continues the same trace.
 
 use std::time::{Duration, SystemTime};
 

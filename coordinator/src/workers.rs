@@ -1,5 +1,6 @@
-//! The `Workers` gRPC service, with one stream for control and one for step records and logs. It
-//! only forwards messages; the driver tracks which workers are connected.
+//! The `Workers` gRPC service, with one stream for control and one for step records and logs. The
+//! service only forwards messages. The driver (the task that owns the state machine) tracks which
+//! workers are connected.
 
 mod registration;
 

@@ -1,7 +1,8 @@
-//! The archive of ended jobs, each stored in its snapshot encoding. Most jobs in a cluster have
-//! ended and are rarely accessed, and the encoded form takes a third of the memory. A job moves
-//! back into the state when a log entry refers to it, and is decoded on demand when a client views
-//! it.
+//! The archive of ended jobs. Each job is stored as the same protobuf bytes that a snapshot uses.
+//!
+//! Most jobs in a cluster have ended and are rarely accessed, and the encoded form takes a third of
+//! the memory. A job moves back into the cluster state when a log entry refers to it. A job that a
+//! client only views is decoded on demand.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,8 +43,8 @@ impl Archive {
         self.jobs.insert(name, archived);
     }
 
-    /// Decodes an archived job, or returns `None` if it is not in the archive. `resolve_job`
-    /// resolves jobs written by the first release (commit 1d10ca6), which stored them as text.
+    /// Decodes an archived job, or returns `None` if it is not in the archive. The first release
+    /// (commit 1d10ca6) stored jobs as text, and `resolve_job` parses that text.
     ///
     /// # Errors
     /// Returns an error if the job was encoded by an incompatible version.

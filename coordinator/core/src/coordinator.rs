@@ -1,9 +1,11 @@
-//! The coordinator state machine: a log replica, the state built from the log, and the leader's
-//! decisions. It performs no IO.
+//! The coordinator state machine: a Raft replica, the cluster state built from the Raft log, and
+//! the leader's decisions. It performs no IO.
 //!
 //! Decisions are derived from the current state, not from the last event. After every input, the
-//! leader compares the replicated state with its observations and sends any missing orders. A new
-//! leader or a reconnected worker therefore needs no special handling.
+//! leader compares the replicated state with what it observes and sends the workers any missing
+//! orders. A new leader or a reconnected worker therefore needs no special handling.
+//!
+//! A job's *world* is its current process group, and a *generation* is the number of a world.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,8 +54,8 @@ use send_budget::SendBudget;
 /// The tick interval in milliseconds.
 pub const TICK_MS: u64 = 25;
 
-/// The interval between periodic decisions grows by one tick for each multiple of this many open
-/// jobs.
+/// Every additional `JOBS_PER_TICK` open jobs add one tick to the interval between the leader's
+/// periodic decisions. An open job is one that has not ended.
 const JOBS_PER_TICK: u64 = 1_000;
 
 /// The maximum number of ticks that open jobs can add to that interval.
@@ -75,7 +77,7 @@ pub struct Coordinator {
     snapshots: Snapshots,
     leader: Option<ReplicaId>,
     is_leader: bool,
-    /// Whether entries that the leader must act on were applied since the last decision.
+    /// Whether an entry applied since the last decision requires the leader to decide again.
     needs_decision: bool,
     /// The number of ticks since the last periodic decision.
     num_ticks: u64,
@@ -90,7 +92,8 @@ pub struct Coordinator {
     send_budget: SendBudget,
     worlds: BTreeMap<JobName, WorldWatch>,
     waits: BTreeMap<JobName, Wait>,
-    /// For each job, the generation to close and how urgently.
+    /// For each job, the generation of the world to close, and whether to close it immediately or
+    /// after the current step.
     closing: BTreeMap<JobName, (Generation, Closing)>,
     /// Unresponsive processes that must be killed.
     stuck: BTreeMap<JobName, BTreeSet<ProcessId>>,
@@ -208,8 +211,8 @@ impl Coordinator {
         self.state.jobs.keys().chain(self.archive.names()).collect()
     }
 
-    /// Whether this coordinator is the leader and has applied every acknowledged entry. Until it
-    /// has, its state may be stale.
+    /// Returns true if this coordinator is the leader and has applied every acknowledged entry.
+    /// Otherwise, its state may be stale.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.is_leader
@@ -442,8 +445,8 @@ impl Coordinator {
         self.handle_replica_outputs(replica_outputs, outputs);
     }
 
-    /// Starts watching a job's new world, keeping the observations of the previous world that still
-    /// hold.
+    /// Starts tracking a job's new world. Observations of the previous world are kept if they are
+    /// still valid.
     fn watch_next_world(&mut self, job: &JobName, previous: Option<&World>, world: &World) {
         let now_ms = self.last_tick_ms.unwrap_or_default();
         let watch = self.worlds.remove(job).unwrap_or_default();

@@ -1,35 +1,38 @@
 //! Goodput accounting: how a job's ranks spent their time since its submission. The breakdown is
 //! computed from the job's events alone, so it survives a leader failover.
 //!
-//! A rank is counted from the creation of its world until the next world is created or the job
-//! ends. A queued job is counted with the size of its first world or, until that exists, its
-//! minimum size.
+//! A *world* is a job's process group, and is replaced whenever the set of ranks changes. A rank is
+//! counted from the creation of its world until the next world is created or the job ends. A queued
+//! job is counted with the size of its first world. Until that world exists, the job's minimum size
+//! is used.
 //!
 //! ```text
-//! submitted      created            first step       last step      loss      created, or ended
+//! submitted      created            first step       last step   rank lost   created, or ended
 //!     |  queued    | 1: world or recovery |  2: steps    |  3: useful |  4: world       |
 //! ```
 //!
-//! 1. *Waiting for a world* if the processes are new and must start and load data. *Recovery*
-//!    (`healing_s`) if the world continues from the previous world's state: ranks connect, and
-//!    those without the state receive it. Gradients computed in the meantime count toward the first
-//!    step.
-//! 2. Time in and between steps. *Waiting for a checkpoint* while a state copy waits for the
-//!    previous checkpoint's files to be written (all ranks wait for the slowest), *data* while
-//!    samples are loaded, and *useful* otherwise.
-//! 3. The evaluation after the last step, and the step interrupted by a rank loss, whose
-//!    contributions are kept. There is no interrupted step without a loss event, for example after
-//!    a planned reconfiguration.
-//! 4. *Waiting for a world* while this world is closed and the next one is planned. After the last
-//!    step of a job that ends without a loss, this is *waiting for a checkpoint* instead, because
-//!    the job ends with one.
+//! 1. Startup. This counts as *waiting for a world* if the processes are new and must start and
+//!    load data. It counts as *recovery* (`healing_s`) if the world continues from the previous
+//!    world's state: ranks connect, and new ranks receive the state. Gradients computed in the
+//!    meantime count toward the first step.
+//! 2. Time in and between steps. Loading samples counts as *data*. Waiting for the previous
+//!    checkpoint's files before copying the state counts as *waiting for a checkpoint*; all ranks
+//!    wait for the slowest. The rest is *useful*.
+//! 3. The evaluation after the last step, and the step that a lost rank interrupted. Both are
+//!    *useful*, because the interrupted step's gradients are kept. If no rank was lost, as in a
+//!    planned reconfiguration, there is no interrupted step.
+//! 4. The time between closing this world and creating the next, which counts as *waiting for a
+//!    world*. If the job ends without losing a rank, the time after its last step counts as
+//!    *waiting for a checkpoint* instead, because the job saves a final checkpoint.
 //!
-//! Steps discarded by a fallback to a checkpoint, and the step interrupted before it, count as
-//! *recovery* because they must be run again.
+//! A rollback to a checkpoint discards the later steps, including any interrupted step. They count
+//! as *recovery* because they must be run again.
 //!
-//! The result is approximate in three ways. Rank 0 times the steps and the leader times the worlds,
-//! so their clocks should agree. All ranks are assumed to be in the same phase as rank 0. The time
-//! at which a world closed without a loss is known only to the leader that observed it.
+//! The result is approximate in three ways:
+//!
+//! - Rank 0 times the steps and the leader times the worlds, so clock skew affects the result.
+//! - All ranks are assumed to be in the same phase as rank 0.
+//! - If a world closes without losing a rank, only the leader at that time knows when it closed.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +50,7 @@ pub(crate) struct Goodput {
     /// The total time of the steps between consecutive checkpoints, keyed by the later checkpoint's
     /// step.
     checkpointed: BTreeMap<u64, RankTime>,
-    /// The rank-seconds of steps discarded by a fallback.
+    /// The rank-seconds of steps discarded by a rollback.
     discarded_s: f64,
     end: Option<JobEnd>,
 }
@@ -87,7 +90,8 @@ pub(crate) struct LiveStatus {
     pub(crate) now_s: f64,
     /// The job's minimum number of ranks, which count as queued until the first world is created.
     pub(crate) min_ranks: u32,
-    /// The time at which the leader learned that the latest world stopped running steps, if it has.
+    /// The time at which the leader learned that the latest world stopped running steps. `None`
+    /// while the world is running.
     pub(crate) closed_s: Option<f64>,
 }
 

@@ -1,5 +1,8 @@
 //! A job's progress as derived from its events, and the state needed to detect duplicate events.
-//! All of it is derived from the log, so it is identical on every replica.
+//! All of it is derived from the Raft log, so it is identical on every replica.
+//!
+//! A *world* is a job's process group, numbered by its generation. A *history* is an ID that
+//! increases at each rollback or resubmission.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +15,10 @@ use crate::goodput::Goodput;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JobProgress {
     submitted_s: f64,
-    /// The number of steps run, including those discarded by a fallback.
+    /// The number of steps run, including those discarded by a rollback.
     pub(crate) steps_run: u64,
     pub(crate) goodput: Goodput,
-    /// The steps that skipped the parameter update, excluding those discarded by a fallback.
+    /// The steps that skipped the parameter update, excluding those discarded by a rollback.
     skipped: BTreeSet<u64>,
     /// The history and step of the latest step event. Step events up to this point are duplicates.
     history: u64,
@@ -26,15 +29,15 @@ pub(crate) struct JobProgress {
     evaluated: (u64, u64),
     /// The `(rank, pid)` pairs that have a rank event in this history.
     ranks: BTreeSet<(u32, u32)>,
-    /// The ranks of the latest world that have a loss event.
+    /// The ranks of the latest world that have a `Lost` event.
     lost: BTreeSet<u32>,
     /// The reason in the latest world's partition event. Empty until that event is published.
     partition: String,
     /// The latest applied step of each generation, according to its records.
     pub(crate) reached: BTreeMap<u64, u64>,
-    /// The ledger hash up to each generation, as published in its event.
+    /// For each generation, the published hash of the ledger (the job's record of its worlds).
     pub(crate) worlds: BTreeMap<u64, String>,
-    /// The hash of every committed manifest, by history and step.
+    /// The manifest hash of every committed checkpoint, by history and step.
     pub(crate) committed: BTreeMap<(u64, u64), String>,
     /// The number of events in the job's stream. `num_bytes` is their total size.
     num_events: u64,
@@ -43,7 +46,7 @@ pub(crate) struct JobProgress {
     pub(crate) first_event: u64,
 }
 
-/// The latest step of a job that has an event.
+/// The latest step for which an event has been published.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LatestStep {
     pub(crate) step: u64,
@@ -70,7 +73,7 @@ impl JobProgress {
         self.skipped.range(..=step).count() as u64
     }
 
-    /// Whether a loss event was published for this rank of the latest world.
+    /// Whether a `Lost` event was published for this rank of the latest world.
     pub(crate) fn has_published_loss(&self, rank: u32) -> bool {
         self.lost.contains(&rank)
     }
@@ -99,8 +102,8 @@ impl JobProgress {
                     ..std::mem::take(self)
                 };
             }
-            // Only a new history discards steps. A world in the same history continues from the
-            // previous one, whose records may still arrive.
+            // Only a new history discards steps. Within a history, each world continues from the
+            // previous world, whose step records may still arrive.
             What::Generation { from_step, .. } if event.history != self.history => {
                 self.skipped.split_off(&(from_step + 1));
                 self.ranks.clear();
@@ -149,7 +152,7 @@ impl JobProgress {
             What::Step { step, .. } => (event.history, *step) <= (self.history, self.step),
             What::Evaluated { step, .. } => (event.history, *step) <= self.evaluated,
             What::Rank { rank, pid, .. } => self.ranks.contains(&(*rank, *pid)),
-            // Workers report a loss again to a new leader until the next world is created.
+            // Until the next world is created, workers report a lost rank again to each new leader.
             What::Lost { rank, .. } => self.has_published_loss(*rank),
             What::Partition { reason, .. } => self.partition == *reason,
             _ => false,

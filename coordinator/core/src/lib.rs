@@ -1,9 +1,10 @@
-//! The control plane without IO: consensus, state and the leader's duties.
+//! The coordinator's logic, without IO: Raft consensus, the cluster state and the leader's
+//! decisions.
 //!
 //! 1. [`coordinator`]: the state machine, which turns inputs into outputs.
 //! 2. [`links`]: worker streams and the orders sent on each.
-//! 3. [`ranks`]: the leader's observations of each world, which determine when it can start and
-//!    when it has finished.
+//! 3. [`ranks`]: the leader's observations of each world (a job's process group). They determine
+//!    when a world can start and when it has finished.
 //! 4. `paces`: rank speeds and straggler detection; `stall`: explanations for stalled jobs.
 //! 5. `job_progress`: job progress derived from events; `goodput`: the breakdown of rank time.
 //! 6. [`view`]: user-facing views of jobs and workers.
@@ -11,19 +12,20 @@
 //!    state.
 //!
 //! This crate uses no clocks, sockets, disks or threads. The IO layer (`muster-coordinator`) owns
-//! them. The crate also has no knowledge of models: the caller supplies the function that resolves
-//! submitted jobs.
+//! them. The crate also has no knowledge of models: the caller supplies the function that parses
+//! and validates submitted jobs.
 //!
 //! Guarantees:
 //!
-//! - Every replica publishes the same events at the same positions, and uses each job as it was
-//!   resolved at submission.
+//! - Every replica publishes the same events at the same positions. All replicas use the job
+//!   settings that were validated at submission.
 //! - Reads are linearizable: the leader serves one only after a majority has confirmed its
 //!   leadership since the request arrived.
-//! - A report from an earlier world is counted and ignored, unless it holds for the whole history:
-//!   a step record, a checkpoint file, a listen address or a fatal error.
+//! - A report from an earlier world is counted as stale and ignored. The exceptions are step
+//!   records, checkpoint files, listen addresses and fatal errors, which stay valid until the next
+//!   rollback.
 //! - Every order is safe to resend.
-//! - Silence alone is never treated as proof of failure.
+//! - Missed heartbeats alone are never treated as proof of failure.
 //! - A job starts over only on explicit request.
 
 mod archive;

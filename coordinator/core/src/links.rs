@@ -14,8 +14,9 @@ pub struct Session(pub u64);
 /// The ID of a job's process.
 pub(crate) type ProcessKey = (JobName, ProcessId);
 
-/// The orders sent on this stream for one process, each with the generation that it applied to. A
-/// new stream starts empty, so every order that still applies is sent again.
+/// The orders sent on this stream for one process. Most fields hold the generation (the number of
+/// the job's process group) for which the order was sent. A new stream starts with no sent orders,
+/// so every order that still applies is sent again.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SentOrders {
     /// Set when the assignment is sent or the worker reports that the process is running. A standby
@@ -27,10 +28,10 @@ pub(crate) struct SentOrders {
     pub close: Option<Generation>,
     /// The order to kill an unresponsive process.
     pub kill: Option<Generation>,
-    /// The latest checkpoint announced to the process, and whether the process was asked to write
-    /// its description.
+    /// The step of the latest checkpoint announced to the process, and whether the process was
+    /// asked to write the checkpoint's metadata file.
     pub committed: Option<(Step, bool)>,
-    /// The processes that this process was last ordered to follow.
+    /// For a standby, the last order that listed the processes to replicate the state from.
     pub follow: Option<v1::Follow>,
 }
 
@@ -115,7 +116,7 @@ impl Links {
         Some((session, self.by_session.get(&session)?))
     }
 
-    /// Returns a worker's stream if the worker still has the given incarnation.
+    /// Returns a worker's stream, unless the worker has restarted and has a different incarnation.
     pub(crate) fn get_for_incarnation(
         &mut self,
         worker: &WorkerName,

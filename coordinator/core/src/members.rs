@@ -69,7 +69,8 @@ impl Members {
         self.by_id.retain(|id, _| membership.has(*id));
     }
 
-    /// Applies a member's announcement. The disk ID never changes once it is set.
+    /// Records the address and disk ID that a member announced. The disk ID never changes once it
+    /// is set.
     pub(crate) fn apply_announcement(&mut self, announcement: v1::Member) {
         let store_id = announcement.store_id.try_into().ok();
         if let Some(member) = self.by_id.get_mut(&ReplicaId(announcement.id)) {

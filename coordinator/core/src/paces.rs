@@ -1,6 +1,7 @@
 //! Rank speeds and straggler detection, based on the recent steps recorded by rank 0. Speeds are
-//! medians, because a single slow step is not significant. The planner decides which ranks are
-//! slow, and users see a rank as slow once it has been slow for a minute.
+//! medians, so that a single slow step has no effect. The planner (`muster_cluster::plan`) decides
+//! which ranks are slow. A rank is shown to users as a straggler once it has been slow for a
+//! minute.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -56,8 +57,8 @@ pub struct Paces {
     steps: Window,
     /// The total step time since the last check.
     since_check_ms: f64,
-    /// The activity in which each process was slow at each recent check, oldest first. `None` means
-    /// that it was not slow.
+    /// The results of the recent checks for each process, oldest first. A result names the activity
+    /// in which the process was slow, or is `None` if the process kept up.
     checks: BTreeMap<ProcessId, VecDeque<Option<Straggler>>>,
 }
 
@@ -124,7 +125,8 @@ impl Paces {
         persistent.max_by_key(|slow| slow.percent)
     }
 
-    /// Returns the timings to carry into the next world, keeping only that world's processes.
+    /// Returns the timings to carry into the job's next process group, `world`. Timings of
+    /// processes that have left are dropped.
     pub(crate) fn for_next_world(mut self, world: &World) -> Self {
         self.by_process.retain(|process, _| world.has(*process));
         self.checks.retain(|process, _| world.has(*process));

@@ -25,8 +25,8 @@ pub struct WorldWatch {
     pub watch: ObservedWorld,
     /// The OS process ID of each process.
     pub pids: BTreeMap<ProcessId, u32>,
-    /// The listen addresses of each process: one for its peers in this and later worlds, and one
-    /// for the standbys that follow it.
+    /// The two listen addresses of each process. Peer ranks connect to the first. Standbys
+    /// (processes that replicate the state before joining) connect to the second.
     pub addresses: BTreeMap<ProcessId, v1::Ready>,
     /// The progress that each standby last reported.
     pub following: BTreeMap<ProcessId, v1::Following>,
@@ -36,7 +36,7 @@ pub struct WorldWatch {
     pub done: BTreeMap<ProcessId, v1::Done>,
     /// The reason that the job cannot continue on any machine, if a rank reported one.
     pub failed: Option<String>,
-    /// The program failure that `failed` describes, if any.
+    /// The rank and exit code, if `failed` describes a failure of the user's program.
     pub failed_program: Option<ProgramFailure>,
     /// The damaged checkpoint that the world should have started from, and a description of the
     /// damage.
@@ -47,8 +47,8 @@ pub struct WorldWatch {
     pub busy: BusyReports,
     /// The assignment of work to ranks, if the model is partitioned.
     pub arrangement: Option<v1::Arrangement>,
-    /// Hosts on which a process failed for a machine-specific reason after its world had run steps,
-    /// so the failure may be transient. The value is the generation and step of the failure.
+    /// Hosts with a failure that may be transient, because the world had already run steps. The
+    /// value is the generation and step of the failure.
     pub suspect_hosts: BTreeMap<String, (Generation, Step)>,
 }
 
@@ -65,8 +65,9 @@ impl WorldWatch {
         }
     }
 
-    /// Returns the watch for the next world. If that world recovers from this one, the processes
-    /// keep running, so the observations of them and of their checkpoints are kept.
+    /// Returns the observations to carry into the next world. If the next world continues from this
+    /// world's state, the processes keep running. Their addresses, timings and checkpoint files are
+    /// then kept.
     #[must_use]
     pub fn for_next_world(mut self, previous: Option<&World>, world: &World, now_ms: u64) -> Self {
         self.following.retain(|process, _| !world.has(*process));
@@ -92,10 +93,13 @@ impl WorldWatch {
         }
     }
 
-    /// Records that a process exited or could not start for a reason that would also affect the
-    /// next process on its machine. The failure may be transient if the world had run steps, and so
-    /// may a second failure much later. It is permanent if `is_repeat` is set: the previous
-    /// process failed in the same way, and neither took part in a step.
+    /// Records that a process exited or could not start because of a problem with its machine.
+    ///
+    /// The failure is treated as transient if the world had already run steps. A second failure on
+    /// the same host is permanent, unless it occurs in the same world or much later.
+    ///
+    /// `is_repeat` means that the previous process failed in the same way, and that neither process
+    /// ran a step. Such a second failure is always permanent.
     pub fn record_host_failure(&mut self, host: &str, reason: String, is_repeat: bool) {
         let generation = self.watch.generation;
         let step = self.watch.applied.unwrap_or_default();
@@ -175,8 +179,9 @@ impl WorldWatch {
         addresses.map(convert::peers)
     }
 
-    /// Whether a world of new processes certainly has not run a step. This is the case while a rank
-    /// is running but not ready, because peer addresses are sent only when all ranks are ready.
+    /// Returns true if the world consists of new processes and cannot have run a step yet. That is
+    /// certain while a rank has started but is not ready, because peer addresses are sent only when
+    /// all ranks are ready.
     #[must_use]
     pub fn cannot_have_started(&self, world: &World) -> bool {
         let mut processes = world.ranks.iter().map(|rank| rank.process);
@@ -185,9 +190,9 @@ impl WorldWatch {
         world.finish.is_none() && processes.any(is_starting)
     }
 
-    /// Returns the processes that a standby must follow: the world's ranks, and the standbys with
-    /// lower IDs. Standbys with higher IDs connect to it instead. Returns `None` until all ranks
-    /// are listening.
+    /// Returns the processes that a standby must connect to: the world's ranks, and the standbys
+    /// with lower IDs. Each standby with a higher ID opens its own connection. Returns `None` until
+    /// all ranks are listening.
     #[must_use]
     pub fn follow_targets(
         &self,
@@ -270,8 +275,8 @@ impl WorldWatch {
         Ok(())
     }
 
-    /// Records the arrangement that the ranks of a partitioned model agreed on. Returns whether it
-    /// changed.
+    /// Records the parallel layout that the ranks of a partitioned model agreed on. Returns whether
+    /// the layout changed.
     pub fn record_arrangement(&mut self, arrangement: &v1::Arrangement) -> bool {
         let shards = |field: &v1::Field| {
             IndexRange::new(field.shards_start.min(field.shards_end), field.shards_end)
@@ -296,7 +301,7 @@ impl WorldWatch {
     ///
     /// # Errors
     /// Returns an error if ranks disagree on the state that they wrote. This indicates silent
-    /// corruption, or a numerics class whose machines do not produce bitwise-identical results.
+    /// corruption, or machines that were wrongly assumed to produce bitwise-identical results.
     pub fn record_part(&mut self, part: v1::CheckpointPart) -> Result<(), String> {
         let step = Step(part.step);
         let parts = self.parts.entry(step).or_default();
@@ -334,8 +339,8 @@ impl WorldWatch {
         Ok(())
     }
 
-    /// Returns the manifest of the first checkpoint after step `committed` whose files are all
-    /// durable. Forgets the files of steps up to `committed`.
+    /// Returns the manifest of the first complete checkpoint after step `committed`. A checkpoint
+    /// is complete once all of its files are durable. Forgets the files of steps up to `committed`.
     pub fn manifest(&mut self, history: History, committed: Option<Step>) -> Option<Manifest> {
         self.parts
             .retain(|step, _| committed.is_none_or(|committed| *step > committed));

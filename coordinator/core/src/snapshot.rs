@@ -1,6 +1,6 @@
 //! Snapshots of the replicated state at a log entry, and their encoding. A snapshot is written to
-//! disk and sent to replicas that lag too far to catch up from the log. It shares the memory of
-//! unchanged data with the coordinator.
+//! disk and sent to replicas that lag too far to catch up from the log. In memory, a snapshot
+//! shares unchanged data with the coordinator instead of copying it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,8 +86,8 @@ impl Snapshot {
         }
     }
 
-    /// Decodes a snapshot file. `resolve_job` resolves jobs written by the first release (commit
-    /// 1d10ca6), which stored them as text.
+    /// Decodes a snapshot file. The first release (commit 1d10ca6) stored jobs as text, and
+    /// `resolve_job` parses that text.
     ///
     /// # Errors
     /// Returns an error if the bytes are not a valid snapshot.
@@ -139,8 +139,8 @@ impl Snapshot {
         })
     }
 
-    /// Moves the jobs and workers to a new group with the given members, none of which has
-    /// connected yet.
+    /// Returns this snapshot for a new Raft group with the given members. Jobs and workers are
+    /// kept, and the members are recorded as not yet connected.
     #[must_use]
     pub fn in_group(self, cluster_id: [u8; 16], addresses: &BTreeMap<ReplicaId, String>) -> Self {
         Self {

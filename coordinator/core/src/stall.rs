@@ -17,8 +17,9 @@ const REPORT_TTL_MS: u64 = 25_000;
 /// milliseconds.
 pub(crate) type BusyReports = BTreeMap<ProcessId, (v1::Busy, u64)>;
 
-/// Describes a rank's activity and its duration as a sentence fragment, and returns whether the
-/// rank is waiting for others. Returns `None` if the rank is making progress or may just be slow.
+/// Returns a sentence fragment that describes what a rank is doing and for how long, and whether
+/// the rank is waiting for other ranks. Returns `None` if the rank is making progress or may just
+/// be slow.
 pub(crate) fn describe_activity(
     reports: &BusyReports,
     process: ProcessId,
@@ -38,7 +39,7 @@ pub(crate) fn describe_activity(
     })
 }
 
-/// Explains in one sentence why the job is stalled, or returns `None` if it is not.
+/// Explains in one sentence why the job is stalled. Returns `None` if the job is not stalled.
 pub(crate) fn explain(
     world: &World,
     reports: &BusyReports,

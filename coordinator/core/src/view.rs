@@ -15,17 +15,17 @@ use crate::links::{Link, Session};
 use crate::ranks::WorldWatch;
 use crate::stall;
 
-/// The time after its last message during which a worker may still reconnect on its own. Its old
-/// connection must time out first, and it pauses between attempts.
+/// How long after its last message a worker may still reconnect. This allows for the old connection
+/// to time out, and for the pauses between connection attempts.
 const RECONNECT_WINDOW_MS: u64 = 10_000;
 
-/// An existing worker that holds the name that another worker is trying to register.
+/// An existing worker whose name a new worker is trying to register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NameConflict {
     /// The host that the existing worker registered with.
     pub host: String,
-    /// The time of the worker's last message on the leader's monotonic clock. If its stream has
-    /// closed, the time since which it has been missing.
+    /// The time of the worker's last message, on the leader's monotonic clock. If the worker's
+    /// stream has closed, this is the time at which the worker went missing.
     pub last_seen_ms: u64,
     /// Whether the worker's stream is open.
     pub is_connected: bool,
@@ -52,8 +52,8 @@ impl Coordinator {
         Some(self.build_job_view(&name, &job, &progress))
     }
 
-    /// Returns a job's ledger: which worlds ran which steps, with the hashes to verify it. Returns
-    /// `None` if no job has this name.
+    /// Returns a job's ledger, which records the steps that each world (process group) ran and the
+    /// hashes needed to verify them. Returns `None` if no job has this name.
     #[must_use]
     pub fn ledger(&self, name: &str) -> Option<v1::LedgerReply> {
         let name = JobName::new(name).ok()?;
@@ -118,8 +118,8 @@ impl Coordinator {
         let (host, last_seen_ms) = if let Some(link) = link {
             is_other(&link.node).then(|| (link.node.host.clone(), link.last_seen_ms))?
         } else {
-            // The other worker may still be connecting to this leader. On the same machine,
-            // however, it is just this worker before a restart.
+            // The registered worker may still be connecting to this leader. If it is on the same
+            // machine, however, the new worker is just its restart.
             let node = self
                 .state()
                 .nodes
@@ -136,8 +136,8 @@ impl Coordinator {
             })
     }
 
-    /// Returns a worker on another machine that has just taken this name, which happens if both
-    /// connect at the same time.
+    /// Returns the worker on another machine that has just registered this name, if any. This
+    /// happens if two workers connect at the same time.
     pub(crate) fn concurrent_name_conflict(
         &self,
         name: &WorkerName,
@@ -197,9 +197,9 @@ impl Coordinator {
             .collect()
     }
 
-    /// Returns the streams of the workers that run a job's ranks, and a reply that lists the
-    /// reachable ranks and those on silent workers. Returns `None` if the job does not exist or has
-    /// no world.
+    /// Returns the streams of the workers that run a job's ranks. Also returns a reply that lists
+    /// which ranks are reachable and which are on unresponsive workers. Returns `None` if the job
+    /// does not exist or has no ranks.
     #[must_use]
     pub fn reachable_ranks(&self, name: &str) -> Option<(BTreeSet<Session>, v1::TellStacksReply)> {
         let name = JobName::new(name).ok()?;
@@ -293,7 +293,7 @@ impl Coordinator {
         self.current_watch(name, job)?.arrangement.as_ref()
     }
 
-    /// Returns the reason that a job with running ranks is stalled, if it is.
+    /// Explains why a job with running ranks is stalled. Returns `None` if the job is not stalled.
     fn stall_reason(&self, name: &JobName, job: &Job, progress: &JobProgress) -> Option<String> {
         let watch = self.current_watch(name, job)?;
         let step = applied_steps(job, progress);
@@ -394,8 +394,8 @@ fn distrusted_views(job: &Job) -> Vec<v1::DistrustedView> {
     job.distrusted.iter().map(view).collect()
 }
 
-/// Describes the workers that a standby cannot reach. Returns an empty string if it reaches all of
-/// them.
+/// Describes the workers that a standby (a process waiting to join the job) cannot reach. Returns
+/// an empty string if all workers are reachable.
 fn describe_unreachable(job: &Job, following: &v1::Following) -> String {
     let placements = job.world.iter().flat_map(|world| &world.ranks);
     let ranks = placements.map(|rank| (rank.process, &rank.seat.worker));

@@ -1,5 +1,5 @@
-//! Chunks, the units in which curves are stored. They are loaded on demand and written back in one
-//! batch.
+//! Chunked storage for curves (metric time series). Chunks are loaded on demand and written back in
+//! one batch.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -1,6 +1,6 @@
-//! A curve: one metric over steps or time, stored at several resolutions. Each level averages four
-//! points of the level below it. A level keeps only its newest points, and older data is read from
-//! the coarser levels.
+//! A curve: one metric stored at several resolutions, called levels. A value's position is its step
+//! or time. Each point of a level averages four points of the level below. A level keeps only its
+//! newest points, and older data is read from the coarser levels.
 
 use serde::{Deserialize, Serialize};
 
@@ -82,8 +82,8 @@ impl Curve {
             .unwrap_or_default()
     }
 
-    /// Appends a value, unless it is non-finite or not after the last one. `curve_index` is the
-    /// curve's index within its job or worker.
+    /// Appends a value. Ignores a non-finite value, or a position that is not after the last
+    /// position. `curve_index` is the curve's index within its job or worker.
     pub(crate) fn add(
         &mut self,
         chunks: &mut Chunks<'_>,

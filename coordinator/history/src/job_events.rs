@@ -1,4 +1,4 @@
-//! Derives a job's curves and marks (timeline annotations) from its event log.
+//! Derives a job's curves (metric time series) and marks (timeline annotations) from its event log.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -149,8 +149,8 @@ fn add_event(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
     Ok(())
 }
 
-/// Switches to a newer history (line of committed steps) and discards the values that the previous
-/// one recorded after `from_step`.
+/// Discards the values after `from_step` if `history` has increased. The history ID increases at
+/// each rollback or resubmission.
 fn start_history(owner: &mut Owner<'_>, history: u64, from_step: u64) -> Result<(), Error> {
     if history > owner.metadata.history {
         owner.metadata.history = history;

@@ -1,4 +1,4 @@
-//! Adds the machine usage samples that a worker reports to its curves.
+//! Adds a worker's resource usage samples to that worker's curves (metric time series).
 
 use muster_proto::v1::MachineUse;
 
@@ -8,15 +8,15 @@ use crate::owner::Owner;
 /// The interval between machine usage samples, in seconds.
 pub const SAMPLE_INTERVAL_S: u64 = 10;
 
-/// The number of intervals by which stored samples may be ahead of a new one, to allow for clock
-/// skew between coordinators.
+/// The tolerated clock skew between coordinators, in sample intervals.
 const MAX_SKEW_INTERVALS: u64 = 6;
 
 /// A machine usage sample with its timestamp, in sample intervals since the Unix epoch.
 pub(crate) type Sample = (u64, MachineUse);
 
 pub(crate) fn add(owner: &mut Owner<'_>, (position, sample): &Sample) -> Result<(), Error> {
-    // The clock was ahead earlier. Samples with those future timestamps would block all new ones.
+    // If stored samples are far in the future, the clock was wrong. Drop them, or they would block
+    // all new samples.
     if owner
         .last()
         .is_some_and(|last| last > position + MAX_SKEW_INTERVALS)

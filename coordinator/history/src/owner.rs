@@ -1,5 +1,5 @@
-//! The curves and marks (timeline annotations) of one owner, which is a job or a worker. They are
-//! read and updated together.
+//! The curves (metric time series) and marks (timeline annotations) of one owner, which is a job or
+//! a worker. An owner's data is read and updated together.
 
 use std::collections::BTreeMap;
 
@@ -30,8 +30,8 @@ pub(crate) struct Metadata {
     /// Incremented whenever points are discarded.
     version: u64,
     num_marks: u64,
-    /// The number of the last mark, if it is a checkpoint. Only the newest of consecutive
-    /// checkpoint marks is kept.
+    /// The sequence number of the latest checkpoint mark, unless another kind of mark followed it.
+    /// Of consecutive checkpoint marks, only the newest is kept.
     last_checkpoint: Option<u64>,
     pub(crate) curves: Vec<Curve>,
 }
@@ -89,8 +89,8 @@ impl Owner<'_> {
         self.metadata.num_marks += 1;
     }
 
-    /// Returns the requested points. One curve position equals `unit` positions in the request and
-    /// the reply.
+    /// Returns the requested points. Positions in the request and the reply are the stored
+    /// positions multiplied by `unit`.
     pub(crate) fn read(
         &mut self,
         request: &CurvesRequest,

@@ -1,4 +1,5 @@
-//! The sled-backed metrics store. All data of one job or worker is read and written together.
+//! The metrics store, which keeps curves (metric time series) in a sled database. All data of one
+//! job or worker is read and written together.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -78,7 +79,8 @@ impl KeyPrefix {
 #[derive(Debug)]
 pub struct History {
     db: sled::Db,
-    /// Striped locks. The lock that a name hashes to is held while its data is read or written.
+    /// Striped locks. Each job or worker name hashes to one lock, which guards the data for that
+    /// name.
     locks: [Mutex<()>; 32],
     buffered: Mutex<BTreeMap<String, Vec<Sample>>>,
 }

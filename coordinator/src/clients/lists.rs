@@ -1,5 +1,5 @@
-//! Paginates the job list so that each page fits in a message. A job's details (ranks, worlds and
-//! checkpoints) are included only if the client asks for them.
+//! Paginates the job list so that each page fits in a message. A job's details, such as its ranks
+//! and checkpoints, are included only if the client asks for them.
 
 use muster_coordinator_core::Coordinator;
 use muster_proto::v1;
@@ -8,11 +8,11 @@ use tonic::Status;
 
 use crate::driver_handle::Handle;
 
-/// Maximum number of jobs read per driver call, so that a long list does not delay the driver's
-/// ticks.
+/// Maximum number of jobs read at a time, so that a long list does not delay the state machine's
+/// timer ticks.
 const MAX_VIEWS_PER_CALL: usize = 100;
 
-/// A page ends with the first job that takes it over this size.
+/// The page size limit in bytes. The last job on a page may exceed it.
 const MAX_PAGE_BYTES: usize = 3 << 20;
 
 /// Maximum reply size for older builds, which do not paginate.

@@ -13,8 +13,8 @@ use crate::traces;
 
 impl Driver {
     pub(super) fn execute(&mut self, outputs: Vec<Output>) -> Result<(), DriverError> {
-        // The state machine has already handled all inputs that produced these outputs. A read
-        // could observe their effects, so it is deferred until every output has been executed.
+        // The state machine has already handled all inputs that produced these outputs, so a read
+        // would see the effects of all of them. Defer reads until every output has been executed.
         let mut confirmed = Vec::new();
         for output in outputs {
             match output {

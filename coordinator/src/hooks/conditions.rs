@@ -15,8 +15,9 @@ const WORKER_TIMEOUT_MS: u64 = 30_000;
 const MIN_FREE_BYTES: u64 = 5_000_000_000;
 const MIN_FREE_FRACTION: f64 = 0.05;
 
-/// Number of consecutive checks in which a condition must be present to be reported, and absent to
-/// be cleared. Members often drop out briefly, and disks can hover near full for hours.
+/// A condition is reported after it is present in `CHECKS_TO_REPORT` consecutive checks, and
+/// cleared after it is absent in `CHECKS_TO_CLEAR`. Members often drop out briefly, and disks can
+/// hover near full for hours.
 const CHECKS_TO_REPORT: u32 = 5;
 const CHECKS_TO_CLEAR: u32 = 150;
 

@@ -85,8 +85,8 @@ pub(super) struct Message {
 }
 
 impl Message {
-    /// Creates a message. `subject` names its subject and is part of the id, which lets receivers
-    /// detect duplicates.
+    /// Creates a message. `subject` names what the message is about, such as a job or a worker. The
+    /// message id includes the subject and lets receivers detect duplicates.
     pub(super) fn new(trigger: Trigger, time_ms: u64, subject: &str, text: &str) -> Self {
         let name = CONDITION_NAMES
             .iter()

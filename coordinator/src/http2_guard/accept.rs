@@ -148,9 +148,9 @@ fn is_out_of_resources(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|error| errors.contains(&error))
 }
 
-/// Returns the reason to refuse a caller, if any. Other local users are refused. So is a caller
-/// that has already closed its socket: its owner is unknown, and its buffered calls would otherwise
-/// still be executed.
+/// Returns the reason to refuse a caller, if any. Other local users are refused. A caller that has
+/// already closed its socket is also refused, because the socket's owner is unknown. Its buffered
+/// calls would otherwise still be executed.
 pub(super) fn refusal_for(stream: &TcpStream, users: Users) -> Option<Status> {
     if users == Users::All {
         return None;

@@ -141,8 +141,8 @@ fn parse_acknowledged(line: &str) -> Option<u64> {
     line.strip_prefix(ACK_PREFIX)?.parse().ok()
 }
 
-/// Checks that `actual` matches the state of a writer with this seed after between `acknowledged`
-/// and `num_ops` operations, and returns that number of operations.
+/// Replays the workload for `seed` until the expected contents match `actual`, and returns the
+/// number of operations replayed. That number must be in `acknowledged..=num_ops`.
 fn match_workload(
     seed: u64,
     initial: &Recovered,

@@ -1,8 +1,8 @@
 //! The on-disk encoding of the store's values, format version 4. Earlier versions used sled.
 //!
-//! Numbers are little-endian. Each value has a CRC-32 (IEEE) over the bytes that follow it, because
-//! the engine's own checksums cover whole batches and are verified when it reads a batch, not when
-//! it assembles one.
+//! Numbers are little-endian. Each value contains a CRC-32 (IEEE) of the bytes after the checksum.
+//! The checksums of raft-engine are not sufficient: they cover whole batches, and are verified only
+//! when a batch is read, not when it is assembled.
 //!
 //! ```text
 //! entry   crc32  index: u64  version: u8  kind: u8  term: u64  data

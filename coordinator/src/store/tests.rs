@@ -437,7 +437,8 @@ fn batch(batch: u64, entries: Vec<Entry>) -> Batch {
 /// A batch number or an error, and the number of syncs at the time of the report.
 type Reported = (Result<u64, String>, u64);
 
-/// Starts a thread on a new store that blocks in its first report until the gate is opened.
+/// Starts a store thread on a new store. The thread blocks in its first report callback until the
+/// returned sender is used or dropped.
 fn gated_thread(folder: &Path) -> (StoreThread, Sender<()>, Receiver<Reported>) {
     let (store, ..) = Store::open(folder).unwrap();
     let num_syncs = store.num_syncs.clone();

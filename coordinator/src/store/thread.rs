@@ -97,8 +97,8 @@ impl SyncStats {
 }
 
 impl StoreThread {
-    /// Moves a store to a dedicated thread. `report` is called on that thread in batch order, and
-    /// must not wait for a caller of [`StoreThread::write`].
+    /// Moves a store to a dedicated thread. `report` is called on that thread in batch order. To
+    /// avoid a deadlock, `report` must not wait for a caller of [`StoreThread::write`].
     ///
     /// # Errors
     /// Returns an error if the thread cannot be spawned.

@@ -5,9 +5,9 @@
 //! must not be lost. So each batch is numbered inside the engine, and this file records the last
 //! synced number. A store that recovers fewer batches has lost data.
 //!
-//! The file holds a CRC-32 and the number, little-endian. At 12 bytes, it cannot be torn. It is
-//! written after each sync but is not itself synced, so a small loss may go undetected if it is
-//! stale.
+//! The file holds a CRC-32 and the number, little-endian. At 12 bytes, it cannot be torn. The file
+//! is updated after each sync of the log, but is not synced itself. It can therefore be stale after
+//! a power loss, and the loss of the last few batches may go undetected.
 
 use std::fs::File;
 use std::io;

@@ -33,8 +33,9 @@ pub(super) fn unreachable_reason(
     })
 }
 
-/// Returns a warning if a worker advertises a different address than it connects from. It may be on
-/// two networks, or on one that other machines cannot reach, such as a container network.
+/// Returns a warning if a worker advertises a different address than it connects from. The worker
+/// may simply be on two networks. However, the advertised address may also be unreachable from
+/// other machines, as on a container network.
 pub(super) fn address_warning(
     worker: &v1::RegisterWorker,
     peer_address: Option<SocketAddr>,
@@ -69,9 +70,9 @@ pub(super) async fn find_name_conflict(
     conflict.await.ok().flatten()
 }
 
-/// Waits for a sign of life from the existing worker with this name, and returns the reason to
-/// refuse the new one. Returns `None` if the existing worker disconnects or times out, in which
-/// case the new one is treated as its restart.
+/// Waits to see whether the existing worker with this name is alive. If it sends a message, returns
+/// the reason to refuse the new worker. If it disconnects or times out, returns `None`, and the new
+/// worker is treated as a restart.
 pub(super) async fn wait_for_conflict(
     first: NameConflict,
     driver: &Handle,

@@ -248,8 +248,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until a member serves a linearizable read, which makes it the leader, and returns its
-    /// id.
+    /// Waits until a member serves a linearizable read, which only the leader can do. Returns that
+    /// member's id.
     pub(crate) async fn leader(&self) -> u64 {
         let start = Instant::now();
         loop {

@@ -1,4 +1,4 @@
-//! Admission checks for coordinators that connect as members of this group; see ADR 8.
+//! Checks whether a connecting coordinator is a valid member of this Raft group; see ADR 8.
 
 use muster_cluster::command::RULES;
 use muster_consensus::ReplicaId;
@@ -35,7 +35,7 @@ pub enum AdmissionError {
         /// The ID of this member.
         id: u64,
     },
-    /// A member's disk is not the one that recorded its votes.
+    /// A member has connected with a different disk, which has no record of its earlier votes.
     #[error(
         "member {id} is registered with a different disk, and its current disk has no \
          record of its votes: remove it (`muster coordinator remove {id}`) and add it again \
@@ -77,8 +77,8 @@ impl Coordinator {
         }
     }
 
-    /// Validates a peer's first message and returns its announcement, to be passed to
-    /// [`Input::PeerHello`](super::Input::PeerHello).
+    /// Validates a peer's first message and returns the member ID, address and disk ID that the
+    /// peer announced. Pass the result to [`Input::PeerHello`](super::Input::PeerHello).
     ///
     /// # Errors
     /// Returns an error if the peer must be refused.

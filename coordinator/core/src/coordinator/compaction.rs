@@ -1,5 +1,5 @@
-//! Log compaction state: the thresholds that trigger a snapshot, and the bookkeeping for the latest
-//! one. `snapshots` acts on this state.
+//! Raft log compaction: the thresholds that trigger a snapshot, and the bookkeeping for the latest
+//! snapshot. The `snapshots` module uses both to decide when to take one.
 
 use std::collections::BTreeSet;
 
@@ -10,15 +10,16 @@ use crate::snapshot::Snapshot;
 /// Limits on how large the log may grow before a snapshot replaces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
-    /// A snapshot is taken once the entries since the previous one reach both this size and the
-    /// size of that snapshot. Snapshots therefore cause no more writes than entries do, unless
+    /// The log growth in bytes that triggers a snapshot. The growth must also reach the size of the
+    /// previous snapshot. As a result, snapshots write no more bytes than log entries do, unless
     /// `max_log_entries` triggers first.
     pub min_log_bytes: u64,
-    /// A snapshot is also taken after this many entries, because each entry must be replayed after
-    /// a restart. The limit is raised to one entry per 4096 bytes of the previous snapshot if that
-    /// is higher.
+    /// The number of new entries that triggers a snapshot. It bounds the log replay after a
+    /// restart. If the previous snapshot is large, the limit rises to one entry per 4096 bytes of
+    /// that snapshot.
     pub max_log_entries: u64,
-    /// The number of entries kept before a snapshot, for members that lag slightly.
+    /// The number of entries to keep after a snapshot has covered them, so that a member that lags
+    /// slightly can catch up from the log.
     pub num_kept: u64,
 }
 
@@ -44,7 +45,7 @@ pub(super) struct Snapshots {
     pub(super) log_bytes: u64,
     /// Whether the IO layer is writing a snapshot.
     pub(super) is_writing: bool,
-    /// The members for which the latest snapshot is too old.
+    /// The members that need a newer snapshot than the latest one.
     pub(super) requested_by: BTreeSet<ReplicaId>,
     /// A snapshot received from another member that has not been restored yet.
     pub(super) received: Option<Box<Snapshot>>,

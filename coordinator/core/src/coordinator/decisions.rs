@@ -1,7 +1,9 @@
-//! Commands that the leader proposes: starting worlds, committing checkpoints, ending jobs and
-//! registering workers. Each is derived from the replicated state and the leader's observations,
-//! and is not proposed again until the previous proposal has been applied. The planner decides
-//! which world (set of ranks) a job gets.
+//! Commands that the leader proposes to the Raft log: starting a world (a job's process group),
+//! committing checkpoints, ending jobs and registering workers.
+//!
+//! Each command is derived from the replicated state and the leader's observations. A command is
+//! not proposed again while its previous proposal is in flight. The planner
+//! (`muster_cluster::plan`) decides where a job's ranks run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,8 +36,9 @@ impl Coordinator {
             return;
         }
         let plan = plan::plan(&self.state, &self.observed, self.timeouts, now.monotonic_ms);
-        // Events observed before a decision must precede it in the stream. Decisions for jobs with
-        // pending events are deferred, and recomputed once those events are in the log.
+        // A job's event stream must list an observation before any decision that followed it. If a
+        // job has pending events, its decisions are deferred and recomputed once those events are
+        // in the log.
         for command in &plan.commands {
             if let Command::StartWorld { job, world, .. } = command {
                 self.observe_missing_ranks(job, world);
@@ -81,9 +84,13 @@ impl Coordinator {
         }
     }
 
-    /// Returns the reason to refuse a command before proposing it, if any: either an observation
-    /// that only the leader has, or an invalid job. Also resolves a submitted job, once for all
-    /// replicas and ranks.
+    /// Checks a client's command before it is proposed, and returns the reason to refuse it, if
+    /// any.
+    ///
+    /// - `Submit` is refused if the job is invalid. Otherwise the validated spec is stored in the
+    ///   command, so that all replicas and ranks use the same spec.
+    /// - `AbandonState` is refused if it would not change the plan. Only the leader has the
+    ///   observations needed to check this.
     pub(super) fn precheck(&mut self, command: &mut Command, now: Now) -> Option<Refusal> {
         let job = match command {
             Command::AbandonState { job } => job,
@@ -105,7 +112,8 @@ impl Coordinator {
         is_plan_unchanged.then(|| Refusal::NothingToAbandon(job.clone()))
     }
 
-    /// Clears an applied proposal of the leader, so that it can be proposed again if needed.
+    /// Marks one of the leader's own proposals as applied, so that the command can be proposed
+    /// again if needed.
     pub(super) fn complete_leader_proposal(
         &mut self,
         proposal: u64,
@@ -122,7 +130,7 @@ impl Coordinator {
         let Err(refusal) = answer else { return };
         match kind {
             ProposalKind::Register(session) => self.refuse(session, refusal.to_string(), outputs),
-            // A checkpoint that was refused as too late must not be proposed forever.
+            // Forget the files of a refused checkpoint, or it would be proposed forever.
             ProposalKind::Commit(job) => {
                 if let Some(world) = self.worlds.get_mut(&job) {
                     world.parts.clear();
@@ -301,7 +309,7 @@ fn only_checkpoint_damaged_reason(step: Step, reason: &str) -> String {
     )
 }
 
-/// Returns the reason reported by one machine if no connected machine can run the job.
+/// If no connected machine can run the job, returns the reason that one of the machines reported.
 fn cluster_wide_failure_reason(
     host_failures: &BTreeMap<String, String>,
     hosts: &BTreeSet<&str>,

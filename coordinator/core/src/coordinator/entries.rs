@@ -1,4 +1,5 @@
-//! Applies log entries to the state, identically on every replica.
+//! Applies committed Raft log entries to the cluster state. The result is identical on every
+//! replica.
 
 use std::sync::Arc;
 
@@ -47,8 +48,8 @@ impl Coordinator {
         if let Command::Submit { submission, spec } = &mut stamped.command
             && spec.is_none()
         {
-            // The first release (commit 1d10ca6) proposed submissions unresolved. An invalid one is
-            // refused when it is applied.
+            // The first release (commit 1d10ca6) logged only the job file's text, so parse it here.
+            // An invalid job is refused when the command is applied.
             *spec = self.resolve_submission(submission, None).ok();
         }
         if let Some(id) = stamped.request
@@ -95,7 +96,7 @@ impl Coordinator {
         // A job added to a long queue waits for the leader's next decision.
         let is_submission = matches!(stamped.command, Command::Submit { .. });
         self.needs_decision |= !is_submission || self.state.num_open_jobs() < LONG_QUEUE_THRESHOLD;
-        // The events of a submission need only its answer, so the command is not cloned.
+        // A submission's events are built from the result alone, so skip cloning the command.
         let command = (!is_submission).then(|| stamped.command.clone());
         let last_world = match &command {
             Some(Command::StartWorld { job, .. }) if self.is_leader => {

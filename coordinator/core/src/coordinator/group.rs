@@ -1,5 +1,6 @@
-//! The coordinator's role in its consensus group: handling replica outputs, leader changes and
-//! membership changes. See `admission` for which peers are accepted, and `snapshots` for snapshots.
+//! The coordinator's role in its Raft group: handling replica outputs, leader changes and
+//! membership changes. The `admission` module decides which peers are accepted, and the `snapshots`
+//! module handles snapshots.
 
 use std::sync::Arc;
 
@@ -49,8 +50,8 @@ impl Coordinator {
         self.leader
     }
 
-    /// Records a member's announcement when it connects. Replies go to the announced address,
-    /// because the log entry that adds the member may not have arrived yet.
+    /// Records the address and disk ID that a member announces when it connects. Replies go to the
+    /// announced address, because the log entry that adds the member may not have arrived yet.
     pub(super) fn on_peer_hello(&mut self, announcement: v1::Member, outputs: &mut Vec<Output>) {
         let id = ReplicaId(announcement.id);
         let previous = self
@@ -64,7 +65,8 @@ impl Coordinator {
         }
     }
 
-    /// Outputs the members recorded in the log, preferring the addresses that they announced.
+    /// Sends the member list to the IO layer. An address that a member announced overrides the
+    /// address in the log.
     pub(super) fn output_members(&mut self, outputs: &mut Vec<Output>) {
         let mut members = self.members.clone();
         // A removed member stays removed, even if it announces itself again.
@@ -178,8 +180,8 @@ impl Coordinator {
         self.step_replica(change, outputs);
     }
 
-    /// Proposes membership updates: records each member whose address or disk differs from the log,
-    /// and promotes a learner that has caught up.
+    /// Proposes membership updates. A member's address and disk ID are recorded if the log is out
+    /// of date, and a caught-up learner is promoted to voter.
     pub(super) fn maintain_group(&mut self, outputs: &mut Vec<Output>) {
         let is_new = |announcement: &&v1::Member| {
             let member = self.members.get(ReplicaId(announcement.id));
@@ -391,7 +393,7 @@ impl Coordinator {
         }
         outputs.push(Output::Leads(is_me));
         if is_me {
-            // A new leader has no observations of the running worlds, so start watching them.
+            // A new leader knows nothing about the ranks of running jobs, so start tracking them.
             let running = self.state.open_jobs().filter(|(_, job)| job.has_world());
             let watch = |(name, job): (&JobName, &Arc<Job>)| {
                 (name.clone(), WorldWatch::new(job.generation))

@@ -57,7 +57,7 @@ pub enum Input {
         /// The closed stream.
         session: Session,
     },
-    /// Rank 0 of a job's world recorded a step or an evaluation.
+    /// Rank 0 of a job reported a training step or an evaluation.
     Record(v1::StepRecord),
     /// The writes of an [`Output::Persist`] are durable.
     Persisted {
@@ -80,7 +80,7 @@ pub enum Input {
         /// `None` for other messages.
         snapshot: Option<Box<Snapshot>>,
     },
-    /// The announcement of a member that connected and was admitted.
+    /// A member connected and was admitted. Contains its ID, address and disk ID.
     PeerHello(v1::Member),
     /// A member is unreachable.
     Unreachable(ReplicaId),
@@ -149,8 +149,8 @@ pub enum Output {
         /// The event as a line of the job's event file, including the newline.
         line: String,
     },
-    /// Acknowledge a record to the rank that sent it. Its event is either in the log or discarded
-    /// for good.
+    /// Acknowledge a step or evaluation record to the rank that sent it. The record has been either
+    /// committed to the log or permanently discarded.
     Ack(v1::RecordAck),
     /// Send a message to another member. It may be lost, delayed or duplicated.
     Send {
@@ -209,7 +209,8 @@ pub enum Reply {
     Applied {
         /// The command's effect, or the reason that it was refused.
         answer: Answer,
-        /// For a submission, the position of its first event in the job's stream. Otherwise 0.
+        /// For a submission, the position of the submission's first event in the job's event
+        /// stream. Otherwise 0.
         first_event: u64,
     },
     /// The membership change is complete. Contains the new membership.

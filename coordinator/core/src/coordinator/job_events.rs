@@ -1,7 +1,7 @@
-//! Job event streams, and the events that applied commands add to them.
+//! Generates job events from applied commands, and appends them to each job's event stream.
 //!
-//! Replaying the log must reproduce each stream byte for byte, so every string generated here is a
-//! stored format.
+//! Replaying the log must reproduce each stream byte for byte. Every string generated here is
+//! therefore part of the on-disk format and must not change.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use super::{Coordinator, Output, ms_to_seconds};
 use crate::goodput::LiveStatus;
 
 impl Coordinator {
-    /// Publishes the events of an applied command. `command` is `None` for a submission, whose
-    /// answer contains everything that its events need.
+    /// Publishes the events of an applied command. `command` is `None` for a submission, because
+    /// those events are built from `answer` alone.
     pub(super) fn publish_events(
         &mut self,
         command: Option<&Command>,
@@ -105,8 +105,8 @@ impl Coordinator {
         outputs.push(Output::Event { event, line });
     }
 
-    /// Returns events for the checkpoints that a job resumes from but that were not committed in
-    /// this log, and so have no event yet.
+    /// Returns events for the checkpoints that a job imported at submission. Such checkpoints were
+    /// not committed through this log, so they have no event yet.
     fn adopted_checkpoint_events(&self, name: &JobName, job: &Job) -> Vec<(History, What)> {
         let published = self.job_progress(name).map(|progress| &progress.committed);
         let is_published = |manifest: &Manifest| {

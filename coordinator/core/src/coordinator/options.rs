@@ -37,8 +37,8 @@ pub struct Options {
     pub moved: BTreeMap<ReplicaId, String>,
     /// The checkpoint folder for jobs that do not specify one.
     pub checkpoints: String,
-    /// Resolves submitted jobs. The caller supplies this function because this crate has no
-    /// knowledge of models.
+    /// Parses and validates submitted job files. The caller supplies this function because this
+    /// crate has no knowledge of models.
     pub resolve_job: ResolveJob,
 }
 
@@ -78,7 +78,8 @@ impl Options {
         }
     }
 
-    /// Returns the initial announcements: this member's own, and those of members that moved.
+    /// Returns the member records known at startup: one for this member, and one for each member
+    /// that has moved.
     pub(super) fn initial_announcements(&self) -> BTreeMap<ReplicaId, v1::Member> {
         let moved = self.moved.iter().map(|(id, address)| {
             let member = v1::Member {
@@ -91,7 +92,7 @@ impl Options {
         moved.chain([(self.id, self.member())]).collect()
     }
 
-    /// Returns the announcement that this coordinator sends to other members.
+    /// Returns the ID, address and disk ID that this coordinator announces to other members.
     pub(super) fn member(&self) -> v1::Member {
         v1::Member {
             id: self.id.0,

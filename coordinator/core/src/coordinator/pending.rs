@@ -1,5 +1,6 @@
-//! Work that waits for the log: the leader's own proposals, replies owed to clients, and
-//! observations that are not committed yet. All of it is discarded when the leader steps down.
+//! Work that is waiting for the Raft log: the leader's own proposals, replies owed to clients, and
+//! uncommitted observations. An observation is a fact that the leader learned about a rank, such as
+//! a completed step or a failure. All pending work is discarded when the leader steps down.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -30,9 +31,9 @@ pub(super) enum ProposalKind {
     Finish(JobName),
     /// Register the worker on this stream, or update its registration.
     Register(Session),
-    /// Promote a member that has caught up to a voter.
+    /// Promote a caught-up learner to voter.
     Promote,
-    /// Record this member's address or disk, which differs from the one in the log.
+    /// Update the address or disk ID that the log records for this member.
     RecordMember(ReplicaId),
 }
 

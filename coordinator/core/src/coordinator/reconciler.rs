@@ -1,5 +1,8 @@
-//! Orders from the leader to the workers. After every decision, the leader sends each order that
-//! the replicated state requires and that has not been sent on the worker's current stream.
+//! Orders from the leader to the workers. After every decision, the leader works out which orders
+//! the replicated state requires. It sends those that the worker's current stream has not carried
+//! yet.
+//!
+//! A job's *world* is its current process group. A *standby* is a process waiting to join a world.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,8 +85,8 @@ impl Coordinator {
     /// job. Neither receives any further orders.
     fn terminate_processes(&mut self, outputs: &mut Vec<Output>) {
         let mut processes = BTreeMap::new();
-        // The keys of finished processes, by job. Most of these jobs are archived, so this cache
-        // avoids decoding one more than once.
+        // Caches the rank keys of finished processes, by job. Most of these jobs are archived, and
+        // the cache avoids decoding a job twice.
         let mut finished_keys: BTreeMap<JobName, BTreeMap<ProcessId, v1::RankKey>> =
             BTreeMap::new();
         for (session, link) in self.links.iter_mut() {
@@ -123,8 +126,8 @@ impl Coordinator {
         self.prune_world_watches();
     }
 
-    /// Returns a job's checkpoints, each with its current folder, which may differ from the one it
-    /// was written to.
+    /// Returns the manifests of a job's checkpoints. Each includes the job's current checkpoint
+    /// folder, which may differ from the folder that the checkpoint was written to.
     pub(crate) fn current_manifests(&self, name: &JobName, job: &Job) -> Vec<v1::Manifest> {
         let options = &self.options;
         let folder = checkpoint_folder(name, job, &options.cluster_id, &options.checkpoints);
@@ -137,7 +140,7 @@ impl Coordinator {
             .collect()
     }
 
-    /// Drops the observations of ended jobs once no worker needs further orders about them.
+    /// Drops the observations of an ended job once no worker needs further orders for that job.
     fn prune_world_watches(&mut self) {
         if self.worlds.len() > self.state.num_open_jobs() {
             let sent = self.links.iter().flat_map(|(_, link)| link.sent.keys());
@@ -261,7 +264,7 @@ impl Reconciler<'_> {
         }
         let committed = self.job.latest_manifest();
         let committed = committed.filter(|manifest| manifest.history == self.world.history);
-        // The lowest surviving rank writes the checkpoint description.
+        // The lowest surviving rank writes the checkpoint's metadata file.
         let writes_description =
             (0..rank).all(|lower_rank| self.gone.contains(&RankId(lower_rank)));
         if let Some(manifest) = committed
@@ -408,8 +411,8 @@ fn committed_order(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitted {
     }
 }
 
-/// Builds the description that is stored next to a checkpoint's files. The result does not depend
-/// on when it is built.
+/// Builds the metadata that is stored next to a checkpoint's files. The result does not depend on
+/// when this function is called.
 fn checkpoint_description(name: &JobName, job: &Job, manifest: &Manifest) -> v1::CheckpointNote {
     let mut worlds = job.ledger.iter().rev();
     let world = worlds.find(|world| world.generation == manifest.generation);
@@ -425,7 +428,7 @@ fn checkpoint_description(name: &JobName, job: &Job, manifest: &Manifest) -> v1:
 }
 
 /// Returns a job's checkpoint folder. The name includes the cluster ID, because two clusters may
-/// share a parent folder and each deletes the files that its own manifests do not list.
+/// share a parent folder. Without the ID, each cluster would delete the other's files as unused.
 fn checkpoint_folder(
     name: &JobName,
     job: &Job,
@@ -453,8 +456,9 @@ impl Coordinator {
     }
 }
 
-/// Derives the token with which a job's processes recognize each other for one purpose. The token
-/// is not secret. It only rejects accidental connections from other worlds, jobs and clusters.
+/// Derives a token that a job's processes use to recognize each other. Each `purpose` gives a
+/// different token. The token is not secret: it only rejects accidental connections from other
+/// worlds, jobs and clusters.
 fn derive_token(cluster_id: &[u8; 16], purpose: &[u8], job: &str) -> Vec<u8> {
     let mut hasher = blake3::Hasher::new();
     hasher.update(cluster_id);

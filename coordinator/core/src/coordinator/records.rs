@@ -1,5 +1,6 @@
-//! Turns the leader's observations and the ranks' step records into job events. Both go through the
-//! log, so that every replica publishes the same events at the same positions.
+//! Turns the leader's observations into job events. An observation is a fact about a rank, such as
+//! its start, its failure or a completed step. Observations go through the Raft log, so that every
+//! replica publishes the same events at the same positions.
 //!
 //! Only one batch of observations is in flight at a time. This preserves their order even if a
 //! batch is dropped and proposed again. Observations that arrive in the meantime join the next
@@ -39,7 +40,7 @@ impl Coordinator {
     }
 
     /// Whether a job has any observation that is not in the log yet, including step records. Such
-    /// an observation would be lost if the job ended or started a new history first.
+    /// an observation would be lost if the job ended or rolled back first.
     pub(super) fn has_pending_observations(&self, job: &JobName) -> bool {
         self.observations.jobs(true).contains(job.as_str())
     }
@@ -91,8 +92,8 @@ impl Coordinator {
         self.observations.push(Observed::Unwritten(unwritten));
     }
 
-    /// Records the ranks of a new world whose processes are already running, which happens when it
-    /// recovers from the previous world.
+    /// Records the ranks of a new world (process group) whose processes are already running. This
+    /// happens when the new world reuses processes from the previous one.
     pub(super) fn observe_ranks(&mut self, job: &JobName, world: &World) {
         let pids = self.worlds.get(job).map(|watch| watch.pids.clone());
         let pids = pids.unwrap_or_default();
@@ -104,8 +105,8 @@ impl Coordinator {
         }
     }
 
-    /// Records a loss for each current rank that is missing from the `next` world and has no loss
-    /// event yet. This must happen before `next` starts, because a later exit of such a process
+    /// Records each current rank that is missing from the `next` world as lost, unless it already
+    /// has a `Lost` event. Call this before `next` starts, because a later exit of such a process
     /// produces no event.
     pub(super) fn observe_missing_ranks(&mut self, job: &JobName, next: &World) {
         let world = self.state.jobs.get(job).and_then(|job| job.world.clone());
@@ -252,9 +253,8 @@ impl Coordinator {
         })
     }
 
-    /// Handles a record from rank 0. A record that is already published or belongs to an earlier
-    /// history is acknowledged immediately, because the rank keeps each record until it is
-    /// acknowledged.
+    /// Handles a step or evaluation record from rank 0. The rank keeps each record until it is
+    /// acknowledged, so duplicates and outdated records are acknowledged immediately.
     pub(super) fn handle_record(&mut self, mut record: v1::StepRecord, outputs: &mut Vec<Output>) {
         let Some((job, event)) = self.record_to_event(&record) else {
             outputs.extend(record_ack(&record).map(Output::Ack));
@@ -288,8 +288,9 @@ impl Coordinator {
         }
     }
 
-    /// Converts a record to an event and returns it with its job. Returns `None` if the record does
-    /// not belong to the job's current history.
+    /// Converts a record to an event, and returns the job name and the event. Returns `None` if the
+    /// record is not from the job's current history (an ID that increases at each rollback or
+    /// resubmission).
     fn record_to_event(&self, record: &v1::StepRecord) -> Option<(JobName, Event)> {
         let key = record.key.as_ref()?;
         let name = convert::job_name(&key.job).ok()?;

@@ -1,8 +1,8 @@
 //! The leader's handling of worker messages, including the rank reports that workers forward.
 //!
-//! A report from a worker that does not run the rank is counted as stale and ignored. So is a
-//! report from an earlier world, unless it holds for the whole history, such as a report that a
-//! checkpoint file is durable.
+//! A report is counted as stale and ignored if it comes from the wrong worker. Reports from an
+//! earlier world (process group) are also ignored, except for those that stay valid until the next
+//! rollback, such as a report that a checkpoint file is durable.
 
 use muster_cluster::apply::Refusal;
 use muster_cluster::ids::{Generation, History, JobName, ProcessId, RankId, Step, WorkerName};
@@ -233,13 +233,13 @@ impl Coordinator {
         };
         match report {
             Report::Ready(ready) => watch.record_ready(process, ready, false),
-            // A file is identified by its history and step, regardless of the world that wrote it.
+            // A checkpoint file stays valid even if an earlier world wrote it.
             Report::CheckpointPart(part) => {
                 if let Err(disagreement) = watch.record_part(part) {
                     watch.failed.get_or_insert(disagreement);
                 }
             }
-            // A fatal error also applies to later worlds of the same history.
+            // A fatal error fails the job even if an earlier world reported it.
             Report::Failed(failed) => {
                 if watch.failed.is_none() {
                     watch.failed = Some(format!("rank {rank}: {}{workers}", failed.message));
@@ -354,7 +354,7 @@ impl Coordinator {
         }
         match role {
             ProcessRole::Rank(rank) => {
-                // Lower codes are failures of the rank itself.
+                // Codes up to 128 mean that the rank itself failed, not the user's program.
                 let exit_code = Some(exited.exit_code).filter(|code| *code > 128);
                 let watch = &mut self.watch_mut(&job).watch;
                 if watch.gone.is_empty() {
@@ -378,7 +378,7 @@ impl Coordinator {
         reason: String,
     ) {
         let watch = &mut self.watch_mut(job).watch;
-        // The contributions that the rank reported holding are lost with it.
+        // The gradients that the rank reported holding are lost with it.
         watch.closed.remove(&rank);
         let is_new = watch.gone.insert(rank, reason.clone()).is_none();
         if is_new && let Some(job) = self.state.jobs.get(job) {
@@ -417,7 +417,7 @@ impl Coordinator {
         }
     }
 
-    /// Updates the latest world's progress and speed from a record of the current history.
+    /// Updates the latest world's progress and speed from a step or evaluation record.
     pub(super) fn observe_record(
         &mut self,
         job: &JobName,
@@ -478,7 +478,7 @@ impl Coordinator {
             .then(|| (name, link.worker.clone(), role))
     }
 
-    /// Returns the observations of a job's latest world, which start empty on a new leader.
+    /// Returns the observations of a job's latest world. A new leader starts with none.
     pub(super) fn watch_mut(&mut self, job: &JobName) -> &mut WorldWatch {
         let generation = self
             .state

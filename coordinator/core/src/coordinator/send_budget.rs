@@ -1,10 +1,10 @@
-//! Rate limiting of the leader's messages to large worlds. `reconciler` decides which messages to
-//! send.
+//! Limits the rate at which the leader sends large messages to jobs with many ranks. The
+//! `reconciler` module decides which messages to send.
 
-/// Per-tick limits on the count and total size of messages that grow with the world size
-/// (assignments and addresses). A world of 10,000 ranks receives its assignments within a quarter
-/// of a second, without delaying the leader's consensus heartbeats or filling memory with queued
-/// messages.
+/// Per-tick limits on the count and total size of large messages. Rank assignments and peer address
+/// lists count as large, because they grow with the world size. With these limits, 10,000 ranks
+/// receive their assignments within a quarter of a second. Sending them neither delays Raft
+/// heartbeats nor fills memory with queued messages.
 const MAX_LARGE_PER_TICK: usize = 1_000;
 const MAX_LARGE_BYTES_PER_TICK: usize = 16 << 20;
 

@@ -6,8 +6,9 @@ use muster_consensus::{ReplicaId, SnapshotMeta};
 use super::{Coordinator, Output, Thresholds};
 use crate::snapshot::{MarkedSnapshot, Snapshot};
 
-/// A lower bound on the snapshot bytes that can be read in the time needed to apply one entry. It
-/// limits log replay to half of the startup time, regardless of the size of the state.
+/// A conservative estimate of the cost of replaying one log entry, expressed as bytes of snapshot
+/// read in the same time. It keeps log replay to at most half of the startup time, however large
+/// the state is.
 const BYTES_PER_ENTRY: u64 = 4096;
 
 impl Coordinator {

@@ -1,5 +1,6 @@
-//! Resolves a submission into a job spec. The coordinator has no knowledge of models, so it calls
-//! the function in its options.
+//! Converts a submitted job file into a `JobSpec`: the job's validated settings, with defaults
+//! filled in. This step is called resolving. It depends on the model, which the coordinator knows
+//! nothing about, so the `Options::resolve_job` callback does the work.
 
 use muster_cluster::command::Submission;
 use muster_cluster::job::{Error, JobSpec};
@@ -7,9 +8,14 @@ use muster_cluster::job::{Error, JobSpec};
 use super::Coordinator;
 
 impl Coordinator {
-    /// Resolves a submission, or reuses `spec` if it is already resolved. If a different job exists
-    /// under the same name, the submission is resolved against that job, so that the same job file
-    /// keeps the meaning it had when that job started. A fresh start ignores the existing job.
+    /// Returns the `JobSpec` for a submission. Pass `spec` if the submission is already resolved.
+    ///
+    /// A job with the same name but different settings may already exist. In that case, the
+    /// callback runs again and also receives the existing job's spec. The callback can then reuse
+    /// settings that were inferred earlier, such as how to parse the data file. This lets an
+    /// unchanged job file resume even if a newer build would infer different settings.
+    ///
+    /// The existing job is ignored if the user passed `--fresh`.
     ///
     /// # Errors
     /// Returns a user-facing error if the submission is invalid.

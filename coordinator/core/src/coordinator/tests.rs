@@ -32,7 +32,7 @@ use harness::{
 
 const JOB: &str = "digits-mlp";
 
-/// Starts a job on workers a and b, and returns the ranks of its first world.
+/// Starts a job on workers `a` and `b`, and returns the ranks of its first world (process group).
 fn start_running_job() -> (Harness, [(Session, v1::RankKey); 2]) {
     let mut harness = Harness::new();
     let (a, b) = (
@@ -124,7 +124,7 @@ fn job_runs_from_submission_to_dismissal_of_its_ranks() {
             panic!("{sent:?}");
         };
         assert_eq!((committed.step, &committed.keep), (2, &retained_files));
-        // Only rank 0 writes the checkpoint description.
+        // Only rank 0 writes the checkpoint's metadata file.
         let note = committed.note.as_ref();
         let described_step = note.and_then(|note| note.manifest.as_ref());
         let described_step = described_step.map(|manifest| manifest.step);
@@ -163,7 +163,7 @@ fn failed_rank_is_replaced_in_the_same_history() {
     harness.take_sent(*a);
     harness.take_sent(*b);
     harness.send(*b, exit_message(rank_b, "signal 9"));
-    // The survivor is immediately asked what it holds, and a replacement process is started.
+    // The surviving rank is immediately asked to report its state, and a replacement is started.
     let [Order::Close(_)] = &orders(harness.take_sent(*a))[..] else {
         panic!("expected an order to close the world")
     };

@@ -1,4 +1,5 @@
-//! Conversion of goodput accounting to and from its snapshot message.
+//! Converts goodput accounting (how a job's ranks spent their time) to and from the protobuf
+//! messages stored in snapshots.
 
 use muster_proto::v1;
 

@@ -1,8 +1,9 @@
-//! Goodput tests on scripted events, with expected totals calculated independently.
+//! Tests of goodput accounting (how a job's ranks spent their time). The events are scripted, and
+//! the expected totals are calculated independently.
 
 use super::*;
 
-/// Builds an event in `history` at `time` seconds.
+/// Builds an event at `time` seconds. `history` is an ID that increases at each rollback.
 fn event_at(time: f64, history: u64, what: What) -> Event {
     Event {
         time,
@@ -141,7 +142,7 @@ fn recovered_job() -> Vec<Event> {
         event_at(1.0, 1, step_event(1, 1, 0.0, (0.0, 0.0))),
         event_at(2.25, 1, lost_event()),
         event_at(2.5, 1, world_event(2, 3, 2)),
-        // The record of the last step before the loss arrives late.
+        // The record of the last step before the rank failure arrives late.
         event_at(2.0, 1, step_event(1, 2, 0.0, (0.0, 0.0))),
         event_at(4.0, 1, step_event(2, 3, 0.5, (0.0, 0.0))),
     ]
@@ -171,7 +172,7 @@ fn event_order_does_not_affect_the_totals() {
 }
 
 #[test]
-fn steps_discarded_by_a_fallback_count_as_recovery() {
+fn steps_discarded_by_a_rollback_count_as_recovery() {
     let mut events = vec![
         event_at(0.0, 1, submitted_event()),
         event_at(0.0, 1, world_event(1, 2, 0)),
@@ -210,8 +211,8 @@ fn failed_job_counts_only_checkpointed_steps_as_useful() {
     let mut failed = goodput_from(&events);
     failed.finish(5.0, "failed", 1);
     let time = failed.rank_time(status_at(9.0));
-    // Steps 2 and 3 are discarded, including their recovery time. A quarter of the interrupted step
-    // remains useful.
+    // Steps 2 and 3 are discarded, so they add to the recovery time. The quarter step that the rank
+    // failure interrupted still counts as useful.
     let recovery = 4.0 + 3.0 * 0.5 + 3.0 * 1.0;
     assert_parts(
         time,

@@ -74,7 +74,7 @@ fn replies_are_incremental_unless_points_were_discarded() {
     assert!(second.adds && second.marks.is_empty());
     assert_eq!(points(&second, "loss"), [(20, 20.0), (21, 0.5)]);
 
-    // A rollback to step 10, followed by a late event from the abandoned history.
+    // Roll back to step 10, then append a late event from before the rollback.
     request.known = second.known;
     job.append(&world(2, 10));
     job.append(&step(1, 22, 9.0));

@@ -66,7 +66,7 @@ fn kill_once(
         meta == expected_meta || (is_first_run && acknowledged.is_none()),
         "the store's metadata changed"
     );
-    // The writer can be ahead of its last report by at most the amount it may leave unsynced.
+    // The store may hold unacknowledged operations, but no more than the writer can have in flight.
     let at_least = acknowledged.unwrap_or(0);
     let num_ops = match match_workload(seed, &initial, at_least, at_least + 20_000, &actual) {
         Ok(num_ops) => num_ops,

@@ -1,8 +1,9 @@
 //! Simulates a power loss at arbitrary moments, in which unsynced data is partly or fully lost.
 //!
-//! A writer runs with `record.c` preloaded. At random points in the recording, the test builds a
-//! directory that a power loss could have left, opens it, and compares it with the writes
-//! acknowledged before that point. One of these directories seeds the next round.
+//! A writer process runs with `record.c` preloaded, which records its file operations. At random
+//! points in the recording, the test builds the directory that a power loss could have left. It
+//! opens that directory as a store and checks for every write acknowledged before that point. One
+//! of these directories becomes the starting point of the next round.
 
 use std::process::Output;
 
@@ -189,7 +190,7 @@ fn plan() -> Plan {
     }
 }
 
-/// The `ROUNDS` and `SEED_ENV_VAR` environment variables set the test's length and random seed.
+/// The `ROUNDS` and `SEED` environment variables set the test's length and random seed.
 #[test]
 fn acknowledged_writes_survive_power_loss() {
     let Some((_temp_dir, library)) = recorder() else {

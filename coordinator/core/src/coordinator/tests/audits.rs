@@ -1,9 +1,10 @@
-//! Tests of ranks that compute different results for the same shard, both when the faulty worker
-//! can be identified and when it cannot.
+//! Tests in which ranks compute different results for the same shard. The faulty worker can be
+//! identified in one test, but not in the other.
 
 use super::*;
 
-/// Builds the report of a rank that closed its world because `suspect` computed a wrong result.
+/// Builds the report of a rank that stopped training because rank `suspect` computed a wrong
+/// result.
 fn mismatch_report(suspect: u32, held_shards: &[v1::Shards]) -> Report {
     let reason = format!("the results of rank {suspect} differ from those of the other ranks");
     let Report::Closed(mut report) = closed_report(Some(1), &[], &reason) else {
@@ -45,7 +46,7 @@ fn faulty_worker_is_reported_once_and_stays_excluded_after_a_restart() {
         reason.contains("1 of 2 required ranks are available"),
         "{reason}"
     );
-    // The device on b is free once its rank exits, but the replacement still starts on another
+    // Worker `b` has a free device once its rank exits, but the replacement still starts on another
     // worker.
     harness.send(b, exit_message(&rank_b, "signal 9"));
     harness.take_sent(b);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Makes every rank of a world report that its starting checkpoint is damaged.
+/// Makes every rank in `world` report that the checkpoint it should load is damaged.
 fn report_damaged(harness: &mut Harness, world: &[(Session, v1::Assignment)]) {
     for (session, assignment) in world {
         let source = assignment.source.as_ref().unwrap();

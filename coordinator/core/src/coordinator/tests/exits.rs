@@ -28,7 +28,7 @@ fn finished_event_has_the_rank_and_exit_code_of_a_failed_program() {
 }
 
 #[test]
-fn loss_reason_omits_the_log_tail_after_a_signal() {
+fn lost_rank_reason_omits_the_log_tail_after_a_signal() {
     for (signal, reason, expected) in [
         (0, "exit code 1", "exit code 1; last log line: second"),
         (9, "signal 9", "signal 9"),

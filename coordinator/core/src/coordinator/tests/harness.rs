@@ -341,7 +341,7 @@ pub(super) fn checkpoint_part(step: u64, file: &str, arena: &str) -> v1::Checkpo
     }
 }
 
-/// Builds the report of a rank that closed its world at `step` and holds no contributions to it.
+/// Builds the report of a rank that left its process group at `step` and holds no gradients.
 pub(super) fn closed_report(step: Option<u64>, lost: &[u32], reason: &str) -> Report {
     Report::Closed(v1::Closed {
         lost: lost.to_vec(),
@@ -380,8 +380,8 @@ pub(super) fn submit() -> Command {
     Command::submit(submission())
 }
 
-/// Resolves a job file with one key per line. If the file does not set `data.reading`, the value is
-/// inherited from the `existing` job.
+/// A minimal job file parser that expects one key per line. If the file does not set
+/// `data.reading`, the value is inherited from the `existing` job.
 pub(super) fn resolve_job(
     submission: &Submission,
     existing: Option<&JobSpec>,

@@ -1,5 +1,5 @@
-//! Tests of machines that cannot run a job. The job fails with a single message as soon as that is
-//! certain.
+//! Tests of machines that cannot run a job. Once it is certain that no machine can run the job, the
+//! job fails with a single message.
 
 use super::*;
 

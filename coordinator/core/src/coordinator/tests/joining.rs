@@ -1,5 +1,5 @@
-//! Tests of a second coordinator joining the first, including the addresses and the snapshot that
-//! it needs before it has any log entries.
+//! Tests in which a second coordinator joins a single-member Raft group. The new member starts with
+//! an empty log, so it needs the leader's address and a snapshot.
 
 use std::collections::VecDeque;
 
@@ -98,7 +98,7 @@ impl Pair {
         }
     }
 
-    /// Returns the inputs that a message produces at its receiver, or none if the sender does not
+    /// Converts a message into inputs for its receiver. Returns no inputs if the sender does not
     /// know the receiver's address.
     fn route(
         &self,

@@ -1,5 +1,5 @@
-//! Tests of messages that still count after their world has ended, and of worlds that never start
-//! or stop responding.
+//! Tests of reports that arrive after a job's world (process group) has been replaced, and of ranks
+//! that never become ready or stop responding.
 
 use super::*;
 

@@ -1,5 +1,5 @@
-//! Tests that silence alone is not treated as a failure, whether a worker is silent or the
-//! coordinator was stalled.
+//! Tests that missed heartbeats alone do not fail a job's ranks. The tests cover both a silent
+//! worker and a stalled coordinator.
 
 use super::*;
 
@@ -29,8 +29,8 @@ fn silent_worker_is_dropped_only_after_a_peer_closes_the_world() {
     harness.report_ready(b, &standby.key());
     let assignment = harness.take_assignment(b).unwrap();
     assert_eq!((assignment.generation, assignment.first_step), (2, 4));
-    // The loss is published even though no exit was observed, and the next leader does not repeat
-    // it.
+    // A `Lost` event is published although no exit was observed. The next leader does not publish
+    // the event again.
     let lost_ranks = |harness: &Harness| -> Vec<(u32, String)> {
         let events = harness.events.iter();
         let lost_ranks = events.filter_map(|event| match &event.what {

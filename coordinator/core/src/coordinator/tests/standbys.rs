@@ -1,5 +1,6 @@
-//! Tests of standbys: which processes they follow, when they join a world, and how they appear in
-//! views until then.
+//! Tests of standbys. A standby is a process that follows the running ranks, replicating their
+//! state before it joins the job. The tests cover which processes a standby follows, when it joins,
+//! and how its status is shown.
 
 use super::*;
 

@@ -1,5 +1,5 @@
-//! Tests that a submission is resolved once for all replicas, and against any existing job with the
-//! same name.
+//! Tests of resolving (parsing and validating) submitted job files. A file is resolved once for all
+//! replicas, and can inherit inferred settings from an existing job with the same name.
 
 use muster_cluster::command::Submission;
 
@@ -17,7 +17,7 @@ fn cancel() -> Command {
     }
 }
 
-/// Returns the `data.reading` value in the table that the job's ranks receive.
+/// Returns the job's `data.reading` setting, which describes how to parse the data file.
 fn reading_setting(harness: &Harness) -> Option<String> {
     let job = harness.coordinator.job(&name()).unwrap();
     let reading = job.spec.work.table.get("data.reading");
@@ -25,7 +25,7 @@ fn reading_setting(harness: &Harness) -> Option<String> {
 }
 
 #[test]
-fn resubmitted_job_file_keeps_its_meaning_unless_fresh() {
+fn resubmitted_job_keeps_its_inferred_settings_unless_fresh() {
     let mut harness = Harness::new();
     let base = submission();
     let with_reading = Submission {

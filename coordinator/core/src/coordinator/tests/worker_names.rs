@@ -1,4 +1,4 @@
-//! Tests of workers, and worker streams, that use the same name.
+//! Tests in which two workers, or two connections from one worker, register the same name.
 
 use super::*;
 
