@@ -1,5 +1,6 @@
-//! A follower's connection to one process's feed. A dedicated thread reads from it and reconnects
-//! for as long as the connection is needed.
+//! The client for a feed, the stream that replicates another process's training state and steps. It
+//! runs in a follower, a standby process that has not joined the job yet. A dedicated thread reads
+//! from the connection and reconnects for as long as it is needed.
 
 use std::io::{self, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -107,8 +108,8 @@ impl FeedClient {
             if !shared.offer(event) {
                 return;
             }
-            // Back off, so that a follower that is repeatedly dropped for being slow requests the
-            // state less often.
+            // Back off, because a slow follower may be dropped repeatedly and would request the
+            // whole state each time.
             if is_caught_up || start.elapsed() > MAX_BACKOFF {
                 backoff = INITIAL_BACKOFF;
             }
@@ -204,7 +205,8 @@ impl FeedClient {
                         bytes: bytes(num_values),
                     });
                     let values = wire::read_values(stream, num_values, |num_received| {
-                        // The last piece is reported together with the values.
+                        // Progress is not reported for the last chunk; the completion event covers
+                        // it.
                         if num_received < num_values {
                             let bytes = bytes(num_received);
                             shared.offer(Event::Arrived {

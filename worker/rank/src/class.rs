@@ -1,5 +1,6 @@
-//! The numerics class of this process: everything other than the job that affects its results. This
-//! covers the build, the CPU, the libraries and the result of a test computation.
+//! The numerics class of this process: everything other than the job that affects its results. The
+//! class covers the build, the CPU, the libraries and the result of a fixed test computation (the
+//! canary).
 
 use std::fs;
 use std::io;
@@ -39,8 +40,8 @@ pub fn probe(canary: fn() -> String) -> io::Result<String> {
     Ok(line.to_string())
 }
 
-/// Identifies a build by the linker's build id, which is a hash of its output. The fallback is the
-/// digest of the file, which delays the start of every rank.
+/// Returns the linker's build id, which is a hash of the linker's output. Falls back to hashing the
+/// executable, which delays the start of every rank.
 fn build_id(program: &Path) -> io::Result<String> {
     let file = ReadCache::new(fs::File::open(program)?);
     let parsed = object::File::parse(&file).ok();
@@ -81,8 +82,8 @@ fn library_files() -> Vec<String> {
     libraries
 }
 
-/// Returns the name and digest of each of those libraries, since versions may round differently.
-/// Returns `static` if none is mapped.
+/// Returns the name and digest of each mapped C or math library, since versions may round
+/// differently. Returns `static` if none is mapped.
 fn libraries() -> String {
     let libraries = library_files();
     let entries = libraries.iter().filter_map(|path| {
@@ -155,7 +156,7 @@ mod tests {
         assert_eq!((architecture, digest.len()), (std::env::consts::ARCH, 16));
     }
 
-    /// The kernel may hide a feature but never invents one, so it serves as an independent source.
+    /// Uses the kernel's list as an independent source: it may omit features but never adds any.
     #[cfg(target_arch = "x86_64")]
     #[test]
     fn every_feature_listed_by_the_kernel_is_detected() {

@@ -1,5 +1,5 @@
-//! File operations after a checkpoint is committed: writing its description next to its files, and
-//! removing the checkpoints that it replaces.
+//! File operations that follow a checkpoint commit: writing a description of the checkpoint, and
+//! removing older checkpoints.
 
 use std::path::Path;
 
@@ -20,8 +20,8 @@ pub(crate) fn from_message(message: &Message) -> Option<v1::CheckpointCommitted>
     }
 }
 
-/// Writes a checkpoint's description next to its files. Only rank 0 receives one, and the
-/// replicated log holds it in any case.
+/// Writes a checkpoint's description next to its files. Only rank 0 receives the description. A
+/// write failure is only logged, because the replicated log has the same information.
 pub(crate) fn describe(committed: &v1::CheckpointCommitted, folder: &Path) {
     let Some(note) = &committed.note else { return };
     let (Some(manifest), Ok(job)) = (&note.manifest, convert::job_name(&note.job)) else {

@@ -1,5 +1,5 @@
-//! Establishes a rank's connections to the other ranks of its world: between hosts and, if
-//! possible, between devices.
+//! Connects a rank to the other ranks of its world (the job's current process group). The hosts are
+//! always connected, and the devices are connected if possible.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use crate::transport;
 use crate::world_links::WorldLinks;
 
 /// The minimum vector length for overlapping the reduction with the backward pass. A shorter vector
-/// has too few stripes to send one early. Over shared memory, nothing moves while the rank
-/// computes, so starting early only costs a copy.
+/// has too few chunks for any to be sent early. With shared memory, no data moves while the rank
+/// computes, so starting early would only add a copy.
 const MIN_OVERLAP_ELEMENTS: usize = 1 << 18;
 
 /// Connects a rank to the other ranks of one world.

@@ -48,8 +48,8 @@ impl DaemonEndpoint {
     }
 
     /// Returns the first assignment and the connection that delivered it. Returns `None` if there
-    /// is no worker or no assignment arrives: it may have been lost with the daemon that started
-    /// this process, and the job may have finished since.
+    /// is no worker or no assignment arrives. This can happen if the daemon crashed before it sent
+    /// the assignment and the job has since finished.
     ///
     /// # Errors
     /// Returns an error if the worker sends a different message first.
@@ -98,8 +98,8 @@ impl DaemonEndpoint {
         Ok(stream)
     }
 
-    /// Returns the daemon's address. Checks that the daemon is alive, since an unrelated process
-    /// may reuse its port.
+    /// Returns the daemon's address after checking that the daemon is alive. An unrelated process
+    /// may have reused the port of a dead daemon.
     fn address(&self) -> io::Result<SocketAddr> {
         let text = fs::read_to_string(&self.file)?;
         let Some((address, pid, started)) = parse(&text) else {
@@ -171,8 +171,8 @@ fn parse(text: &str) -> Option<(SocketAddr, u32, &str)> {
     Some((address, pid, words.next()?))
 }
 
-/// Returns field 22 of `/proc/PID/stat`. Field 2, in parentheses, may contain any bytes, including
-/// a truncated UTF-8 character: see proc(5).
+/// Returns the process start time, field 22 of `/proc/PID/stat`. The process name in field 2 may
+/// contain any bytes, including a truncated UTF-8 character (see proc(5)).
 fn start_time(stat: &[u8]) -> Option<&str> {
     let after_name = stat.rsplit(|byte| *byte == b')').next()?;
     let fields = std::str::from_utf8(after_name).ok()?;

@@ -2,8 +2,9 @@
 //! reductions. Builds without a device feature use `devices/none.rs` instead, which has the same
 //! interface, so no other module needs to check features.
 //!
-//! 1. [`PreparedDevice`]: the device information gathered before the first world.
-//! 2. [`Connector`]: connects the device for one world. `links.rs` holds the connections.
+//! 1. [`PreparedDevice`]: the device information gathered at startup.
+//! 2. [`Connector`]: connects the device to the other devices of one world (the job's current
+//!    process group). `links.rs` holds the connections.
 //! 3. [`reduce()`]: the all-reduce of a step.
 //! 4. `kernels.rs`: the kernel cache shared by the ranks of a machine.
 
@@ -116,8 +117,8 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    /// Compares the kernels of a group's ranks and connects their devices. `has_state` means that
-    /// the world continues from the state that this rank holds.
+    /// Compares the kernels of a group's ranks and connects their devices. `has_state` is true if
+    /// this rank already holds the training state that the job resumes from.
     ///
     /// # Errors
     /// Returns an error if this rank's kernels give different results from the majority's, or the

@@ -1,4 +1,4 @@
-//! Failpoints, at which a test can pause a rank in order to kill it or another process at a known
+//! Failpoints: places where a test can pause a rank, so that it can kill a process at a known
 //! moment. They do nothing unless `MUSTER_RANK_HALT` names a listener, which only tests do.
 //!
 //! A thread that reaches a failpoint sends one tab-separated line,
@@ -46,7 +46,7 @@ pub(crate) fn hit_lifecycle(shared: &Shared, point: LifecyclePoint) {
                 &format!("written {content}"),
             );
         }
-        // The failpoint before a shard's contribution is computed, such as `compute 3`.
+        // The failpoint before a shard's gradient is computed, such as `compute 3`.
         LifecyclePoint::Compute(shard) => return hit(shared, &format!("compute {shard}")),
         LifecyclePoint::Backward(shard) => return hit(shared, &format!("backward {shard}")),
         LifecyclePoint::Sum => "sum",
@@ -117,8 +117,8 @@ fn notify_and_wait(listener: SocketAddr, key: &v1::RankKey, step: u64, failpoint
         let Some(mut stream) = connected else { return };
         let is_answered =
             stream.write_all(line.as_bytes()).is_ok() && matches!(stream.read(&mut [0]), Ok(1));
-        // On a network that a test has partitioned, connecting fails immediately but writes are
-        // silently dropped.
+        // Reuse only loopback connections. If a test partitions the network, a new connection fails
+        // immediately, but writes to an existing one are silently dropped.
         if is_answered && listener.ip().is_loopback() {
             *cached = Some(stream);
         }

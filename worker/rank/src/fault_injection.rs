@@ -1,15 +1,17 @@
-//! Fault injection for audit tests: simulates a device that computes wrong results. It is inactive
-//! unless `MUSTER_TEST_FLAW` is set.
+//! Fault injection that simulates a device computing wrong results. It is used to test audits,
+//! which compute a shard (micro-batch) twice and compare the gradients. It is inactive unless
+//! `MUSTER_TEST_FLAW` is set.
 //!
-//! `MUSTER_TEST_FLAW=process:step:once` flips a bit in the first contribution of an audited shard
-//! that `process` computes at `step` or later. With `lasting`, it flips a bit in every one.
+//! `MUSTER_TEST_FLAW=process:step:once` flips a bit in the first audited gradient that `process`
+//! computes at `step` or later. With `lasting` instead of `once`, all later audited gradients are
+//! corrupted too.
 
 use muster_trainer::{DeviceError, Vector};
 
-/// Flips bits in this process's contributions when a test requests it.
+/// Flips bits in this process's gradients when a test requests it.
 #[derive(Debug, Default)]
 pub(crate) struct FaultInjector {
-    /// The first step whose contributions may be corrupted, or `None` if no fault is pending.
+    /// The first step whose gradients may be corrupted, or `None` if no fault is pending.
     from_step: Option<u64>,
     is_permanent: bool,
 }
@@ -36,7 +38,7 @@ impl FaultInjector {
         })
     }
 
-    /// Corrupts a contribution to an audited shard of `step` if a fault is due.
+    /// Corrupts the gradient of an audited shard of `step` if a fault is due.
     pub(crate) fn corrupt(&mut self, step: u64, values: &mut Vector) -> Result<(), DeviceError> {
         if self.from_step.is_some_and(|from| step >= from) && !values.is_empty() {
             let first = values.part(0..1)?[0];

@@ -1,5 +1,6 @@
-//! The feed server, which accepts followers and serves each one on dedicated threads.
-//! [`muster_rank_engine::feed`] decides what each follower receives.
+//! The server for the feed, a replication stream from a rank to its followers. A follower is a
+//! standby process that copies the training state before it joins the job. Each follower is served
+//! on dedicated threads. [`muster_rank_engine::feed`] decides what each follower receives.
 
 pub(crate) mod wire;
 
@@ -20,7 +21,7 @@ use muster_rank_engine::wire::{PartHeader, StepHeader};
 
 use wire::{Frame, Handshake, Kind, WireError};
 
-/// A follower sends its hello immediately, so a connection that is silent for longer is rejected.
+/// The time limit for receiving a follower's hello message, which is sent right after connecting.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A follower that reads nothing for this long is disconnected.
@@ -32,8 +33,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The maximum number of concurrent connections.
 const MAX_CONNECTIONS: usize = 256;
 
-/// The queue limit for each follower is the number of steps that fit in `MAX_QUEUED_BYTES`,
-/// clamped to this range.
+/// The bounds of a follower's queue length. Within these bounds, the queue holds as many steps as
+/// fit in `MAX_QUEUED_BYTES`.
 const MAX_QUEUED_STEPS: usize = 64;
 const MIN_QUEUED_STEPS: usize = 4;
 const MAX_QUEUED_BYTES: usize = 512 << 20;
@@ -44,7 +45,7 @@ pub(crate) struct FeedIdentity {
     pub(crate) token: Token,
     pub(crate) history: u64,
     pub(crate) process: u64,
-    /// The failure detection time. A follower receives at least four frames within it.
+    /// The failure detection timeout. A follower receives at least four frames in this period.
     pub(crate) detect_timeout: Duration,
 }
 
@@ -157,7 +158,7 @@ impl FeedServer {
         let _ = stream.shutdown(Shutdown::Both);
     }
 
-    /// Sends queued items, or a heartbeat whenever it has been idle for `heartbeat_interval`.
+    /// Sends queued items, and a heartbeat whenever the queue stays empty for `heartbeat_interval`.
     fn send(
         &self,
         connection: u64,

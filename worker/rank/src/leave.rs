@@ -13,8 +13,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The rank of this process, once it has its first assignment.
 static RANK: Mutex<Option<Arc<Shared>>> = Mutex::new(None);
 
-/// Exits this process as soon as no step would be lost: immediately if other ranks hold everything
-/// that it does, and otherwise after a checkpoint. Never returns.
+/// Exits this process as soon as no step would be lost. The exit is immediate if other ranks hold a
+/// copy of this rank's state; otherwise a checkpoint is written first. Never returns.
 pub fn leave() {
     let rank = RANK.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let Some(shared) = rank else {

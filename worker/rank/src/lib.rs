@@ -6,7 +6,8 @@
 //! 2. [`class`] and [`probe`]: the properties of the process that affect its results.
 //! 3. [`exit_with_tree_root`] exits when the root of the process tree is gone, and [`leave`] exits
 //!    gracefully at the worker's request.
-//! 4. [`verify`]: checks a ledger against the data and the checkpoints.
+//! 4. [`verify`]: checks a job's ledger (its recorded progress) against the data and the
+//!    checkpoints.
 //!
 //! Guarantees:
 //!

@@ -67,8 +67,8 @@ pub(crate) fn run_lifecycle(
     ))
 }
 
-/// Returns the identity that this process presents to its followers and to the processes it
-/// follows.
+/// Returns the credentials for the connections that replicate training state to standby processes.
+/// They are used both when sending and when receiving.
 fn identity(assignment: &v1::Assignment) -> Result<FeedIdentity, RankError> {
     let token: [u8; 16] = assignment.feed_token[..]
         .try_into()

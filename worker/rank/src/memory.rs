@@ -29,8 +29,8 @@ fn parse_bytes(status: &str, name: &str) -> Option<u64> {
 }
 
 /// Computes the peak from `/proc/<pid>/status`, whose unit is 1024 bytes (proc_pid_status(5)). The
-/// kernel's peak includes file pages, such as the samples that all ranks of a machine map and that
-/// can be evicted. Their size at the peak is unknown, so their current size is subtracted.
+/// kernel's figure includes evictable file pages, such as the memory-mapped dataset. The size of
+/// those pages at the peak is unknown, so their current size is subtracted.
 fn parse_peak(status: &str) -> Option<u64> {
     let bytes = |name| parse_bytes(status, name);
     let file_bytes = bytes("RssFile:").unwrap_or_default();

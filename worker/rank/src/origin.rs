@@ -1,5 +1,6 @@
-//! Checks that the programs of a world's ranks use the same libraries, data and initial state.
-//! Built-in models need no such check, since the build and the job determine these.
+//! Checks that the user's training program has the same origin on every rank: the same libraries,
+//! data and initial state. Built-in models need no such check, since the build and the job
+//! determine all three.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use muster_trainer::Origin;
 
 use crate::shared::Shared;
 
-/// Encodes a rank's origin. `has_state` means that the world continues from the state that this
-/// rank holds.
+/// Encodes a rank's origin. `has_state` is true if this rank already holds the training state that
+/// the job resumes from.
 fn fingerprint(origin: &Origin, has_state: bool) -> Vec<u8> {
     let state = if has_state { &origin.state[..] } else { "" };
     let Origin {
@@ -22,8 +23,8 @@ fn fingerprint(origin: &Origin, has_state: bool) -> Vec<u8> {
 /// Compares the programs of a group.
 ///
 /// # Errors
-/// Returns an error if this rank's program differs from that of the first rank with the state, or
-/// the world is closed.
+/// Returns an error if this rank's program differs from the reference, or the process group is
+/// closed. The reference is the first rank that holds the state.
 pub(crate) fn compare(
     group: &mut Group,
     origin: &Origin,

@@ -6,8 +6,9 @@ use std::thread;
 /// The exit code of a process whose tree lost its root.
 const EXIT_WITHOUT_ROOT: i32 = 3;
 
-/// Exits this process when standard input is closed. Standard input is a pipe whose write end only
-/// the root of the tree holds, so it closes however the root exits. Nothing is ever written to it.
+/// Exits this process when standard input is closed. Standard input is a pipe, and only the root
+/// process holds the write end. The pipe therefore closes when the root exits for any reason.
+/// Nothing is ever written to it.
 ///
 /// # Errors
 /// Returns an error if the thread cannot be spawned.

@@ -49,8 +49,8 @@ pub(crate) enum Job {
     Program(ProgramSpec),
 }
 
-/// Parses the job of an assignment, after checking that this process has the assigned numerics
-/// class.
+/// Parses the job of an assignment. First checks that this process has the assigned numerics class
+/// (the same build and kind of hardware).
 pub(crate) fn parse_job(
     assignment: &v1::Assignment,
     class: &NumericsClass,
@@ -154,8 +154,8 @@ fn check_class(assignment: &v1::Assignment, class: &NumericsClass) -> Result<(),
     }
 }
 
-/// Returns the directory that holds a checkpoint's files: the one they were written to or, if that
-/// was renamed, the job's current checkpoint directory.
+/// Returns the directory that a checkpoint was written to. If that directory has been renamed,
+/// returns the job's current checkpoint directory.
 pub(crate) fn checkpoint_folder(manifest: &v1::Manifest) -> &Path {
     let candidates = [&manifest.folder, &manifest.folder_now].map(Path::new);
     let has_files = |folder: &&Path| {

@@ -83,8 +83,8 @@ fn start(build: Build, heap: Heap, canary: fn() -> String) -> anyhow::Result<Pro
     run_rank(&daemon, &key, build, heap, &class, host)
 }
 
-/// Makes the OOM killer prefer this process. A rank is a job's cheapest process to lose, since the
-/// others continue without it.
+/// Makes the OOM killer prefer this process. Losing a rank is cheaper than losing any other
+/// process, since the remaining ranks continue training.
 fn raise_oom_score() {
     const FILE: &str = "/proc/self/oom_score_adj";
     let current = std::fs::read_to_string(FILE).ok();

@@ -1,6 +1,6 @@
-//! The lifecycle of a rank that runs a program which manages its own state. The program is
-//! restarted in each world, and between worlds the rank holds only a preloaded interpreter. If one
-//! rank's program fails, all of them restart.
+//! The lifecycle of a rank that runs a user program which manages its own state. The program is
+//! restarted in each new world (process group). Between worlds, the rank holds only a preloaded
+//! interpreter. If the program fails on one rank, it is restarted on all ranks.
 
 mod world;
 
@@ -134,8 +134,8 @@ pub(crate) fn run_lifecycle(
 }
 
 impl Runner<'_> {
-    /// Waits on standby for the next world. There is no state to follow, so the process is always
-    /// ready to join.
+    /// Waits on standby for the next world. There is no state to replicate, so the process is
+    /// always ready to join.
     fn stand_by(&self) -> Result<Option<v1::Assignment>, RankError> {
         let next = loop {
             match self
@@ -172,8 +172,8 @@ impl Runner<'_> {
         }
     }
 
-    /// Terminates the running program by sending each signal and waiting for its grace period, and
-    /// finally kills it.
+    /// Terminates the running program. Sends each signal in turn and waits for that signal's grace
+    /// period. Kills the program if it is still running after that.
     fn terminate(&mut self, signals: &[(Signal, Duration)]) -> Result<(), RankError> {
         let kill = [(Signal::KILL, KILL_TIMEOUT)];
         for (signal, grace) in signals.iter().chain(&kill).copied() {

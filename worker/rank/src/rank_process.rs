@@ -1,5 +1,5 @@
-//! The engine's [`Process`] for a real process. Each future blocks its thread and completes on the
-//! first poll.
+//! The implementation of the engine's [`Process`] trait for a real operating system process. Each
+//! future blocks its thread and completes on the first poll.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -47,10 +47,10 @@ pub(crate) struct ProcessResources {
     pub(crate) device: PreparedDevice,
     pub(crate) heap: Heap,
     pub(crate) is_on_gpu: bool,
-    /// The server for this process's followers.
+    /// The server that replicates this process's state to standby processes.
     pub(crate) feed: Arc<FeedServer>,
     pub(crate) identity: FeedIdentity,
-    /// The connections to the processes that this one follows.
+    /// The connections to the processes that this one replicates while it is on standby.
     pub(crate) feed_clients: Mutex<BTreeMap<ProcessId, Arc<FeedClient>>>,
     pub(crate) fault_injector: Mutex<FaultInjector>,
 }

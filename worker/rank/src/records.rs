@@ -13,7 +13,7 @@ use crate::daemon_connection::{Channel, DaemonEndpoint};
 use crate::shared::{RecordMessage, Shared};
 
 /// The interval at which the records of fast steps are batched. Each message wakes a worker, the
-/// coordinators and any watching clients, on CPUs that ranks need.
+/// coordinators and any watching clients, which takes CPU time away from the ranks.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts the sender and receiver threads for the records connection.

@@ -135,8 +135,8 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Queues an event for the follower thread, blocking while the mailbox is full. Returns `false`
-    /// if the mailbox is closed.
+    /// Queues an event for the thread that replicates the state while on standby. Blocks while the
+    /// mailbox is full, and returns `false` if it is closed.
     pub(crate) fn offer(&self, event: Event) -> bool {
         let mut event = Some(event);
         self.wait(|control| control.offer(&mut event))
@@ -150,8 +150,8 @@ impl Shared {
     pub(crate) fn reconnect_control(&self, stream: TcpStream) {
         let mut reports = self.reports();
         *reports = stream;
-        // A thread that reports concurrently has already added its report to the outbox, and sends
-        // it again after these.
+        // A concurrent report is already in the outbox, so it is included here. The reporting
+        // thread then sends it a second time.
         let pending = self.lock().reports_to_resend();
         for report in pending {
             send(&mut reports, report);
@@ -161,8 +161,8 @@ impl Shared {
     /// Switches to a new daemon's records connection and resends all unacknowledged records.
     pub(crate) fn reconnect_records(&self, stream: TcpStream) {
         self.update(|control| {
-            // In the channel, all resent records come after the new connection and all others
-            // before it.
+            // Both calls run under the lock, so the sender thread gets the new connection
+            // immediately before the resent records.
             let _ = self.records.send(RecordMessage::Connection(stream));
             control.machine().resend_records();
         });
@@ -175,8 +175,7 @@ impl Shared {
         std::process::exit(0)
     }
 
-    /// Exits the process after its worker has been gone for too long, again without a goodbye
-    /// message.
+    /// Exits the process after its worker has been gone for too long. Peers get no goodbye message.
     pub(crate) fn exit_without_worker(&self) -> ! {
         std::process::exit(1)
     }

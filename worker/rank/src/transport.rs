@@ -20,8 +20,9 @@ pub(crate) fn listen(host: IpAddr) -> Result<Listener, RankError> {
     Ok(listener)
 }
 
-/// Classifies a failure to listen on `host`, which the worker detected at startup or the user set.
-/// If the machine has lost that address, the job continues on other machines.
+/// Classifies a failure to listen on `host`. That address was either set by the user or detected
+/// when the worker started. If the machine has lost the address, the job continues on other
+/// machines.
 pub(crate) fn cannot_listen(host: IpAddr, error: &io::Error) -> RankError {
     if error.kind() != io::ErrorKind::AddrNotAvailable {
         return RankError::Fault(format!("ranks cannot listen on {host}: {error}"));

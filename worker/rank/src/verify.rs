@@ -1,7 +1,8 @@
-//! Verifies a job's ledger by recounting its samples, recomputing its trace from the data and
-//! reading back every checkpoint. The CLI calls this; no training is run.
+//! Verifies a job's ledger, the durable record of its progress. Recounts the samples, recomputes
+//! the trace (the running hash of the samples read) and reads back every checkpoint. The CLI calls
+//! this; no training is run.
 //!
-//! The CLI separately checks that the ledger's worlds form a valid sequence.
+//! The CLI separately checks that the recorded process groups form a valid sequence.
 
 use std::collections::BTreeMap;
 
@@ -68,7 +69,8 @@ pub fn verify(ledger: &v1::LedgerReply, build: Build) -> Result<Verified, Vec<St
     }
 }
 
-/// Verifies a program that uses `muster.Run`, whose own state specifies the sample order.
+/// Verifies a program that uses `muster.Run`. The sample order is read from the program's saved
+/// state.
 fn verify_program(
     ledger: &v1::LedgerReply,
     program: &ProgramSpec,
@@ -131,7 +133,7 @@ fn verify_program(
     }
 }
 
-/// Returns the ledger's job after checking its identity.
+/// Returns the ledger's job after checking the fingerprint of its settings.
 fn job_spec(ledger: &v1::LedgerReply) -> Result<JobSpec, String> {
     let job = ledger
         .job_spec

@@ -1,5 +1,6 @@
-//! The engine's [`process::Links`] for a real process: messages go through the host, and reductions
-//! run between devices if these are connected.
+//! The implementation of [`process::Links`] for a real process: a rank's connections to the other
+//! ranks of its world (process group). Messages go through the host. Reductions run directly
+//! between devices if the devices are connected.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! The last step that a rank applied, in the form that is sent to processes one step behind: the
-//! ranks of its next world, and followers.
+//! The last step that a rank applied, in a form that another process can replay. It is sent to
+//! ranks that are one step behind after a failure, and to followers (standby processes that
+//! replicate the state).
 
 use muster_proto::v1;
 use muster_trainer::{ShardNote, Training};
@@ -13,9 +14,9 @@ use crate::held::Reduced;
 pub struct AppliedStep {
     /// The number of the step.
     pub step: u64,
-    /// The sum over all shards.
+    /// The sum of the gradients of all shards (micro-batches).
     pub vector: Reduced,
-    /// The notes of all shards, in shard order.
+    /// The metadata of all shards, in shard order.
     pub notes: Vec<ShardNote>,
     /// Lets followers build the same step records as the ranks.
     pub context: StepContext,
@@ -24,7 +25,7 @@ pub struct AppliedStep {
 /// The data that a step's records need in addition to the step's result.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StepContext {
-    /// The generation of the world that computed the step.
+    /// The number of the process group that computed the step.
     pub generation: u64,
     /// The newest record known to be durable: its step, and whether it is an evaluation.
     pub acked: (u64, bool),
@@ -33,8 +34,8 @@ pub struct StepContext {
 }
 
 impl StepContext {
-    /// Passes the preceding evaluation, which ran on other ranks, to a trainer that is about to
-    /// apply the step.
+    /// Passes the result of the preceding evaluation to a trainer that is about to apply the step.
+    /// The evaluation itself ran on other ranks.
     pub(crate) fn apply_evaluation(&self, trainer: &mut dyn Training) -> Result<(), RankError> {
         let record = self.evaluation.as_ref();
         match record.and_then(|record| record.record.as_ref()) {

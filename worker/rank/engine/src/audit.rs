@@ -1,17 +1,17 @@
-//! Step audits: chooses which shard is recomputed and by which rank, and finds the faulty ranks if
-//! the two results differ. Every rank reaches the same decision from the same inputs. The
-//! consequences for the job are decided elsewhere. A contribution is a shard's gradient, and its
-//! note is its metadata.
+//! Step audits, which detect faulty hardware by computing one shard (micro-batch) twice. This
+//! module chooses the shard and the rank that recomputes it, and finds the faulty ranks if the two
+//! results differ. Every rank reaches the same decision from the same inputs. The consequences for
+//! the job are decided elsewhere.
 
 use std::collections::BTreeMap;
 
 use muster_cluster::tree::IndexRange;
 use muster_trainer::{DeviceError, ShardNote, Vector};
 
-/// The BLAKE3 hash of a contribution and its shard note.
+/// The BLAKE3 hash of a shard's gradient and metadata.
 pub type Hash = [u8; 32];
 
-/// Hashes a contribution, on the device that holds it, together with its note.
+/// Hashes a shard's gradient together with its metadata. The gradient is hashed on its device.
 ///
 /// # Errors
 /// Returns an error if the device cannot be read.
@@ -26,9 +26,9 @@ pub fn hash(values: &Vector, note: &ShardNote) -> Result<Hash, DeviceError> {
 pub struct Audit {
     /// The shard that is computed twice.
     pub shard: u32,
-    /// The rank whose contribution is used in the step.
+    /// The rank whose gradient is used in the step.
     pub contributor: u32,
-    /// The rank that recomputes the shard. In a single-rank world, this is the same rank.
+    /// The rank that recomputes the shard. If there is only one rank, it audits itself.
     pub auditor: u32,
 }
 
@@ -51,7 +51,7 @@ pub enum Verdict {
 }
 
 /// Returns the shard to audit in `step`, if any. The last of each `interval` steps is audited. The
-/// choice depends only on the job and the step, so it stays the same if the world is replaced in
+/// choice depends only on the job and the step, so it stays the same if the set of ranks changes in
 /// the middle of the step.
 #[must_use]
 pub fn audited_shard(seed: u64, step: u64, interval: Option<u64>, num_shards: u32) -> Option<u32> {
@@ -92,9 +92,9 @@ impl Audit {
     }
 }
 
-/// Finds the faulty ranks: those that contradict themselves, and those outside the majority of the
-/// rest, with one vote per rank. The verdict is undecided if there is no majority or if the
-/// majority's result was computed only once.
+/// Finds the faulty ranks. A rank is faulty if its own results differ, or if it disagrees with the
+/// majority. Each self-consistent rank has one vote. The verdict is undecided if there is no
+/// majority or if the majority's result was computed only once.
 #[must_use]
 pub fn tally_votes(votes: &[Vote]) -> Verdict {
     let mut ballots: BTreeMap<u32, Option<Hash>> = BTreeMap::new();
@@ -213,7 +213,7 @@ mod tests {
     fn minority_ranks_are_faulty_and_no_majority_is_undecided() {
         let wrong = |ranks: &[u32]| Verdict::Faulty(ranks.to_vec());
         for (votes, expected) in [
-            // The contributing rank is wrong, always or once; then the auditing rank is.
+            // First the contributing rank is wrong (always, or only once), then the auditing rank.
             ("0b 1a  0b 1a 2a", wrong(&[0])),
             ("0b 1a  0a 1a 2a", wrong(&[0])),
             ("0a 1b  0a 1b 2a", wrong(&[1])),

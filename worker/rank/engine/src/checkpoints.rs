@@ -22,16 +22,16 @@ use crate::work::Work;
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
-/// The time limit for retrying the final checkpoint of a stopped run. The user or batch scheduler
-/// that stopped the run is waiting for it, and schedulers typically kill after twice this time.
+/// The time limit for retrying the final checkpoint of a stopped run. A user or a batch scheduler
+/// is waiting for the run to exit, and schedulers typically kill it after 30 s.
 const STOPPED_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The start of a period in which the final checkpoint cannot be written.
 #[derive(Clone, Copy, Debug)]
 struct WriteFailure {
     since: Duration,
-    /// Whether the stop request came before the first failure. A later one comes from a user who
-    /// does not want to wait any longer.
+    /// Whether the stop request came before the first failure. A stop request after the failure
+    /// means that the user does not want to wait any longer.
     was_stopped: bool,
 }
 
@@ -52,7 +52,7 @@ impl WriteFailure {
 /// The outcome of writing the final checkpoint of a run.
 enum FinalWriteOutcome {
     Written,
-    /// The world was closed; the next world will write the checkpoint.
+    /// The process group was closed; the next one will write the checkpoint.
     WorldClosed,
     /// The job was stopped while the checkpoint could not be written.
     Abandoned(String),
@@ -63,8 +63,8 @@ impl<P: Process> Work<P> {
     /// has been written, because holding two would waste memory.
     ///
     /// # Errors
-    /// Returns an error if the world is closed while waiting for the disk, or if the device that
-    /// holds the state cannot be read.
+    /// Returns an error if the process group is closed while waiting for the disk, or if the state
+    /// cannot be read from its device.
     pub(crate) async fn write(
         &self,
         snapshot: impl FnOnce() -> Result<Snapshot, DeviceError>,

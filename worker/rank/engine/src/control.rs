@@ -1,5 +1,7 @@
 //! The state shared by a rank's tasks: the state machine, the coordinator's orders and the pending
-//! reports. The process owns it and carries out the [`Effects`] of each change.
+//! reports. The process owns this state and carries out the [`Effects`] of each change.
+//!
+//! A world is the job's current process group. Each new world has a higher generation number.
 
 mod activity;
 mod handoff;
@@ -45,8 +47,8 @@ pub struct Control<L> {
     assignment: Option<v1::Assignment>,
     /// A world's generation and the addresses of its ranks.
     peers: Option<(u64, v1::Peers)>,
-    /// The processes to follow while on standby, until the follower task takes this order. Their
-    /// messages arrive in the mailbox.
+    /// The order to replicate other processes while on standby, kept until the replication task
+    /// takes it. Messages from those processes arrive in the mailbox.
     follow: Option<v1::Follow>,
     mailbox: Mailbox,
     /// Aborts the collectives of the current world.
@@ -54,16 +56,17 @@ pub struct Control<L> {
     handoff: Handoff<L>,
     /// The reason to close the world after the current step.
     pause_reason: Option<String>,
-    /// Whether this rank was ordered to stop. The flag is sent in the next step's note.
+    /// Whether this rank was ordered to stop. The other ranks learn this during the next step.
     is_stopped: bool,
-    /// The time at which this process was asked to exit. It exits once that loses no step.
+    /// The time at which this process was asked to exit. The exit waits until no step would be
+    /// lost.
     leave_requested_at: Option<Duration>,
     is_dismissed: bool,
     /// Whether a snapshot is being written.
     is_writing: bool,
     rank_error: Option<RankError>,
-    /// The device-to-device transport failure that makes later worlds send vectors through the
-    /// host.
+    /// The reason why the device-to-device transport failed. If set, later worlds send vectors
+    /// through the host.
     device_link_failure: Option<String>,
     activity: Activity,
 }
@@ -174,8 +177,8 @@ impl<L> Control<L> {
         }
         let mut records = self.machine.take_records();
         for record in &mut records {
-            // Records inherited with a state came from another process; report them under this
-            // one's key.
+            // Records that arrived with a state transfer carry another process's key. Report them
+            // under this process's key.
             let is_own_key = |key: &v1::RankKey| key.process == self.key.process;
             if !record.key.as_ref().is_some_and(is_own_key) {
                 record.key = Some(self.key.clone());
@@ -219,7 +222,7 @@ impl<L> Control<L> {
         match message {
             Message::Assignment(assignment) => {
                 self.key = assignment.key();
-                // Orders for this world come after the assignment, possibly before the rank enters
+                // Reset the orders now: those for the new world may arrive before the rank enters
                 // it.
                 self.pause_reason = None;
                 self.outbox.enter_world(&self.key);
@@ -308,7 +311,7 @@ impl<L> Control<L> {
             return RankError::Failed(error.to_string());
         }
         if let Error::Device { detail } = error {
-            // Every rank's holdings are intact, so the next world can continue through the host.
+            // No rank has lost any state, so the next world can continue through the host.
             self.disable_device_links(detail);
         }
         let cause = Cause {
@@ -377,7 +380,7 @@ impl<L> Control<L> {
         (!std::mem::replace(&mut self.is_writing, true)).then_some(Ok(()))
     }
 
-    /// Releases that right after the checkpoint is written or abandoned.
+    /// Releases the right to write a checkpoint, once it has been written or abandoned.
     pub(crate) fn finish_writing(&mut self) {
         self.is_writing = false;
     }
@@ -398,8 +401,8 @@ impl<L> Control<L> {
         (self.machine.num_unacked() < MAX_UNACKED).then_some(Ok(()))
     }
 
-    /// Converts the result of the rank's lifecycle into an [`ProcessExit`], and queues a report if one
-    /// is needed.
+    /// Converts the result of the rank's lifecycle into a [`ProcessExit`], and queues a report if
+    /// one is needed.
     pub fn conclude(&mut self, result: Result<(), RankError>) -> ProcessExit {
         let report = match result {
             Ok(()) => return ProcessExit::Dismissed,

@@ -6,11 +6,11 @@ use muster_trainer::Error as TrainerError;
 /// The reason why a rank's work was interrupted.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RankError {
-    /// This world is closed, and another one will follow.
+    /// The current process group is closed, and a new one will follow.
     Closed,
     /// The checkpoint to start from is corrupt.
     Damaged {
-        /// The history that the checkpoint belongs to.
+        /// The checkpoint's history id, which increases at each rollback or resubmission.
         history: u64,
         /// The step of the checkpoint.
         step: u64,

@@ -1,14 +1,14 @@
-//! The feed: a rank sends its followers a part of its state and then every later step. The
-//! follower's side is in [`crate::follower`].
+//! The feed, a replication stream from a rank to its followers. A follower is a standby process
+//! that copies the training state before it joins the job. The rank sends a part of its state and
+//! then every later step. The follower's side is in [`crate::follower`].
 //!
-//! A state is fetched in parts from different ranks, and all parts must be from the same step. The
-//! follower therefore sends each sender a ticket, and each sender includes its tickets in its step
-//! note. After the first step whose notes contain the tickets for all parts, every sender copies
-//! its part.
+//! A follower fetches the state in parts from different ranks, and all parts must be from the same
+//! step. To arrange this, it sends each of those ranks a [`Ticket`] that requests one part. The
+//! ranks include their pending tickets in the metadata that they exchange in each step. Once a
+//! step's metadata contains the tickets for all parts, each rank copies its part after that step.
 //!
 //! Ranks never wait for a follower. A follower with too many queued steps is dropped and starts
-//! over. A follower is a standby process, and a step note is the metadata that ranks exchange in
-//! each step.
+//! over.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -194,15 +194,16 @@ impl<S, T: Clone> Feed<S, T> {
         follower.is_caught_up = false;
     }
 
-    /// Returns the followers' tickets, for this rank's next step note.
+    /// Returns the pending tickets, which this rank announces to the others in the next step.
     #[must_use]
     pub fn tickets(&self) -> Vec<Ticket> {
         let followers = self.followers.values();
         followers.filter_map(|follower| follower.ticket).collect()
     }
 
-    /// Takes the tickets whose parts all appear in a step's `notes`, each with its connection.
-    /// These followers receive their parts after that step.
+    /// Takes each pending ticket for which all parts were announced, together with its connection.
+    /// `notes` lists the tickets that all ranks announced in a step. The parts are sent after that
+    /// step.
     pub fn take_agreed(&mut self, notes: &[Ticket]) -> Vec<(u64, Ticket)> {
         let announced: BTreeSet<&Ticket> = notes.iter().collect();
         let is_complete = |ticket: &Ticket| {
@@ -226,7 +227,7 @@ impl<S, T: Clone> Feed<S, T> {
         }
     }
 
-    /// Refuses all outstanding tickets when a new world starts, because the ranks that hold them
+    /// Refuses all pending tickets when the process group changes, because the ranks that hold them
     /// may be at different steps.
     pub fn on_new_world(&mut self) {
         for follower in self.followers.values_mut() {

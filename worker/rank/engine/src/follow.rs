@@ -1,5 +1,5 @@
-//! The follower task, which keeps a standby process up to date with its job's steps. It carries out
-//! the decisions of [`crate::follower`].
+//! The follower task, which keeps a standby process up to date by replicating the training state
+//! and steps of the running ranks. It carries out the decisions of [`crate::follower`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +28,8 @@ struct FollowerTask<'a, P: Process> {
     parts: BTreeMap<ProcessId, (u64, ReceivedPart)>,
 }
 
-/// Follows the job until a world is assigned. Returns `None` if the process is dismissed.
+/// Follows the job until this process is assigned to a world (process group). Returns `None` if the
+/// process is dismissed.
 pub(crate) async fn follow<P: Process>(
     work: &mut Work<P>,
     process_id: ProcessId,
@@ -48,8 +49,8 @@ pub(crate) async fn follow<P: Process>(
         process.unfollow_peer(*peer);
     }
     match result {
-        // The assigned world is already closed. Keep the holdings as reported, and wait for the
-        // next world.
+        // The assigned world is already closed. The state has been reported to the coordinator, so
+        // leave it unchanged and wait for the next world.
         Err(RankError::Closed) => wait_for(&process, |control| control.next_world().map(Ok)).await,
         result => result,
     }
@@ -73,7 +74,7 @@ impl<P: Process> FollowerTask<'_, P> {
 
     async fn set_peers(&mut self, follow: v1::Follow) -> Result<(), RankError> {
         let mut register = |feeds: Vec<v1::Feed>| -> BTreeSet<ProcessId> {
-            // A process without a feed address cannot be followed.
+            // A process without a replication address cannot be followed.
             let feeds = feeds.into_iter().filter(|feed| !feed.address.is_empty());
             let feeds = feeds.map(|feed| {
                 let process = ProcessId(feed.process);
@@ -195,7 +196,8 @@ impl<P: Process> FollowerTask<'_, P> {
         Ok(())
     }
 
-    /// Adopts the state whose parts these senders sent. Returns `false` if the parts do not match.
+    /// Adopts the state assembled from these senders' parts. Returns `false` if the parts do not
+    /// match.
     async fn adopt_state(
         &mut self,
         senders: &[ProcessId],
@@ -250,7 +252,8 @@ impl<P: Process> FollowerTask<'_, P> {
         Ok(true)
     }
 
-    /// Starts a change to this process's holdings, unless they have already been reported.
+    /// Starts a change to this process's state, unless that state has already been reported to the
+    /// coordinator.
     async fn begin_change(&self, point: LifecyclePoint) -> Result<(), RankError> {
         if !self.work.machine(RankMachine::begin_follow) {
             return Err(RankError::Closed);

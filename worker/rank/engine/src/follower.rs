@@ -1,6 +1,6 @@
-//! The state machine of a standby process that follows its job: which processes it connects to,
-//! which ranks it fetches the state and the steps from, and its progress. The ranks' side is in
-//! [`crate::feed`].
+//! The state machine of a follower, a standby process that replicates the training state before it
+//! joins the job. It decides which processes to connect to and which ranks to fetch the state and
+//! the steps from, and it reports progress. The ranks' side is in [`crate::feed`].
 //!
 //! ```text
 //!         all ranks reached or failed                all parts received
@@ -25,16 +25,17 @@ const NUM_PROGRESS_REPORTS: u64 = 16;
 /// An event that a standby process reacts to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// The leader names the ranks to follow and the other processes to connect to.
+    /// The coordinator names the ranks to follow and the other processes to connect to.
     Peers {
-        /// The ranks of the newest world.
+        /// The ranks of the newest process group.
         ranks: BTreeSet<ProcessId>,
         /// The other standby processes.
         others: BTreeSet<ProcessId>,
     },
     /// The connection to this process is established.
     Reached(ProcessId),
-    /// A connection failed or was lost. It is retried for as long as the leader names the process.
+    /// A connection failed or was lost. It is retried while the coordinator still lists the
+    /// process.
     Lost {
         /// The unreachable process.
         process: ProcessId,
@@ -63,7 +64,7 @@ pub enum Input {
     },
     /// The parts to be adopted do not belong to the same state.
     PartsMismatch,
-    /// The reduced vector of a step has arrived.
+    /// The all-reduced gradient of a step has arrived.
     Step {
         /// The sending rank.
         from: ProcessId,
@@ -230,7 +231,7 @@ impl Follower {
             self.reached.remove(process);
             self.unreached.remove(process);
         }
-        // A process that has stopped being a rank sends nothing more.
+        // A process that is no longer a rank sends nothing more.
         let former_ranks: Vec<ProcessId> = old.difference(&self.ranks).copied().collect();
         for process in former_ranks {
             self.drop_source(process);

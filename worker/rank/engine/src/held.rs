@@ -1,5 +1,6 @@
-//! The partial sums of a rank's contributions (per-shard gradients) to the next step, stored on the
-//! host or on the model's device.
+//! The partial sums of a rank's gradients for the next step, stored on the host or on the model's
+//! device. Each shard (micro-batch) yields one gradient, and the gradients are summed in a fixed
+//! binary tree over the shards.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ impl Summand for DeviceSummand {
     }
 }
 
-/// The sums of a rank's contributions to a step.
+/// The partial sums of a rank's gradients for a step.
 #[derive(Debug)]
 pub enum PartialSums {
     Host(Accumulator),
@@ -43,7 +44,7 @@ impl PartialSums {
         }
     }
 
-    /// Returns the length of a contribution.
+    /// Returns the length of a gradient vector.
     #[must_use]
     pub fn num_elements(&self) -> usize {
         match self {
@@ -52,7 +53,7 @@ impl PartialSums {
         }
     }
 
-    /// Returns a buffer for the next contribution. On a device it is empty, because the trainer
+    /// Returns a buffer for the next gradient. On a device the buffer is empty, because the trainer
     /// allocates the vector.
     pub fn buffer(&self) -> Vector {
         match self {
@@ -61,7 +62,7 @@ impl PartialSums {
         }
     }
 
-    /// Adds the contribution of `shard`, which must be on the same device as the others.
+    /// Adds the gradient of `shard`, which must be on the same device as the others.
     pub fn push(&mut self, shard: ShardId, values: Vector) -> Result<(), HeldError> {
         match (self, values) {
             (PartialSums::Host(sums), values) => Ok(sums.push(shard, values.into_host()?)?),
@@ -69,7 +70,7 @@ impl PartialSums {
         }
     }
 
-    /// Returns the held shards as a minimal, ordered list of runs.
+    /// Returns the summed shards as a minimal, ordered list of ranges.
     pub fn shards(&self) -> Vec<IndexRange> {
         match self {
             PartialSums::Host(sums) => sums.shards(),
@@ -77,7 +78,7 @@ impl PartialSums {
         }
     }
 
-    /// Returns the sums in host memory, one for each subtree in the cover of the held shards.
+    /// Returns the partial sums in host memory, one for each maximal subtree of summed shards.
     pub fn subtrees(&self) -> Result<Vec<Subtree>, DeviceError> {
         match self {
             PartialSums::Host(sums) => Ok(sums.subtrees()),
@@ -112,7 +113,7 @@ impl PartialSums {
     }
 }
 
-/// An error in adding a contribution.
+/// An error in adding a gradient.
 #[derive(Debug, thiserror::Error)]
 pub enum HeldError {
     #[error(transparent)]

@@ -1,12 +1,14 @@
 //! The lifecycle of a rank, without IO, clocks or threads. A rank prepares, connects to the other
-//! ranks of a world, runs steps with them, moves segments, writes checkpoints, follows the job
-//! while on standby, and exits.
+//! ranks of its world (the job's current process group) and runs training steps with them. It also
+//! writes checkpoints, moves segments (slices of the sharded optimizer state) between ranks, and
+//! replicates the job's state while on standby.
 //!
 //! The logic is sequential async code. A [`Process`] performs everything that it awaits: a real
 //! process uses threads, sockets and files, and a simulated one uses a virtual clock.
 //!
-//! 1. [`run_lifecycle`] runs from the first assignment to dismissal. `world` runs one world, `rendezvous`
-//!    connects the ranks of a new world, `follow` runs on standby, and `checkpoints` writes files.
+//! 1. [`run_lifecycle`] runs from the first assignment to dismissal. `world` runs one world,
+//!    `rendezvous` connects the ranks of a new world, `follow` runs on standby, and `checkpoints`
+//!    writes files.
 //! 2. [`Control`] is the state shared by a rank's tasks, including the coordinator's orders.
 //!    [`Process`] is their interface to the environment.
 //! 3. Decisions: [`machine`] (world membership and the action at each step boundary), [`follower`]
@@ -15,11 +17,11 @@
 //!
 //! Guarantees:
 //!
-//! - No step of a closed generation is applied.
+//! - No step of a closed world is applied.
 //! - A checkpoint or a failure is reported only after the records of the preceding steps are
 //!   durable.
-//! - A copied segment is released only after all ranks have completed the world's first step or, if
-//!   memory is short, after all have confirmed their copies.
+//! - A copied segment is released only after all ranks have completed the world's first step. If
+//!   memory is short, it is released as soon as all ranks have confirmed their copies.
 //! - A rank removes a segment from its reports before it frees the segment.
 //! - A rank that holds a segment also holds that segment's parameters.
 

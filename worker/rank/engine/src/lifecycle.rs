@@ -1,5 +1,5 @@
-//! A rank's lifecycle from its first assignment to dismissal: an optional standby phase, then a
-//! sequence of worlds that all use the same trainer.
+//! A rank's lifecycle from its first assignment to dismissal. After an optional standby phase, the
+//! rank trains in a sequence of worlds (process groups), keeping the same trainer throughout.
 
 use std::sync::Arc;
 
@@ -155,15 +155,15 @@ async fn prepare<P: Process>(
     })
 }
 
-/// Whether the world starts from a checkpoint committed by another cluster's log, which is marked
-/// by history 0.
+/// Whether the world starts from a checkpoint that another cluster committed. The `history` field
+/// of such a checkpoint is 0.
 fn has_foreign_checkpoint(assignment: &v1::Assignment) -> bool {
     let source = assignment.source.as_ref();
     source.is_some_and(|source| source.history == 0)
 }
 
 /// Waits for the next world, or returns `None` on dismissal. If the process is asked to exit in the
-/// meantime, it saves any state that it may be the only one to hold.
+/// meantime and may hold the only copy of the state, it writes a checkpoint.
 async fn wait_for_next_world<P: Process>(
     work: &Work<P>,
 ) -> Result<Option<v1::Assignment>, RankError> {
@@ -180,8 +180,8 @@ async fn wait_for_next_world<P: Process>(
                 let snapshot = || work.trainer.snapshot();
                 let files = Content::all(false);
                 match work.write(snapshot, files, Purpose::BeforeExit).await {
-                    // An earlier attempt has only just failed, and its failure was attributed to
-                    // this one.
+                    // This error belongs to an earlier attempt that has only just failed, so try
+                    // again.
                     Err(RankError::Closed) => {}
                     result => result?,
                 }

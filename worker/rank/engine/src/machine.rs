@@ -1,6 +1,9 @@
-//! The state machine of a rank: its membership in a world (the current set of ranks), its action at
-//! each step boundary, its holdings (state and partial results) for the current step, and the
-//! reports that it may send. It computes nothing and has no access to sockets, files or models.
+//! The state machine of a rank. It tracks the rank's membership in a world and decides what to do
+//! at each step boundary and which reports may be sent. It computes nothing and has no access to
+//! sockets, files or models.
+//!
+//! A world is the job's current process group, numbered by its generation. A rank's holdings are
+//! the training state and the partial results that it has for the current step.
 //!
 //! ```text
 //!            enter              begin_apply
@@ -10,9 +13,9 @@
 //!    +---- Closed <-----+------------------------+
 //! ```
 //!
-//! A standby process may follow the job's steps, bracketing each with [`RankMachine::begin_follow`]
-//! and [`RankMachine::finish_follow`]. A close that arrives between the two is deferred until after
-//! the step, just as when a rank is applying a step.
+//! A standby process may follow the job by applying the ranks' steps to its own copy of the state.
+//! It calls [`RankMachine::begin_follow`] before each step and [`RankMachine::finish_follow`] after
+//! it. A close that arrives in between is deferred until after the step, just as for a rank.
 //!
 //! After closing a generation, a rank applies nothing from it, even if an operation completes. The
 //! holdings that it reported therefore stay valid until it enters a newer generation.
@@ -66,7 +69,7 @@ pub enum Next {
 enum Phase {
     /// The process is in no world. `generation` is the world that it will enter, or 0 if unknown.
     Waiting { generation: u64 },
-    /// The process is in no world, and is applying a followed step or adopting a state. `close` is
+    /// The process is on standby, and is applying a replicated step or adopting a state. `close` is
     /// the cause of a deferred close.
     Following {
         generation: u64,
@@ -90,7 +93,7 @@ pub struct RankMachine {
     is_stopping: bool,
     /// The effect of leaving ranks on the world.
     leave_outcome: LeaveOutcome,
-    /// The progress of saving the state alone, for a process that is leaving and is in no world.
+    /// The progress of the checkpoint that a leaving process writes by itself, outside any world.
     save_state: SaveState,
     /// The step of the restored checkpoint, whose evaluation has already run.
     restored_step: Option<u64>,
@@ -143,8 +146,8 @@ impl RankMachine {
         }
     }
 
-    /// Records that the process has loaded its job. `state` is the step of its state: that of a
-    /// committed checkpoint, 0 for initial values, or `None` if it has no state.
+    /// Records that the process has loaded its job. `state` is the step of the restored checkpoint,
+    /// 0 for initial values, or `None` if the process has no state.
     pub fn on_prepared(&mut self, rules: Rules, state: Option<u64>) {
         self.rules = rules;
         if let Some(step) = state {
@@ -160,28 +163,28 @@ impl RankMachine {
         self.restored_step = None;
     }
 
-    /// Records that the restored checkpoint was committed by another cluster's log. That cluster
-    /// may delete it, so the job writes its own checkpoint after the first step.
+    /// Records that the restored checkpoint was committed by another cluster. That cluster may
+    /// delete it, so the job writes its own checkpoint after the first step.
     pub fn mark_foreign_checkpoint(&mut self) {
         self.snapshots.mark_overdue();
     }
 
-    /// Records that the process has adopted another rank's state at `step`. If the optimizer state
-    /// is sharded, its segments are not included. A close deferred since [`Self::begin_apply`] or
-    /// [`Self::begin_follow`] is reported with the new state.
+    /// Records that the process has adopted another rank's state at `step`. Sharded optimizer state
+    /// is not included, as it is transferred separately. If a close arrived since
+    /// [`Self::begin_apply`] or [`Self::begin_follow`], it is reported with the new state.
     pub fn on_state_received(&mut self, step: u64) {
         self.holdings.reset(step);
         self.holdings.lacks_parameters = self.rules.needs_gather();
         self.resolve_deferred_close();
     }
 
-    /// Records the segments of the optimizer state that the rank holds at its step.
+    /// Records which segments (slices) of the optimizer state the rank holds at its step.
     pub fn set_segments(&mut self, segments: Vec<IndexRange>) {
         self.holdings.segments = segments;
     }
 
-    /// Records that the rank is about to free all other segments. Returns `false` if the world is
-    /// closed, in which case the rank must keep every segment that it reported.
+    /// Records that the rank is about to free every segment not in `segments`. Returns `false` if
+    /// the world is closed, in which case the rank must keep every segment that it reported.
     pub fn try_retain_segments(&mut self, segments: Vec<IndexRange>) -> bool {
         let is_open = self.phase == Phase::Open;
         if is_open {
@@ -219,8 +222,8 @@ impl RankMachine {
         self.holdings.step
     }
 
-    /// Adopts the records that came with another rank's state and are not known to be durable. This
-    /// rank sends them if all ranks that created them fail.
+    /// Adopts the unacknowledged records that came with another rank's state. This rank sends them
+    /// if all ranks that created them fail.
     pub fn inherit_records(&mut self, records: Vec<v1::StepRecord>) {
         for record in records {
             self.records.push(record);
@@ -293,7 +296,7 @@ impl RankMachine {
         }
     }
 
-    /// Returns the rank's plan for that world.
+    /// Returns the rank's plan for its current or most recent world.
     #[must_use]
     pub fn plan(&self) -> RankPlan {
         self.plan
@@ -349,8 +352,8 @@ impl RankMachine {
         self.holdings.shards()
     }
 
-    /// Starts a shard's contribution, which immediately counts as held. Returns `false` if the
-    /// world is closed and no shard may be started.
+    /// Starts computing a shard, which immediately counts as held. Returns `false` if the world is
+    /// closed and no shard may be started.
     pub fn begin_shard(&mut self, shard: u32) -> bool {
         let is_open = self.phase == Phase::Open;
         if is_open {
@@ -359,7 +362,7 @@ impl RankMachine {
         is_open
     }
 
-    /// Discards this rank's contributions to the current step.
+    /// Discards this rank's gradients for the current step.
     pub fn drop_contributions(&mut self) {
         self.holdings.clear_shards();
     }
@@ -374,8 +377,8 @@ impl RankMachine {
         is_open
     }
 
-    /// Records that the step was applied. `stop` is set if a rank's note asked all ranks to stop
-    /// after this step. `pause` is the reason if a note asked them to close the world after it.
+    /// Records that the step was applied. `stop` is true if any rank requested a stop after this
+    /// step. `pause` holds the reason if any rank requested that the world close after this step.
     pub fn finish_apply(&mut self, stop: bool, pause: Option<String>) {
         self.holdings.advance(self.rules.needs_gather());
         self.is_stopping |= stop;
@@ -395,7 +398,7 @@ impl RankMachine {
         self.metrics = metrics;
     }
 
-    /// Makes this step the job's last in all later worlds, because of early stopping.
+    /// Records that early stopping ended training at this step. This also applies to later worlds.
     pub fn stop_early(&mut self) {
         self.rules.total_steps = self.step();
     }
@@ -445,8 +448,8 @@ impl RankMachine {
         self.records.remove_acked(position);
     }
 
-    /// Records an acknowledgement that all ranks learn in this step. Only these may affect
-    /// decisions at a step boundary, because a checkpoint is useless if one rank skips it.
+    /// Records an acknowledgement that all ranks learn of in this step. Only such acknowledgements
+    /// may affect checkpoint decisions, because a checkpoint is useless if one rank skips it.
     pub fn on_acked_by_all(&mut self, position: RecordPosition) {
         self.on_acked(position);
         self.snapshots.on_records_durable(position.0);

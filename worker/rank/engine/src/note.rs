@@ -1,13 +1,13 @@
-//! The step note: the metadata that each rank sends to all others along with its part of a step.
+//! The step note: the metadata that each rank sends to all others along with its gradients.
 //!
 //! ```text
-//! note   = flags: u8 (1 stop, 2 pause, 4 contributes the audited shard, 8 audits it, 16 tickets,
-//!          32 leaving), acked step: u64, acked evaluation: u8, pace,
-//!          the pause reason (u16 length, UTF-8) if pausing,
-//!          32 bytes for each hash of the audited shard,
-//!          tickets (u16 count) if there are any, shard notes
-//! pace   = six u32 values, in the order of the fields below
-//! ticket = process: u64, attempt: u64, part: u8, parts: u8
+//! note    = flags: u8 (1 stop, 2 pause, 4 contributes the audited shard, 8 audits it, 16 tickets,
+//!           32 leaving), acked step: u64, acked evaluation: u8, timings,
+//!           the pause reason (u16 length, UTF-8) if pausing,
+//!           32 bytes for each hash of the audited shard,
+//!           tickets (u16 count) if there are any, shard notes
+//! timings = the six u32 fields of RankTimings, in order
+//! ticket  = process: u64, attempt: u64, part: u8, parts: u8
 //! ```
 //! All numbers are little-endian.
 
@@ -22,7 +22,7 @@ use muster_trainer::{NoteError, ShardNote};
 pub(crate) struct StepNote {
     /// Whether a rank was ordered to stop. All ranks then stop after this step.
     pub(crate) stop: bool,
-    /// The reason to close the world after this step, if a rank was ordered to close it.
+    /// The reason to close the process group after this step, if a rank was ordered to close it.
     pub(crate) pause: Option<String>,
     /// The number of ranks that were asked to exit; 0 or 1 in a single rank's note.
     pub(crate) num_leaving: u32,
@@ -32,9 +32,9 @@ pub(crate) struct StepNote {
     pub(crate) rank_timings: Vec<RankTimings>,
     /// The hashes of the audited shard from the contributing rank and the auditing rank.
     pub(crate) audit: [Option<Hash>; 2],
-    /// The tickets of followers that requested a part of the state.
+    /// The requests of standby processes for parts of the training state.
     pub(crate) tickets: Vec<Ticket>,
-    /// The notes of the shards that the rank contributes.
+    /// The metadata of the shards (micro-batches) that the rank contributes.
     pub(crate) shards: Vec<ShardNote>,
 }
 

@@ -1,5 +1,6 @@
-//! Offers: the resource descriptions that the ranks of a partitioned model exchange, and the
-//! planner input derived from them. They are encoded as little-endian 64-bit words.
+//! Offers: the descriptions of available resources that ranks exchange before they partition a
+//! model among themselves. The planner's input is derived from the offers, which are encoded as
+//! little-endian 64-bit words.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use muster_cluster::tree::IndexRange;
 pub struct Resources {
     /// An id that is equal for ranks that share the same CPUs or the same GPU.
     pub compute_id: u64,
-    /// The number of ranks that those CPUs or that GPU can run at once.
+    /// The number of ranks that can run at once on the shared CPUs or GPU.
     pub num_slots: u64,
     /// The host memory.
     pub host: Memory,
@@ -31,14 +32,14 @@ pub struct Memory {
     pub own_bytes: u64,
 }
 
-/// The information that a rank sends its peers before they choose an arrangement.
+/// The information that a rank sends its peers before they choose a parallel layout.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Offer {
     pub(crate) resources: Resources,
     pub(crate) segments: BTreeSet<u32>,
     pub(crate) is_stopped: bool,
     pub(crate) has_timings: bool,
-    /// The link performance measured in an earlier world.
+    /// The network performance measured in an earlier process group.
     pub(crate) link: Option<Link>,
 }
 

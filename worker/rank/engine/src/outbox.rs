@@ -5,8 +5,9 @@ use muster_proto::v1;
 use muster_worker_core::outbox::ReportOutbox;
 use v1::rank_report::Report;
 
-/// The reports that are still relevant. A checkpoint file is reported under the key that the rank
-/// had when it wrote the file. All other reports use the current key.
+/// The reports that are still relevant. A rank's key identifies it in reports, and changes with
+/// each world (process group) that it joins. A checkpoint file is reported under the key that the
+/// rank had when it wrote the file. All other reports use the current key.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     ready: Option<Report>,

@@ -32,7 +32,7 @@ pub use task::Task;
 
 /// A handle to a rank's process. Clones refer to the same process.
 pub trait Process: Clone {
-    /// The connections of a world.
+    /// The connections to the other ranks of a world (the job's current process group).
     type Links: Links;
     /// The type that establishes those connections.
     type Connector: Connector<Links = Self::Links>;
@@ -40,7 +40,7 @@ pub trait Process: Clone {
     /// Applies `change` to the shared state and carries out its [`Effects`](crate::Effects).
     fn update<T>(&self, change: impl FnOnce(&mut Control<Self::Links>) -> T) -> T;
 
-    /// Waits until `ready` returns a value. It is called again after each change.
+    /// Waits until `ready` returns a value. `ready` is called again after each state change.
     fn wait<T>(
         &self,
         ready: impl FnMut(&mut Control<Self::Links>) -> Option<T>,
@@ -78,11 +78,12 @@ pub trait Process: Clone {
         trainer: &dyn Training,
     ) -> Result<Self::Connector, RankError>;
 
-    /// Applies `change` to the feed and sends any new messages to followers.
+    /// Applies `change` to the replication queues, and sends any new messages to the followers
+    /// (standby processes that replicate this one).
     fn feed<T>(&self, change: impl FnOnce(&mut Feed<OutgoingPart, Arc<AppliedStep>>) -> T) -> T;
 
-    /// Connects to a process in order to follow it, and reconnects whenever the connection is lost.
-    /// Incoming events go to the mailbox ([`Control::offer`]).
+    /// Connects to a process in order to replicate its state, and reconnects whenever the
+    /// connection is lost. Incoming events go to the mailbox ([`Control::offer`]).
     ///
     /// # Errors
     /// Returns [`RankError::Fault`] if a thread cannot be spawned.
@@ -151,7 +152,7 @@ pub trait Connector {
     fn revoker(&self) -> Revoker;
 
     /// Connects to the ranks at `addresses` and checks that they are compatible with this rank.
-    /// `has_state` means that the world continues from the state that this rank holds.
+    /// `has_state` is true if this rank already holds the training state that the job resumes from.
     ///
     /// # Errors
     /// Returns an error if the world is closed or this rank does not match the others.
@@ -187,14 +188,14 @@ pub trait Links: fmt::Debug {
     /// Sends bytes to all ranks and returns every rank's bytes, indexed by rank.
     fn all_gather(&mut self, local: Vec<u8>) -> impl Future<Output = Result<Vec<Vec<u8>>, Error>>;
 
-    /// All-reduces the contributions to a step. Returns the sum and the notes, indexed by rank.
+    /// All-reduces the gradients of a step. Returns the sum, and the step metadata indexed by rank.
     fn reduce(&mut self, sum: StepSum<'_>) -> impl Future<Output = Result<Summed, Error>>;
 
-    /// Starts the next [`Self::reduce`] early if that is worthwhile. `sum` does not yet include its
-    /// note or the shard `last`.
+    /// Starts the next [`Self::reduce`] early if that is worthwhile. `sum` does not yet include the
+    /// metadata or the gradient of the shard `last`.
     fn begin_overlap(&mut self, _sum: StepSum<'_>, _last: ShardId) {}
 
-    /// Supplies a finished part of that shard's contribution, starting at element `at`.
+    /// Supplies a finished part of the last shard's gradient, starting at element `offset`.
     fn supply_overlap(&mut self, _held: &PartialSums, _offset: usize, _values: &[f32]) {}
 
     /// Returns the rank that the last reduction waited for longest, and the duration of that wait.
@@ -204,7 +205,7 @@ pub trait Links: fmt::Debug {
     fn close_in_background(self);
 }
 
-/// The sum over all shards of a step, and each rank's note.
+/// The sum over all shards of a step, and each rank's step metadata.
 pub type Summed = (Reduced, Vec<Vec<u8>>);
 
 /// One rank's input to the all-reduce of a step.
@@ -214,13 +215,13 @@ pub struct StepSum<'a> {
     pub step: Step,
     /// The number of shards in a step.
     pub num_shards: u32,
-    /// The subtrees whose sums each rank contributes, indexed by rank.
+    /// The shard ranges whose partial sums each rank contributes, indexed by rank.
     pub holdings: Vec<Vec<IndexRange>>,
     /// The sums that this rank contributes.
     pub held: &'a PartialSums,
     /// The pool that provides and recycles vectors.
     pub pool: &'a Pool,
-    /// The note that this rank sends to all others.
+    /// The step metadata that this rank sends to all others.
     pub note: Vec<u8>,
     /// The trainer that will apply the sum.
     pub trainer: &'a dyn Training,
@@ -255,14 +256,14 @@ pub enum LifecyclePoint {
     Recovered,
     /// Before adopting a received state.
     AdoptState,
-    /// Before computing a shard's contribution.
+    /// Before computing a shard's gradient.
     Compute(u32),
     /// Before a pipeline stage runs a shard's backward pass.
     Backward(u32),
     /// During the reduction of one part of a partitioned model.
     Sum,
-    /// After computing the contributions to a step or, for a partitioned model, the sums of the
-    /// rank's segments.
+    /// After computing a step's gradients. For a partitioned model, after summing them for this
+    /// rank's part of the state.
     Reduce,
     /// After the all-reduce of a step.
     Reduced,
@@ -280,7 +281,7 @@ pub enum LifecyclePoint {
     Write(Step, Content),
     /// After writing that file.
     Written(Step, Content),
-    /// Before sending or receiving a segment.
+    /// Before sending or receiving a slice of the optimizer state.
     Move,
     /// Before gathering parameters.
     Gather,
@@ -295,20 +296,20 @@ pub enum LifecyclePoint {
 /// A value that a test may modify to inject a fault.
 #[derive(Debug)]
 pub enum FaultSite<'a> {
-    /// The contribution of a shard to a step.
+    /// The gradient of a shard in a step.
     Contribution {
         /// The step.
         step: u64,
         /// Whether another rank also computes this shard.
         is_audited: bool,
-        /// The values of the contribution.
+        /// The values of the gradient.
         values: &'a mut Vector,
     },
     /// Whether an update may be applied.
     Update(&'a mut bool),
-    /// The planned segment actions.
+    /// The planned actions on slices of the optimizer state.
     Segments(&'a mut Vec<Action>),
-    /// The sums with which a lagging rank applies a step that other ranks have already applied.
+    /// The gradient sums that a lagging rank uses to catch up by one step.
     Sums(&'a mut Option<SegmentSums>),
 }
 
@@ -321,7 +322,7 @@ pub(crate) async fn wait_for<P: Process, T>(
     wait.await
 }
 
-/// Returns the range of a `len`-value state that sender `index` of `count` sends.
+/// Splits a state of `len` values among `count` senders, and returns the range of sender `index`.
 #[must_use]
 pub fn part_range(len: usize, index: usize, count: usize) -> Range<usize> {
     let offset = |index: usize| len / count * index + (len % count).min(index);

@@ -1,5 +1,6 @@
-//! The rendezvous of a new world: the ranks connect, and those at the current step send the others
-//! what they are missing. It runs concurrently with computing the rest of the step.
+//! The rendezvous of a new world (process group). The ranks connect, and the up-to-date ranks send
+//! the others the data that they are missing. The rendezvous runs concurrently with computing the
+//! rest of the step.
 //!
 //! The messages between two ranks:
 //!
@@ -9,11 +10,13 @@
 //! records = the records that are not known to be durable
 //! ```
 //!
-//! A joining rank knows what it is missing, and sends a one-byte [`TransferRequest`] to each of its
-//! assigned senders. If it is up to date, the first sender sends only records. If it is one step
-//! behind, it first asks only that sender, which replies with 1, `reduced` and `records`, or with 0
-//! if it does not have the vector. After a 0, the rank requests the state. Each sender sends one
-//! part of the state.
+//! A joining rank sends a one-byte [`TransferRequest`] to each of its assigned senders. The reply
+//! depends on how far behind the joining rank is:
+//!
+//! - Up to date: the first sender sends only `records`.
+//! - One step behind: only the first sender is asked. It replies with 1, `reduced` and `records`,
+//!   or with 0 if it does not have that step's gradient. After a 0, the rank requests the state.
+//! - Otherwise: each sender sends one part of the state.
 
 mod exchange;
 
@@ -45,7 +48,7 @@ impl<P: Process> Work<P> {
             let records: Vec<_> = machine.unacked().cloned().collect();
             (machine.state(), records)
         });
-        // The values of a sharded state are transferred separately, as segments.
+        // If the state is sharded, its values are transferred separately.
         let is_sharded = self.rules.is_sharded;
         let request = match local_step.and_then(|local_step| step.checked_sub(local_step)) {
             _ if is_sharded => TransferRequest::State,

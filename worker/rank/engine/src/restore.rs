@@ -70,8 +70,8 @@ pub(crate) async fn restore<P: Process>(
     Ok(has_state)
 }
 
-/// Rejects a state so large that the process would be killed for running out of memory before the
-/// ranks can connect and diagnose the shortage.
+/// Rejects a state that is too large for the available memory. Otherwise the process would be
+/// killed before the ranks could connect and diagnose the shortage.
 fn check_memory<P: Process>(
     process: &P,
     assignment: &v1::Assignment,
@@ -82,7 +82,7 @@ fn check_memory<P: Process>(
         trainer.sizes().map_err(|error| failed(&error))?,
         process.resources().memory_limit(),
     );
-    // A standby needs the least memory in the largest possible world.
+    // For a standby, assume the maximum number of ranks, which needs the least memory per rank.
     let is_standby = assignment.generation == 0;
     let size = if is_standby {
         workers.max
@@ -111,8 +111,8 @@ fn check_memory<P: Process>(
     })
 }
 
-/// Returns the identity stored in a checkpoint's files: that of the job, or the one it had before
-/// its settings were changed.
+/// Returns the identity (settings fingerprint) stored in a checkpoint's files. It differs from the
+/// job's current identity if the settings changed after the checkpoint was written.
 #[must_use]
 pub fn checkpoint_identity<'a>(manifest: &'a v1::Manifest, trainer: &'a dyn Training) -> &'a str {
     match manifest.identity.as_str() {

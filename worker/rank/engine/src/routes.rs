@@ -1,15 +1,15 @@
-//! Plans the routes of a step's sums from the pipeline stages that computed them to the ranks that
-//! keep their segments. This module moves no data.
+//! Plans how gradient sums travel from the pipeline stages that computed them to the ranks that
+//! hold the matching optimizer state. This module moves no data.
 //!
 //! ```text
 //!   the stages of an entry --subtree sums--> one reducer --total--> the holders of its segment
 //! ```
-//! An entry is a parameter tensor, a segment is a slice of the optimizer state, and the arena is
-//! the flat parameter buffer.
+//! An entry is a parameter tensor, and a segment is a slice of the optimizer state.
 //!
-//! Each block of the gradient norm has one reducer: the owner of the segment in which the block
-//! starts. The reducer also counts the block towards the norm. A stage that computed all shards
-//! already has the total and does not receive it.
+//! The flat parameter buffer is divided into the fixed-size blocks over which the gradient norm is
+//! computed. One rank, the reducer, adds up the partial sums of a block and counts the block
+//! towards the norm. The reducer is the owner of the segment in which the block starts. A stage
+//! that computed all shards already has the total and does not receive it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -32,26 +32,25 @@ pub(crate) struct Piece {
     pub(crate) entry: usize,
     /// The range relative to the start of the entry.
     pub(crate) range_in_entry: Range<usize>,
-    /// The offset of the first element in the arena.
+    /// The offset of the first element in the flat parameter buffer.
     pub(crate) start: usize,
     pub(crate) reducer: RankId,
     segment: u32,
 }
 
-/// The routes of a world, which are identical on all of its ranks.
+/// The routes of a process group, which are identical on all of its ranks.
 #[derive(Debug)]
 pub(crate) struct Routes {
     /// The pieces of each round. Within a round, all reducers work concurrently.
     pub(crate) rounds: Vec<Vec<Piece>>,
-    /// For each entry, the subtrees of shards that have been summed, and the rank that holds each
-    /// sum.
+    /// For each entry, the shard ranges that have been summed, and the rank that holds each sum.
     leaves: Vec<Vec<(IndexRange, RankId)>>,
     /// The ranks that keep each segment.
     segment_holders: Vec<Vec<RankId>>,
 }
 
-/// Returns the entries whose sums a stage with these sections holds. Tied entries belong to the
-/// last stage.
+/// Returns the entries summed by the stage that runs `sections` (groups of layers). Tied entries
+/// belong to the last stage.
 pub(crate) fn summed_entries(chain: &dyn Chain, sections: &Range<usize>) -> BTreeSet<usize> {
     let entries = passage::entries(chain, sections.clone());
     match sections.end == chain.sections().len() {

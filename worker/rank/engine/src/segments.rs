@@ -1,17 +1,17 @@
-//! Plans a rank's actions on its segments when the optimizer state is sharded: which segments to
-//! copy when a world starts, which parameters to send, when to release segments, and what to report
-//! first. This module moves no data. The caller runs the actions in order and stops at the first
-//! failure, which ends the world.
+//! Plans a rank's actions on segments, the fixed slices into which sharded optimizer state is
+//! divided. The plan says which segments to copy when a new world (process group) starts, which
+//! parameters to send, and when to release segments. This module moves no data. The caller runs the
+//! actions in order and stops at the first failure, which ends the world.
 //!
 //! ```text
 //! begin      = [release what is neither kept nor copied], the copies in the world's order,
-//! [gather]
+//!              [gather]
 //! after step = gather, [release what was copied and is not kept]
 //! release    = notify, then free
 //! ```
 //!
-//! A segment is one of the fixed slices into which the optimizer state is divided.
-//! The planner decides which rank keeps which segments and which copies are needed (ADR 4).
+//! Actions in brackets are optional. The planner decides which rank keeps which segments and which
+//! copies are needed (ADR 4).
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use muster_proto::v1;
 
 use crate::machine::RankMachine;
 
-/// The assignment has segments without a holder, or names ranks outside its world.
+/// An error for an assignment that leaves a segment without a holder or names an unknown rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the assignment places segments of the optimizer state on ranks that do not exist")]
 pub struct BadSegments;
@@ -46,8 +46,8 @@ pub enum Action {
         to: RankId,
     },
     /// Receive a segment and keep it up to date from then on. The segment comes with its parameters
-    /// at the same step, because the world may close before they are gathered. In the next world, a
-    /// rank that reported the segment must send its parameters to the others.
+    /// at the same step, because the world may close before the parameters are gathered. The next
+    /// world then relies on this rank to send them to the others.
     Receive {
         /// The segment's index, less than [`NUM_SEGMENTS`].
         segment: u32,
@@ -74,8 +74,8 @@ pub enum Notice {
 }
 
 impl Notice {
-    /// Applies the notice. Returns `false` if the world is closed and the reported holdings must
-    /// not change.
+    /// Applies the notice. Returns `false` if the world is closed, in which case the rank must keep
+    /// the segments that it has reported.
     #[must_use]
     pub fn update(self, machine: &mut RankMachine) -> bool {
         match self {
@@ -160,7 +160,7 @@ impl SegmentPlan {
         self.is_partitioned && !self.moves.is_empty()
     }
 
-    /// Whether this rank writes the checkpoint file that belongs to no segment.
+    /// Whether this is rank 0, which writes the checkpoint file that belongs to no segment.
     #[must_use]
     pub fn is_rank_zero(&self) -> bool {
         self.rank == RankId(0)
@@ -195,8 +195,8 @@ impl SegmentPlan {
         self.segments(|item| item.has(self.rank))
     }
 
-    /// Returns the segments that this rank writes to checkpoints and whose parameters it sends to
-    /// the others.
+    /// Returns the segments that this rank owns. The owner writes a segment to checkpoints and
+    /// sends its parameters to the other ranks.
     #[must_use]
     pub fn owned(&self) -> BTreeSet<u32> {
         self.segments(|item| item.owner == self.rank)
@@ -242,8 +242,8 @@ impl SegmentPlan {
             true => Vec::new(),
             false => self.gather_actions(),
         };
-        // When the gather or barrier completes, all ranks have applied the step. No rank does that
-        // before all copies are made, so every copied segment has arrived.
+        // When the gather or barrier completes, all ranks have applied the step. A rank applies the
+        // step only after its copies are done, so every copied segment has arrived.
         if !self.moves.is_empty() {
             actions.extend(release_all_but(&self.assigned_segments(), local));
         }
@@ -260,9 +260,9 @@ impl SegmentPlan {
     }
 }
 
-/// Releases the segments in `local` that are not in `retained`. The notice precedes freeing: if the
-/// world closes first, the segments are reported to the coordinator, which may use them for
-/// recovery.
+/// Releases the segments in `local` that are not in `retained`. The state machine is notified
+/// before they are freed. If the world has already closed, the segments are kept, because the
+/// coordinator may use them for recovery.
 fn release_all_but(retained: &BTreeSet<u32>, local: &BTreeSet<u32>) -> Vec<Action> {
     if local.is_subset(retained) {
         return Vec::new();

@@ -1,5 +1,6 @@
-//! The encoding of state parts, applied steps and records, shared by the rendezvous and the feed.
-//! All numbers are little-endian, and each record is prefixed with its length as a u32.
+//! The encoding of training state, applied steps and step records. It is used to bring joining
+//! ranks up to date (the rendezvous) and to replicate the state to standby processes. All numbers
+//! are little-endian, and each record is prefixed with its length as a u32.
 
 use muster_proto::v1;
 use muster_trainer::best::Score;
@@ -12,7 +13,7 @@ use crate::held::Reduced;
 /// The header that precedes the values of a state part. Its fields are encoded in this order.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PartHeader {
-    /// The follower's fetch attempt; 0 in a rendezvous.
+    /// The standby's fetch attempt; 0 in a rendezvous.
     pub attempt: u64,
     pub head: Head,
     pub num_values: u64,
@@ -44,8 +45,8 @@ impl PartHeader {
     }
 }
 
-/// The header that precedes the reduced vector of a step: `step: u64, num_values: u64,
-/// generation: u64, acked position, length of the records: u32, records, shard notes`.
+/// The header that precedes the all-reduced gradient of a step: `step: u64, num_values: u64,
+/// generation: u64, acked position, length of the records: u32, records, shard metadata`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StepHeader {
     pub step: u64,
@@ -148,8 +149,9 @@ fn decode_position(rest: &mut &[u8]) -> Option<(u64, bool)> {
     Some((step, is_evaluation != 0))
 }
 
-/// Appends the head of a state: `step: u64, trace: 32 bytes, has_best: u8`, followed by
-/// `step: u64, loss: f64, accuracy: f64` of the best evaluation if there is one.
+/// Appends a [`Head`], which identifies a training state without its values. The encoding is
+/// `step: u64, trace: 32 bytes, has_best: u8`, where `trace` is the hash of the samples read. The
+/// best evaluation, if any, follows as `step: u64, loss: f64, accuracy: f64`.
 fn encode_head(head: Head, bytes: &mut Vec<u8>) {
     bytes.extend(head.step.0.to_le_bytes());
     bytes.extend(head.trace);
@@ -163,7 +165,7 @@ fn encode_head(head: Head, bytes: &mut Vec<u8>) {
     }
 }
 
-/// Reads the head of a state and advances `rest` past it.
+/// Reads a [`Head`] and advances `rest` past it.
 fn decode_head(rest: &mut &[u8]) -> Option<Head> {
     let (step, trace) = (Step(read_u64(rest)?), read_array(rest)?);
     let best = match read_array(rest)? {

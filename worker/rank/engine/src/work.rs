@@ -1,5 +1,5 @@
-//! The state that a rank's main task keeps across worlds. The methods that drive it are in `world`,
-//! `rendezvous`, `checkpoints` and `feeding`.
+//! The state that a rank's main task keeps from one world (process group) to the next. The methods
+//! that drive it are in `world`, `rendezvous`, `checkpoints` and `feeding`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,22 +30,22 @@ pub(crate) struct Work<P: Process> {
     /// The destination of checkpoints.
     pub(crate) checkpoints: Arc<Destination>,
     pub(crate) pool: Pool,
-    /// The contributions to the next step, kept with their notes until the step is applied.
+    /// The gradient sums for the next step, kept with their metadata until the step is applied.
     pub(crate) held: PartialSums,
     pub(crate) notes: Vec<ShardNote>,
-    /// The hash of the audited contribution, if this rank holds it.
+    /// The hash of the gradient that another rank will recompute as a check, if this rank holds it.
     pub(crate) audited: Option<Hash>,
     /// For a partitioned model, the sums of the next step, once they are complete on this rank.
     pub(crate) sums: Option<SegmentSums>,
     pub(crate) measurements: Measurements,
     pub(crate) last: Option<Arc<AppliedStep>>,
-    /// The first step whose note announced that this rank is leaving.
+    /// The first step in which this rank announced that it is leaving.
     pub(crate) leave_announced_step: Option<u64>,
     /// The record of the evaluation at this step, if there was one.
     pub(crate) evaluation: Option<v1::StepRecord>,
     /// The time at which the previous step ended or the world started.
     pub(crate) since: Duration,
-    /// The timings measured since then.
+    /// The timings measured after `since`.
     pub(crate) time_spent: TimeSpent,
 }
 
@@ -53,7 +53,8 @@ pub(crate) struct Work<P: Process> {
 #[derive(Debug, Default)]
 pub(crate) struct TimeSpent {
     pub(crate) contributing: Duration,
-    /// The number of shards computed. A stage counts the equivalent in whole-model shards.
+    /// The number of shards computed. For a pipeline stage, each shard counts in proportion to the
+    /// stage's share of the model.
     pub(crate) num_contributed: f64,
     pub(crate) evaluating: Duration,
     /// Time spent waiting for the previous snapshot to be written.

@@ -1,6 +1,6 @@
-//! A rank's main loop in one world (one set of ranks): runs and times the steps, evaluations and
-//! checkpoints that the state machine requests. A contribution is the gradient of one shard
-//! (micro-batch), and a note is the metadata that is exchanged with it.
+//! A rank's main loop in one world (the job's current process group). It runs and times the steps,
+//! evaluations and checkpoints that the state machine requests. A contribution is the gradient of
+//! one shard (micro-batch), and a note is the metadata that is exchanged with it.
 
 pub(crate) mod arrangement;
 mod assignment;
@@ -188,7 +188,8 @@ impl<P: Process> Work<P> {
                 self.discard_contributions();
                 self.last = None;
                 if world.segments.is_some() {
-                    // The local segments belong to a different step, so all of them are sent again.
+                    // The local optimizer state belongs to a different step, so all of it is sent
+                    // again.
                     self.trainer.retain_segments(&BTreeSet::new());
                     self.trainer.set_head(head);
                 } else {
@@ -267,8 +268,7 @@ impl<P: Process> Work<P> {
             self.leave_announced_step.get_or_insert(step.0);
         }
         let (vector, notes) = if self.rules.is_partitioned {
-            // No rank applies the step until all have confirmed that they have the sums of their
-            // segments.
+            // No rank applies the step until all have confirmed that they have their gradient sums.
             let notes = links.all_gather(note.encode()).await;
             let notes = notes.map_err(|error| self.closed_by(world, &error))?;
             (Reduced::Host(Arc::default()), notes)
@@ -380,7 +380,7 @@ impl<P: Process> Work<P> {
             )));
         }
         let last = Arc::new(last);
-        // Followers apply the step concurrently.
+        // Standby processes apply the step concurrently.
         self.feed_step(&last);
         let report = if self.rules.is_partitioned {
             // A lagging rank has its own sums too, so none are sent to it.
@@ -414,7 +414,7 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    /// Queues a step for the followers.
+    /// Queues a step for the standby processes that replicate this rank.
     pub(crate) fn feed_step(&self, last: &Arc<AppliedStep>) {
         let slow_followers = self.process.feed(|feed| feed.push_step(last.step, last));
         if !slow_followers.is_empty() {

@@ -5,14 +5,14 @@
 //! ```text
 //! <root>/<build and kind of device>/lock          held while one rank tunes
 //!                                  /known.db      the cache that all ranks start from
-//!                                  /known.jobs    its hash, and a contribution hash for each job
+//!                                  /known.jobs    its hash, and a gradient hash for each job
 //!                                  /run-<name>.*  one process's working copy and liveness lock
 //! ```
 //!
 //! Every rank first runs and discards a few warm-up steps, because the tensor library computes an
 //! operation differently the first time. The job's first rank on a machine selects the kernels
-//! during its warm-up, while the others wait. At the rendezvous, ranks compare the hash of a
-//! contribution to check that their machines chose equivalent kernels ([`mismatched_ranks`]).
+//! during its warm-up, while the others wait. When the ranks connect, they compare the hash of a
+//! warm-up gradient to check that their machines chose equivalent kernels ([`mismatched_ranks`]).
 
 mod folder;
 
@@ -38,7 +38,7 @@ const ROOT_ENV_VAR: &str = "MUSTER_KERNELS";
 /// The result of kernel selection.
 #[derive(Clone, Debug)]
 pub(super) struct KernelSelection {
-    /// The hash of one of the job's contributions.
+    /// The hash of a gradient computed during the warm-up.
     pub(super) hash: Hash,
     /// The cache directory, if there is one.
     pub(super) folder: Option<PathBuf>,
@@ -133,10 +133,10 @@ fn cache_dir(root: &Path, assignment: &v1::Assignment, class: &NumericsClass) ->
 /// The number of warm-up steps, enough to get past all first-time behavior.
 const NUM_WARMUP_STEPS: u32 = 3;
 
-/// Runs the warm-up steps and returns the hash of the last one's contribution.
+/// Runs the warm-up steps and returns the hash of the last gradient.
 fn run_warm_up(spec: &JobSpec, mut trainer: Trainer) -> Result<Hash, RankError> {
     if spec.workers.partition.is_partitioned() {
-        // A rank may be assigned any section, but none has the memory for all at once.
+        // A rank may be assigned any of the layers, but lacks the memory to run them all at once.
         let profile = trainer.profile_sections(&Duration::default);
         return Ok(profile.map_err(|error| failed(&error))?.hash);
     }
@@ -182,15 +182,15 @@ fn contribution(trainer: &mut Trainer, shard: ShardId) -> Result<(Vector, ShardN
     Ok((values, note.map_err(|error| failed(&error))?))
 }
 
-/// Encodes a rank's kernel fingerprint: whether it holds the state that the world continues from,
-/// and the hash of a contribution.
+/// Encodes a rank's kernel fingerprint: the gradient hash, and whether the rank holds the training
+/// state that the job resumes from.
 pub(super) fn fingerprint(hash: Hash, has_state: bool) -> Vec<u8> {
     [&[u8::from(has_state)], &hash[..]].concat()
 }
 
 /// Returns the ranks whose hash differs from the reference. The reference is the most common hash
 /// among ranks that hold the state, with ties going to the lowest rank. Other ranks vote only if no
-/// rank holds the state, so joining ranks can never outvote its only holder.
+/// rank holds the state. Joining ranks therefore cannot outvote the only rank that has the state.
 pub(super) fn mismatched_ranks(fingerprints: &[Vec<u8>]) -> Vec<usize> {
     let parts = |bytes: &Vec<u8>| match bytes.split_first() {
         Some((has_state, hash)) => (*has_state != 0, hash.to_vec()),

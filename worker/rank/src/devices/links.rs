@@ -1,5 +1,5 @@
-//! The connections between the ranks of a world: a host group for notes and messages, and an
-//! optional device-to-device transport for vectors.
+//! The connections between the ranks of a world (the job's current process group). Metadata and
+//! messages go through the hosts. Vectors use a device-to-device transport if one is available.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use muster_collective::{Error, Group};
 use muster_trainer::recipe::Reduction;
 
 /// An upper limit on the time that devices may take to connect, regardless of the operation
-/// timeout. A network that drops their packets stalls them for this long.
+/// timeout. If the network drops their packets, connecting stalls for this long.
 const CONNECT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The connections of one world.

@@ -55,7 +55,7 @@ impl Connector {
     }
 }
 
-/// The connections of one world.
+/// A rank's connections to the other ranks of its process group.
 #[derive(Debug)]
 pub(crate) struct Links(Group);
 

@@ -1,4 +1,5 @@
-//! The all-reduce of a step when the contributions are on devices that are connected to each other.
+//! The all-reduce of a step's gradients over direct device-to-device connections. Gradients are
+//! summed in a fixed binary tree over the shards (micro-batches).
 
 use std::time::Duration;
 
@@ -15,11 +16,12 @@ use muster_trainer::{DeviceError, Training, Vector};
 
 use super::Links;
 
-/// The number of elements transferred at a time while the previous ones are summed (32 MiB).
+/// The number of elements per transfer (32 MiB). Each transfer overlaps with summing the previous
+/// one.
 const BUCKET_ELEMENTS: usize = 8 << 20;
 
-/// Returns the sum over all shards and every rank's note, or `None` if the reduction must run on
-/// the host.
+/// Returns the sum over all shards, together with every rank's step metadata. Returns `None` if the
+/// reduction must run on the host.
 pub(crate) fn reduce(
     links: &mut Links,
     sum: &StepSum<'_>,
@@ -83,8 +85,8 @@ pub(crate) fn reduce(
     Ok(Some((Reduced::Device(buffers.sum), reduced?)))
 }
 
-/// Returns the rank's sums, one for each subtree in the cover of its shards, if they are on a
-/// device.
+/// Returns the rank's partial sums if they are on a device. There is one sum for each subtree of
+/// its shards.
 fn sums_on_device(held: &PartialSums) -> Option<Vec<(IndexRange, Vector)>> {
     let PartialSums::Device(sums) = held else {
         return None;

@@ -1,4 +1,5 @@
-//! Tests of the feed server with a follower on the loopback interface.
+//! Tests of the feed server, which replicates a rank's state to followers (standby processes). The
+//! follower connects over the loopback interface.
 
 use super::*;
 use std::net::Ipv4Addr;
@@ -92,7 +93,8 @@ fn follower_receives_requested_data_or_a_refusal() {
             server.update(|feed| feed.push_step(7, &applied_step(7)));
         }
     }
-    // A ticket is held until the ranks agree on it or a new world starts.
+    // A request for a part of the state stays pending until the ranks agree to serve it, or until
+    // the process group changes.
     let ticket = Ticket {
         process: ProcessId(9),
         attempt: 1,

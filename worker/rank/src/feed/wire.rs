@@ -1,24 +1,31 @@
-//! The wire protocol between a rank and a follower.
+//! The wire protocol of the feed, a replication stream from a rank to a follower. A follower is a
+//! standby process that copies the training state before it joins the job.
 //!
-//! The follower connects and sends a hello. The rank replies with a welcome or closes the
-//! connection. Each handshake is 80 bytes ([`seal`](muster_collective::tcp::seal)), has the magic
-//! `MSTRFEED` and is sealed with the job's token. Its body is four little-endian u64 values: the
-//! kind (1 hello, 2 welcome), the history, and the process ids of the sender and the receiver.
+//! The follower connects and sends a hello message. The rank replies with a welcome message or
+//! closes the connection.
 //!
-//! After the handshake, both sides send frames: the kind (u8), three zero bytes, the payload length
-//! (u32), the BLAKE3 hash of the kind and the payload (32 bytes), and the payload.
+//! Both handshake messages are 80 bytes long and start with the magic bytes `MSTRFEED`. They are
+//! signed with the job's secret token (see [`muster_collective::tcp::seal`]). The message body
+//! holds four little-endian u64 values: the kind (1 for hello, 2 for welcome), followed by the
+//! `history`, `from` and `to` fields of [`Handshake`].
+//!
+//! After the handshake, both sides send frames. A frame is a 40-byte header followed by a payload.
+//! The header holds the kind (u8), three zero bytes, the payload length (u32) and a 32-byte BLAKE3
+//! hash. The hash covers the kind and the payload. A long vector is split into chunks, called
+//! pieces, and each piece is sent in its own frame.
 //!
 //! ```text
+//! kind                payload
 //! 1 state request     attempt: u64, part: u8, parts: u8
 //! 2 steps request     from: u64
-//! 3 refused           kind of the request: u8, and its payload
-//! 4 state part        a PartHeader; pieces follow
-//! 5 piece             values
-//! 6 step              a StepHeader; pieces follow
+//! 3 refused           the kind (u8) and payload of the refused request
+//! 4 state part        a PartHeader; piece frames follow
+//! 5 piece             f32 values
+//! 6 step              a StepHeader; piece frames follow
 //! 7 caught up         step: u64
-//! 8 heartbeat
+//! 8 heartbeat         empty
 //! ```
-//! Both headers are defined in [`muster_rank_engine::wire`].
+//! [`PartHeader`] and [`StepHeader`] are defined in [`muster_rank_engine::wire`].
 
 use std::io::{self, Read, Write};
 
@@ -28,7 +35,7 @@ use muster_collective::tcp::seal::{BODY_BYTES, HANDSHAKE_BYTES, HandshakeCodec};
 use muster_rank_engine::feed::{FeedRequest, MAX_PARTS, Ticket};
 use muster_rank_engine::wire::{PartHeader, StepHeader, read_array, read_u64};
 
-/// The maximum number of values in one piece.
+/// The maximum number of `f32` values in one piece frame.
 const PIECE_VALUES: usize = 1 << 20;
 
 /// The maximum payload size of a frame.
@@ -43,17 +50,19 @@ const HANDSHAKE_CODEC: HandshakeCodec = HandshakeCodec {
 /// The length of the prefix that identifies a feed handshake.
 const PREFIX_BYTES: usize = 16;
 
+/// The length of a frame header.
 const HEADER_BYTES: usize = 40;
 const PIECE_KIND: u8 = 5;
 
-/// The type of a handshake.
+/// The type of a handshake message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Hello,
     Welcome,
 }
 
-/// One handshake.
+/// A handshake message. `from` and `to` are the process ids of the sender and the receiver.
+/// `history` is an id that increases each time the job is rolled back or resubmitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Handshake {
     pub(crate) kind: Kind,
@@ -123,10 +132,11 @@ impl Handshake {
     }
 }
 
-/// Any frame other than a piece of values.
+/// Any frame other than a piece frame.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Frame {
-    /// A request. The ticket's process is not sent, since it is always the connection's follower.
+    /// A request for steps or for a part of the state. A [`Ticket`] identifies the requested part.
+    /// Its `process` field is not sent, because each connection belongs to a single follower.
     Request(FeedRequest),
     Refused(FeedRequest),
     Part(PartHeader),
@@ -202,14 +212,15 @@ impl Frame {
     }
 }
 
-/// Sends values in pieces.
+/// Sends a vector as a sequence of piece frames.
 pub(crate) fn write_values(stream: &mut impl Write, values: &[f32]) -> io::Result<()> {
     values
         .chunks(PIECE_VALUES)
         .try_for_each(|piece| write(stream, PIECE_KIND, bytemuck::cast_slice(piece)))
 }
 
-/// Reads `num_values` values piece by piece, calling `on_progress` with the count received so far.
+/// Reads `num_values` values from piece frames. After each frame, calls `on_progress` with the
+/// number of values received so far.
 pub(crate) fn read_values(
     stream: &mut impl Read,
     num_values: usize,
@@ -234,6 +245,7 @@ pub(crate) fn read_values(
     Ok(values)
 }
 
+/// Writes one frame: the header (`head`), then the payload.
 fn write(stream: &mut impl Write, kind: u8, payload: &[u8]) -> io::Result<()> {
     let mut head = [0; HEADER_BYTES];
     head[0] = kind;
@@ -244,6 +256,7 @@ fn write(stream: &mut impl Write, kind: u8, payload: &[u8]) -> io::Result<()> {
     stream.write_all(payload)
 }
 
+/// Reads a frame header and returns the kind, the payload length and the hash.
 fn read_header(stream: &mut impl Read) -> io::Result<(u8, usize, blake3::Hash)> {
     let mut head = [0; HEADER_BYTES];
     stream.read_exact(&mut head)?;

@@ -1,5 +1,6 @@
-//! Runs a program in one world: the ranks connect, rank 0 serves the store through which the
-//! programs find each other, and each rank starts its program.
+//! Runs a user program in one world (the job's current process group). The ranks connect, and each
+//! starts a copy of the program. Rank 0 serves the key-value store through which the copies find
+//! each other.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -298,8 +299,8 @@ impl Runner<'_> {
         }
     }
 
-    /// Whether programs that have run this long may have connected through a mechanism that the
-    /// rank cannot observe.
+    /// Returns true if, after `elapsed`, the programs may have connected to each other in a way
+    /// that this rank cannot observe.
     fn may_have_connected(&self, elapsed: Duration) -> bool {
         const ASSUME_CONNECTED_AFTER: Duration = Duration::from_secs(30);
         let is_observable = matches!(self.work.framework, None | Some(Framework::Mpi));

@@ -1,6 +1,6 @@
-//! Tracks a rank's current activity and reports it if it takes long, so that a stalled job can name
-//! the rank that it is waiting for. The other ranks all report waiting in a reduction or a
-//! rendezvous, so the coordinator compares the reports of all ranks.
+//! Tracks a rank's current activity and reports it if it takes long. When a job stalls, most ranks
+//! are merely waiting in a reduction or a rendezvous. The coordinator compares the reports of all
+//! ranks to find the one that is causing the stall.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ const REPORT_THRESHOLD: Duration = Duration::from_secs(10);
 /// An activity of a rank.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ActivityKind {
-    /// Waiting for a world or for dismissal.
+    /// Waiting to be assigned to a process group or dismissed.
     #[default]
     Idle,
     /// Connecting to the other ranks and transferring missing state.
     Connecting,
-    /// Computing the contribution of a shard.
+    /// Computing the gradient of a shard (micro-batch).
     Computing(u32),
     /// Reducing with the other ranks.
     Reducing,

@@ -1,5 +1,6 @@
-//! The handoff between a rank's main task and its rendezvous task. The rendezvous requests parts of
-//! the state to send to ranks that need them, and finally returns the connections.
+//! The handoff between a rank's main task and its rendezvous task, which connects to the other
+//! ranks of a new process group. The rendezvous task asks the main task for the parts of the
+//! training state that other ranks need. When it finishes, it hands over the connections.
 
 use std::ops::Range;
 
@@ -13,7 +14,7 @@ use crate::error::RankError;
 /// The data that a rank received during the rendezvous.
 #[derive(Debug)]
 pub(crate) enum Received {
-    /// The reduced vector of the step that the rank missed.
+    /// The all-reduced gradient of the step that the rank missed.
     Reduced {
         last: AppliedStep,
         /// The records up to that step that are not known to be durable.
@@ -25,7 +26,7 @@ pub(crate) enum Received {
         parts: Vec<Vec<f32>>,
         records: Vec<v1::StepRecord>,
     },
-    /// Only records: the rank was a follower and is already at the current step.
+    /// Only step records. The rank replicated the state as a standby and is already up to date.
     Records(Vec<v1::StepRecord>),
 }
 
@@ -42,7 +43,7 @@ pub(crate) enum RendezvousEvent<L> {
 
 #[derive(Debug)]
 pub(super) struct Handoff<L> {
-    /// The generation of the rendezvous in progress, or 0 if there is none.
+    /// The number of the process group being connected, or 0 if there is none.
     generation: u64,
     requested_range: Option<Range<usize>>,
     provided_part: Option<(Head, Vec<f32>)>,
@@ -61,7 +62,7 @@ impl<L> Default for Handoff<L> {
 }
 
 impl<L> Control<L> {
-    /// Starts the rendezvous of a world.
+    /// Starts the rendezvous of a new process group.
     pub(crate) fn begin_rendezvous(&mut self, generation: u64) {
         self.handoff = Handoff {
             generation,

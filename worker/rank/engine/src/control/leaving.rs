@@ -6,11 +6,11 @@ use muster_proto::v1;
 
 use super::Control;
 
-/// The time that a leaving rank waits for a world to hand its state to. Meanwhile it retries a
-/// failed attempt to save the state.
+/// The time that a leaving rank waits for a new process group to take over its state. During this
+/// time, the rank retries any failed attempt to save the state.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The next action of a process that is in no world.
+/// The next action of a process that is not in a process group.
 #[derive(Debug)]
 pub(crate) enum IdleAction {
     Enter(v1::Assignment),
@@ -44,8 +44,7 @@ impl<L> Control<L> {
         }
     }
 
-    /// Whether a leaving rank's grace period has expired without it saving or handing over its
-    /// state.
+    /// Whether the grace period expired before the leaving rank could save or hand over its state.
     pub fn is_grace_period_over(&self, grace: &mut GracePeriod, now: Duration) -> bool {
         let machine = &self.machine;
         grace.is_saving = machine.is_saving();
@@ -67,7 +66,7 @@ impl<L> Control<L> {
         self.leave_requested_at
     }
 
-    /// Returns the next action of a process that is in no world.
+    /// Returns the next action of a process that is not in a process group.
     pub(crate) fn next_idle_action(&mut self) -> Option<IdleAction> {
         if let Some(next) = self.next_world() {
             return Some(next.map_or(IdleAction::Dismissed, IdleAction::Enter));

@@ -1,4 +1,5 @@
-//! The mailbox of a standby process: coordinator orders, and events from the processes it follows.
+//! The mailbox of a standby process, which follows (replicates) running ranks until it joins their
+//! world (process group). It holds coordinator orders and events from the followed processes.
 
 use std::collections::VecDeque;
 
@@ -10,7 +11,7 @@ use super::Control;
 use crate::applied_step::AppliedStep;
 use crate::feed::FeedRequest;
 
-/// The maximum number of queued steps. A connection that delivers another one blocks.
+/// The maximum number of queued steps. When the queue is full, the receiving connection blocks.
 const MAX_STEPS: usize = 2;
 
 /// An event on a connection to a followed process.
@@ -49,7 +50,7 @@ pub enum Event {
         /// The part.
         part: ReceivedPart,
     },
-    /// The reduced vector of a step has arrived.
+    /// The all-reduced gradient of a step has arrived.
     Step {
         /// The sender.
         from: ProcessId,
@@ -118,8 +119,8 @@ impl Default for Mailbox {
 }
 
 impl Mailbox {
-    /// Whether a step is queued, or one before `first_step` is being received. Applying it first
-    /// reduces what this process must fetch when it enters a world that starts at `first_step`.
+    /// Returns true if any step is queued, or if a step before `first_step` is being received.
+    /// Applying that step first leaves less to fetch when the process joins at `first_step`.
     fn has_step_before(&self, first_step: u64) -> bool {
         self.num_steps > 0 || self.arriving_step.is_some_and(|step| step < first_step)
     }

@@ -1,4 +1,5 @@
-//! The events that a rank running a program waits for: the program's exit, or an order.
+//! The events that a rank waits for while it runs a user program: the program's exit, or an order
+//! from the coordinator.
 
 use super::Control;
 use crate::error::RankError;
@@ -8,7 +9,7 @@ use crate::error::RankError;
 pub enum ProgramEvent<T> {
     /// The program exited.
     Exited(T),
-    /// The world must close so that its ranks can change, for the given reason.
+    /// The process group must close so that its membership can change, for the given reason.
     Paused(String),
     /// The user stopped the job.
     Stopped,
@@ -17,8 +18,8 @@ pub enum ProgramEvent<T> {
 }
 
 impl<L> Control<L> {
-    /// Returns the next event. A stop order is returned only while the program `is_running`.
-    /// `exit_status` is the program's exit status, once it has exited.
+    /// Returns the next event. A stop order is returned only if `is_running` is true. `exit_status`
+    /// is set once the program has exited.
     pub fn next_program_event<T>(
         &mut self,
         is_running: bool,

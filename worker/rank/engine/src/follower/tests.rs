@@ -1,4 +1,5 @@
-//! Tests of how a standby catches up with the ranks, and how it recovers when it loses them.
+//! Tests of a follower, a standby process that replicates the state of the running ranks: how it
+//! catches up, and how it recovers from lost connections.
 
 use super::*;
 
@@ -205,7 +206,7 @@ fn lost_or_refusing_sender_starts_a_new_attempt() {
         fixture.refuse(2, FeedRequest::State(ticket(2, 0, 1))),
         [state_request(2, 3, 0, 1)]
     );
-    // No request goes to a rank that has left the world.
+    // No request goes to a rank that has left the process group.
     assert_eq!(
         fixture.set_peers(&[3], &[2]),
         [

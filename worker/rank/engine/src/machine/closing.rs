@@ -1,4 +1,5 @@
-//! Closing a rank's world, immediately or after the step being applied, and the resulting report.
+//! Closes a rank's world (its current process group, numbered by a generation) and builds the
+//! resulting report. If a step is being applied, the close is deferred until that step is done.
 
 use muster_proto::v1;
 
@@ -20,8 +21,9 @@ pub struct Cause {
 }
 
 impl RankMachine {
-    /// Closes a generation: the rank applies nothing more from it and reports its holdings. Has no
-    /// effect if the rank is not in that generation or has already closed it.
+    /// Closes a generation: the rank applies no more of its steps, and reports which state and
+    /// partial results it holds. Has no effect if the rank is not in that generation or has already
+    /// closed it.
     pub fn close(&mut self, generation: u64, cause: Cause) {
         if generation != self.generation() || generation == 0 {
             return;

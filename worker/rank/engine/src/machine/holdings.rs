@@ -45,8 +45,9 @@ impl Holdings {
         self.shards.clear();
     }
 
-    /// Advances past an applied step: drops its contributions and keeps its reduced vector.
-    /// `lacks_parameters` means that only the parameters of this rank's segments were updated.
+    /// Advances past an applied step: drops the per-shard gradients and keeps the all-reduced
+    /// vector. `lacks_parameters` means that only the parameters of this rank's segments were
+    /// updated.
     pub(super) fn advance(&mut self, lacks_parameters: bool) {
         self.step = self.step.map(|step| step + 1);
         self.lacks_parameters = lacks_parameters;

@@ -1,5 +1,6 @@
-//! The rules by which ranks that are asked to exit leave their world without losing a step. All
-//! ranks reach the same decision from the same step notes (metadata exchanged in each step).
+//! The rules that let a rank leave its world (the job's current process group) without losing a
+//! step. All ranks reach the same decision, because it is based on metadata that they exchange in
+//! each step.
 
 use super::{Phase, RankMachine};
 
@@ -15,7 +16,7 @@ pub enum LeaveOutcome {
     Suspended,
 }
 
-/// The progress of a process in saving its state alone.
+/// The progress of the checkpoint that a leaving process writes by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SaveState {
     /// The process has not started saving.
@@ -42,7 +43,7 @@ impl LeaveOutcome {
 }
 
 impl RankMachine {
-    /// Records the outcome derived from the notes of the step about to be applied.
+    /// Records the outcome that the ranks decided for the step about to be applied.
     pub fn set_leave_outcome(&mut self, leave_outcome: LeaveOutcome) {
         self.leave_outcome = leave_outcome;
     }
@@ -53,7 +54,7 @@ impl RankMachine {
         self.is_stopping
     }
 
-    /// Whether only this world's work ends while the job continues. If so, completion is not
+    /// Whether this world stops training although the job is not finished. If so, completion is not
     /// reported at [`Next::End`](super::Next::End).
     #[must_use]
     pub fn is_suspended(&self) -> bool {
@@ -73,8 +74,8 @@ impl RankMachine {
         !self.is_finished && (is_standby || is_committed)
     }
 
-    /// Whether a leaving process must save its state alone: it holds the complete state, no
-    /// committed checkpoint does, and it is in no world that could write one.
+    /// Whether a leaving process must write a checkpoint by itself. This is the case if its world
+    /// is closed and it holds a complete state that has not been checkpointed.
     #[must_use]
     pub fn must_save(&self) -> bool {
         let has_full_state = !self.rules.is_sharded && !self.holdings.lacks_parameters;

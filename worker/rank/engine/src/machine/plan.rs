@@ -1,6 +1,6 @@
-//! The final parameters that a rank receives for its job and for each world.
+//! The settings that a rank receives for its job and for each world (process group) that it joins.
 
-/// The parameters of a job that are the same in all of its worlds.
+/// The settings of a job that are the same in all of its worlds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
     /// The total number of steps.
@@ -15,13 +15,13 @@ pub struct Rules {
     pub evaluate_every: Option<u64>,
     /// The number of files in a checkpoint.
     pub num_files: u32,
-    /// Whether the optimizer state is sharded, so that each rank keeps only some segments.
+    /// Whether the optimizer state is sharded, so that each rank keeps only some segments (slices).
     pub is_sharded: bool,
     /// Whether each rank also keeps only the parameters of those segments.
     pub is_partitioned: bool,
 }
 
-/// A rank's parameters for one world.
+/// A rank's settings for one world.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RankPlan {
     /// The number of the world.
@@ -32,15 +32,15 @@ pub struct RankPlan {
     pub size: u32,
     /// The step at which the world starts.
     pub first_step: u64,
-    /// For a world that continues from a previous one, whether the evaluation after the last
-    /// applied step is done. `None` if the world starts from a checkpoint or initial values.
+    /// Whether the evaluation after the last applied step is done. `None` if the world starts from
+    /// a checkpoint or initial values instead of continuing from a previous world.
     pub recovery_evaluated: Option<bool>,
     /// The step of the newest committed checkpoint, or 0 if there is none.
     pub committed: u64,
 }
 
 impl Rules {
-    /// Whether a rank is missing the parameters updated by other ranks after it applies a step.
+    /// Whether a rank must gather the parameters that other ranks updated after each step.
     pub(super) fn needs_gather(&self) -> bool {
         self.is_sharded && !self.is_partitioned
     }

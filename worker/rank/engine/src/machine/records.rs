@@ -1,12 +1,13 @@
-//! Unacknowledged step records. Only rank 0 sends them, but every rank creates or inherits a copy,
-//! so they survive the failure of rank 0.
+//! The records (metrics of steps and evaluations) that the coordinator has not acknowledged yet.
+//! Only rank 0 sends them, but every rank creates or inherits a copy, so they survive the failure
+//! of rank 0.
 
 use std::collections::VecDeque;
 
 use muster_proto::v1;
 use v1::step_record::Record;
 
-/// A record's position in its history: the step, and whether it is the evaluation after that step.
+/// A record's sort key: the step, and whether the record is for the evaluation after that step.
 pub type RecordPosition = (u64, bool);
 
 #[derive(Debug, Default)]

@@ -1,4 +1,5 @@
-//! A rank's reports, each of which is held back until sending it cannot lose any of the job's data.
+//! A rank's reports to the coordinator. A report is delayed until the data that it depends on is
+//! durable.
 
 use muster_proto::v1;
 use v1::rank_report::Report;
@@ -28,9 +29,9 @@ impl RankMachine {
     }
 
     /// Takes the reports that are ready to send. A checkpoint file is reported only once the
-    /// records of its steps are durable, since those steps are never run again. Rank 0 enforces
-    /// this, as it writes a file of every checkpoint. Completion is reported once the final
-    /// checkpoint is committed.
+    /// records of all steps up to it are durable, since those steps are never run again. Only the
+    /// rank that sends the records needs to wait, because it writes a file of every checkpoint.
+    /// Completion is reported once the final checkpoint is committed.
     pub fn take_reports(&mut self) -> Vec<Report> {
         let mut reports: Vec<Report> = self.closed.take().map(Report::Closed).into_iter().collect();
         let is_sender = self.is_saving() || self.plan.rank == 0;

@@ -1,5 +1,5 @@
-//! Decides when a snapshot is due, and when it is skipped because too many earlier ones are waiting
-//! for the coordinator.
+//! Decides when to take a snapshot of the state for a checkpoint. A snapshot is skipped if too many
+//! earlier ones are waiting for the coordinator.
 
 use std::collections::VecDeque;
 
@@ -9,11 +9,11 @@ use super::{RankPlan, Rules};
 pub(super) struct Snapshots {
     /// The newest step whose checkpoint was written, started or skipped.
     last: Option<u64>,
-    /// Whether a due checkpoint was not committed before the world changed, or the job has only
-    /// another cluster's checkpoint.
+    /// Whether a checkpoint is overdue. Either the set of ranks changed before the last one was
+    /// committed, or the job's only checkpoint belongs to another cluster.
     is_overdue: bool,
-    /// The steps of this world's snapshots that cannot be committed yet, because not all ranks know
-    /// that their records are durable.
+    /// The steps of the snapshots that cannot be committed yet. Each waits until all ranks know
+    /// that the step records before it are durable.
     waiting: VecDeque<u64>,
     /// The step of the newest committed checkpoint.
     committed: Option<u64>,
@@ -27,7 +27,7 @@ impl Snapshots {
     }
 
     /// Schedules a checkpoint after the next step, because the restored one belongs to another
-    /// cluster's log.
+    /// cluster.
     pub(super) fn mark_overdue(&mut self) {
         self.is_overdue = true;
     }
@@ -35,7 +35,7 @@ impl Snapshots {
     pub(super) fn enter(&mut self, plan: &RankPlan, rules: &Rules) {
         let committed = (plan.committed > 0).then_some(plan.committed);
         self.committed = self.committed.max(committed);
-        // A new world proves that the coordinator is reachable.
+        // Being assigned to a new process group proves that the coordinator is reachable.
         self.waiting.clear();
         if plan.recovery_evaluated.is_some() {
             let step = plan.first_step;

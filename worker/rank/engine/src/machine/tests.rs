@@ -1,5 +1,5 @@
-//! Tests of the order of a rank's actions, the conditions for its reports, and the restrictions in
-//! a closed world.
+//! Tests of a rank's state machine: the order of its actions, the conditions for its reports, and
+//! what it may do after its world (process group) is closed.
 
 mod reports;
 mod state_transfer;
@@ -107,7 +107,7 @@ fn cause(reason: &str) -> Cause {
     }
 }
 
-/// Expects a single `Closed` report and returns its holdings.
+/// Expects a single `Closed` report and returns the state and partial results that it lists.
 fn closed_holdings(machine: &mut RankMachine) -> v1::Holdings {
     let reports = machine.take_reports();
     let [Report::Closed(closed)] = &reports[..] else {
@@ -303,7 +303,7 @@ fn backlog_skips_all_checkpoints_except_the_final_one() {
     let mut run_steps = |num_steps: u64, acked: Option<u64>| {
         let mut checkpoints = Vec::new();
         if let Some(step) = acked {
-            // An acknowledgement that only this rank knows has no effect.
+            // An acknowledgement has no effect until all ranks know about it.
             machine.on_acked((9, false));
             machine.on_acked_by_all((step, false));
         }

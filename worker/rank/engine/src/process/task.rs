@@ -16,7 +16,7 @@ use crate::applied_step::AppliedStep;
 /// Work that runs concurrently with training.
 #[derive(Debug)]
 pub enum Task<P: Process> {
-    /// Runs the rendezvous of a new world.
+    /// Runs the rendezvous that connects the ranks of a new process group.
     Rendezvous(Rendezvous<P>),
     /// Writes the files of a checkpoint.
     Write(CheckpointWrite),
@@ -33,7 +33,7 @@ impl<P: Process> Task<P> {
     }
 }
 
-/// One rank's side of the rendezvous of a new world.
+/// One rank's side of a rendezvous.
 pub struct Rendezvous<P: Process> {
     pub(crate) generation: u64,
     pub(crate) connector: P::Connector,
@@ -100,6 +100,7 @@ pub(crate) enum Purpose {
     Periodic,
     /// The final checkpoint of a run. The job cannot finish without it.
     Final,
-    /// Written by a leaving process that may hold the only copy of the state. It is retried.
+    /// A checkpoint by a leaving process that may hold the only copy of the state. It is retried on
+    /// failure.
     BeforeExit,
 }

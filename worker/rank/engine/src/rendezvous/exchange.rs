@@ -1,4 +1,5 @@
-//! The state transfer between ranks during a rendezvous. See [`super`] for the message format.
+//! The state transfer that brings joining ranks up to date when a new process group connects. See
+//! [`super`] for the message format.
 
 use muster_cluster::ids::RankId;
 use muster_cluster::state::Heal;
@@ -244,12 +245,12 @@ impl<P: Process> Exchange<'_, P> {
             let message = self.recv(links, *sender).await?;
             let range = part_range(self.num_state_values, index, from.len());
             let values = self.recv_vector(links, *sender, range.len()).await?;
-            // The prefix matches only if the values arrived intact.
+            // The message starts with the hash of the values, which detects corruption.
             let header = message
                 .strip_prefix(&hash(&values))
                 .and_then(PartHeader::decode);
             let sent = header.filter(|header| {
-                // All senders must be at the same step, with the same sample trace.
+                // All senders must be at the same step and must have read the same samples.
                 state_head.is_none_or(|state_head| state_head == header.head)
             });
             let header = sent.ok_or_else(|| {

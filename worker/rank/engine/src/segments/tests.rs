@@ -1,4 +1,5 @@
-//! Tests of the order of segment actions on senders, receivers and other ranks.
+//! Tests of the order in which ranks copy and release segments (slices of the sharded optimizer
+//! state).
 
 use super::*;
 use crate::machine::{Cause, RankPlan, Rules};

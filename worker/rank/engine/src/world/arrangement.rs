@@ -1,6 +1,6 @@
-//! Agreement on an arrangement, which assigns the work of a partitioned model to ranks (ADR 25).
-//! The ranks exchange their resources, profile whatever is unknown, and each runs the planner on
-//! the same input.
+//! Agreement on an arrangement, the parallel layout of a partitioned model (ADR 25). The ranks of a
+//! world (process group) exchange descriptions of their resources and take any missing
+//! measurements. Each rank then runs the planner on the same input.
 
 use std::cmp::Reverse;
 
@@ -21,8 +21,8 @@ use crate::routes::Routes;
 use crate::segments::SegmentPlan;
 use crate::work::Work;
 
-/// A rank that uses more than this fraction of its memory returns freed memory to the system
-/// immediately, at the cost of allocating it again.
+/// The memory utilization above which a rank returns freed memory to the system immediately, at the
+/// cost of allocating it again.
 const TIGHT_MEMORY_FRACTION: f64 = 0.6;
 
 /// The agreed arrangement, from the point of view of one rank.
@@ -31,13 +31,13 @@ pub(super) struct AgreedArrangement {
     pub(super) segments: SegmentPlan,
     pub(super) arrangement: Arrangement,
     pub(super) routes: Routes,
-    /// This rank's fraction of the time that one shard takes in the whole model.
+    /// This rank's share of the time that the whole model takes to compute one shard.
     pub(super) share: f64,
     pub(super) waits_for_checkpoints: bool,
     /// Whether memory is too short for the allocator to retain freed buffers between the phases of
     /// a step.
     pub(super) is_memory_tight: bool,
-    /// Whether some ranks hold segments that they release after the first step, which frees memory.
+    /// Whether some ranks hold extra optimizer state that they release after the first step.
     pub(super) is_temporary: bool,
 }
 
@@ -61,7 +61,7 @@ impl<P: Process> Work<P> {
             link: Link::FREE,
         };
         let min_ranks = self.fewest_ranks(&model, &setting, &offers);
-        // A recovered world has steps to lose, so it tries to run with the available memory.
+        // After a recovery, giving up would lose steps, so try to run with the available memory.
         if world.plan.recovery_evaluated.is_none()
             && let Some(reason) =
                 partition::explain_memory_shortage(&model, &setting, &self.spec.workers)
@@ -96,8 +96,8 @@ impl<P: Process> Work<P> {
             if world.plan.size == min_ranks
                 || !self.rejects_joiners(&model, &final_choice, &final_setting, &offers, world)?
             {
-                // The offers prove that all copies have arrived, and there is no memory to keep a
-                // third copy for one step.
+                // Every rank has sent its offer, so all copied state has arrived. Release the old
+                // copies now, since there is no memory to keep them for one more step.
                 self.run_actions(links, segments.after_step(&self.local_segments()))
                     .await?;
                 for (rank, offer) in segments.ranks().zip(&mut offers) {
@@ -148,7 +148,7 @@ impl<P: Process> Work<P> {
     }
 
     async fn offers(&self, links: &mut P::Links) -> Result<Vec<Offer>, RankError> {
-        // Segments received in a closed world were never reported, so they must not be offered.
+        // State received in a closed world was never reported, so it must not be offered.
         self.process.update(|control| control.check())?;
         let local_offer = Offer {
             resources: self.process.resources(),
@@ -194,8 +194,8 @@ impl<P: Process> Work<P> {
         })
     }
 
-    /// Whether some newly joined ranks have too little memory for their fields. Those ranks fail
-    /// here, while the others still hold everything that they sent them.
+    /// Returns true if a newly joined rank has too little memory for its part of the model. Such a
+    /// rank fails here, before the other ranks release the state that they copied to it.
     fn rejects_joiners(
         &self,
         model: &Model,
@@ -220,8 +220,8 @@ impl<P: Process> Work<P> {
         Ok((0..offers.len()).any(is_too_small))
     }
 
-    /// Ends a new world that has too little memory. The job waits for more ranks if it is allowed
-    /// to have them, and fails otherwise.
+    /// Ends a new world that has too little memory. The job waits for more ranks if `workers.max`
+    /// allows enough of them, and fails otherwise.
     fn out_of_memory(
         &self,
         world: &WorldPlan,
@@ -246,8 +246,8 @@ impl<P: Process> Work<P> {
             world.plan.generation,
             min_ranks_report(min_ranks),
         );
-        // Every rank reaches this decision independently, and none may be ordered to close before
-        // it has.
+        // Every rank reaches this decision independently. Mark the close as a pause, so that no
+        // rank is ordered to close before it has decided.
         let cause = Cause {
             reason,
             paused: true,

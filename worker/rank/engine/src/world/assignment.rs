@@ -1,4 +1,5 @@
-//! Validates an assignment and converts it into the plan for a world.
+//! Validates an assignment from the coordinator and converts it into this rank's plan for a world
+//! (process group).
 
 use muster_cluster::tree::{self, IndexRange};
 use muster_proto::{convert, v1};
@@ -16,9 +17,9 @@ pub(super) struct WorldPlan {
     /// The shards that each rank contributes to the first step and to all later steps.
     pub(super) first_step_shards: Vec<Vec<IndexRange>>,
     pub(super) steady_shards: Vec<Vec<IndexRange>>,
-    /// The placement of optimizer state segments, or `None` if every rank keeps all of them.
+    /// The placement of the optimizer state's slices, or `None` if every rank keeps all of them.
     pub(super) segments: Option<SegmentPlan>,
-    /// The arrangement of a partitioned model, once the ranks have agreed on it.
+    /// The parallel layout of a partitioned model, once the ranks have agreed on it.
     pub(super) agreed: Option<AgreedArrangement>,
 }
 

@@ -2,8 +2,8 @@
 //! step is applied only if both results have the same hash. [`crate::audit`] chooses the ranks and
 //! identifies the faulty ones.
 //!
-//! A faulty rank is named in the report that closes the world. Its contributions are discarded with
-//! it, and the next world recomputes them.
+//! If a rank is faulty, the process group is closed with a report that names it. That rank's
+//! gradients are discarded, and the next process group recomputes them.
 
 use muster_cluster::ids::ShardId;
 use muster_trainer::Vector;
@@ -30,7 +30,7 @@ impl<P: Process> Work<P> {
         Audit::new(self.train.seed, step, shard, world.shards_by_rank(step))
     }
 
-    /// Computes a shard's contribution and returns only its hash.
+    /// Computes a shard's gradient and returns only its hash.
     pub(super) fn recompute_hash(&mut self, shard: u32) -> Result<Hash, RankError> {
         self.process.update(|control| control.check())?;
         let (values, note) = self.compute(ShardId(shard), None)?;
@@ -41,7 +41,8 @@ impl<P: Process> Work<P> {
         Ok(hash)
     }
 
-    /// Compares the two hashes of an audit. If they differ, the step is not applied in this world.
+    /// Compares the two hashes of an audit. If they differ, this process group does not apply the
+    /// step.
     pub(super) async fn check_audit(
         &mut self,
         audit: Audit,

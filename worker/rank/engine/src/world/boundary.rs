@@ -74,7 +74,8 @@ impl<P: Process> Work<P> {
             .collect()
     }
 
-    /// Evaluates this rank's chunks, then sums the metrics of all ranks in chunk order.
+    /// Evaluates this rank's chunks of the validation set, then sums the metrics of all ranks in
+    /// chunk order.
     pub(super) async fn evaluate(
         &mut self,
         links: &mut P::Links,

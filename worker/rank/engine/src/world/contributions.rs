@@ -1,4 +1,5 @@
-//! Computes the contributions (gradients and metrics) of a rank's shards (micro-batches) to a step.
+//! Computes a rank's contributions to a step. A contribution is the gradient and metrics of one
+//! shard (micro-batch).
 
 use std::ops::Range;
 
@@ -15,9 +16,9 @@ use crate::process::{FaultSite, LifecyclePoint, Links as _, Process};
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
-    /// Computes the missing contributions of these shards to the next step. Between shards, it
-    /// serves state requests from a rendezvous in progress. After the rendezvous, `overlap` lets
-    /// the all-reduce start during the last shard.
+    /// Computes the missing contributions of these shards to the next step. If a rendezvous is in
+    /// progress, its state requests are served between shards. Otherwise, `overlap` lets the
+    /// all-reduce start during the last shard.
     pub(super) async fn contribute(
         &mut self,
         assigned: &[IndexRange],

@@ -1,7 +1,9 @@
-//! Steps and evaluations of a partitioned model, up to the point where each rank has the sums of
-//! its segments (slices of the optimizer state). A rank computes its field, a range of sections
-//! (groups of layers) and shards (micro-batches), with sharded parameters (`sharded`) or as a
-//! pipeline stage (`staged`).
+//! Runs the steps and evaluations of a partitioned model, up to but excluding the optimizer update.
+//!
+//! Each rank is assigned a field: a range of layers and a range of micro-batches (shards). It
+//! computes its field either with sharded parameters (`sharded`) or as a pipeline stage (`staged`).
+//! It ends up with the gradient sums for its segments, the slices of the optimizer state that it
+//! holds.
 
 mod delivery;
 mod sharded;
@@ -30,8 +32,8 @@ struct FieldRunner<'a, P: Process> {
     chain: &'a dyn Chain,
     local_rank: RankId,
     field: &'a Field,
-    /// The compute time without waits, which would make a straggler look like the ranks waiting for
-    /// it.
+    /// The compute time, excluding waits. If waits were included, every rank would look as slow as
+    /// the straggler.
     compute_time: Duration,
     notes: Vec<ShardNote>,
 }
@@ -80,8 +82,8 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    /// Evaluates together with the other ranks. Returns the metrics of the chunks that end at this
-    /// rank.
+    /// Evaluates together with the other ranks. Returns the metrics of the validation chunks whose
+    /// last layer ran on this rank.
     pub(super) async fn evaluate_partitioned(
         &self,
         links: &mut P::Links,
@@ -95,8 +97,8 @@ impl<P: Process> Work<P> {
         }
     }
 
-    /// Waits until the checkpoint snapshot is written and freed, if there is not enough memory to
-    /// compute while it exists.
+    /// Waits until the checkpoint snapshot is written and freed. Returns immediately if there is
+    /// enough memory to compute while the snapshot exists.
     pub(super) async fn free_memory(
         &mut self,
         agreed: Option<&AgreedArrangement>,

@@ -1,5 +1,5 @@
-//! Profiles the model's sections and the network links before the ranks of a partitioned model
-//! choose an arrangement.
+//! Profiles the model's sections (groups of layers) and the network links. The ranks of a
+//! partitioned model use the results to choose a parallel layout.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! Carries out the segment actions planned in [`crate::segments`]: moves segments of the optimizer
-//! state when a world starts, and exchanges parameters after each update.
+//! Carries out the actions planned in [`crate::segments`]. Moves segments (slices of the optimizer
+//! state) between ranks when a new world (process group) starts, and exchanges parameters after
+//! each update.
 //!
 //! ```text
 //! move    = the segment's values, then its parameters, each as a vector from sender to receiver;

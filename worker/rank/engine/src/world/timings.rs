@@ -10,7 +10,7 @@ use crate::note::RankTimings;
 use crate::process::Process;
 use crate::work::{TimeSpent, Work};
 
-/// The times at which a step's contributions were computed and reduced, for the step record.
+/// The times at which a step's gradients were computed and reduced, for the step record.
 pub(crate) struct StepTimes {
     pub(super) contributed: Duration,
     pub(super) reduced: Duration,
@@ -35,7 +35,7 @@ impl StepTimes {
 }
 
 impl<P: Process> Work<P> {
-    /// Returns this rank's timings for its step note.
+    /// Returns this rank's timings, which it sends to the other ranks with the step.
     pub(super) fn rank_timings(&mut self) -> RankTimings {
         let time_spent = &self.time_spent;
         let straggler = time_spent.straggler.unwrap_or_default();

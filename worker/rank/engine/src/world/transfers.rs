@@ -1,5 +1,5 @@
-//! Point-to-point transfers between the ranks of a partitioned model: parameters sent by their
-//! holders, and any other values whose layout both ends know.
+//! Point-to-point transfers between the ranks of a partitioned model. They carry parameters, or any
+//! other values whose layout is known to both ends.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -124,7 +124,7 @@ impl<P: Process> Work<P> {
         })
     }
 
-    /// Gathers the parameters of the sections that this rank needs, while sending the other ranks
+    /// Gathers the parameters of the layers that this rank needs, while sending the other ranks
     /// what they need.
     pub(super) async fn gather_parameters(
         &self,
@@ -184,7 +184,7 @@ impl<P: Process> Work<P> {
         Ok(passage::parameters(chain, values))
     }
 
-    /// Computes the hash of all parameters. Each rank hashes the segments that it owns.
+    /// Computes the hash of all parameters. Each rank hashes the slices that it owns.
     pub(super) async fn partitioned_hash(
         &self,
         links: &mut P::Links,

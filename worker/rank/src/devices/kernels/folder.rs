@@ -22,7 +22,7 @@ const MAX_UNUSED_AGE: Duration = Duration::from_hours(60 * 24);
 #[derive(Debug)]
 pub(super) struct Folder {
     path: PathBuf,
-    /// The hash of one contribution of each cached job.
+    /// The hash of a warm-up gradient for each job whose kernels are cached.
     jobs: BTreeMap<String, Hash>,
     _lock: File,
 }
@@ -34,8 +34,8 @@ impl Folder {
         let lock = lock_file(&path.join("lock"))?;
         remove_stale_files(&path);
         let working_copy = path.join(unique_name()?);
-        // Held until this process exits. Another process that can acquire it knows that the files
-        // are stale.
+        // This lock is held until the process exits. If another process can acquire it, the working
+        // copy is stale.
         let liveness = File::create(working_copy.with_extension("lock"))?;
         liveness.lock()?;
         std::mem::forget(liveness);
@@ -61,7 +61,7 @@ impl Folder {
         &self.path
     }
 
-    /// Returns the hash of a job's contribution if its kernels are cached.
+    /// Returns a job's gradient hash if the job's kernels are cached.
     pub(super) fn job_hash(&self, job: &str) -> Option<Hash> {
         self.jobs.get(job).copied()
     }
@@ -127,8 +127,9 @@ fn unique_name() -> io::Result<String> {
     Ok(format!("run-{}-{random:016x}", std::process::id()))
 }
 
-/// Removes the files of processes that have exited, and returns whether all have. Files that cannot
-/// be removed are harmless: they belong to another user or an unreachable machine.
+/// Removes the files of processes that have exited. Returns true if no running process uses the
+/// directory. Files that cannot be removed are harmless: they belong to another user or an
+/// unreachable machine.
 fn remove_stale_files(folder: &Path) -> bool {
     let Ok(entries) = fs::read_dir(folder) else {
         return false;
@@ -153,8 +154,8 @@ fn remove_stale_files(folder: &Path) -> bool {
     have_all_exited
 }
 
-/// Removes sibling directories that have not been opened for a long time and that no running
-/// process uses.
+/// Removes sibling cache directories that have not been opened for a long time, unless a running
+/// process uses them.
 pub(super) fn remove_unused(current: &Path, now: SystemTime) {
     let Some(entries) = current.parent().and_then(|root| fs::read_dir(root).ok()) else {
         return;
@@ -173,8 +174,8 @@ pub(super) fn remove_unused(current: &Path, now: SystemTime) {
     }
 }
 
-/// Whether `path` is a cache directory that has not been opened for a long time. Opening one
-/// creates files, which updates its modification time.
+/// Whether `path` is a cache directory that has not been opened for a long time. Opening a cache
+/// creates files, which updates the directory's modification time.
 fn is_unused(path: &Path, now: SystemTime) -> io::Result<bool> {
     let opened = fs::metadata(path)?.modified()?;
     let is_old = now

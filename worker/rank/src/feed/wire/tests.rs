@@ -1,4 +1,5 @@
-//! Tests of the feed protocol against recorded bytes and invalid input.
+//! Tests of the feed protocol, which replicates a rank's state to standby processes. They use
+//! recorded bytes and invalid input.
 
 use super::*;
 use muster_proto::v1;

@@ -1,6 +1,6 @@
-//! Tests of how a process adopts the training state, segments (slices of sharded optimizer state)
-//! and steps that it receives from other ranks, and of the holdings (state and partial results)
-//! that it reports when its world (the current set of ranks) is closed.
+//! Tests of a process that receives training state and steps from other ranks. They also check its
+//! holdings, the state and partial results that it reports when its world (process group) is
+//! closed.
 
 use super::*;
 
@@ -66,7 +66,8 @@ fn sharded_state_is_partial_until_parameters_are_gathered() {
         (Some(2), true, segments)
     );
 
-    // Another rank's state arrives without values; the segments and parameters come later.
+    // The state arrives without values. The parameters and the slices of the optimizer state come
+    // later.
     machine.on_assigned(2);
     assert!(machine.enter(recovery_plan(2, 5, 0)));
     assert!(machine.begin_apply());

@@ -1,5 +1,5 @@
-//! Delivers the sums of pipeline stages to the ranks that keep their segments (slices of the
-//! optimizer state), along [`crate::routes`].
+//! Delivers the gradient sums of pipeline stages to the ranks that hold the matching segments
+//! (slices) of the optimizer state. [`crate::routes`] plans the transfers.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use crate::process::{LifecyclePoint, Process};
 use crate::routes::Piece;
 use crate::world::transfers::Transfers;
 
-/// A stage's sums, by entry and subtree.
+/// A stage's partial sums, keyed by parameter tensor and shard range.
 struct LocalSums(BTreeMap<(usize, IndexRange), Arc<Vec<f32>>>);
 
 impl LocalSums {
@@ -80,8 +80,8 @@ impl<P: Process> FieldRunner<'_, P> {
         Ok(sums)
     }
 
-    /// Sends a round's sums to their reducers. Returns the totals of the pieces that this rank
-    /// adds.
+    /// Sends a round's partial sums to the ranks that add them up. Returns the totals of the chunks
+    /// for which this rank is responsible.
     async fn reduce_round<'a>(
         &mut self,
         round: &'a [Piece],

@@ -1,5 +1,6 @@
-//! Sharded parameters (as in ZeRO-3): every rank runs its shards through all sections, and gathers
-//! the parameters of one section at a time.
+//! Sharded parameters (as in ZeRO-3). The model is divided into sections (groups of layers). Every
+//! rank runs its shards (micro-batches) through all sections, and gathers the parameters of one
+//! section at a time.
 //!
 //! ```text
 //! step = forward through each section (gather, compute), then backward (gather, compute, sum)
@@ -79,8 +80,8 @@ impl<P: Process> FieldRunner<'_, P> {
         Ok(sums)
     }
 
-    /// All-reduces these entries. Every rank sums a part and receives the whole result, because a
-    /// section has few holders and using only their links would be slower.
+    /// All-reduces the gradients of these parameter tensors. Every rank sums a part and receives
+    /// the whole result. Few ranks hold any one section, so using only their links would be slower.
     async fn sum_section(
         &mut self,
         held: &PartialSums,
@@ -155,8 +156,8 @@ impl<P: Process> FieldRunner<'_, P> {
             .await
     }
 
-    /// Gathers a section after a barrier. Without it, a fast holder could fill the memory of a slow
-    /// rank.
+    /// Gathers a section's parameters after a barrier. Without the barrier, a fast sender could
+    /// fill the memory of a slow rank.
     async fn gather_after_barrier(&mut self, section: usize) -> Result<Parameters, RankError> {
         self.work.begin(ActivityKind::Transferring);
         self.work.all_gather_words(self.links, &[]).await?;

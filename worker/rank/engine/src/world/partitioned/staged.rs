@@ -1,5 +1,6 @@
-//! Pipeline parallelism: a stage holds the parameters of its sections for a whole step, and follows
-//! the schedule from [`partition::order`]. All of its data is a copy or can be recomputed.
+//! Pipeline parallelism. A stage holds the parameters of its sections (groups of layers) for a
+//! whole step, and runs shards (micro-batches) in the order given by [`partition::order`]. A stage
+//! holds only copies and data that can be recomputed.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +17,10 @@ use crate::error::{RankError, failed};
 use crate::process::{LifecyclePoint, Links as _, Process};
 use crate::routes::summed_entries;
 
-/// The sums over a stage's shards, keyed by entry.
+/// The gradient sums over a stage's shards, keyed by parameter tensor.
 pub(super) type StageSums = BTreeMap<usize, Accumulator>;
 
-/// An adjacent stage, and the index of the first section after the boundary with it.
+/// The rank of an adjacent stage, and the index of the section at which the later stage starts.
 type Neighbour = Option<(RankId, usize)>;
 
 impl<P: Process> FieldRunner<'_, P> {
@@ -141,7 +142,7 @@ impl<P: Process> FieldRunner<'_, P> {
             .collect()
     }
 
-    /// Adds a shard's contributions to the entries that are complete.
+    /// Adds a shard's gradients to `sums`, for the parameter tensors selected by `is_complete`.
     fn add(
         &mut self,
         passage: &mut Passage<'_>,
