@@ -2,6 +2,11 @@
 //! thread hashes each 1 KiB chunk, then one thread merges each pair of nodes, level by level. The
 //! host computes the top few levels.
 
+#![allow(
+    clippy::semicolon_if_nothing_returned,
+    reason = "reported for the expansion of `#[cube]` loops"
+)]
+
 use cubecl::prelude::*;
 
 /// Bytes in a chunk.
