@@ -24,6 +24,7 @@ if [ "${1:-}" = --install-only ]; then
             { apt-get update -qq && apt-get install -qq -y --no-install-recommends $packages >/dev/null; }
     fi
     [ -d "$tools" ] || python3 -m pip install --quiet --no-deps --target "$tools" safetensors==0.8.0 ruff==0.17.8 || true
+    [ -d "$tools-mypy" ] || python3 -m pip install --quiet --target "$tools-mypy" mypy==2.5.0 || true
     exit
 fi
 if [ -x "$tools/bin/ruff" ]; then
@@ -31,6 +32,14 @@ if [ -x "$tools/bin/ruff" ]; then
     "$tools/bin/ruff" format --no-cache --config python/pyproject.toml --check python benches examples/pytorch
 else
     echo "SKIPPED: the linter is not there; --install-only fetches it"
+fi
+if [ -d "$tools-mypy" ]; then
+    # Third-party types are ignored, so that the result does not depend on the installed version of torch.
+    PYTHONPATH=$tools-mypy python3 -m mypy --config-file python/pyproject.toml --cache-dir "$tools-mypy/cache" \
+        --no-site-packages --ignore-missing-imports --allow-subclassing-any --allow-untyped-decorators \
+        --no-warn-return-any --no-warn-unused-ignores python/muster benches/kill_curve.py
+else
+    echo "SKIPPED: mypy is not installed; run this script with --install-only"
 fi
 if ! find_python; then
     echo "SKIPPED: no Python here has torch; PYTHON=... names one"
