@@ -30,34 +30,34 @@ while True:
 
 def main(muster: str, num_kills: int) -> None:
     rng = random.Random(1)
-    gaps: list[float] = []
+    delays: list[float] = []
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / "steps.py").write_text(PROGRAM)
         command = [os.path.abspath(muster), "run", "--state", f"{folder}/state", "--nproc", "2"]
         command += ["--max-restarts", str(num_kills), "--", sys.executable, "steps.py"]
         run = subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
         assert run.stdout is not None
-        programs: dict[str, int] = {}
-        old: set[int] = set()
-        killed, due = 0.0, 0.0
+        pid_by_rank: dict[str, int] = {}
+        old_pids: set[int] = set()
+        killed_at, next_kill_at = 0.0, 0.0
         for line in run.stdout:
             if not (found := re.match(r"\[(\d)\] step (\d+) ([\d.]+)", line)):
                 continue
-            rank, program, now = found[1], int(found[2]), float(found[3])
-            if killed and program not in old:
-                gaps.append(now - killed)
-                killed, due, programs = 0.0, now + rng.uniform(0.05, 0.4), {}
-                if len(gaps) == num_kills:
+            rank, pid, now = found[1], int(found[2]), float(found[3])
+            if killed_at and pid not in old_pids:
+                delays.append(now - killed_at)
+                killed_at, next_kill_at, pid_by_rank = 0.0, now + rng.uniform(0.05, 0.4), {}
+                if len(delays) == num_kills:
                     break
-            programs[rank] = program
-            if not killed and now > due and len(programs) == 2:
-                old, killed = set(programs.values()), time.time()
-                os.kill(programs[rng.choice("01")], signal.SIGKILL)
+            pid_by_rank[rank] = pid
+            if not killed_at and now > next_kill_at and len(pid_by_rank) == 2:
+                old_pids, killed_at = set(pid_by_rank.values()), time.time()
+                os.kill(pid_by_rank[rng.choice("01")], signal.SIGKILL)
         run.send_signal(signal.SIGINT)
         run.communicate()
-    gaps.sort()
-    print(f"{len(gaps)} of {num_kills} restarts; time to the next step: median {gaps[len(gaps) // 2]:.2f} s,", end=" ")
-    print(f"max {gaps[-1]:.2f} s")
+    delays.sort()
+    print(f"{len(delays)} of {num_kills} restarts; time to the next step:", end=" ")
+    print(f"median {delays[len(delays) // 2]:.2f} s, max {delays[-1]:.2f} s")
 
 
 if __name__ == "__main__":

@@ -116,15 +116,15 @@ def main() -> None:
             more = f"workers.partition={partition} workers.max={RANKS} checkpoint.every_steps={steps // 2}"
             run = capped(muster, job + settings(more), killer)
             killer.shutdown()
-        end, plans = run.events[-1], run.of_kind("partition")
+        end, plans = run.events[-1], run.events_of_kind("partition")
         if end["state"] != "completed":
             raise SystemExit(end["reason"])
         planned, peak = max(max(one["need_bytes"]) for one in plans), max(killer.peak, *end["peak_memory_bytes"])
         names = " or ".join(sorted({one["name"] for one in plans}))
         print(f"{names}: {run.hashes()}, {end['steps_run']} of {steps} steps run")
-        print(f"  killed at {dict(killer.kills)}; {len(run.of_kind('lost'))} ranks lost")
+        print(f"  killed at {dict(killer.kills)}; {len(run.events_of_kind('lost'))} ranks lost")
         print(f"  planned {planned / 1e6:.0f} MB, peak {peak / 1e6:.0f} MB: {peak / planned:.2f}", flush=True)
-        if run.hashes() != baseline.hashes() or [step["step"] for step in run.of_kind("step")] != list(
+        if run.hashes() != baseline.hashes() or [step["step"] for step in run.events_of_kind("step")] != list(
             range(1, steps + 1)
         ):
             raise SystemExit("steps were lost, or the results are not bitwise identical")

@@ -3,8 +3,8 @@
 python benches/partitions/choice.py MUSTER [ROUNDS]
 
 Requires root: the slow link is the loopback interface of a network namespace, throttled with `tc`. Each round runs all
-partitionings in turn, starting with a different one. Prints median step times in milliseconds, and the median per-round
-ratio of "auto" to the partitioning that it compares worst with.
+partitionings in turn, starting with a different one. Prints median step times in milliseconds, and the slowdown of
+"auto" relative to the best manual partitioning (the median over rounds).
 """
 
 import sys
@@ -44,8 +44,9 @@ def compare(muster: list[str], model: list[str], ranks: int, num_rounds: int) ->
         raise SystemExit("the partitionings do not give bitwise-identical results")
     times = {name: median(run.step_ms() for run in variant_runs) for name, variant_runs in runs.items()}
     auto = times.pop("auto")
-    plans = [run.of_kind("partition")[0] for run in runs["auto"]]
-    chosen, expected = " or ".join(sorted({one["name"] for one in plans})), median(one["step_ms"] for one in plans)
+    plans = [run.events_of_kind("partition")[0] for run in runs["auto"]]
+    chosen = " or ".join(sorted({plan["name"] for plan in plans}))
+    expected = median(plan["step_ms"] for plan in plans)
     others = ", ".join(f"{name} {time:.0f}" for name, time in times.items())
     ratio = max(
         median(ours.step_ms() / other.step_ms() for ours, other in zip(runs["auto"], runs[name], strict=True))

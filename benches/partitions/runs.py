@@ -24,14 +24,14 @@ class Run:
     # The combined log output of the ranks.
     log: str = ""
 
-    def of_kind(self, kind: str) -> list[Event]:
+    def events_of_kind(self, kind: str) -> list[Event]:
         return [event for event in self.events if event["event"] == kind]
 
     def step_ms(self) -> float:
-        return float(statistics.median(step["wall_ms"] for step in self.of_kind("step")[WARM_UP_STEPS:]))
+        return float(statistics.median(step["wall_ms"] for step in self.events_of_kind("step")[WARM_UP_STEPS:]))
 
     def hashes(self) -> str:
-        end = self.of_kind("finished")[-1]
+        end = self.events_of_kind("finished")[-1]
         return " ".join(end[name][:12] for name in ("arena_hash", "optimizer_hash", "trace"))
 
 

@@ -172,12 +172,13 @@ pub(crate) fn kill(pid: u32) -> bool {
 }
 
 fn outcome(events: &[Value], num_kills: u32) -> Result<Outcome, String> {
-    let of_kind = |kind: &'static str| events.iter().filter(move |event| event["event"] == kind);
+    let events_of_kind =
+        |kind: &'static str| events.iter().filter(move |event| event["event"] == kind);
     let mut times = Vec::new();
-    for step in of_kind("step") {
+    for step in events_of_kind("step") {
         times.push(number(step, "time")?);
     }
-    let finished = of_kind("finished")
+    let finished = events_of_kind("finished")
         .next_back()
         .ok_or("the job has no `finished` event")?;
     let text = |name: &str| finished[name].as_str().unwrap_or_default().to_owned();
@@ -189,7 +190,7 @@ fn outcome(events: &[Value], num_kills: u32) -> Result<Outcome, String> {
         wall_s: last - first,
         step_s: median(times.windows(2).map(|pair| pair[1] - pair[0])),
         num_kills,
-        num_worlds: of_kind("generation").count(),
+        num_worlds: events_of_kind("generation").count(),
         steps_run: finished["steps_run"].as_u64().unwrap_or_default(),
         hashes: ["arena_hash", "optimizer_hash", "trace"].map(text),
     })

@@ -115,7 +115,7 @@ pub(crate) fn prepare_text(
     let mut job = checked.prepare()?;
     if let Some(other) = name_owner {
         let other = other.display();
-        let remark = format!("{name}: named after this file, because {other} has the shorter name");
+        let remark = format!("using job name {name}, because the default name is taken by {other}");
         job.remarks.insert(0, remark);
     }
     Ok(JobRequest {

@@ -1,7 +1,7 @@
 //! Analysis of a job's ledger, which records the steps that each world (process group) ran.
 //! Computes which steps took effect, were rolled back (void) or were repeated, and checks the
-//! worlds and checkpoints for consistency. A history is an id that increases at each rollback or
-//! resubmission.
+//! worlds and checkpoints for consistency. A history is one timeline of the job: each rollback or
+//! resubmission starts a new one with a higher id.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ pub fn spans(ledger: &v1::LedgerReply) -> Vec<Span> {
     let worlds = &ledger.worlds;
     let span = |(index, world): (usize, &v1::WorldRecord)| {
         let first = world.first_step;
-        // A world ends where the next one starts. A new history that has no world yet resumes from
+        // A world ends where the next one starts. If none has started since a rollback, it ends at
         // the last checkpoint.
         let next = worlds.get(index + 1);
         let end = match next {
@@ -160,7 +160,9 @@ fn hash_errors(worlds: &[v1::WorldRecord]) -> Vec<String> {
             }
         };
         if entry.hash.is_empty() {
-            errors.push(format!("generation {generation}: no event records it"));
+            errors.push(format!(
+                "generation {generation}: its start event is missing"
+            ));
         } else if entry.hash != entry.chained_hash(&previous_hash) {
             errors.push(format!(
                 "generation {generation} or an earlier one does not match the event written \
@@ -198,7 +200,7 @@ fn manifest_error(
     let actual_hash = Manifest::from(manifest.clone()).hash();
     let Some(committed) = hashes.get(&(history, step)) else {
         return Some(format!(
-            "step {step}: the manifest belongs to history {history}, but no event records it"
+            "step {step}: the manifest belongs to history {history}, but its commit event is missing"
         ));
     };
     if *committed != actual_hash {
@@ -419,7 +421,7 @@ mod tests {
             ),
             (
                 |ledger| ledger.worlds[1].told_hash.clear(),
-                "generation 2: no event records it",
+                "generation 2: its start event is missing",
             ),
             (
                 |ledger| ledger.worlds[1].told_hash.replace_range(..4, "0000"),
@@ -435,7 +437,7 @@ mod tests {
             ),
             (
                 |ledger| ledger.manifests[1].step = 51,
-                "step 51: the manifest belongs to history 2, but no event records it",
+                "step 51: the manifest belongs to history 2, but its commit event is missing",
             ),
             (
                 |ledger| ledger.manifests[0].generation = 7,

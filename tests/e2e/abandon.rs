@@ -35,7 +35,7 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
         "checkpoint.every_steps=20",
     ];
     cluster.submit("mlp.toml", &settings);
-    let job = eventually(TIMEOUT, "a checkpoint of two ranks", || {
+    let job = eventually(TIMEOUT, "a committed checkpoint at world size 2", || {
         let job = show_job(&cluster);
         let is_committed = !job["checkpoints"].as_array().unwrap().is_empty();
         (is_committed && job["world_size"] == 2).then_some(job)
@@ -53,7 +53,7 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
     cluster.sandbox.kill(daemon, Signal::STOP);
     cluster.sandbox.kill(first, Signal::KILL);
     cluster.sandbox.kill(last, Signal::STOP);
-    eventually(TIMEOUT, "the wait for the last holder", || {
+    eventually(TIMEOUT, "the job to block on the unreachable rank", || {
         let job = show_job(&cluster);
         let reason = job["reason"].as_str().unwrap();
         let nodes = cluster.run_ok(&["nodes"]);
@@ -64,7 +64,7 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
     let reply = cluster.json(&["job", "abandon-state", JOB, "--json"]);
     let message = reply["message"].as_str().unwrap();
     assert!(message.contains("has stopped waiting"), "{message}");
-    let job = eventually(TIMEOUT, "steps from the checkpoint", || {
+    let job = eventually(TIMEOUT, "training to resume from the checkpoint", || {
         let job = show_job(&cluster);
         let has_advanced = job["step"].as_u64() > reply["committed_step"].as_u64();
         (job["history"] == 2 && job["world_size"] == 1 && has_advanced).then_some(job)

@@ -82,7 +82,7 @@ fn same_program_name_in_two_folders_gives_two_jobs() {
     let sandbox = sandbox();
     for (folder, notice) in [
         ("a", ""),
-        ("b", "true-b: the name includes this directory"),
+        ("b", "using job name true-b, because"),
         ("a", ""),
     ] {
         let folder = sandbox.path().join(folder);
@@ -95,7 +95,7 @@ fn same_program_name_in_two_folders_gives_two_jobs() {
         let (_, stderr) = assert_exited(&sandbox, &output.unwrap(), 0);
         assert!(stderr.starts_with(notice), "{stderr}");
         assert_eq!(
-            stderr.contains("has the shorter name"),
+            stderr.contains("the default name is taken"),
             !notice.is_empty(),
             "{stderr}"
         );
@@ -191,7 +191,7 @@ fn invalid_program_is_rejected_before_anything_starts() {
         assert_exited(&sandbox, &output.unwrap(), 2).1
     };
     assert!(rejection_message(&["no-such-program"]).contains("no-such-program: program not found"));
-    assert!(rejection_message(&["digits.csv.gz"]).contains("write ./digits.csv.gz"));
+    assert!(rejection_message(&["digits.csv.gz"]).contains("use ./digits.csv.gz"));
     let job = sandbox.path().join("program.toml");
     fs::write(&job, "program = { command = [\"sh\"], thread = 1 }").unwrap();
     let output = sandbox.muster().args(["train", "program.toml"]).output();

@@ -15,7 +15,7 @@ use syn::{Attribute, Item, UseTree, Visibility};
 
 const MAX_CYCLE_FILES: usize = 3;
 
-/// Files that list implementations, each of which names the list's type.
+/// Registry files. A registry and its implementations import each other, which is allowed.
 const REGISTRIES: [&str; 1] = ["ml/data/src/formats.rs"];
 
 /// A path such as `crate::plan::Wait`, or a module's position in its crate.
@@ -32,9 +32,11 @@ struct Module {
 }
 
 fn is_test_only(attributes: &[Attribute]) -> bool {
-    let conditions = attributes.iter().filter(|one| one.path().is_ident("cfg"));
+    let conditions = attributes
+        .iter()
+        .filter(|attribute| attribute.path().is_ident("cfg"));
     conditions
-        .filter_map(|one| one.meta.require_list().ok())
+        .filter_map(|attribute| attribute.meta.require_list().ok())
         .any(|list| {
             list.tokens.to_string() == "test" || list.tokens.to_string().starts_with("all (test")
         })
@@ -93,7 +95,7 @@ impl Visit<'_> for Module {
         self.paths.push(
             path.segments
                 .iter()
-                .map(|one| one.ident.to_string())
+                .map(|segment| segment.ident.to_string())
                 .collect(),
         );
         visit::visit_path(self, path);
@@ -107,18 +109,18 @@ impl Crate {
     fn read(root: &Path) -> Self {
         let mut modules = BTreeMap::new();
         let mut pending = vec![(Vec::new(), root.to_owned())];
-        while let Some((position, file)) = pending.pop() {
+        while let Some((module_path, file)) = pending.pop() {
             let mut module = Module::default();
             module.visit_file(&syn::parse_file(&std::fs::read_to_string(&file).unwrap()).unwrap());
             for child in &module.children {
-                let position = [&position[..], std::slice::from_ref(child)].concat();
-                let file = root.with_file_name(format!("{}.rs", position.join("/")));
+                let module_path = [&module_path[..], std::slice::from_ref(child)].concat();
+                let file = root.with_file_name(format!("{}.rs", module_path.join("/")));
                 // A module with a `#[path]` attribute is elsewhere.
                 if file.exists() {
-                    pending.push((position, file));
+                    pending.push((module_path, file));
                 }
             }
-            modules.insert(position, Module { file, ..module });
+            modules.insert(module_path, Module { file, ..module });
         }
         Self(modules)
     }
@@ -126,19 +128,19 @@ impl Crate {
     /// Returns the module that defines the item at `path`, or `None` if the path is a module or
     /// leaves the crate.
     fn resolve(&self, from: &[String], path: &[String]) -> Option<Segments> {
-        let mut position = from.to_vec();
+        let mut module_path = from.to_vec();
         for (index, segment) in path.iter().enumerate() {
-            let child = [&position[..], std::slice::from_ref(segment)].concat();
-            let alias = self.0[&position].aliases.get(segment);
+            let child = [&module_path[..], std::slice::from_ref(segment)].concat();
+            let alias = self.0[&module_path].aliases.get(segment);
             match (segment.as_str(), alias) {
-                ("crate", _) => position.clear(),
-                ("super", _) => drop(position.pop()),
+                ("crate", _) => module_path.clear(),
+                ("super", _) => drop(module_path.pop()),
                 ("self", _) => {}
-                _ if self.0.contains_key(&child) => position = child,
+                _ if self.0.contains_key(&child) => module_path = child,
                 (_, Some(alias)) if alias[0] != *segment => {
-                    return self.resolve(&position, &[alias, &path[index + 1..]].concat());
+                    return self.resolve(&module_path, &[alias, &path[index + 1..]].concat());
                 }
-                _ => return (index > 0).then_some(position),
+                _ => return (index > 0).then_some(module_path),
             }
         }
         None
@@ -156,9 +158,9 @@ impl Crate {
         let mut reach: BTreeMap<_, _> = self.0.iter().map(imports).collect();
         // Warshall's transitive closure.
         for via in self.0.keys() {
-            let further = reach[via].clone();
+            let reachable_from_via = reach[via].clone();
             for targets in reach.values_mut().filter(|targets| targets.contains(via)) {
-                targets.extend(further.iter().cloned());
+                targets.extend(reachable_from_via.iter().cloned());
             }
         }
         let cycle = |(from, targets): (&Segments, &BTreeSet<Segments>)| {
@@ -189,7 +191,7 @@ fn import_cycles_are_small() {
     for target in targets.filter(|target| target.is_lib() || target.is_bin()) {
         for files in Crate::read(target.src_path.as_std_path()).cycles() {
             let is_registry = |registry: &&str| {
-                // Only the list and its direct members may take part.
+                // The cycle may contain only the registry and its direct submodules.
                 let members = Path::new(registry).with_extension("");
                 let belongs = |file: &&Path| {
                     file.ends_with(registry) || file.parent().unwrap().ends_with(&members)

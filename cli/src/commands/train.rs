@@ -45,10 +45,10 @@ pub(crate) struct Train {
     /// job's range]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     workers: Option<u32>,
-    /// Ranks per GPU in a GPU job. For tests: ranks that share a GPU are no faster than one rank
+    /// Ranks per GPU in a GPU job. For testing only, because sharing a GPU gives no speedup
     #[arg(long, value_name = "N", default_value = "1", value_parser = parse_nonzero::<std::num::NonZero<u32>>)]
     ranks_per_gpu: std::num::NonZero<u32>,
-    /// Number of coordinators; 3 tolerate one failure [default: as in the last run, or 1]
+    /// Number of coordinators; use 3 to tolerate one failure [default: as in the last run, or 1]
     #[arg(long, value_name = "N", value_parser = parse_group_size)]
     coordinators: Option<u32>,
     /// Compute threads per rank [default: an equal share of the cores]

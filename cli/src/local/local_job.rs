@@ -66,11 +66,11 @@ impl LocalOptions {
     }
 
     /// Returns the parent of all job state directories. Programs that manage their own checkpoints
-    /// (`has_steps` is false) use a separate parent. Their state directories are cleared on every
+    /// (`has_managed_state` is false) use a separate parent. Their state directories are cleared on every
     /// run, and this must not delete the saved state of a training job with the same name.
-    pub(crate) fn runs_dir(&self, has_steps: bool) -> Result<PathBuf, Failure> {
+    pub(crate) fn runs_dir(&self, has_managed_state: bool) -> Result<PathBuf, Failure> {
         let folder = state_folder(self.state.as_deref())?;
-        Ok(folder.join(if has_steps { "train" } else { "run" }))
+        Ok(folder.join(if has_managed_state { "train" } else { "run" }))
     }
 }
 
@@ -104,8 +104,8 @@ impl LocalJob<'_> {
             muster_rank::exit_with_tree_root()?;
         }
         let request = &self.request;
-        let has_steps = request.job.spec.restarts.is_none();
-        let folder = self.options.runs_dir(has_steps)?;
+        let has_managed_state = request.job.spec.restarts.is_none();
+        let folder = self.options.runs_dir(has_managed_state)?;
         let folder = folder.join(request.job.spec.name.to_string());
         let checkpoints = request.job.spec.checkpoint.folder.clone();
         let checkpoints = checkpoints.unwrap_or_else(|| folder.join("checkpoints"));

@@ -4,12 +4,12 @@
 //! immediately gets the long [`TIMEOUT`]. An immediate failure must occur well before it expires.
 
 mod device;
-mod losses;
 mod overlap;
+mod peer_failures;
 mod shared;
-mod silence;
 mod sum_reuse;
 mod tcp;
+mod unresponsive_peers;
 mod vectors;
 
 use std::sync::Mutex;
@@ -52,7 +52,7 @@ macro_rules! conformance {
         mod over_shared_memory {
             $(#[test] fn $behaviour() { super::$behaviour(super::shared::shared_world); })+
         }
-        mod over_both_with_spare_cpus {
+        mod over_mixed_transports_with_spare_cpus {
             $(#[test] fn $behaviour() { super::$behaviour(super::shared::mixed_world); })+
         }
         mod over_tcp {
@@ -64,7 +64,7 @@ macro_rules! conformance {
 conformance!(
     every_world_size_matches_the_tree_sum_bitwise,
     million_elements_match_the_tree_sum_bitwise,
-    notes_messages_and_broadcasts_arrive_intact,
+    all_gather_send_and_broadcast_preserve_payloads,
     vectors_of_any_length_arrive_bitwise_identical,
     wrong_vector_length_is_a_protocol_error,
     simultaneous_sends_do_not_deadlock,
@@ -115,14 +115,14 @@ use device::{
     revocation_interrupts_blocked_device_transfers, timeout_interrupts_blocked_device_transfers,
     unreleased_memory_is_reported_as_stuck,
 };
-use losses::{
+use overlap::{
+    early_send_errors_are_reported_by_the_operation, sending_early_does_not_change_the_result,
+};
+use peer_failures::{
     assert_closed, background_close_sends_a_goodbye,
     crash_before_an_operation_is_reported_by_all_survivors, crash_during,
     crash_during_an_operation_is_reported_by_all_survivors,
     departed_rank_is_reported_by_all_survivors, first_lost_rank_is_blamed,
-};
-use overlap::{
-    early_send_errors_are_reported_by_the_operation, sending_early_does_not_change_the_result,
 };
 use sum_reuse::{
     ranks_may_hold_no_shard, survivors_reuse_their_sums_after_a_crash,
@@ -240,8 +240,8 @@ fn million_elements_match_the_tree_sum_bitwise(driver: Driver) {
     }
 }
 
-fn notes_messages_and_broadcasts_arrive_intact(driver: Driver) {
-    // Message lengths relative to a frame-sized part: empty, shorter, longer, and a multiple.
+fn all_gather_send_and_broadcast_preserve_payloads(driver: Driver) {
+    // Cover empty messages, ones smaller and larger than a frame, and a multiple of a frame.
     let make_bytes = |rank: u32, len: usize| -> Vec<u8> {
         (0..len).map(|i| (i % 241) as u8 ^ rank as u8).collect()
     };

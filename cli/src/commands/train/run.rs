@@ -186,8 +186,7 @@ impl Run {
         if let Some(owner) = owner {
             let owner = owner.display();
             let message = format!(
-                "{name}: the name includes this directory, because a program in {owner} has \
-                 the shorter name"
+                "using job name {name}, because the default name is taken by a program in {owner}"
             );
             eprint_line(&message);
         }
@@ -273,7 +272,7 @@ fn check_program(program: &str, folder: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     let hint = match folder.join(program).is_file() {
-        true => format!("; write ./{program}, or put its interpreter before it"),
+        true => format!("; use ./{program}, or run it with an interpreter"),
         false => String::new(),
     };
     Err(Failure::bad_input(format!(

@@ -31,23 +31,27 @@ impl<P: Process> Exchange<'_, P> {
         &self,
         links: &mut P::Links,
         outgoing: &[(RankId, OutgoingTransfer)],
-        need: Option<&Heal>,
+        recovery: Option<&Heal>,
         request: TransferRequest,
     ) -> Result<Option<Received>, RankError> {
         for (to, transfer) in outgoing {
             self.process.at(LifecyclePoint::Send).await;
             match transfer {
-                OutgoingTransfer::Reduced(last) => self.send_reduced(links, *to, last).await?,
+                OutgoingTransfer::Reduced(last) => {
+                    self.send_reduced_gradient(links, *to, last).await?;
+                }
                 OutgoingTransfer::OnRequest { index, count } => {
                     self.serve_request(links, *to, *index, *count).await?;
                 }
             }
         }
-        let Some(need) = need else { return Ok(None) };
+        let Some(recovery) = recovery else {
+            return Ok(None);
+        };
         self.process.at(LifecyclePoint::Receive).await;
-        match need {
+        match recovery {
             Heal::Reduced { from } => {
-                let last = self.receive_reduced(links, *from).await?;
+                let last = self.receive_reduced_gradient(links, *from).await?;
                 let records = Vec::new();
                 Ok(Some(Received::Reduced { last, records }))
             }
@@ -106,7 +110,7 @@ impl<P: Process> Exchange<'_, P> {
         values.map_err(|error| self.close_on_error(&error))
     }
 
-    async fn send_reduced(
+    async fn send_reduced_gradient(
         &self,
         links: &mut P::Links,
         to: RankId,
@@ -118,7 +122,7 @@ impl<P: Process> Exchange<'_, P> {
         self.send_vector(links, to, &vector).await
     }
 
-    async fn receive_reduced(
+    async fn receive_reduced_gradient(
         &self,
         links: &mut P::Links,
         from: RankId,
@@ -149,7 +153,7 @@ impl<P: Process> Exchange<'_, P> {
                     None => self.send(links, to, vec![0]).await?,
                     Some(last) => {
                         self.send(links, to, vec![1]).await?;
-                        self.send_reduced(links, to, last).await?;
+                        self.send_reduced_gradient(links, to, last).await?;
                         return self.send(links, to, records()).await;
                     }
                 },
@@ -203,7 +207,7 @@ impl<P: Process> Exchange<'_, P> {
         if request == TransferRequest::Reduced {
             self.send(links, *first, vec![request as u8]).await?;
             if self.recv(links, *first).await? == [1] {
-                let last = self.receive_reduced(links, *first).await?;
+                let last = self.receive_reduced_gradient(links, *first).await?;
                 let records = self.receive_records(links, *first).await?;
                 for sender in &from[1..] {
                     self.send(links, *sender, vec![TransferRequest::Nothing as u8])
