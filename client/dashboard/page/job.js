@@ -13,7 +13,7 @@ function chartOf(curve) {
 }
 
 // The name of a curve as it is displayed.
-const labelOf = (curve) => curve.replace(/^held-out /, "validation ");
+const labelOf = (curve) => curve.replace(/^held-out /, "validation ").replace(/^contribute ms$/, "compute ms");
 
 class Job {
   constructor(name) {
@@ -117,14 +117,14 @@ class Job {
     const time = job.rank_time;
     const total = Object.values(time).reduce((all, part) => all + part, 0);
     const parts = Object.entries(time).filter(([, part]) => total && part / total >= 0.005)
-      .map(([name, part]) => `${name.replace(/_s$/, "").replace("healing", "recovery").replaceAll("_", " ")} ${percent(part / total)}`);
+      .map(([name, part]) => `${name.replace(/_s$/, "").replace("healing", "recovery").replace("world", "ranks").replaceAll("_", " ")} ${percent(part / total)}`);
     replace(this.top, [
       job.total_steps ? el("progress", { max: job.total_steps, value: job.step, "aria-label": `step ${job.step} of ${job.total_steps}` }) : undefined,
       facts([
         ["State", job.state, job.state],
         ["Step", job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : ""],
         ["Ranks", `${job.world_size} of ${job.workers.max}`],
-        ["Worlds", number(job.generation)],
+        ["Generation", number(job.generation)],
         ["Goodput", total ? percent(job.goodput) : ""],
         ["Checkpoint", job.checkpoints.length ? `step ${number(job.checkpoints.at(-1).step)}` : "none yet"],
       ]),
@@ -160,7 +160,7 @@ class Job {
     this.marks = this.marks.slice(-MAX_MARKS);
     this.draw();
     if (marks.length) {
-      replace(this.events, [el("h2", {}, "Events"), told([...this.marks].reverse(), (mark) => [`step ${mark.step}: ${mark.text}`])]);
+      replace(this.events, [el("h2", {}, "Events"), told([...this.marks].reverse(), (mark) => [mark.kind === "world" ? mark.text : `step ${mark.step}: ${mark.text}`])]);
     }
   }
 

@@ -44,7 +44,7 @@ class Cluster {
     const marks = await ask("api/timeline").catch(() => undefined);
     if (!marks) return;
     replace(this.events, [el("h2", {}, "Events"),
-      marks.length ? told(marks, (mark) => (mark.job ? [LINK("job", mark.job), ` step ${mark.step}: ${mark.text}`] : [mark.text])) : el("div", { class: "scroll empty" }, "No events yet")]);
+      marks.length ? told(marks, (mark) => (mark.job ? [LINK("job", mark.job), mark.kind === "world" ? `: ${mark.text}` : ` step ${mark.step}: ${mark.text}`] : [mark.text])) : el("div", { class: "scroll empty" }, "No events yet")]);
   }
 
   cluster(now) {

@@ -115,7 +115,7 @@ fn add_event(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
             start_history(owner, event.history, *from_step)?;
             owner.metadata.num_ranks = *world_size;
             let ranks = if *world_size == 1 { "rank" } else { "ranks" };
-            let text = format!("{world_size} {ranks}: {reason}");
+            let text = format!("{reason} ({world_size} {ranks})");
             owner.mark(mark("world", *from_step, text));
         }
         What::Lost {

@@ -136,9 +136,12 @@ impl Chaos {
     fn print_warning(&self) {
         let names: Vec<&str> = self.what.iter().map(|kind| kind.as_str()).collect();
         let (verb, targets) = match (self.pause, self.partition) {
-            (true, _) => ("PAUSES (SIGSTOP) processes", names.join(", ")),
-            (_, true) => ("CUTS the links", "a worker with its ranks".to_owned()),
-            _ => ("KILLS (SIGKILL) processes", names.join(", ")),
+            (true, _) => ("pausing (SIGSTOP) processes", names.join(", ")),
+            (_, true) => (
+                "cutting the network links",
+                "a worker with its ranks".to_owned(),
+            ),
+            _ => ("killing (SIGKILL) processes", names.join(", ")),
         };
         let times = counted(self.kills.unwrap_or_default().into(), "time");
         let limit = match (self.time_limit(), self.kills) {
@@ -147,7 +150,7 @@ impl Chaos {
             (None, _) => times,
         };
         eprint_line(&format!(
-            "{verb} of job {} on this machine ({targets}), every {:?} on average, {limit}; \
+            "warning: {verb} of job {} on this machine ({targets}), every {:?} on average, {limit}; \
              press Ctrl-C to stop",
             self.job, self.kill_every
         ));

@@ -378,7 +378,11 @@ impl Screen {
         let marks = curves.marks().iter().rev().take(usize::from(events.height));
         let lines: Vec<Line<'_>> = marks
             .map(|mark| {
-                let line = Line::from(format!("step {}: {}", mark.step, mark.text));
+                // The reason for a new world already names its step.
+                let line = Line::from(match mark.kind.as_str() {
+                    "world" => mark.text.clone(),
+                    _ => format!("step {}: {}", mark.step, mark.text),
+                });
                 if mark.kind == "lost" {
                     line.red()
                 } else {

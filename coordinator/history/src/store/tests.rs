@@ -65,7 +65,7 @@ fn replies_are_incremental_unless_points_were_discarded() {
     assert!(!first.adds);
     assert_eq!(points(&first, "loss").len(), 20);
     assert_eq!(points(&first, "ranks").last(), Some(&(20, 2.0)));
-    assert_eq!(first.marks[0].text, "2 ranks: new");
+    assert_eq!(first.marks[0].text, "new (2 ranks)");
 
     request.known = first.known;
     assert_eq!(job.query(&history, &request).curves, []);
