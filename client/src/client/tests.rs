@@ -241,9 +241,14 @@ async fn listen() -> (TcpListener, String) {
     (listener, address)
 }
 
-/// Returns an address that nothing listens on: its port was free a moment ago.
-async fn dead_address() -> String {
-    listen().await.1
+/// Returns an address that refuses connections. Its socket stays bound without listening until the
+/// process exits, so that no other test's server can get the port.
+fn dead_address() -> String {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    std::mem::forget(socket);
+    address
 }
 
 fn client(addresses: &[&str], timeout: Duration) -> Client {
@@ -329,7 +334,7 @@ async fn client_skips_dead_and_unresponsive_coordinators() {
     leader.send_replace(b.address.clone());
     // The OS accepts connections to this listener, but nothing responds.
     let (_silent, silent) = listen().await;
-    let client = client(&[&dead_address().await, &silent, &b.address], TEST_TIMEOUT);
+    let client = client(&[&dead_address(), &silent, &b.address], TEST_TIMEOUT);
     let start_time = Instant::now();
     assert_eq!(responder_address(&client).await, b.address);
     assert!(start_time.elapsed() >= leader::ATTEMPT_TIMEOUT);
@@ -338,7 +343,7 @@ async fn client_skips_dead_and_unresponsive_coordinators() {
 
 #[tokio::test]
 async fn redirect_to_dead_leader_keeps_configured_coordinators() {
-    let stale_leader = watch::Sender::new(dead_address().await);
+    let stale_leader = watch::Sender::new(dead_address());
     let real_leader = watch::Sender::new(String::new());
     let (a, b) = (start(&stale_leader).await, start(&real_leader).await);
     real_leader.send_replace(b.address.clone());
@@ -403,11 +408,11 @@ async fn streams_resume_on_new_leader_after_last_record() {
 
 #[tokio::test]
 async fn follower_serves_stale_reads() {
-    let leader = watch::Sender::new(dead_address().await);
+    let leader = watch::Sender::new(dead_address());
     let a = start(&leader).await;
     let stale = Client {
         allows_stale: true,
-        ..client(&[&dead_address().await, &a.address], TEST_TIMEOUT)
+        ..client(&[&dead_address(), &a.address], TEST_TIMEOUT)
     };
     assert_eq!(responder_address(&stale).await, a.address);
     assert_eq!(*a.num_rejected.borrow(), 0);
@@ -417,7 +422,7 @@ async fn follower_serves_stale_reads() {
 async fn timeout_error_lists_last_failure_of_each_coordinator() {
     with_growing_timeout(Duration::from_secs(1), async |timeout| {
         let a = start(&watch::Sender::new(String::new())).await;
-        let dead_address = dead_address().await;
+        let dead_address = dead_address();
         let text = failure_message(&client(&[&dead_address, &a.address], timeout)).await;
         let duration = format!("within {} s", timeout.as_secs());
         let refused = format!("{}: there is no leader", a.address);
