@@ -23,7 +23,7 @@
 //! use muster_collective::{Accumulator, Operation, memory};
 //!
 //! // Two ranks sum the vectors [s, 1] of the logical shards s = 0, 1, 2.
-//! let runs = tree::runs(3, 2).unwrap();
+//! let runs = tree::split_evenly(3, 2).unwrap();
 //! let holdings: Vec<_> = runs.iter().map(|run| tree::subtrees(3, *run)).collect();
 //! let groups = memory::groups(History(0), Generation(1), 2);
 //! let ranks = groups.into_iter().zip(runs).map(|(mut group, run)| {
