@@ -1,0 +1,20 @@
+"""The warning for a framework version that an adapter was not tested with."""
+
+import logging
+import os
+import re
+
+
+def warn_if_untested(package: str, installed: str, oldest: str, newest: str) -> None:
+    """Warn on the first rank if ``installed`` is outside the tested range. Patch versions are not compared."""
+    is_tested = _minor_version(oldest) <= _minor_version(installed) <= _minor_version(newest)
+    if not is_tested and os.environ.get("MUSTER_IS_FIRST") != "0":
+        logging.getLogger("muster").warning(
+            f"warning: {package} {installed} is installed, but Muster's adapter uses its private APIs and was tested"
+            f" only with {oldest} and {newest}; install a version in that range, or compare a few steps with the"
+            " stock trainer"
+        )
+
+
+def _minor_version(version: str) -> tuple[int, ...]:
+    return tuple(int(number) for number in re.findall(r"\d+", version)[:2])

@@ -1,0 +1,199 @@
+"""Runs training scripts in a plain process or on ranks, and kills them at seeded points.
+
+Importing a framework takes seconds, so one server imports it and forks for each start of a script. Muster starts a
+small client instead, which lives and dies with the forked process.
+
+In a test:
+
+    with ForkServer("torch", "transformers.trainer") as server:
+        ended = server.run(folder, ["script.py"], ranks=2, kills=plan(seed, {"forward": 20, "save": 15}))
+
+In the script:
+
+    kill_point("forward", step, is_first)
+"""
+
+import importlib
+import json
+import os
+import random
+import runpy
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import traceback
+from dataclasses import dataclass
+from pathlib import Path
+
+MUSTER = os.environ.get("MUSTER")
+TIMEOUT_S = 240
+
+_PACKAGE = str(Path(__file__).resolve().parents[2])
+# A rank sets these for its program, but they take effect only when an interpreter starts.
+_START_VARIABLES = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1"}
+
+
+def seeds(default):
+    """Return the seeds in ``KILL_SEEDS``, such as ``0:50``, or else ``default`` of them."""
+    return range(*map(int, os.environ.get("KILL_SEEDS", f"0:{default}").split(":")))
+
+
+def plan(seed, last_steps, count=3):
+    """Choose kills. ``last_steps`` maps each point to the last step at which the script is sure to reach it."""
+    generator = random.Random(seed)
+    return [
+        {
+            "point": point,
+            "step": generator.randint(1, last_steps[point]),
+            "only_first": generator.random() < 0.5,
+            "whole_rank": generator.random() < 0.3,
+        }
+        for point in generator.choices(sorted(last_steps), k=count)
+    ]
+
+
+def kill_point(point, step, is_first=True):
+    """Carry out a planned kill of this process or its rank, if one is due. Each happens once in a run."""
+    for number, kill in enumerate(json.loads(os.environ.get("KILLS", "[]"))):
+        if kill["point"] == point and step >= kill["step"] and (is_first or not kill["only_first"]):
+            try:
+                Path(os.environ["KILLS_FOLDER"], f"kill-{number}").touch(exist_ok=False)
+            except FileExistsError:
+                continue
+            print(f"KILL {kill} at step {step}", flush=True)
+            if kill["whole_rank"]:
+                os.kill(int(os.environ["KILLS_RANK_PID"]), signal.SIGKILL)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+@dataclass(frozen=True)
+class Ended:
+    """The exit code and output of a run, and the number of kills that happened."""
+
+    code: int
+    output: str
+    num_kills: int
+
+
+class ForkServer:
+    """A process that has imported ``modules``. They must not include ``muster``, which reads variables on import."""
+
+    def __init__(self, *modules):
+        self._folder = tempfile.TemporaryDirectory()
+        self._address = os.path.join(self._folder.name, "socket")
+        paths = os.pathsep.join(filter(None, [_PACKAGE, os.environ.get("PYTHONPATH")]))
+        self._environment = {**os.environ, **_START_VARIABLES, "PYTHONPATH": paths}
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(self._address)
+            listener.listen()
+            command = [sys.executable, __file__, "serve", str(listener.fileno()), *modules]
+            self._process = subprocess.Popen(command, env=self._environment, pass_fds=[listener.fileno()])
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.close()
+
+    def close(self):
+        self._process.kill()
+        self._process.wait()
+        self._folder.cleanup()
+
+    def run(self, folder, arguments, ranks=0, options=(), kills=(), **variables):
+        """Run a script in ``folder``: in a plain process, or with ``muster run --nproc RANKS OPTIONS``."""
+        Path(folder).mkdir(parents=True, exist_ok=True)
+        command = [sys.executable, "-S", __file__, "start", self._address, *map(str, arguments)]
+        if ranks:
+            command = [MUSTER, "run", "--name", "job", "--nproc", str(ranks), *options, "--", *command]
+        with tempfile.TemporaryDirectory() as markers, tempfile.TemporaryFile("w+", errors="replace") as log:
+            environment = {
+                **self._environment,
+                "MUSTER_STATE": str(Path(folder, "state")),
+                "KILLS": json.dumps(list(kills)),
+                "KILLS_FOLDER": markers,
+                **variables,
+            }
+            process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
+            try:
+                process.wait(TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait()
+            log.seek(0)
+            return Ended(process.returncode, log.read(), len(os.listdir(markers)))
+
+
+def _start(address, arguments):
+    """Ask the server to run a script with this process's streams and variables, and end as the script does."""
+    variables = dict(os.environ)
+    if "MUSTER_PROGRAM" in variables:
+        # The rank is the parent of the keeper, which started this process.
+        variables["KILLS_RANK_PID"] = Path(f"/proc/{os.getppid()}/stat").read_text().rpartition(")")[2].split()[1]
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(address)
+        socket.send_fds(connection, [b"\n"], [1, 2])
+        connection.sendall(json.dumps([arguments, variables, os.getcwd()]).encode() + b"\n")
+        code = connection.recv(1)
+    if not code:
+        os.kill(os.getpid(), signal.SIGKILL)
+    sys.exit(code[0])
+
+
+def _serve(descriptor, modules):
+    for module in modules:
+        importlib.import_module(module)
+    import torch
+
+    # Creating the first optimizer imports about as much as torch itself.
+    torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 0.1)
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    with socket.socket(fileno=descriptor) as listener:
+        while True:
+            connection, _ = listener.accept()
+            if not os.fork():
+                break
+            connection.close()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    _run_script(connection)
+
+
+def _run_script(connection):
+    os.setpgid(0, 0)
+    _, streams, _, _ = socket.recv_fds(connection, 1, 2)
+    for number, stream in enumerate(streams, 1):
+        os.dup2(stream, number)
+    with connection.makefile("rb") as reader:
+        sys.argv, variables, folder = json.loads(reader.readline())
+    os.environ.update(variables)
+    os.chdir(folder)
+    # The client notices a kill only if no loader process keeps the connection open.
+    os.register_at_fork(after_in_child=connection.close)
+
+    def end_with_client():
+        connection.recv(1)
+        os.killpg(0, signal.SIGKILL)
+
+    threading.Thread(target=end_with_client, daemon=True).start()
+    code = 0
+    try:
+        runpy.run_path(sys.argv[0], run_name="__main__")
+    except SystemExit as error:
+        if isinstance(error.code, str):
+            print(error.code, file=sys.stderr)
+        code = error.code if isinstance(error.code, int) else int(error.code is not None)
+    except BaseException:
+        traceback.print_exc()
+        code = 1
+    connection.sendall(bytes([code]))
+    os.killpg(0, signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "serve":
+        _serve(int(sys.argv[2]), sys.argv[3:])
+    else:
+        _start(sys.argv[2], sys.argv[3:])
