@@ -17,8 +17,9 @@ from muster._random import seed_if_unseeded
 from muster._run import Run
 from muster._signals import install_handlers
 from muster._step import Step
+from muster._stream import Stream
 
-__all__ = ["Run", "Step"]
+__all__ = ["Run", "Step", "Stream"]
 
 # cuBLAS reads this once, at initialization. Without it, some reductions are nondeterministic.
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")

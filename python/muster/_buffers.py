@@ -73,10 +73,13 @@ class Buffers:
                 buffer.copy_(old)
         return changed
 
-    def apply(self, changed: Iterable[int], means: Sequence[Tensor]) -> None:
-        """Set the buffers that any shard changed to their means over all shards."""
+    def apply(self, changed: Iterable[int], means: Sequence[Tensor], share: float = 1.0) -> None:
+        """Set the buffers that any shard changed to their means over the ``share`` of shards that had samples."""
         for index in changed:
             buffer, mean = self._tensors[index], means[index]
+            if share != 1:
+                unchanged = 0 if buffer.dtype in _WIDE else buffer.to(mean)
+                mean = unchanged + (mean - unchanged) / share
             if buffer.dtype in _WIDE:
                 buffer.add_((mean if buffer.is_floating_point() else mean.round()).to(buffer))
             else:

@@ -2,12 +2,26 @@
 
 import hashlib
 from array import array
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch.utils.data import IterableDataset, Subset, TensorDataset, default_collate
 
 from muster._random import seed_for
+
+
+@dataclass(frozen=True)
+class Place:
+    """The position of a batch in the data. A value is None if it is known only after all shards have been read."""
+
+    epoch: int
+    # The number of earlier batches that began in this epoch.
+    index: int
+    ends_epoch: bool | None
+    batch_size: int | None
 
 
 class IndexedDataset:
@@ -19,7 +33,7 @@ class IndexedDataset:
         if not is_map_style or isinstance(dataset, IterableDataset):
             raise TypeError(
                 f"{name} has no length or cannot be indexed, so reading each sample exactly once is impossible;"
-                " pass a dataset with __len__ and __getitem__"
+                " pass a dataset with __len__ and __getitem__, or for training, a DataLoader or a muster.Stream"
             )
         self.dataset = dataset
         self.length = len(dataset)
@@ -35,27 +49,13 @@ class IndexedDataset:
             dataset, inner = dataset.dataset, [dataset.indices[index] for index in inner]
         if type(dataset) is TensorDataset:
             return [tensor[inner] for tensor in dataset.tensors]
-        num_threads = torch.get_num_threads()
-        # The thread count affects reductions (such as image sums), and prefetch processes use one
-        # thread.
-        if num_threads > 1:
-            torch.set_num_threads(1)
-        try:
-            return _collate(
-                dataset, inner, [self._sample(dataset, *pair) for pair in zip(inner, positions, strict=True)]
-            )
-        finally:
-            if num_threads > 1:
-                torch.set_num_threads(num_threads)
-
-    def _sample(self, dataset: Any, inner: int, position: tuple[int, int]) -> Any:
-        """Read one sample, with randomness that depends only on the run's seed, the epoch and the index."""
-        seed_for(self._seed, *position)
-        try:
-            return dataset[inner]
-        except Exception as error:
-            name = type(dataset).__name__
-            raise RuntimeError(f"cannot read sample {inner} of {name}: {type(error).__name__}: {error}") from error
+        samples = []
+        with single_threaded():
+            for index, position in zip(inner, positions, strict=True):
+                # A sample's randomness depends only on the run's seed, the epoch and the index.
+                seed_for(self._seed, *position)
+                samples.append(read_sample(dataset, index))
+            return _collate(dataset, inner, samples)
 
 
 class Samples(IndexedDataset):
@@ -68,11 +68,16 @@ class Samples(IndexedDataset):
         self.batch_size = batch_size
         self._orders: dict[int, list[int]] = {}
 
+    def place(self, step: int) -> Place:
+        """Return the position of a step. It belongs to the epoch of its first sample."""
+        epoch, offset = divmod(step * self.batch_size, self.length)
+        return Place(epoch, offset // self.batch_size, offset + self.batch_size >= self.length, self.batch_size)
+
     def indices(self, step: int, shard: int, num_shards: int) -> list[int]:
         """Return the sample indices of a shard. Steps take consecutive samples, and may span epoch boundaries."""
-        return [index for _, index in self._positions(step, shard, num_shards)]
+        return [index for _, index in self.positions(step, shard, num_shards)]
 
-    def _positions(self, step: int, shard: int, num_shards: int) -> list[tuple[int, int]]:
+    def positions(self, step: int, shard: int, num_shards: int) -> list[tuple[int, int]]:
         """Return the ``(epoch, index)`` pair of each sample in a shard."""
         size = self.batch_size // num_shards
         first = step * self.batch_size + shard * size
@@ -91,7 +96,34 @@ class Samples(IndexedDataset):
 
     def read(self, step: int, shard: int, num_shards: int) -> Any:
         """Return the batch for a shard of a step."""
-        return self.read_at(self._positions(step, shard, num_shards))
+        return self.read_at(self.positions(step, shard, num_shards))
+
+
+@contextmanager
+def single_threaded() -> Iterator[None]:
+    """Read samples with one thread, as prefetch processes do. The count affects reductions, such as image sums."""
+    num_threads = torch.get_num_threads()
+    if num_threads > 1:
+        torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        if num_threads > 1:
+            torch.set_num_threads(num_threads)
+
+
+def read_sample(dataset: Any, index: Any) -> Any:
+    """Return ``dataset[index]``, or raise an error that names the sample."""
+    try:
+        return dataset[index]
+    except Exception as error:
+        name = type(dataset).__name__
+        raise RuntimeError(f"cannot read sample {index} of {name}: {type(error).__name__}: {error}") from error
+
+
+def share_of(length: int, number: int, count: int) -> slice:
+    """Return one of ``count`` consecutive parts of a sequence, whose lengths differ by at most 1."""
+    return slice(length * number // count, length * (number + 1) // count)
 
 
 def _collate(dataset: Any, indices: list[int], samples: list[Any]) -> Any:
@@ -103,6 +135,9 @@ def _collate(dataset: Any, indices: list[int], samples: list[Any]) -> Any:
         ) from error
 
 
-def digest(indices: list[int]) -> bytes:
+def digest(indices: list[Any]) -> bytes:
     """Return the SHA-256 digest of sample indices, which identifies the samples that were read."""
-    return hashlib.sha256(array("q", indices).tobytes()).digest()
+    try:
+        return hashlib.sha256(array("q", indices).tobytes()).digest()
+    except TypeError:
+        return hashlib.sha256(repr(indices).encode()).digest()

@@ -1,43 +1,91 @@
 """Evaluation on a validation set, distributed across all ranks."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 from muster._data import IndexedDataset
+from muster._loader import Batches
 from muster._rank import ShardResult
 from muster._results import Results, concatenate, means, to_exchanged
+from muster._serialize import dumps, loads
 
 Measure = Callable[[Any], Mapping[str, Any]]
 ComputeMetrics = Callable[[dict[str, Any]], Mapping[str, float | torch.Tensor]]
 
-# The limit on the outputs of `measure` for the whole validation set.
+# Intervals that are never reached. `ON_REQUEST` also leaves out the evaluation after the last step.
+ON_REQUEST, AT_END = 0, 1 << 62
+
+# The limit on the outputs for the whole validation set.
 _MAX_GATHERED_BYTES = 256 << 20
 
 
-class Evaluation:
-    """Metrics that are computed on a validation set at a fixed step interval."""
+class Evaluator(Protocol):
+    """An evaluation that is divided into a fixed number of chunks."""
 
-    def __init__(
-        self, dataset: Any, measure: Measure, every: int, batch_size: int, compute_metrics: ComputeMetrics | None
-    ) -> None:
-        if every < 1 or batch_size < 1:
-            raise ValueError(f"every and batch_size must be at least 1, got every={every} and batch_size={batch_size}")
-        self.samples = IndexedDataset(dataset, 0)
-        self.every, self._measure, self._batch_size = every, measure, batch_size
-        self.compute_metrics = compute_metrics
-        self.num_chunks = -(-self.samples.length // batch_size)
+    num_chunks: int
+    num_samples: int
+
+    def compute(self, chunk: int, /) -> Any:
+        """Evaluate a chunk, on one of the ranks. Must not change the state."""
+
+    def combine(self, values: list[Any], /) -> Mapping[str, float]:
+        """Return the metrics, given the values of all chunks. Runs on every rank, and must not change the state."""
+
+    def finish(self, metrics: dict[str, float], /) -> None:
+        """Act on the metrics, on every rank. May change the state. The process may have restarted since `combine`."""
+
+
+class DatasetEvaluator:
+    """The evaluator of ``Run.evaluate``."""
+
+    def __init__(self, data: Any, measure: Measure, batch_size: int, compute_metrics: ComputeMetrics | None) -> None:
+        self._measure, self.compute_metrics = measure, compute_metrics
+        self._samples = Batches(data, 0) if isinstance(data, DataLoader) else IndexedDataset(data, 0)
+        if isinstance(self._samples, Batches):
+            self._starts = list(self._samples.epoch(0).starts)
+        else:
+            self._starts = [*range(0, self._samples.length, batch_size), self._samples.length]
+        self.num_chunks, self.num_samples = len(self._starts) - 1, self._starts[-1]
+
+    def compute(self, chunk: int) -> dict[str, Any]:
+        positions = [(0, sample) for sample in range(self._starts[chunk], self._starts[chunk + 1])]
+        outputs = self._measure(self._samples.read_at(positions))
+        if self.compute_metrics is not None:
+            return {name: to_exchanged(name, value, allow_list=True) for name, value in outputs.items()}
+        for name, value in outputs.items():
+            if isinstance(value, torch.Tensor) and value.numel() != 1:
+                raise ValueError(
+                    f"measure returned {name} with shape {list(value.shape)}; return its mean, or pass compute_metrics"
+                    " to run.evaluate"
+                )
+        return {name: float(value) for name, value in outputs.items()}
+
+    def combine(self, values: list[Any]) -> dict[str, float]:
+        if self.compute_metrics is None:
+            chunks = zip(self._starts, self._starts[1:], values, strict=False)
+            return means([Results(end - start, metrics) for start, end, metrics in chunks])
+        return {name: float(value) for name, value in self.compute_metrics(concatenate(values)).items()}
+
+    def finish(self, metrics: dict[str, float]) -> None:
+        """Do nothing: the training loop reads ``Run.evaluation``."""
+
+
+class Evaluation:
+    """An evaluator, and the number of steps between its runs."""
+
+    def __init__(self, evaluator: Evaluator, every: int) -> None:
+        self.evaluator, self.every = evaluator, every
 
     def hello(self) -> dict[str, int]:
         """Return the evaluation settings for the handshake with the rank."""
-        return {"every": self.every, "num_chunks": self.num_chunks, "num_samples": self.samples.length}
+        return {"every": self.every, "num_chunks": self.evaluator.num_chunks, "num_samples": self.evaluator.num_samples}
 
     def chunk(self, number: int, modules: Iterable[nn.Module]) -> ShardResult:
         """Evaluate one chunk and return its results. The models are left unchanged."""
-        first = number * self._batch_size
-        positions = [(0, sample) for sample in range(first, min(first + self._batch_size, self.samples.length))]
         modules = list(modules)
         parts = [part for module in modules for part in module.modules()]
         were_training = [part.training for part in parts]
@@ -57,7 +105,7 @@ class Evaluation:
             for weight in weights:
                 weight.data = weight.data.clone()
             with torch.no_grad():
-                results = self._to_results(self._measure(self.samples.read_at(positions)), len(positions))
+                payload = dumps(self.evaluator.compute(number))
         finally:
             for weight, value in zip(weights, originals, strict=True):
                 weight.data = value
@@ -67,25 +115,16 @@ class Evaluation:
                 buffer.copy_(value)
                 if key not in part._non_persistent_buffers_set:
                     part._buffers[key] = buffer
-        limit = _MAX_GATHERED_BYTES * self._batch_size // max(self.samples.length, self._batch_size)
-        return ShardResult(number, len(positions), payload=results.encode(limit))
+        # The last chunk may be short, which leaves more for the others.
+        limit = _MAX_GATHERED_BYTES // max(1, self.evaluator.num_chunks - 1)
+        if len(payload) > limit:
+            raise ValueError(
+                f"the outputs of validation batch {number} take {len(payload)} bytes, but at most {limit} can be"
+                " exchanged; reduce them first, for example from logits to predicted classes"
+            )
+        return ShardResult(number, payload=payload)
 
     def combine(self, payloads: list[bytes]) -> dict[str, float]:
         """Return the metrics of the whole validation set, given the results of all chunks."""
-        results = [Results.decode(payload) for payload in payloads]
-        if self.compute_metrics is None:
-            return means(results)
-        metrics = self.compute_metrics(concatenate(result.gathered for result in results))
+        metrics = self.evaluator.combine([loads(payload) for payload in payloads])
         return {name: float(value) for name, value in metrics.items()}
-
-    def _to_results(self, outputs: Mapping[str, Any], num_samples: int) -> Results:
-        if self.compute_metrics is not None:
-            gathered = {name: to_exchanged(name, value, allow_list=True) for name, value in outputs.items()}
-            return Results(num_samples, gathered=gathered)
-        for name, value in outputs.items():
-            if isinstance(value, torch.Tensor) and value.numel() != 1:
-                raise ValueError(
-                    f"measure returned {name} with shape {list(value.shape)}; return its mean, or pass compute_metrics"
-                    " to run.evaluate"
-                )
-        return Results(num_samples, {name: float(value) for name, value in outputs.items()})

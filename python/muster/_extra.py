@@ -10,7 +10,6 @@ The rank reads the last two parts to export weights and to verify the ledger, wi
 import io
 import json
 import struct
-from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -19,7 +18,7 @@ from torch import Tensor
 from muster._serialize import load, loads
 
 _HEADER = struct.Struct("<II20x")
-_ORDER = struct.Struct("<8sQQq")
+_ORDER_BYTES = 32
 
 # The space for the pickles is this many bytes, plus about this multiple of their initial size.
 _SPARE_BYTES = 1 << 18
@@ -31,14 +30,13 @@ Metrics = tuple[dict[str, float], dict[str, float]]
 class Extra:
     """The area for Python objects. Its size is fixed when it is created."""
 
-    def __init__(self, initial_size: int, weights: dict[str, Any], order: Iterable[int]) -> None:
+    def __init__(self, initial_size: int, weights: dict[str, Any], reserve_bytes: int) -> None:
         # Rounding keeps the size equal in processes whose values differ slightly.
         self._capacity = _SPARE_BYTES * (1 + round(_GROWTH_FACTOR * initial_size / _SPARE_BYTES))
+        self._capacity += -(-reserve_bytes // 4) * 4
         text = json.dumps(weights).encode()
         text += b" " * (-len(text) % 4)
-        numbers = list(order)
-        samples = _ORDER.pack(b"samples\x01", *numbers) if numbers else bytes(_ORDER.size)
-        self._trailers = text + struct.pack("<I", len(text)) + b"weights\x01" + samples
+        self._trailers = text + struct.pack("<I", len(text)) + b"weights\x01" + bytes(_ORDER_BYTES)
         self.num_values = (_HEADER.size + self._capacity + len(self._trailers)) // 4
 
     def attach(self, memory: Tensor) -> None:
@@ -51,17 +49,18 @@ class Extra:
         self._bytes[start:] = self._trailers.rjust(len(self._bytes) - start, b"\0")
         struct.pack_into("<I", self._bytes, 4, 0)
 
-    def write(self, pickles: bytes) -> None:
-        """Replace the pickles."""
+    def write(self, pickles: bytes, order: bytes) -> None:
+        """Replace the pickles and the description of the sample order."""
         if len(pickles) > self._capacity:
             raise RuntimeError(
                 f"run.state, the metrics and the state of schedulers grew to {len(pickles)} bytes, but only"
-                f" {self._capacity} are reserved; give large values their full size before run.steps, or keep less"
+                f" {self._capacity} are reserved; pass a larger reserve_bytes to muster.Run, or keep less"
             )
         # Clear the remains of a longer value, so that equal states have equal bytes.
         padded = pickles.ljust(_HEADER.unpack_from(self._bytes)[1], b"\0")
         self._bytes[_HEADER.size : _HEADER.size + len(padded)] = padded
         struct.pack_into("<I", self._bytes, 4, len(pickles))
+        self._bytes[-_ORDER_BYTES:] = order.ljust(_ORDER_BYTES, b"\0")
 
     def read(self) -> tuple[dict[str, Any], Metrics]:
         """Return the fields and the metrics, from either version."""

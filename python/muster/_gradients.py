@@ -32,10 +32,12 @@ class NotFinite:
         cause = f"the sum of the shards' gradients overflows ({self.description})"
         if self.shard is not None:
             more = " ..." if len(self.rows) > _MAX_LISTED_SAMPLES else ""
+            samples = (
+                f"its samples are {self.rows[:_MAX_LISTED_SAMPLES]}{more} of the dataset, and " if self.rows else ""
+            )
             cause = (
-                f"the gradient of shard {self.shard} is not finite ({self.description}); its samples are"
-                f" {self.rows[:_MAX_LISTED_SAMPLES]}{more} of the dataset, and {self.num_others} other shards are"
-                " affected"
+                f"the gradient of shard {self.shard} is not finite ({self.description}); {samples}{self.num_others}"
+                " other shards are affected"
             )
         return FloatingPointError(
             f"step {step + 1} was not applied: {cause}; lower the learning rate, fix the data, pass your GradScaler to"
@@ -97,8 +99,11 @@ class Gradients:
             else:
                 parameter.grad = None
 
-    def contribute(self, results: Results, num_samples: int) -> None:
-        """Move a shard's gradient to the shared memory, scaled by the shard's weight."""
+    def contribute(self, results: Results, unit: float, is_first: bool, is_last: bool) -> None:
+        """Move a micro-batch's gradient, times its weight in multiples of ``unit``, to the shared memory.
+
+        The micro-batches of a shard are added up.
+        """
         for index in list(self._leftovers):
             self._leftovers.pop(index).remove()
             self._parameters[index].grad = None
@@ -106,30 +111,35 @@ class Gradients:
             gradient = parameter.grad
             if gradient is None:
                 results.without_gradient.append(index)
-            if gradient is None or not results.weight:
+            if gradient is not None and results.weight:
+                dense = gradient.to_dense() if gradient.is_sparse else gradient
+                if is_first:
+                    view.copy_(dense)
+                else:
+                    view.add_(dense.to(view.device), alpha=results.weight / unit)
+            elif is_first:
                 view.zero_()
-            else:
-                view.copy_(gradient.to_dense() if gradient.is_sparse else gradient)
             if not parameter.requires_grad:
                 results.frozen.append(index)
             parameter.grad = None
-        if results.weight != num_samples:
-            self._area.mul_(results.weight / num_samples)
-        results.not_finite = self._find_not_finite()
+        if is_first and results.weight not in (0, unit):
+            self._area.mul_(results.weight / unit)
+        if is_last and results.num_samples:
+            results.not_finite = self._find_not_finite()
 
     def receive(
-        self, results: Sequence[Results], num_samples: int, step: int, rows: Callable[[int], list[int]]
+        self, shards: Sequence[Sequence[Results]], unit: float, step: int, rows: Callable[[int], list[int]]
     ) -> None:
         """Set each ``.grad`` from the mean in the shared memory. ``rows`` returns the samples of a shard."""
+        results = [result for shard in shards for result in shard if result.num_samples] or shards[0]
         total_weight = math.fsum(result.weight for result in results)
-        self._step, self._scale = step, num_samples * len(results) / total_weight if total_weight else 1.0
+        self._step, self._scale = step, unit * len(shards) / total_weight if total_weight else 1.0
         if self._scale != 1.0:
             self._area.mul_(self._scale)
-        affected = [shard for shard, result in enumerate(results) if result.not_finite]
+        affected = [number for number, shard in enumerate(shards) if shard[-1].not_finite]
         if affected:
-            self.not_finite = NotFinite(
-                results[affected[0]].not_finite, affected[0], rows(affected[0]), len(affected) - 1
-            )
+            description = shards[affected[0]][-1].not_finite
+            self.not_finite = NotFinite(description, affected[0], rows(affected[0]), len(affected) - 1)
         elif description := self._find_not_finite():
             self.not_finite = NotFinite(description, None, [], 0)
         # As in a plain loop, optimizers skip a parameter without a gradient: no momentum or weight decay applies.
@@ -184,12 +194,12 @@ class Gradients:
         ):
             raise self.not_finite.to_error(self._step)
 
-    def end_step(self) -> None:
-        """Release the shared memory, which the host overwrites next. Gradients that no optimizer used are kept."""
+    def end_step(self, keep_unused: bool) -> None:
+        """Release the shared memory, which the host overwrites next. Gradients that no optimizer used can be kept."""
         unused = {
             index
             for number, indices in enumerate(self._indices_by_optimizer)
-            if number not in self._stepped and not self.not_finite
+            if keep_unused and number not in self._stepped and not self.not_finite
             for index in indices
         }
         for index, parameter in enumerate(self._parameters):

@@ -55,9 +55,10 @@ class Warnings:
 class Monitor:
     """Watches a training loop. Findings about a shard are sent with its results, for the first rank to print."""
 
-    def __init__(self, state: State, warnings: Warnings, batch_size: int, num_shards: int) -> None:
+    def __init__(self, state: State, warnings: Warnings, num_shards: int) -> None:
         self._state, self._warnings = state, warnings
-        self._batch_size, self._num_samples, self._is_sharded = batch_size, batch_size // num_shards, num_shards > 1
+        self._batch_size = self._num_samples = 1
+        self._is_sharded = num_shards > 1
         self._modules = state.submodules
         self._batch_norms = [(name, module) for name, module in self._modules if isinstance(module, _BatchNorm)]
         self._attributes = [
@@ -109,8 +110,11 @@ class Monitor:
         if self._backward is not None:
             torch.autograd.backward, self._backward = self._backward, None
 
-    def begin_shard(self) -> None:
-        """Attribute the following backward passes to a new shard."""
+    def begin_micro_batch(self, num_samples: int, batch_size: int) -> None:
+        """Attribute the following backward passes to a new micro-batch, which is part of a batch."""
+        self._num_samples, self._batch_size = num_samples, batch_size
+        self._is_sharded |= num_samples < batch_size
+        self.watch()
         self._loss, self._gradients = Loss(self._num_samples, self._batch_size), []
         self._probes = self._state.probe_parameters() if self._is_searching() else None
 
@@ -123,8 +127,8 @@ class Monitor:
         )
         self._changed_gradient, self._gradients = next(changed, None), []
 
-    def end_shard(self, results: Results) -> None:
-        """Add the findings about a shard to its results."""
+    def end_micro_batch(self, results: Results) -> None:
+        """Add the findings about a micro-batch to its results."""
         loss, self._loss = self._loss, None
         assert loss is not None
         found = self._module_findings() if self._is_first_shard else {}

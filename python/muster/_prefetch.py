@@ -13,16 +13,16 @@ import signal
 import sys
 import traceback
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from multiprocessing import get_context
 from multiprocessing.connection import Connection, wait
 from socket import socket
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
-from muster._data import Samples
 from muster._signals import STOP_SIGNALS, survive
 
 # The step and shard that identify a batch.
@@ -37,17 +37,26 @@ _MAX_CRASHES = 3
 _PR_SET_PDEATHSIG = 1
 
 
+class Shards(Protocol):
+    """Data that can be read by step and shard."""
+
+    def read(self, step: int, shard: int, num_shards: int, /) -> Any: ...
+
+    def indices(self, step: int, shard: int, num_shards: int, /) -> list[Any]: ...
+
+
 class _Reader:
     """A process that reads batches in the order they are requested."""
 
-    def __init__(self) -> None:
+    def __init__(self, initialize: Callable[[], None] | None) -> None:
+        self._initialize = initialize
         self.keys: deque[BatchKey] = deque()
         # Crashes since the last batch was received from this reader.
         self.num_crashes = 0
 
-    def start(self, samples: Samples, num_shards: int, inherited: Sequence[socket | Connection]) -> None:
+    def start(self, samples: Shards, num_shards: int, inherited: Sequence[socket | Connection]) -> None:
         self.connection, child_end = get_context("fork").Pipe()
-        arguments = samples, num_shards, child_end, os.getpid(), [*inherited, self.connection]
+        arguments = samples, num_shards, child_end, os.getpid(), [*inherited, self.connection], self._initialize
         # Fork, because spawning would import the script and rerun its training loop.
         self.process = get_context("fork").Process(target=_serve, args=arguments, daemon=True)
         self.process.start()
@@ -76,7 +85,12 @@ class _Reader:
 
 
 def _serve(
-    samples: Samples, num_shards: int, connection: Connection, parent: int, inherited: Sequence[socket | Connection]
+    samples: Shards,
+    num_shards: int,
+    connection: Connection,
+    parent: int,
+    inherited: Sequence[socket | Connection],
+    initialize: Callable[[], None] | None,
 ) -> None:
     """Serve batch requests until the parent process exits."""
     if sys.platform == "linux":
@@ -96,6 +110,9 @@ def _serve(
         except EOFError:
             return
         try:
+            if initialize:
+                initialize()
+                initialize = None
             reply = pickle.dumps((samples.read(step, shard, num_shards), None))
         except Exception as error:
             reply = pickle.dumps((None, f"{error}\n\nIn the prefetch process:\n{traceback.format_exc()}"))
@@ -107,8 +124,15 @@ class Prefetcher:
     """A pool of reader processes that load the requested batch and prefetch the likely next ones."""
 
     def __init__(
-        self, samples: Samples, num_readers: int, num_shards: int, total_steps: int, sockets: Sequence[socket]
+        self,
+        samples: Shards,
+        num_readers: int,
+        num_shards: int,
+        total_steps: int,
+        sockets: Sequence[socket],
+        initialize: Callable[[int, int], None] | None = None,
     ) -> None:
+        """Each reader first calls ``initialize`` with its number and the number of readers."""
         self._samples, self._num_shards, self._total_steps, self._sockets = samples, num_shards, total_steps, sockets
         self._readers: list[_Reader] = []
         self._ready: dict[BatchKey, bytes] = {}
@@ -117,8 +141,8 @@ class Prefetcher:
         self._previous_shards: list[int] = []
         # At exit, `multiprocessing` would wait for the readers after sending a SIGTERM that they survive.
         atexit.register(self.close)
-        for _ in range(num_readers):
-            reader = _Reader()
+        for number in range(num_readers):
+            reader = _Reader(partial(initialize, number, num_readers) if initialize else None)
             self._start(reader)
             self._readers.append(reader)
 

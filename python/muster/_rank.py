@@ -152,6 +152,7 @@ class InProcessHost:
         self._total_steps = total_steps
         self._evaluation = evaluation
         self._evaluated = 0
+        self._is_evaluation_requested = False
         self.memory = torch.zeros(length)
         self.num_shards = num_shards
         self.step: int | None = None
@@ -164,11 +165,12 @@ class InProcessHost:
     def ask(self, step: int, done: ShardResult | Status) -> Answer:
         if isinstance(done, Status):
             self._payloads = []
-            if done.fields.get("stop"):
+            self._is_evaluation_requested = bool(done.fields.get("evaluate"))
+            if done.fields.get("stop") or done.fields.get("exhausted"):
                 self._total_steps = step
         if self._evaluation and self._evaluated < step:
-            is_due = step == self._total_steps or step % self._evaluation["every"] == 0
-            if is_due:
+            every = self._evaluation["every"]
+            if self._is_evaluation_requested or (every and (step == self._total_steps or step % every == 0)):
                 return self._evaluate(step, done, self._evaluation["num_chunks"])
         if isinstance(done, Status):
             return Answer(COMPUTE if step < self._total_steps else FINISH)

@@ -3,6 +3,7 @@
 Every rank receives the results of all shards, so the combined values are identical on all ranks.
 """
 
+import io
 import math
 import numbers
 import sys
@@ -13,14 +14,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from muster._serialize import dumps, loads
+from muster._serialize import dumps, load, loads
 
 
 @dataclass
 class Results:
-    """The results of one shard or chunk."""
+    """The results of one micro-batch or chunk. Those about a whole shard are part of its last micro-batch."""
 
-    # The share of this shard in means: by default, its number of samples.
+    # The share of this micro-batch in means: by default, its number of samples.
     weight: float
     metrics: dict[str, float] = field(default_factory=dict)
     sums: dict[str, Any] = field(default_factory=dict)
@@ -38,6 +39,10 @@ class Results:
     stop: bool = False
     # A checksum of the Python objects in the state of the process that computed the shard.
     checksum: int = 0
+    # The number of samples, which is 0 for an empty shard.
+    num_samples: int = 0
+    # The data source's report on the shard.
+    report: Any = None
 
     def encode(self, limit: int) -> bytes:
         """Serialize the results, which may take at most ``limit`` bytes."""
@@ -50,9 +55,12 @@ class Results:
         return data
 
     @staticmethod
-    def decode(data: bytes) -> "Results":
-        """Reverse :meth:`encode`."""
-        return Results(**loads(data))
+    def decode(data: bytes) -> list["Results"]:
+        """Reverse one or more concatenated calls of :meth:`encode`."""
+        stream, decoded = io.BytesIO(data), []
+        while stream.tell() < len(data):
+            decoded.append(Results(**load(stream)))
+        return decoded
 
 
 def to_exchanged(name: str, value: Any, allow_list: bool) -> Any:

@@ -7,7 +7,7 @@ user (see ``_extra``).
 import copy
 import math
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -33,7 +33,8 @@ class Stateful(Protocol):
 class State:
     """The training state and its memory layout. ``tensors`` lists all names and shapes, model tensors first."""
 
-    def __init__(self, parts: Sequence[Any]) -> None:
+    def __init__(self, parts: Sequence[Any], reserve_bytes: int = 0) -> None:
+        self._reserve_bytes = reserve_bytes
         self.modules = [part for part in parts if isinstance(part, nn.Module)]
         self.optimizers = [part for part in parts if isinstance(part, Optimizer)]
         known = (*self.modules, *self.optimizers)
@@ -90,6 +91,9 @@ class State:
         self._slot_keys = {(id(optimizer), id(parameter), key) for optimizer, parameter, key, *_ in self._slots}
         # The settings that determine which samples each step reads.
         self.order: dict[str, int] = {}
+        # The position in the data, and a function that describes it for the ledger. See `_phases`.
+        self.position: dict[str, Any] = {}
+        self.describe_order: Callable[[], bytes] = bytes
         # The user's own values.
         self.values: dict[str, Any] = {}
         # Metric means from the last step and the last evaluation.
@@ -112,7 +116,7 @@ class State:
         loads(dumps(self.values))
         self._value_types = {key: type(value) for key, value in self.values.items()}
         description = describe_weights([*self.parameters, *self.buffers.named], self.weights())
-        self._extra = Extra(len(self._serialize({})), description, self.order.values())
+        self._extra = Extra(len(self._serialize({})), description, self._reserve_bytes)
         model = [(name, list(tensor.shape)) for name, tensor in [*self.parameters, *self.buffers.named]]
         optimizer_state = [(name, [_num_values(shape, dtype)]) for *_, shape, dtype, name in self._slots]
         self.tensors = [*model, *optimizer_state, ("rest", [self._extra.num_values])]
@@ -214,7 +218,7 @@ class State:
                     optimizer.state[parameter][key] = view
         extra = self._serialize(exact_buffers)
         self.checksum = zlib.crc32(extra)
-        self._extra.write(extra + dumps((self.means, self.evaluation)))
+        self._extra.write(extra + dumps((self.means, self.evaluation)), self.describe_order())
 
     def detach(self) -> None:
         """Move all tensors out of the memory, so that changes after the last step do not affect the saved state."""
@@ -300,6 +304,8 @@ class State:
                     f"this run started with {name} {order[name]}, but the value is now {number}, so steps would read"
                     " different samples; change it back, or start over with --fresh"
                 )
+        self.position.clear()
+        self.position.update(saved.get("position", {}))
         for optimizer in self.optimizers:
             # The loaded state may be older and have fewer entries. Do not keep any from this
             # process.
@@ -389,6 +395,8 @@ class State:
             "deleted_keys": [key for key in self._initial_keys if key not in self.values],
             "settings": self._serialized_settings,
         }
+        if self.position:
+            fields["position"] = dict(sorted(self.position.items()))
         return dumps(fields)
 
 

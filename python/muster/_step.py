@@ -1,15 +1,16 @@
 """``Step``, the inner loop over the shards of one training step."""
 
 import math
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torch import Tensor
 
-from muster._data import Samples, digest
+from muster._data import Place
 from muster._gradients import Gradients
 from muster._monitor import Monitor, Warnings
+from muster._phases import Schedule
 from muster._rank import COMPUTE, UPDATE, Answer, Host, ShardResult
 from muster._results import Results, add, concatenate, means, sums, to_exchanged
 from muster._state import State
@@ -24,22 +25,20 @@ class Driver:
 
     state: State
     host: Host
-    samples: Samples
+    schedule: Schedule
     warnings: Warnings
     not_finite: str
     # Returns the number of completed steps.
     step: Callable[[], int]
-    # Returns the batch for a step and a shard.
-    read: Callable[[int, int], Any]
-    # Seeds the random number generators for a shard.
-    seed: Callable[[int], None]
+    # Seeds the random number generators for a shard and a micro-batch in it.
+    seed: Callable[[int, int], None]
     # Reports a shard, and returns the next action.
     ask: Callable[[ShardResult], Answer]
     stop: Callable[[], None]
 
 
 class Step:
-    """One training step. Iterating over it yields a micro-batch for each shard that this process computes.
+    """One training step. Iterating over it yields the micro-batches of the shards that this process computes.
 
     After the iteration, gradients are the weighted mean over all shards, including those computed by other ranks.
     """
@@ -55,13 +54,66 @@ class Step:
         num = len(state.parameters)
         self._gradients = Gradients(state, host.memory[: sum(sizes[:num])], views[:num], driver.not_finite)
         self._buffer_views = views[num:]
-        self._monitor = Monitor(state, driver.warnings, driver.samples.batch_size, host.num_shards)
-        self._num_samples = driver.samples.batch_size // host.num_shards
+        self._monitor = Monitor(state, driver.warnings, host.num_shards)
+        self._place, self._round_number = Place(0, 0, False, None), 0
+        self._phase = driver.schedule.phases[0]
+        # The arguments of `Schedule.record_step`, once all shards have been read.
+        self._progress: tuple[Any, int, bool, bool] = (None, 0, False, False)
         self._results: Results | None = None
         self._sums: dict[str, Any] = {}
         self._gathered: dict[str, Any] = {}
         self._answer = Answer(COMPUTE)
         self._is_open = self._has_diverged = False
+
+    @property
+    def epoch(self) -> int:
+        """The number of completed epochs of this phase."""
+        return self._place.epoch
+
+    @property
+    def index(self) -> int:
+        """The number of this step's batch within its epoch, starting from 0."""
+        return self._place.index
+
+    @property
+    def begins_epoch(self) -> bool:
+        """Whether this is the first step of an epoch."""
+        return self._place.index == 0 and self._round_number == 0
+
+    @property
+    def ends_epoch(self) -> bool:
+        """Whether this is the last step of an epoch. With a :class:`Stream`, read it after the inner loop."""
+        if self._place.ends_epoch is None:
+            self._require_closed("step.ends_epoch of a muster.Stream")
+        return bool(self._place.ends_epoch) and self._is_last_round()
+
+    @property
+    def batch_size(self) -> int:
+        """The number of samples in this step. With a :class:`Stream`, read it after the inner loop."""
+        if self._place.batch_size is None:
+            self._require_closed("step.batch_size of this data")
+        return self._place.batch_size or 0
+
+    @property
+    def round(self) -> Any:
+        """The element of the ``rounds`` argument of :meth:`Run.steps` that this step belongs to."""
+        return self._phase.rounds[self._round_number]
+
+    @property
+    def num_shards(self) -> int:
+        """The number of shards that each batch is split into."""
+        return self._driver.host.num_shards
+
+    @property
+    def shard(self) -> int:
+        """The shard of the current micro-batch."""
+        self._current("step.shard")
+        return self._answer.shard
+
+    @property
+    def num_samples(self) -> int:
+        """The number of samples in the current micro-batch."""
+        return self._current("step.num_samples").num_samples
 
     @property
     def sums(self) -> dict[str, Any]:
@@ -105,22 +157,28 @@ class Step:
                 "this step's micro-batches were already used, and a second loop over them is not possible; compute all"
                 " losses in one inner loop"
             )
-        driver, state = self._driver, self._driver.state
         if self._gradients.are_parameters_modified():
-            driver.warnings.warn(
+            self._driver.warnings.warn(
                 "early change",
                 "parameters were changed before the inner loop, which would be repeated if the step is interrupted;"
                 " change them after optimizer.step()",
             )
         self._gradients.watch_leftovers()
         while self._answer.action == COMPUTE:
-            # Take a new snapshot for each shard, because the state may have been replaced since the last one.
-            before, versions = state.buffers.snapshot(), self._versions()
-            shard = self._answer.shard
-            batch = driver.read(driver.step(), shard)
-            driver.seed(shard)
-            self._results = results = Results(self._num_samples, checksum=state.checksum)
-            self._monitor.begin_shard()
+            self._answer = self._driver.ask((yield from self._compute(self._answer.shard)))
+        assert self._answer.action == UPDATE, self._answer
+        self._receive([Results.decode(payload) for payload in self._answer.payloads])
+        self._is_open = False
+
+    def _compute(self, shard: int) -> Generator[Any, None, ShardResult]:
+        """Yield the micro-batches of a shard, and leave the sum of their gradients in the shared memory."""
+        driver, state = self._driver, self._driver.state
+        before, versions = state.buffers.snapshot(), self._versions()
+        data, all_results = self._phase.source.read(shard), []
+        for number, (batch, num_samples) in enumerate(data.micro_batches):
+            driver.seed(shard, number)
+            self._results = results = Results(num_samples, checksum=state.checksum, num_samples=num_samples)
+            self._monitor.begin_micro_batch(num_samples, self._place.batch_size or num_samples * self.num_shards)
             yield batch
             self._results = None
             if self._versions() != versions:
@@ -130,18 +188,32 @@ class Step:
                     " outer loop"
                 )
             self._monitor.check_gradients()
-            self._gradients.contribute(results, self._num_samples)
-            results.changed_buffers = state.buffers.contribute(before, self._buffer_views)
-            self._monitor.end_shard(results)
-            payload = results.encode(_MAX_EXCHANGED_BYTES // driver.host.num_shards)
-            self._answer = driver.ask(ShardResult(shard, self._num_samples, digest(self._rows(shard)), payload))
-        assert self._answer.action == UPDATE, self._answer
-        self._receive([Results.decode(payload) for payload in self._answer.payloads])
-        self._is_open = False
+            is_last = number + 1 == len(data.micro_batches)
+            self._gradients.contribute(results, self._unit(), number == 0, is_last)
+            if is_last:
+                results.changed_buffers = state.buffers.contribute(before, self._buffer_views)
+            self._monitor.end_micro_batch(results)
+            all_results.append(results)
+        if not all_results:
+            all_results.append(Results(0, checksum=state.checksum))
+            self._gradients.contribute(all_results[0], self._unit(), True, True)
+            state.buffers.contribute(before, self._buffer_views)
+        all_results[-1].report = data.report
+        limit = _MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
+        payload = b"".join(results.encode(limit) for results in all_results)
+        return ShardResult(shard, sum(results.num_samples for results in all_results), data.digest, payload)
 
-    def _receive(self, results: list[Results]) -> None:
+    def _unit(self) -> float:
+        """Return the weight of an average shard, whose gradient needs no scaling."""
+        return (self._place.batch_size or self.num_shards) / self.num_shards
+
+    def _receive(self, shards: list[list[Results]]) -> None:
         """Combine the results of all shards."""
         driver, state = self._driver, self._driver.state
+        results = [result for shard in shards for result in shard]
+        cursor, ends_epoch = self._phase.source.advance([shard[-1].report for shard in shards], self._place)
+        num_samples = sum(result.num_samples for result in results)
+        self._progress = cursor, num_samples, ends_epoch, self._is_last_round()
         self._has_diverged = len({result.checksum for result in results}) > 1
         if self._has_diverged:
             raise RuntimeError(
@@ -149,7 +221,8 @@ class Step:
                 " on every rank, not under `if run.is_first`, and only from shared values such as run.means"
             )
         self._monitor.receive(results)
-        self._gradients.receive(results, self._num_samples, driver.step(), self._rows)
+        self._gradients.receive(shards, self._unit(), driver.step(), self._phase.source.rows)
+        self._place = replace(self._place, ends_epoch=ends_epoch, batch_size=num_samples)
         if self._gradients.resting:
             driver.warnings.warn(
                 "resting",
@@ -158,19 +231,26 @@ class Step:
                 " behavior in both, call zero_grad(set_to_none=True)",
             )
         if not self._gradients.skips_update():
-            state.buffers.apply({index for result in results for index in result.changed_buffers}, self._buffer_views)
+            changed = {index for result in results for index in result.changed_buffers}
+            share = sum(bool(shard[0].num_samples) for shard in shards) / len(shards)
+            state.buffers.apply(changed, self._buffer_views, share)
         state.means = means(results)
         self._sums, self._gathered = sums(results), concatenate(result.gathered for result in results)
         if any(result.stop for result in results):
             driver.stop()
-        driver.seed(driver.host.num_shards)
+        driver.seed(self.num_shards, 0)
 
     def _begin(self, answer: Answer) -> None:
         self._answer, self._is_open = answer, True
         self._gradients.begin_step()
+        self._seek()
 
-    def _rows(self, shard: int) -> list[int]:
-        return self._driver.samples.indices(self._driver.step(), shard, self._driver.host.num_shards)
+    def _seek(self) -> None:
+        """Select the data of the step that follows the current state."""
+        self._phase, self._place, self._round_number = self._driver.schedule.seek(self._driver.step())
+
+    def _is_last_round(self) -> bool:
+        return self._round_number + 1 == len(self._phase.rounds)
 
     def _versions(self) -> list[Any]:
         return [self._gradients.num_optimizer_steps, *self._driver.state.versions()]

@@ -1,0 +1,184 @@
+"""A ``DataLoader`` as a function of the step and the shard, so that any rank can read any part of any batch."""
+
+import hashlib
+from array import array
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from muster._data import Place, read_sample, share_of, single_threaded
+from muster._random import seed_for
+
+
+class Epoch:
+    """The indices that a loader's sampler yields in one epoch."""
+
+    def __init__(self, batches: Iterator[list[Any]]) -> None:
+        self.indices: list[Any] = []
+        # The position in `indices` at which each batch starts, followed by the number of indices.
+        self.starts = array("q", [0])
+        for batch in batches:
+            self.indices += batch
+            self.starts.append(len(self.indices))
+        self.digest = hashlib.sha256(repr(self.indices).encode() + self.starts.tobytes()).digest()[:8]
+
+
+class Batches:
+    """The batches of a map-style loader. Their order and contents depend only on the seed and the epoch."""
+
+    def __init__(self, loader: DataLoader[Any], seed: int, limit: int | None = None) -> None:
+        if isinstance(loader.dataset, IterableDataset):
+            raise TypeError(
+                f"{type(loader.dataset).__name__} is an IterableDataset, whose batches cannot be divided among ranks by"
+                " index; pass a dataset with __len__ and __getitem__"
+            )
+        self.loader, self._seed = loader, seed
+        self._is_batched = loader.batch_sampler is not None
+        self._sampler: Any = loader.batch_sampler if self._is_batched else loader.sampler
+        self._samplers = _nested_samplers(self._sampler)
+        generators = (getattr(sampler, "generator", None) for sampler in self._samplers)
+        self._generators = [(each, each.initial_seed()) for each in generators if isinstance(each, torch.Generator)]
+        self._lengths = _length(self._sampler), _length(loader.dataset)
+        limits = [number for number in (self._lengths[0], limit) if number is not None]
+        if not limits:
+            raise TypeError(
+                f"{type(self._sampler).__name__} has no length, so the number of steps in an epoch is unknown; give it"
+                " a __len__, or pass batches_per_epoch to run.steps"
+            )
+        self._num_batches = min(limits)
+        if not self._num_batches:
+            raise ValueError("the DataLoader has no batches; check that its dataset found its files, and drop_last")
+        self._epochs: dict[int, Epoch] = {}
+        first = self.epoch(0)
+        if self._list(0).digest != first.digest:
+            raise ValueError(
+                f"{type(self._samplers[-1]).__name__} yields another order each time, which a restarted rank could not"
+                " reproduce; draw from the global generators of torch, random or numpy, or seed it in set_epoch(epoch)"
+            )
+        self.num_samples = len(first.indices)
+
+    def __len__(self) -> int:
+        return self._num_batches
+
+    def epoch(self, number: int) -> Epoch:
+        """Return the indices of an epoch."""
+        if number not in self._epochs:
+            # Keep the previous epoch, because prefetching alternates between the two around their boundary.
+            self._epochs = {known: epoch for known, epoch in self._epochs.items() if known == number - 1}
+            self._epochs[number] = self._list(number)
+        return self._epochs[number]
+
+    def read(self, batch: int) -> Any:
+        """Return a whole batch of the first epoch."""
+        starts = self.epoch(0).starts
+        return self.read_at([(0, offset) for offset in range(starts[batch], starts[batch + 1])])
+
+    def read_at(self, positions: list[tuple[int, int]]) -> Any:
+        """Collate the samples at ``(epoch, offset)`` pairs of one epoch, identically in every process."""
+        indices, samples = self.epoch(positions[0][0]).indices, []
+        with single_threaded():
+            for epoch, offset in positions:
+                seed_for(self._seed, epoch, offset)
+                samples.append(read_sample(self.loader.dataset, indices[offset]))
+            return self.loader.collate_fn(samples if self._is_batched else samples[0])
+
+    def check_length(self) -> None:
+        """Raise an error if the sampler or the dataset has grown or shrunk."""
+        lengths = _length(self._sampler), _length(self.loader.dataset)
+        for unit, before, now in zip(("batches", "samples"), self._lengths, lengths, strict=True):
+            if before != now:
+                raise _length_error(f"{before} {unit}", now)
+
+    def _list(self, number: int) -> Epoch:
+        with torch.random.fork_rng([]):
+            seed_for(self._seed, number)
+            for generator, initial_seed in self._generators:
+                generator.manual_seed(initial_seed ^ torch.initial_seed())
+            for part in (*self._samplers, self.loader.dataset):
+                if hasattr(part, "set_epoch"):
+                    part.set_epoch(number)
+            # One more batch than expected reveals a sampler that is longer than it claims.
+            batches = islice(self._sampler, self._num_batches + (self._num_batches == self._lengths[0]))
+            epoch = Epoch([_plain(index) for index in (batch if self._is_batched else [batch])] for batch in batches)
+        if (found := len(epoch.starts) - 1) != self._num_batches:
+            count = found if found < self._num_batches else "more"
+            raise _length_error(f"{self._num_batches} batches", f"{count} in epoch {number + 1}")
+        return epoch
+
+
+class LoaderPlan:
+    """The assignment of a loader's samples to steps and shards. A step takes ``accumulate`` consecutive batches."""
+
+    def __init__(self, batches: Batches, accumulate: int) -> None:
+        self._batches, self._accumulate = batches, accumulate
+        self.steps_per_epoch = -(-len(batches) // accumulate)
+        self.read_at = batches.read_at
+
+    def place(self, step: int) -> Place:
+        """Return the position of a step in its epoch."""
+        self._batches.check_length()
+        epoch, index = divmod(step, self.steps_per_epoch)
+        return Place(epoch, index, index + 1 == self.steps_per_epoch, len(self._offsets(epoch, index)))
+
+    def order_digest(self, step: int) -> bytes:
+        """Return a digest of the sample order in a step's epoch."""
+        return self._batches.epoch(step // self.steps_per_epoch).digest
+
+    def positions(self, step: int, shard: int, num_shards: int) -> list[tuple[int, int]]:
+        """Return the ``(epoch, offset)`` pair of each sample in a shard."""
+        epoch, index = divmod(step, self.steps_per_epoch)
+        offsets = self._offsets(epoch, index)
+        return [(epoch, offset) for offset in offsets[share_of(len(offsets), shard, num_shards)]]
+
+    def indices(self, step: int, shard: int, num_shards: int) -> list[Any]:
+        """Return the dataset indices of a shard."""
+        indices = self._batches.epoch(step // self.steps_per_epoch).indices
+        return [indices[offset] for _, offset in self.positions(step, shard, num_shards)]
+
+    def _offsets(self, epoch: int, index: int) -> range:
+        starts, first = self._batches.epoch(epoch).starts, index * self._accumulate
+        return range(starts[first], starts[min(first + self._accumulate, len(self._batches))])
+
+
+def initialize_worker(loader: DataLoader[Any], number: int, num_workers: int) -> None:
+    """Call the loader's ``worker_init_fn`` in a prefetch process, with ``get_worker_info()`` set as it expects."""
+    if loader.worker_init_fn is not None:
+        worker = torch.utils.data._utils.worker
+        worker._worker_info = worker.WorkerInfo(id=number, num_workers=num_workers, seed=0, dataset=loader.dataset)
+        loader.worker_init_fn(number)
+
+
+def _nested_samplers(sampler: Any) -> list[Any]:
+    """Return a sampler and those that it wraps. Rejects samplers that select the samples of one rank."""
+    found: list[Any] = []
+    while sampler is not None and all(sampler is not known for known in found):
+        if isinstance(sampler, DistributedSampler):
+            raise TypeError(
+                f"{type(sampler).__name__} gives each rank its own samples, but Muster divides every batch among the"
+                " ranks itself; remove the sampler, and pass shuffle=True and the global batch size to the DataLoader"
+            )
+        found.append(sampler)
+        sampler = getattr(sampler, "batch_sampler", getattr(sampler, "sampler", None))
+    return found
+
+
+def _length(value: Any) -> int | None:
+    try:
+        return len(value)
+    except TypeError:
+        return None
+
+
+def _plain(index: Any) -> Any:
+    """Convert an index from a tensor or NumPy type, whose ``repr`` is abbreviated and differs between versions."""
+    return index.tolist() if hasattr(index, "tolist") else index
+
+
+def _length_error(before: str, now: object) -> RuntimeError:
+    return RuntimeError(
+        f"the DataLoader's length changed from {before} to {now}, so steps no longer identify their samples; keep it"
+        " constant, or use one phase (run.steps call) for each length"
+    )

@@ -1,0 +1,188 @@
+"""The phases of a run, one per call of ``Run.steps``, and the run's position in them."""
+
+import struct
+from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from muster._data import Place
+from muster._loader import Batches
+from muster._sources import DatasetSource, IterableSource, LoaderSource, Source, StreamSource
+from muster._stream import Stream
+
+# The number of steps of a run whose length is unknown. The value is part of the wire protocol.
+UNKNOWN_STEPS = (1 << 64) - 1
+
+_TRAILER = struct.Struct("<8sQQq")
+
+Item = TypeVar("Item")
+
+
+def create_source(
+    data: Any,
+    seed: int,
+    batch_size: int | None,
+    workers: int | None,
+    accumulate: int | None,
+    micro_batch_size: int | None,
+    batches_per_epoch: int | None,
+) -> Source:
+    """Return the source for the arguments of ``Run.steps``. Rejects those that do not apply to ``data``."""
+
+    def reject(kind: str, **options: int | None) -> None:
+        for name, value in options.items():
+            if value:
+                raise TypeError(f"run.steps does not accept {name} with {kind}")
+
+    if isinstance(data, DataLoader):
+        reject("a DataLoader, whose own batch size is the global one", batch_size=batch_size)
+        if isinstance(data.dataset, IterableDataset):
+            reject("an IterableDataset, which is read in the training process", workers=workers)
+            return IterableSource(data, accumulate or 1, seed, micro_batch_size, batches_per_epoch)
+        batches, workers = Batches(data, seed, batches_per_epoch), data.num_workers if workers is None else workers
+        return LoaderSource(batches, accumulate or 1, seed, micro_batch_size, workers)
+    if isinstance(data, Stream):
+        reject("a muster.Stream", batch_size=batch_size, workers=workers, micro_batch_size=micro_batch_size)
+        return StreamSource(data, accumulate or 1, seed, batches_per_epoch)
+    kind = "no data" if data is None else "a dataset; pass a DataLoader"
+    reject(kind, accumulate=accumulate, batches_per_epoch=batches_per_epoch)
+    if data is None:
+        reject(kind, workers=workers, micro_batch_size=micro_batch_size)
+        return Source(batch_size)
+    if batch_size is None:
+        raise TypeError(f"run.steps needs a batch_size for {type(data).__name__}, or a DataLoader")
+    return DatasetSource(data, batch_size, seed, micro_batch_size, workers or 0)
+
+
+@dataclass(frozen=True)
+class Phase:
+    """The steps of one loop."""
+
+    source: Source
+    epochs: float | None
+    # The number of batches, or None if it is unknown.
+    num_batches: int | None
+    # The name of each step on a batch.
+    rounds: Sequence[Any]
+    begin: Callable[[], None] | None
+
+    @property
+    def num_steps(self) -> int:
+        return UNKNOWN_STEPS if self.num_batches is None else self.num_batches * len(self.rounds)
+
+    @property
+    def description(self) -> str:
+        return self.source.description + (f", {len(self.rounds)} rounds" if len(self.rounds) > 1 else "")
+
+
+class Schedule:
+    """The phases of a run. ``position`` is part of the training state, and has these optional keys.
+
+    - ``phase``, ``start``: the current phase, and the step at which it began.
+    - ``source``, ``cursor``: the description of its data, and the position in that data.
+    - ``samples``, ``epochs``: the totals over all phases.
+    """
+
+    def __init__(self, position: dict[str, Any]) -> None:
+        self.phases: list[Phase] = []
+        self._position = position
+
+    @property
+    def number(self) -> int:
+        """The number of the current phase."""
+        return self._position.get("phase", 0)
+
+    @property
+    def total_steps(self) -> int:
+        """The upper limit on the number of steps."""
+        return min(sum(phase.num_steps for phase in self.phases), UNKNOWN_STEPS)
+
+    @property
+    def plain_dataset(self) -> DatasetSource | None:
+        """The source, if the step alone determines its samples. Such a run needs no position."""
+        source, is_single = self.phases[0].source, len(self.phases) == len(self.phases[0].rounds) == 1
+        return source if is_single and isinstance(source, DatasetSource) else None
+
+    def check_position(self, step: int) -> None:
+        """Raise an error if a loaded state does not belong to these phases."""
+        advice = "change it back, or start over with --fresh"
+        if self.number >= len(self.phases):
+            raise RuntimeError(f"this run is in phase {self.number + 1}, which the program no longer has; {advice}")
+        phase, saved = self.phases[self.number], self._position.get("source")
+        is_plain = isinstance(phase.source, DatasetSource) and len(phase.rounds) == 1
+        if step > self._start and saved != phase.description and not (saved is None and is_plain):
+            raise RuntimeError(
+                f"this run started with {saved or 'a dataset'}, but now has {phase.description}, so steps would read"
+                f" different samples; {advice}"
+            )
+        if self._start > sum(earlier.num_steps for earlier in self.phases[: self.number]):
+            raise RuntimeError(f"a phase that this run has completed has become shorter; {advice}")
+
+    def is_phase_complete(self, step: int) -> bool:
+        """Return whether the current phase has no step after ``step`` completed ones."""
+        phase = self.phases[self.number]
+        has_all_epochs = phase.epochs is not None and phase.source.num_epochs(self._cursor) >= phase.epochs
+        return step - self._start >= phase.num_steps or has_all_epochs
+
+    def is_complete(self, step: int) -> bool:
+        """Return whether the last phase is complete."""
+        return self.number + 1 == len(self.phases) and self.is_phase_complete(step)
+
+    def begin_next_phase(self, step: int) -> None:
+        """Make the next phase the current one, after ``step`` completed steps."""
+        self._position.setdefault("samples", step * (self.phases[0].source.batch_size or 0))
+        self._position.update(phase=self.number + 1, start=step, source=None, cursor=None)
+
+    def seek(self, step: int) -> tuple[Phase, Place, int]:
+        """Select the batch after ``step`` completed steps. Returns its phase and place, and the round on it."""
+        phase = self.phases[self.number]
+        batch, round_number = divmod(step - self._start, len(phase.rounds))
+        return phase, phase.source.seek(batch, self._cursor), round_number
+
+    def record_step(self, cursor: Any, num_samples: int, ends_epoch: bool, is_last_round: bool) -> None:
+        """Move the position past the selected step."""
+        if self.plain_dataset:
+            return
+        self._position["source"] = self.phases[self.number].description
+        if is_last_round:
+            samples, epochs = self._position.get("samples", 0) + num_samples, self._position.get("epochs", 0)
+            self._position.update(cursor=cursor, samples=samples, epochs=epochs + ends_epoch)
+
+    def trailer(self, seed: int) -> bytes:
+        """Return the end of the saved state, from which ``muster ledger --verify`` learns about the samples."""
+        if source := self.plain_dataset:
+            return _TRAILER.pack(b"samples\x01", source.num_samples, source.batch_size, seed)
+        return _TRAILER.pack(b"counted\x01", self._position.get("samples", 0), self._position.get("epochs", 0), 0)
+
+    @property
+    def _start(self) -> int:
+        return self._position.get("start", 0)
+
+    @property
+    def _cursor(self) -> Any:
+        return self._position.get("cursor")
+
+
+class Steps(Generic[Item]):
+    """The steps of a phase. Unlike a generator, it notices at once when a ``for`` loop over it ends early."""
+
+    def __init__(self, steps: Generator[Item, None, None], on_leave: Callable[[], None]) -> None:
+        self._steps, self._on_leave = steps, on_leave
+
+    def __next__(self) -> Item:
+        return next(self._steps)
+
+    def __iter__(self) -> Iterator[Item]:
+        # Only the loop refers to this generator, so leaving the loop closes it. A later loop can still resume.
+        for step in self._steps:
+            try:
+                yield step
+            except GeneratorExit:
+                self._on_leave()
+                raise
+
+    def close(self) -> None:
+        """Stop the processes that prefetch samples. No further steps are yielded."""
+        self._steps.close()

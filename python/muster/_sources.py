@@ -1,0 +1,288 @@
+"""The sources of training data: a dataset, a loader, streams, or nothing. Each gives any rank any shard of a batch."""
+
+import copy
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from socket import socket
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from muster._data import Place, Samples, digest, share_of, single_threaded
+from muster._loader import Batches, LoaderPlan, initialize_worker
+from muster._prefetch import Prefetcher
+from muster._random import seed_for
+from muster._stream import START, Cursor, Reader, Stream, count_samples, digest_of
+
+# A collated micro-batch, and its number of samples.
+MicroBatch = tuple[Any, int]
+
+
+@dataclass(frozen=True)
+class ShardData:
+    """The data of one shard."""
+
+    micro_batches: list[MicroBatch]
+    # The digest of its samples, for the ledger.
+    digest: bytes
+    # A value that every rank receives in `Source.advance`.
+    report: Any = None
+
+
+class Source:
+    """A sequence of batches without data, whose shards yield their own number. Other sources extend this."""
+
+    def __init__(self, batch_size: int | None) -> None:
+        # The settings that determine the batches. A run can resume only with the same ones.
+        self.description = f"no dataset, batch_size={batch_size}"
+        # The number of samples in a typical batch and in an epoch, if they are known.
+        self.batch_size, self.num_samples = batch_size, 0
+        self.num_shards = 1
+        self._number = 0
+
+    def num_batches(self, epochs: float) -> int | None:
+        """Return the number of batches in ``epochs`` epochs, or None if only reading them will show."""
+        raise TypeError("epochs needs a dataset; without one, pass the number of steps: run.steps(count=1000)")
+
+    def check_shards(self, num_shards: int) -> None:
+        """Exit if the batches cannot be divided into this number of shards."""
+        self.num_shards = num_shards
+
+    def open(self, num_batches: int, sockets: Sequence[socket]) -> None:
+        """Start background work. Child processes must close ``sockets``."""
+
+    def close(self) -> None:
+        """Stop background work."""
+
+    def seek(self, number: int, cursor: Any) -> Place:
+        """Select a batch, given the result of :meth:`advance` for the batch before it, or None for the first one."""
+        self._number = number
+        return Place(0, number, False, self.batch_size)
+
+    def read(self, shard: int) -> ShardData:
+        """Read a shard of the selected batch."""
+        size = len(range(self.batch_size)[share_of(self.batch_size, shard, self.num_shards)]) if self.batch_size else 1
+        return ShardData([(shard, size)] if size else [], digest([self._number, shard]))
+
+    def rows(self, shard: int) -> list[int]:
+        """Return the dataset indices of a shard of the selected batch, if samples have indices."""
+        return []
+
+    def advance(self, reports: Sequence[Any], place: Place) -> tuple[Any, bool]:
+        """Return the cursor after the selected batch and whether it ends an epoch, given the reports of all shards."""
+        return None, bool(place.ends_epoch)
+
+    def num_epochs(self, cursor: Any) -> int:
+        """Return the number of completed epochs, for a source whose :meth:`num_batches` is unknown."""
+        return 0
+
+
+class _MicroBatches:
+    """Reads each shard of a plan as a list of micro-batches."""
+
+    def __init__(self, plan: Samples | LoaderPlan, max_size: int | None) -> None:
+        self._plan, self._max_size, self.indices = plan, max_size, plan.indices
+
+    def read(self, step: int, shard: int, num_shards: int) -> list[MicroBatch]:
+        parts = _split(self._plan.positions(step, shard, num_shards), self._max_size)
+        return [(self._plan.read_at(part), len(part)) for part in parts]
+
+
+class IndexedSource(Source):
+    """A source whose samples can be read by index, in any order."""
+
+    def __init__(self, plan: Samples | LoaderPlan, micro_batch_size: int | None, workers: int) -> None:
+        super().__init__(plan.place(0).batch_size)
+        self._plan, self._workers = plan, workers
+        self._micro_batches = _MicroBatches(plan, micro_batch_size)
+        self._prefetcher: Prefetcher | None = None
+        self._initialize_worker: Callable[[int, int], None] | None = None
+
+    def open(self, num_batches: int, sockets: Sequence[socket]) -> None:
+        if self._workers > 0:
+            arguments = self._workers, self.num_shards, num_batches, sockets, self._initialize_worker
+            self._prefetcher = Prefetcher(self._micro_batches, *arguments)
+
+    def close(self) -> None:
+        if self._prefetcher:
+            self._prefetcher.close()
+            self._prefetcher = None
+
+    def seek(self, number: int, cursor: Any) -> Place:
+        self._number = number
+        return self._plan.place(number)
+
+    def read(self, shard: int) -> ShardData:
+        if self._prefetcher:
+            micro_batches = self._prefetcher.read(self._number, shard)
+        else:
+            micro_batches = self._micro_batches.read(self._number, shard, self.num_shards)
+        return ShardData(micro_batches, digest(self._indices(shard)), self._report())
+
+    def rows(self, shard: int) -> list[int]:
+        return [index for index in self._indices(shard) if isinstance(index, int) and index >= 0]
+
+    def _indices(self, shard: int) -> list[Any]:
+        return self._plan.indices(self._number, shard, self.num_shards)
+
+    def _report(self) -> Any:
+        return None
+
+
+class DatasetSource(IndexedSource):
+    """A map-style dataset in Muster's own order: full batches, which may span two epochs."""
+
+    def __init__(self, dataset: Any, batch_size: int, seed: int, micro_batch_size: int | None, workers: int) -> None:
+        self.samples = Samples(dataset, batch_size, seed)
+        super().__init__(self.samples, micro_batch_size, workers)
+        self.num_samples = self.samples.length
+        self.description = f"a dataset of length {self.num_samples}, batch_size={batch_size}, seed={seed}"
+
+    def num_batches(self, epochs: float) -> int:
+        return math.ceil(epochs * self.num_samples / self.samples.batch_size)
+
+    def check_shards(self, num_shards: int) -> None:
+        super().check_shards(num_shards)
+        batch_size = self.samples.batch_size
+        if batch_size % num_shards:
+            nearest = max(1, round(batch_size / num_shards)) * num_shards
+            raise SystemExit(
+                f"batch_size={batch_size} is not divisible into {num_shards} shards; the nearest valid batch size is"
+                f" {nearest}"
+            )
+
+
+class LoaderSource(IndexedSource):
+    """A map-style ``DataLoader``, with its sampler and ``collate_fn``."""
+
+    def __init__(self, batches: Batches, accumulate: int, seed: int, micro_batch_size: int | None, workers: int):
+        self._loader_plan = plan = LoaderPlan(batches, accumulate)
+        # Without automatic batching, each sample is already a batch.
+        super().__init__(plan, 1 if batches.loader.batch_sampler is None else micro_batch_size, workers)
+        self._initialize_worker = partial(initialize_worker, batches.loader)
+        self.num_samples = batches.num_samples
+        self.description = f"a DataLoader with {self.num_samples} samples in {plan.steps_per_epoch} steps, seed={seed}"
+
+    def num_batches(self, epochs: float) -> int:
+        return math.ceil(epochs * self._loader_plan.steps_per_epoch)
+
+    def seek(self, number: int, cursor: Any) -> Place:
+        place = super().seek(number, cursor)
+        if place.index and cursor != self._report():
+            raise RuntimeError(
+                f"the DataLoader's order in epoch {place.epoch + 1} differs from the one that this run has started, so"
+                " samples would be repeated or skipped; restore the sampler and its seed, or start over with --fresh"
+            )
+        return place
+
+    def advance(self, reports: Sequence[Any], place: Place) -> tuple[Any, bool]:
+        if any(report != self._report() for report in reports):
+            raise RuntimeError(
+                f"the ranks disagree on the DataLoader's order in epoch {place.epoch + 1}; its sampler must not depend"
+                " on the rank, the time, or the order of a set or a directory listing"
+            )
+        return self._report(), bool(place.ends_epoch)
+
+    def _report(self) -> bytes:
+        return self._loader_plan.order_digest(self._number)
+
+
+class _SequentialSource(Source):
+    """A source that is read in sequence. Its cursor is the epoch, the batch's index in it, and a cursor per stream."""
+
+    _epoch: int
+    _cursors: list[Cursor] | None
+
+    def num_batches(self, epochs: float) -> None:
+        if epochs != int(epochs):
+            raise ValueError(f"epochs={epochs} must be a whole number, because a stream's length is unknown")
+
+    def num_epochs(self, cursor: Any) -> int:
+        return cursor[0] if cursor else 0
+
+    def seek(self, number: int, cursor: Any) -> Place:
+        self._epoch, index, self._cursors = cursor or (0, 0, None)
+        return Place(self._epoch, index, None, None)
+
+    def _advance(self, cursors: Sequence[Any], place: Place) -> tuple[Any, bool]:
+        if any(cursor[1] for cursor in cursors):
+            return (place.epoch, place.index + 1, list(cursors)), False
+        return (place.epoch + 1, 0, None), True
+
+    def _empty_error(self) -> RuntimeError:
+        advice = "it must start over each time that it is iterated" if self._epoch else "check that it found its files"
+        return RuntimeError(f"the stream has no batch in epoch {self._epoch + 1}; {advice}")
+
+
+class IterableSource(_SequentialSource):
+    """A ``DataLoader`` over an ``IterableDataset``. Every rank reads all samples, and collates those of its shards."""
+
+    def __init__(self, loader: DataLoader[Any], accumulate: int, seed: int, micro: int | None, limit: int | None):
+        size = loader.batch_size or 1
+        super().__init__(size * accumulate)
+        self._loader, self._seed = loader, seed
+        self._micro_batch_size = micro if loader.batch_size else 1
+        self.description = f"an IterableDataset in batches of {self.batch_size}, seed={seed}"
+        # With drop_last, an epoch ends before the first incomplete batch of the loader.
+        multiple = size if loader.drop_last else 1
+        self._reader = Reader(lambda: loader.dataset, size * accumulate, limit and limit * size, (seed,), multiple)
+
+    def seek(self, number: int, cursor: Any) -> Place:
+        index = super().seek(number, cursor).index
+        self._samples, self._next = self._reader.read(self._epoch, self._cursors[0] if self._cursors else START)
+        if not self._samples:
+            raise self._empty_error()
+        self._index = index
+        return Place(self._epoch, index, not self._next[1], len(self._samples))
+
+    def read(self, shard: int) -> ShardData:
+        samples, micro_batches = self._samples[share_of(len(self._samples), shard, self.num_shards)], []
+        seed_for(self._seed, self._epoch, self._index, shard)
+        with single_threaded():
+            # A shard may be computed again, after the program has changed its samples in place.
+            for part in _split(copy.deepcopy(samples), self._micro_batch_size):
+                micro_batches.append((self._loader.collate_fn(part if self._loader.batch_size else part[0]), len(part)))
+        # Equal positions need not have equal states, so all ranks adopt that of the first shard.
+        report = self._reader.digest(self._index), None if shard else self._next
+        return ShardData(micro_batches, digest_of(samples), report)
+
+    def advance(self, reports: Sequence[Any], place: Place) -> tuple[Any, bool]:
+        if len({batch_digest for batch_digest, _ in reports}) > 1:
+            raise RuntimeError(
+                f"the ranks read different samples from {type(self._loader.dataset).__name__} in batch"
+                f" {place.index + 1} of epoch {place.epoch + 1}; it must yield the same samples in every process, or"
+                " use muster.Stream to give each shard its own"
+            )
+        return self._advance([reports[0][1]], place)
+
+
+class StreamSource(_SequentialSource):
+    """A :class:`Stream`. Its epoch ends when the streams of all shards have ended."""
+
+    def __init__(self, stream: Stream, accumulate: int, seed: int, limit: int | None) -> None:
+        super().__init__(None)
+        self._stream, self._accumulate, self._seed, self._limit = stream, accumulate, seed, limit
+        self._readers: dict[int, Reader] = {}
+        self.description = f"a muster.Stream, accumulate={accumulate}, seed={seed}"
+
+    def read(self, shard: int) -> ShardData:
+        if shard not in self._readers:
+            open_stream = partial(self._stream.open, shard, self.num_shards)
+            self._readers[shard] = Reader(open_stream, self._accumulate, self._limit, (self._seed, shard))
+        batches, cursor = self._readers[shard].read(self._epoch, self._cursors[shard] if self._cursors else START)
+        # A shard may be computed again, after the program has changed its batches in place.
+        micro_batches = [(copy.deepcopy(batch), count_samples(batch) or 1) for batch in batches]
+        return ShardData(micro_batches, digest_of(batches), (bool(batches), cursor))
+
+    def advance(self, reports: Sequence[Any], place: Place) -> tuple[Any, bool]:
+        if not any(has_batches for has_batches, _ in reports):
+            raise self._empty_error()
+        return self._advance([cursor for _, cursor in reports], place)
+
+
+def _split(items: list[Any], max_size: int | None) -> list[list[Any]]:
+    """Split a shard into the fewest micro-batches of nearly equal size."""
+    count = -(-len(items) // (max_size or len(items) or 1))
+    return [items[share_of(len(items), number, count)] for number in range(count)]

@@ -1,0 +1,179 @@
+"""Data that can only be read in sequence. A cursor, saved with each step, lets any rank resume reading it."""
+
+import hashlib
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from torch import Tensor
+
+from muster._data import single_threaded
+from muster._random import seed_for
+from muster._serialize import dumps, loads
+
+# A position in an epoch: the number of groups read, and a digest of the next group (empty at the end). It also has the
+# stream's serialized `state_dict`, or None. An epoch's first position has no digest, because it has not been seen yet.
+Cursor = tuple[int, bytes | None, bytes | None]
+START: Cursor = (0, None, None)
+
+
+@dataclass(frozen=True)
+class Stream:
+    """Streaming data, with an independent stream of micro-batches for each shard.
+
+    Args:
+        open: A function that takes a shard's number and the number of shards, and returns a new iterable of
+            micro-batches. If the iterable has ``state_dict`` and ``load_state_dict``, a rank that takes over the shard
+            resumes from that state. Otherwise it reads and skips the micro-batches that were already used.
+    """
+
+    open: Callable[[int, int], Iterable[Any]]
+
+
+class Reader:
+    """Reads groups of consecutive elements from a stream. It reads one group ahead, to know where an epoch ends."""
+
+    def __init__(
+        self,
+        open_stream: Callable[[], Any],
+        group_size: int,
+        limit: int | None,
+        keys: tuple[int, ...],
+        multiple: int = 1,
+    ) -> None:
+        """An epoch has at most ``limit`` elements, rounded down to ``multiple``. ``keys`` seed the stream."""
+        self._multiple = multiple
+        self._open_stream, self._group_size, self._limit, self._keys = open_stream, group_size, limit, keys
+        self._stream: Any = None
+        self._initial_state: bytes | None = None
+        self._elements: Iterator[Any] = iter(())
+        self._epoch, self._num_read = -1, 0
+        # The last groups that were read, with the cursor before each, by number.
+        self._groups: dict[int, tuple[Cursor, list[Any]]] = {}
+        self._trusts_state = True
+
+    def read(self, epoch: int, cursor: Cursor) -> tuple[list[Any], Cursor]:
+        """Return the group at ``cursor``, which is empty at the end of the stream, and the cursor after it."""
+        count, digest, state = cursor
+        if digest == b"":
+            return [], cursor
+        is_read = epoch == self._epoch and count in self._groups
+        if not is_read and not (state is not None and self._trusts_state and self._resume(epoch, cursor)):
+            self._replay(epoch, count)
+        (_, found, _), group = self._groups[count]
+        if digest is not None and found != digest:
+            raise RuntimeError(
+                f"{type(self._stream).__name__} cannot be resumed: after {count} batches of epoch {epoch + 1}, it does"
+                " not yield the same data as before; make it reproducible with a fixed file order and seed, or give it"
+                " state_dict and load_state_dict methods. If the data has changed, start over with --fresh"
+            )
+        if count + 1 not in self._groups:
+            self._read_group()
+        return group, self._groups[count + 1][0]
+
+    def digest(self, count: int) -> bytes | None:
+        """Return the digest of the group that was just read."""
+        return self._groups[count][0][1]
+
+    def _resume(self, epoch: int, cursor: Cursor) -> bool:
+        """Load the stream's state. Returns whether the stream then continues with the expected data."""
+        count, digest, state = cursor
+        self._open(epoch, state)
+        self._num_read = count
+        self._read_group()
+        if self._groups[count][0][1] != digest:
+            logging.getLogger("muster").warning(
+                "warning: the state_dict of %s does not restore its position exactly, as with a shuffle buffer;"
+                " reading and skipping %s batches instead",
+                type(self._stream).__name__,
+                count,
+            )
+            self._trusts_state, self._epoch = False, -1
+        return self._trusts_state
+
+    def _replay(self, epoch: int, count: int) -> None:
+        if epoch != self._epoch or count < self._num_read:
+            self._open(epoch, None)
+        while self._num_read < count:
+            self._next_group()
+        self._read_group()
+
+    def _open(self, epoch: int, state: bytes | None) -> None:
+        seed_for(*self._keys, epoch)
+        previous, self._stream = self._stream, self._open_stream()
+        if self._stream is not previous:
+            self._initial_state = self._state()
+        elif state is None:
+            # An epoch must not depend on what this process happened to read before.
+            state = self._initial_state
+        if hasattr(self._stream, "set_epoch"):
+            self._stream.set_epoch(epoch)
+        if state is not None:
+            self._stream.load_state_dict(loads(state))
+        self._elements, self._epoch, self._num_read, self._groups = iter(self._stream), epoch, 0, {}
+
+    def _state(self) -> bytes | None:
+        if not (hasattr(self._stream, "state_dict") and hasattr(self._stream, "load_state_dict")):
+            return None
+        try:
+            state = dumps(self._stream.state_dict())
+            if self._num_read <= 1:
+                loads(state)
+        except Exception as error:
+            raise TypeError(f"cannot save the state_dict of {type(self._stream).__name__}: {error}") from error
+        return state
+
+    def _read_group(self) -> None:
+        count = self._num_read
+        state = self._state() if count else None
+        group = self._next_group()
+        self._groups = {known: value for known, value in self._groups.items() if known == count - 1}
+        self._groups[count] = (count, digest_of(group)[:8] if group else b"", state), group
+
+    def _next_group(self) -> list[Any]:
+        size = self._group_size
+        if self._limit is not None:
+            size = max(0, min(size, self._limit - self._num_read * size))
+        seed_for(*self._keys, self._epoch, self._num_read)
+        self._num_read += 1
+        with single_threaded():
+            group = list(islice(self._elements, size))
+        return group[: len(group) - len(group) % self._multiple]
+
+
+def digest_of(value: Any) -> bytes:
+    """Return the SHA-256 digest of the contents of samples."""
+    digest = hashlib.sha256()
+    for part in _contents(value):
+        digest.update(part)
+    return digest.digest()
+
+
+def _contents(value: Any) -> Iterator[bytes]:
+    if isinstance(value, Tensor):
+        yield dumps(value.to_dense() if value.is_sparse else value)
+    elif isinstance(value, Mapping):
+        yield from _contents(list(value.items()))
+    elif isinstance(value, list | tuple) and not all(type(item) in (int, float, str) for item in value):
+        yield b"[%d" % len(value)
+        for item in value:
+            yield from _contents(item)
+    elif isinstance(value, list | tuple | int | float | str | bytes):
+        yield repr(value).encode()
+    elif hasattr(value, "tobytes"):
+        # A NumPy array or an image. An array of objects holds their addresses.
+        yield from _contents(value.tolist()) if getattr(value, "dtype", None) == "object" else [value.tobytes()]
+    elif hasattr(value, "__dataclass_fields__"):
+        yield from _contents([getattr(value, name) for name in value.__dataclass_fields__])
+    else:
+        yield type(value).__name__.encode()
+
+
+def count_samples(batch: Any) -> int | None:
+    """Return the length of the first tensor or array in a collated batch, if it has one."""
+    if getattr(batch, "shape", ()):
+        return int(batch.shape[0])
+    parts = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else ()
+    return next((count for count in map(count_samples, parts) if count is not None), None)

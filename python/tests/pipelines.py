@@ -1,0 +1,53 @@
+"""Simulates a restart of a program after any step, without a rank."""
+
+from unittest import mock
+
+import torch
+from loops import captured_warnings
+from muster._rank import InProcessHost, Status
+
+
+class Crash(BaseException):
+    """Ends a program between two steps."""
+
+
+class RestartingHost(InProcessHost):
+    """A host whose program crashes once after each of the steps in ``crashes``."""
+
+    def __init__(self, hello, num_shards, num_elements, length, crashes):
+        super().__init__(num_shards, hello["total_steps"], num_elements, length, hello["evaluation"])
+        self.crashes, self.digests = set(crashes), []
+
+    def ask(self, step, done):
+        if not isinstance(done, Status):
+            self.digests.append(done.digest)
+        elif step in self.crashes:
+            self.crashes.remove(step)
+            self.step = step
+            raise Crash
+
+        return super().ask(step, done)
+
+
+def run_program(program, crashes=(), restarted=None):
+    """Run ``program`` until it returns, and return its result, the digests of its shards, and its warnings.
+
+    After a crash, ``restarted`` is run instead, if it is given.
+    """
+    hosts = []
+
+    def create_host(hello, *arguments):
+        hosts.append(hosts[0] if hosts else RestartingHost(hello, *arguments, crashes))
+        return hosts[0]
+
+    with mock.patch("muster._run.create_host", create_host), captured_warnings() as warnings:
+        while True:
+            torch.manual_seed(0)
+            try:
+                return program(), hosts[0].digests, warnings
+            except Crash:
+                program = restarted or program
+
+
+def flat(*modules):
+    return torch.cat([value.flatten().float() for module in modules for value in module.state_dict().values()])
