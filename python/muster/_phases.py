@@ -80,7 +80,7 @@ class Phase:
 class Schedule:
     """The phases of a run. ``position`` is part of the training state, and has these optional keys.
 
-    - ``phase``, ``start``: the current phase, and the step at which it began.
+    - ``phase``, ``start``: the current phase, and the step at which it began, which skipped batches make negative.
     - ``source``, ``cursor``: the description of its data, and the position in that data.
     - ``samples``, ``epochs``: the totals over all phases.
     """
@@ -104,6 +104,16 @@ class Schedule:
         """The source, if the step alone determines its samples. Such a run needs no position."""
         source, is_single = self.phases[0].source, len(self.phases) == len(self.phases[0].rounds) == 1
         return source if is_single and isinstance(source, DatasetSource) else None
+
+    @property
+    def num_skipped(self) -> int:
+        """The number of batches that :meth:`skip_to` has skipped."""
+        return max(0, -self._start)
+
+    def skip_to(self, batch: int, epoch: int, index: int) -> Any:
+        """Make the second step read ``batch``, which has ``index`` in ``epoch``. Returns the cursor before it."""
+        self._position["start"] = 1 - batch
+        return self.phases[0].source.cursor_at(batch, epoch, index)
 
     def check_position(self, step: int) -> None:
         """Raise an error if a loaded state does not belong to these phases."""

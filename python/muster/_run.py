@@ -232,6 +232,12 @@ class Run:
             raise RuntimeError("call run.evaluate only once, before run.steps; compute all metrics in one function")
         self._evaluation = Evaluation(evaluator, every)
 
+    def _skip_to(self, batch: int, epoch: int, index: int) -> None:
+        """After the first step's inner loop, continue a loader at another batch, as a framework's checkpoint says."""
+        assert self._current is not None and not self._current._is_open and self.step == 0 < batch
+        cursor = self._schedule.skip_to(batch, epoch, index)
+        self._current._progress = (cursor, *self._current._progress[1:])
+
     def _connect(self) -> None:
         """Describe the run to the host, and move the state into its memory or load it from there."""
         state, schedule = self._state, self._schedule
@@ -412,7 +418,8 @@ class Run:
 
     def _seed(self, shard: int, micro_batch: int = 0) -> None:
         """Seed from the run's seed, the step and the shard. After the last shard, all ranks use the same seed."""
-        key = (self._run_seed * 1_000_003 + self.step) * 1_000_003 + shard + micro_batch * 2_654_435_761
+        step = self.step + self._schedule.num_skipped
+        key = (self._run_seed * 1_000_003 + step) * 1_000_003 + shard + micro_batch * 2_654_435_761
         seed(key % (1 << 62))
 
     def _report_shard(self, result: ShardResult) -> Answer:

@@ -74,6 +74,10 @@ class Source:
         """Return the cursor after the selected batch and whether it ends an epoch, given the reports of all shards."""
         return None, bool(place.ends_epoch)
 
+    def cursor_at(self, number: int, epoch: int, index: int) -> Any:
+        """Return the cursor before a batch, without reading the earlier ones."""
+        raise TypeError("only a DataLoader can skip to a batch")
+
     def num_epochs(self, cursor: Any) -> int:
         """Return the number of completed epochs, for a source whose :meth:`num_batches` is unknown."""
         return 0
@@ -185,6 +189,9 @@ class LoaderSource(IndexedSource):
             )
         return self._report(), bool(place.ends_epoch)
 
+    def cursor_at(self, number: int, epoch: int, index: int) -> Any:
+        return self._loader_plan.order_digest(number)
+
     def _report(self) -> bytes:
         return self._loader_plan.order_digest(self._number)
 
@@ -256,6 +263,9 @@ class IterableSource(_SequentialSource):
                 " use muster.Stream to give each shard its own"
             )
         return self._advance([reports[0][1]], place)
+
+    def cursor_at(self, number: int, epoch: int, index: int) -> Any:
+        return epoch, index, [(index, None, None)]
 
 
 class StreamSource(_SequentialSource):
