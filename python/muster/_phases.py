@@ -36,6 +36,8 @@ def create_source(
             if value:
                 raise TypeError(f"run.steps does not accept {name} with {kind}")
 
+    if isinstance(data, Source):
+        return data
     if isinstance(data, DataLoader):
         reject("a DataLoader, whose own batch size is the global one", batch_size=batch_size)
         if isinstance(data.dataset, IterableDataset):
@@ -114,6 +116,11 @@ class Schedule:
         """Make the second step read ``batch``, which has ``index`` in ``epoch``. Returns the cursor before it."""
         self._position["start"] = 1 - batch
         return self.phases[0].source.cursor_at(batch, epoch, index)
+
+    def start_at(self, batch: int, epoch: int, index: int) -> None:
+        """Like :meth:`skip_to`, but for the first step, if the batch is known before the run connects."""
+        cursor = self.phases[0].source.cursor_at(batch, epoch, index)
+        self._position.update(start=-batch, source=self.phases[0].description, cursor=cursor)
 
     def check_position(self, step: int) -> None:
         """Raise an error if a loaded state does not belong to these phases."""

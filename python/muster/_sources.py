@@ -251,9 +251,11 @@ class IterableSource(_SequentialSource):
             # A shard may be computed again, after the program has changed its samples in place.
             for part in _split(copy.deepcopy(samples), self._micro_batch_size):
                 micro_batches.append((self._loader.collate_fn(part if self._loader.batch_size else part[0]), len(part)))
+        return ShardData(micro_batches, digest_of(samples), self._report(shard))
+
+    def _report(self, shard: int) -> Any:
         # Equal positions need not have equal states, so all ranks adopt that of the first shard.
-        report = self._reader.digest(self._index), None if shard else self._next
-        return ShardData(micro_batches, digest_of(samples), report)
+        return self._reader.digest(self._index), None if shard else self._next
 
     def advance(self, reports: Sequence[Any], place: Place) -> tuple[Any, bool]:
         if len({batch_digest for batch_digest, _ in reports}) > 1:
