@@ -1,0 +1,20 @@
+"""Fault-tolerant replacements for the trainers of Hugging Face Transformers.
+
+    from muster.transformers import Trainer
+
+For a subclass of ``transformers.Trainer``, such as TRL's, put the mixin first:
+
+    class Trainer(TrainerMixin, trl.SFTTrainer):
+        pass
+"""
+
+import transformers
+
+from muster._versions import warn_if_untested
+from muster.transformers._process import follow_first_rank
+from muster.transformers._trainer import Seq2SeqTrainer, Trainer, TrainerMixin
+
+__all__ = ["Seq2SeqTrainer", "Trainer", "TrainerMixin"]
+
+warn_if_untested("transformers", transformers.__version__, "4.57", "5.27")
+follow_first_rank()

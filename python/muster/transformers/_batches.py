@@ -1,0 +1,77 @@
+"""The global batch, its division into shards, and the weight of each micro-batch."""
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+BATCH_VARIABLE = "MUSTER_GLOBAL_BATCH_SIZE"
+
+# The number of shards for a step with a single batch. Each shard costs several passes over the whole gradient.
+_SHARDS_OF_ONE_BATCH = 4
+
+_IGNORED_LABEL = -100
+
+
+@dataclass(frozen=True)
+class Batching:
+    """A step has ``num_batches`` batches of ``per_device`` samples. ``stock_size`` is its size in one stock process."""
+
+    per_device: int
+    num_batches: int
+    stock_size: int
+
+    @classmethod
+    def choose(cls, args: Any, global_batch_size: int | None) -> "Batching":
+        """Use ``global_batch_size``, or else the environment variable, or else the size of one stock process."""
+        per_device = args.per_device_train_batch_size
+        stock_size = per_device * args.gradient_accumulation_steps
+        name, text = "global_batch_size", str(global_batch_size)
+        if global_batch_size is None:
+            name, text = BATCH_VARIABLE, os.environ.get(BATCH_VARIABLE) or str(stock_size)
+        if not text.isdecimal() or not int(text) or int(text) % per_device:
+            raise ValueError(
+                f"{name} must be a positive multiple of per_device_train_batch_size ({per_device}), got {text!r}"
+            )
+        return cls(per_device, int(text) // per_device, stock_size)
+
+    @property
+    def size(self) -> int:
+        """The number of samples in a full step."""
+        return self.per_device * self.num_batches
+
+    @property
+    def default_shards(self) -> int:
+        """One shard per batch. A single batch is split, so that several ranks can share it."""
+        return self.num_batches if self.num_batches > 1 else min(_SHARDS_OF_ONE_BATCH, self.per_device)
+
+    def describe(self, num_shards: int, num_processes: int | None) -> str:
+        """Return the notice at the start of training."""
+        text = f"global batch size {self.size} for any number of ranks, in {num_shards} shards"
+        if num_processes is None:
+            match = f"N processes, set {BATCH_VARIABLE} or global_batch_size to N x {self.stock_size}"
+        elif num_processes * self.stock_size == self.size:
+            return f"{text}, as under torchrun with {num_processes} process{'es' * (num_processes > 1)}"
+        else:
+            size = num_processes * self.stock_size
+            match = f"{num_processes} processes, set {BATCH_VARIABLE}={size} or pass global_batch_size={size}"
+        return f"{text}; to match torchrun with {match}"
+
+
+def plain_loader(loader: Any) -> DataLoader[Any]:
+    """Return the ``DataLoader`` inside Accelerate's wrapper. It has Accelerate's sampler, and so the stock order."""
+    plain = getattr(loader, "base_dataloader", loader)
+    if not isinstance(plain, DataLoader):
+        raise TypeError(f"muster.transformers needs a DataLoader, but the trainer returned {type(plain).__name__}")
+    return plain
+
+
+def count_labels(batch: Any) -> int | None:
+    """Return the number of labels that a cross-entropy loss averages over, or None if the batch has no class labels."""
+    labels = batch.get("labels") if isinstance(batch, Mapping) else None
+    if not isinstance(labels, torch.Tensor) or labels.is_floating_point():
+        return None
+    return int((labels != _IGNORED_LABEL).sum())

@@ -1,0 +1,153 @@
+"""Callbacks: trackers run only on the first rank, and all others on every rank, with their exportable state saved."""
+
+import copy
+from collections import Counter, deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import islice
+from typing import Any
+
+import torch
+from transformers.trainer_callback import (
+    CallbackHandler,
+    ExportableState,
+    PrinterCallback,
+    ProgressCallback,
+    TrainerControl,
+)
+
+from muster._serialize import loads
+from muster.transformers._history import checked_dumps
+from muster.transformers._process import is_first, warn
+
+_MAX_COMPARED_ITEMS = 16
+
+
+class Callbacks(CallbackHandler):
+    """A ``CallbackHandler`` for ranks that can restart, and can become the first at any step."""
+
+    def __init__(self, stock: CallbackHandler) -> None:
+        self.__dict__.update(vars(stock))
+        # The callback that last set `should_training_stop`.
+        self.stopped_by = ""
+        self._is_training = self._is_muted = False
+        self._began_as_first = self._are_trackers_open = False
+        self._attributes: dict[tuple[str, str], Any] = {}
+        self._reported: set[str] = set()
+
+    def call_event(self, event: str, args: Any, state: Any, control: TrainerControl, **kwargs: Any) -> TrainerControl:
+        # A tracker's progress bar for evaluation would count only this rank's batches.
+        is_open = not self._is_training or (self._are_trackers_open and event != "on_prediction_step")
+        is_tracked = is_open and is_first()
+        selected = [one for one in self.callbacks if not self._is_muted and (is_tracked or not _is_tracker(one))]
+        return self._call(selected, event, args, state, control, **kwargs)
+
+    def begin(self, args: Any, state: Any, control: TrainerControl) -> TrainerControl:
+        """Send ``on_train_begin`` to all callbacks except trackers, before any saved state is loaded."""
+        self._is_training, self._are_trackers_open, self._began_as_first = True, False, is_first()
+        control = self.on_train_begin(args, state, control)
+        self._attributes = dict(self._unsaved_attributes())
+        return control
+
+    def become_first(self, args: Any, state: Any) -> None:
+        """Send ``on_train_begin`` to the callbacks that have not received it as the first rank."""
+        if self._are_trackers_open:
+            return
+        saved = self.state_dict()
+        selected = [one for one in self.callbacks if _is_tracker(one) or not self._began_as_first]
+        self._call(selected, "on_train_begin", args, state, TrainerControl())
+        self.load_state_dict(saved)
+        self._attributes = dict(self._unsaved_attributes())
+        self._are_trackers_open = True
+        # The previous first rank may have failed before it sent the latest entries.
+        trackers = [one for one in self.callbacks if _is_tracker(one)]
+        for entry in state.log_history:
+            if entry.get("step") == state.global_step:
+                logs = {name: value for name, value in entry.items() if name != "step"}
+                self._call(trackers, "on_log", args, state, TrainerControl(), logs=logs)
+
+    def end(self, args: Any, state: Any, control: TrainerControl) -> TrainerControl:
+        """Send ``on_train_end``."""
+        control = self.on_train_end(args, state, control)
+        self._is_training = False
+        return control
+
+    @contextmanager
+    def muted(self) -> Iterator[None]:
+        """Drop all events."""
+        self._is_muted = True
+        try:
+            yield
+        finally:
+            self._is_muted = False
+
+    def state_dict(self) -> dict[str, bytes]:
+        """Return the serialized attributes of the callbacks that export their state."""
+        return {
+            name: checked_dumps(callback.state().get("attributes", {}), f"the state of the callback {name}")
+            for name, callback in self._named()
+            if isinstance(callback, ExportableState)
+        }
+
+    def load_state_dict(self, saved: dict[str, bytes]) -> None:
+        """Reverse :meth:`state_dict`."""
+        for name, callback in self._named():
+            for key, value in loads(saved[name]).items() if name in saved else ():
+                setattr(callback, key, value)
+
+    def warn_about_unsaved_state(self) -> None:
+        """Warn once about each callback with an attribute that has changed since training began, but is not saved."""
+        for (name, key), value in self._unsaved_attributes():
+            if name not in self._reported and self._attributes.get((name, key)) != value:
+                self._reported.add(name)
+                warn(
+                    f"the callback {name} changed its attribute {key}, which starts over when a rank restarts; if"
+                    " training or a saved model depends on it, inherit from ExportableState and return it in"
+                    ' state()["attributes"]'
+                )
+
+    def _call(
+        self, callbacks: list[Any], event: str, args: Any, state: Any, control: TrainerControl, **kwargs: Any
+    ) -> TrainerControl:
+        state.is_world_process_zero = state.is_local_process_zero = is_first()
+        handler = copy.copy(self)
+        for callback in callbacks:
+            handler.callbacks, was_stopping = [callback], control.should_training_stop
+            control = CallbackHandler.call_event(handler, event, args, state, control, **kwargs)
+            if control.should_training_stop and not was_stopping:
+                self.stopped_by = type(callback).__name__
+        return control
+
+    def _named(self) -> Iterator[tuple[str, Any]]:
+        counts: Counter[str] = Counter()
+        for callback in self.callbacks:
+            if not _is_tracker(callback):
+                name = type(callback).__name__
+                counts[name] += 1
+                yield name if counts[name] == 1 else f"{name} #{counts[name]}", callback
+
+    def _unsaved_attributes(self) -> Iterator[tuple[tuple[str, str], Any]]:
+        for name, callback in self._named():
+            if name not in self._reported:
+                saved = callback.state().get("attributes", {}) if isinstance(callback, ExportableState) else {}
+                yield from (((name, key), _summary(value)) for key, value in vars(callback).items() if key not in saved)
+
+
+def _is_tracker(callback: Any) -> bool:
+    """Return whether a callback is one of Transformers' integrations, progress bars or printers, or extends one."""
+    return isinstance(callback, ProgressCallback | PrinterCallback) or any(
+        base.__module__.startswith(("transformers.integrations.", "transformers.utils.notebook"))
+        for base in type(callback).__mro__
+    )
+
+
+def _summary(value: Any, depth: int = 2) -> Any:
+    """Return a value that reveals most changes of an attribute, at a cost that does not depend on its size."""
+    if isinstance(value, int | float | str | None):
+        return repr(value)
+    if isinstance(value, torch.Tensor):
+        return id(value), value._version
+    if isinstance(value, list | tuple | set | deque | dict):
+        items = islice(value.values() if isinstance(value, dict) else value, _MAX_COMPARED_ITEMS if depth else 0)
+        return len(value), [_summary(item, depth - 1) for item in items]
+    return id(value)

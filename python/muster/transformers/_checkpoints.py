@@ -1,0 +1,169 @@
+"""The ``checkpoint-N`` directories in ``output_dir``. They appear and disappear atomically, and none is skipped."""
+
+import os
+import re
+import shutil
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+from transformers import TrainerState
+from transformers.trainer_utils import get_last_checkpoint
+
+from muster._serialize import dumps, loads
+from muster.transformers._process import is_first, warn
+from muster.transformers._progress import Progress
+
+_NAME = re.compile(r"checkpoint-(\d+)")
+_STAGING_PREFIX = "_partial-"
+_TRAINER_STATE_FILE = "trainer_state.json"
+_PROGRESS_FILE = "muster_state.bin"
+
+# The time that other ranks wait for the first one to write the best checkpoint.
+_WAIT_S = 60
+_POLL_INTERVAL_S = 0.05
+
+
+class Checkpoints:
+    """Writes, rotates and loads a trainer's checkpoints, in the stock format."""
+
+    def __init__(self, trainer: Any, progress: Progress) -> None:
+        self._trainer, self._progress = trainer, progress
+        self._folder = Path(trainer.args.output_dir)
+        # The directory in which the stock code writes, while a checkpoint is being saved.
+        self.staging: str | None = None
+
+    def save(self) -> None:
+        """Record a checkpoint of this step in the state of every rank, and write it on the first."""
+        state = self._trainer.state
+        self._progress.counters.saved_step = state.global_step
+        if state.best_global_step == state.global_step:
+            state.best_model_checkpoint = self._path(state.global_step)
+        if is_first():
+            self._write()
+
+    def repair(self) -> None:
+        """Finish the last step's checkpoint, in case the previous first rank failed while writing it."""
+        for leftover in self._folder.glob(f"{_STAGING_PREFIX}*"):
+            shutil.rmtree(leftover, ignore_errors=True)
+        if self._progress.counters.saved_step == self._trainer.state.global_step:
+            if self._is_written():
+                self._rotate()
+            else:
+                self._write()
+
+    def resolve(self, resume: str | os.PathLike[str] | bool) -> str:
+        """Return the directory that ``resume_from_checkpoint`` refers to."""
+        path = os.fspath(resume) if not isinstance(resume, bool) else None
+        if path is None and (not self._folder.is_dir() or (path := get_last_checkpoint(self._folder)) is None):
+            raise ValueError(f"resume_from_checkpoint=True, but {self._folder} has no checkpoint; pass None to start")
+        if not Path(path, _TRAINER_STATE_FILE).is_file():
+            raise ValueError(
+                f"cannot resume from {path}, which has no {_TRAINER_STATE_FILE}; pass a checkpoint-N directory, or load"
+                " a saved model with from_pretrained"
+            )
+        if not TrainerState.load_from_json(os.path.join(path, _TRAINER_STATE_FILE)).global_step:
+            raise ValueError(f"cannot resume from {path}, which was saved before the first step; pass None to start")
+        return path
+
+    def load(self, path: str, steps_per_epoch: int | None) -> None:
+        """Load the model, the optimizer and the trainer's state from a checkpoint."""
+        trainer = self._trainer
+        trainer._load_from_checkpoint(path)
+        trainer._load_optimizer_and_scheduler(path)
+        if trainer.accelerator.scaler is not None:
+            trainer._load_scaler(path)
+        loaded, file = TrainerState.load_from_json(os.path.join(path, _TRAINER_STATE_FILE)), Path(path, _PROGRESS_FILE)
+        supplement = loads(file.read_bytes()) if file.is_file() else {}
+        self._progress.resume(loaded, supplement)
+        if not supplement:
+            trainer._load_callback_state()
+        if steps_per_epoch is not None:
+            self._progress.counters.position = divmod(loaded.global_step, steps_per_epoch)
+        elif not supplement:
+            self._progress.counters.position = int(loaded.epoch), round(loaded.epoch % 1 * loaded.max_steps)
+
+    def finish(self) -> None:
+        """After training, load the best model if that is requested, and apply ``save_total_limit=1``."""
+        trainer, best = self._trainer, self._trainer.state.best_model_checkpoint
+        if best is None:
+            return
+        if trainer.args.load_best_model_at_end:
+            if self._wait_for(best):
+                trainer._load_best_model()
+            elif is_first():
+                raise FileNotFoundError(
+                    f"load_best_model_at_end needs {best}, which this rank cannot find; keep output_dir on a file"
+                    " system that all nodes share, and do not delete the checkpoint"
+                )
+        if is_first() and trainer.args.save_total_limit == 1 and os.path.isdir(best):
+            for path in self._existing():
+                if not path.samefile(best):
+                    self._delete(path)
+        elif not os.path.isdir(best):
+            warn(f"the best checkpoint, {best}, does not exist")
+
+    def _path(self, step: int) -> str:
+        return os.path.join(self._trainer.args.output_dir, f"checkpoint-{step}")
+
+    def _write(self) -> None:
+        trainer, path = self._trainer, Path(self._path(self._trainer.state.global_step))
+        # The stock code appends to the entry of a class that occurs twice, and fails for one that was added later.
+        exportable = [one for one in trainer.callback_handler.callbacks if hasattr(one, "from_state")]
+        trainer.state.stateful_callbacks = TrainerState(
+            stateful_callbacks=[*exportable, trainer.control]
+        ).stateful_callbacks
+        self._folder.mkdir(parents=True, exist_ok=True)
+        self.staging = staging = tempfile.mkdtemp(prefix=_STAGING_PREFIX, dir=self._folder)
+        try:
+            best = trainer.state.best_model_checkpoint
+            trainer._save_checkpoint(trainer.model, None)
+            if trainer.state.best_model_checkpoint != best:
+                # The stock code has found the best checkpoint in the staging directory.
+                trainer.state.best_model_checkpoint = best
+                trainer.state.save_to_json(os.path.join(staging, path.name, _TRAINER_STATE_FILE))
+            Path(staging, path.name, _PROGRESS_FILE).write_bytes(dumps(self._progress.supplement()))
+            if path.exists():
+                path.rename(Path(staging, "replaced"))
+            Path(staging, path.name).rename(path)
+        finally:
+            self.staging = None
+            shutil.rmtree(staging, ignore_errors=True)
+        if trainer.args.push_to_hub:
+            trainer._push_from_checkpoint(str(path))
+        self._rotate()
+
+    def _is_written(self) -> bool:
+        """Return whether this step's checkpoint exists, and is not that of another run."""
+        try:
+            saved = loads(Path(self._path(self._trainer.state.global_step), _PROGRESS_FILE).read_bytes())
+        except FileNotFoundError:
+            return False
+        return repr(saved["counters"]["total_loss"]) == repr(self._progress.counters.total_loss)
+
+    def _wait_for(self, best: str) -> bool:
+        """Return whether the best checkpoint exists. The first rank may still be writing that of the last step."""
+        if best != self._path(self._trainer.state.global_step) or self._progress.counters.saved_step is None:
+            return os.path.isdir(best)
+        deadline = time.monotonic() + _WAIT_S
+        while not self._is_written() and not is_first() and time.monotonic() < deadline:
+            time.sleep(_POLL_INTERVAL_S)
+        return self._is_written()
+
+    def _existing(self) -> list[Path]:
+        """Return the checkpoints from oldest to newest. Those after the current step are left from an earlier run."""
+        steps = {path: int(match[1]) for path in self._folder.iterdir() if (match := _NAME.fullmatch(path.name))}
+        return sorted(steps, key=lambda path: (steps[path] <= self._trainer.state.global_step, steps[path]))
+
+    def _rotate(self) -> None:
+        limit, best = self._trainer.args.save_total_limit, self._trainer.state.best_model_checkpoint
+        if limit is not None and limit > 0:
+            existing = self._existing()
+            removable = [path for path in existing[:-1] if best is None or path.resolve() != Path(best).resolve()]
+            for path in removable[: max(0, len(existing) - limit)]:
+                self._delete(path)
+
+    def _delete(self, path: Path) -> None:
+        with tempfile.TemporaryDirectory(prefix=_STAGING_PREFIX, dir=self._folder) as staging:
+            path.rename(Path(staging, path.name))

@@ -1,0 +1,188 @@
+"""Evaluation during training, with the batches of the validation sets divided among the ranks."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from numbers import Real
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+import torch
+import transformers
+from torch.utils.data import IterableDataset
+from transformers.trainer_pt_utils import EvalLoopContainer
+from transformers.trainer_utils import denumpify_detensorize
+
+from muster._loader import Batches
+from muster._serialize import dumps
+from muster.transformers import _trl
+from muster.transformers._batches import plain_loader
+from muster.transformers._history import is_timing
+from muster.transformers._process import warn
+
+PREFIX = "eval_"
+
+# A quarter of what the ranks can exchange, because the estimate comes from one batch.
+_MAX_ESTIMATED_BYTES = 64 << 20
+
+
+@dataclass(frozen=True)
+class _ValidationSet:
+    # The start of its metrics' names, after `PREFIX`.
+    prefix: str
+    batches: Batches
+
+
+class TrainerEvaluator:
+    """An ``Evaluator`` with one chunk per batch. If batches cannot be divided, one rank runs ``trainer.evaluate``.
+
+    The names of its metrics lack the ``eval_`` prefix, so that the dashboard pairs them with the training metrics.
+    """
+
+    def __init__(self, trainer: Any, ignore_keys: list[str] | None, finish: Callable[[dict[str, float]], None]) -> None:
+        self._trainer, self._ignore_keys, self.finish = trainer, ignore_keys, finish
+        self._sets: list[_ValidationSet] = []
+        self._chunks: list[tuple[Batches, int]] = []
+        self._dropped: set[str] = set()
+        if reason := self._divide():
+            self._sets, self._chunks = [], []
+            if trainer.args.eval_strategy != "no":
+                warn(f"each evaluation runs on a single rank, because {reason}")
+        self.num_chunks = len(self._chunks) or 1
+        self.num_samples = sum(one.batches.num_samples for one in self._sets) or 1
+
+    def compute(self, chunk: int) -> Any:
+        if not self._chunks:
+            return self._evaluate_alone()
+        trainer, output = self._trainer, self._predict(*self._chunks[chunk])
+        trainer.callback_handler.on_prediction_step(trainer.args, trainer.state, transformers.TrainerControl())
+        return output
+
+    def combine(self, values: list[Any]) -> dict[str, float]:
+        if not self._chunks:
+            return values[0]
+        metrics, outputs = {}, iter(values)
+        for one in self._sets:
+            found = self._metrics([next(outputs) for _ in range(len(one.batches))])
+            metrics.update({one.prefix + name: value for name, value in found.items()})
+        return metrics
+
+    def _divide(self) -> str | None:
+        """List the chunks, or return the reason why that is not possible."""
+        trainer = self._trainer
+        for name in ("evaluate", "evaluation_loop"):
+            if not getattr(trainer, name).__module__.startswith(("transformers.", "trl.")):
+                return f"{type(trainer).__name__} overrides {name}"
+        if trainer.args.batch_eval_metrics:
+            return "batch_eval_metrics keeps totals from batch to batch"
+        for key in trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]:
+            loader = trainer.callback_handler.eval_dataloader = trainer.get_eval_dataloader(key)
+            if isinstance(loader.dataset, IterableDataset):
+                return "the validation set is an IterableDataset"
+            batches = Batches(plain_loader(loader), trainer.args.seed)
+            self._sets.append(_ValidationSet("" if key is None else f"{key}_", batches))
+            self._chunks += [(batches, index) for index in range(len(batches))]
+        if isinstance(trainer, transformers.Seq2SeqTrainer):
+            settings = {
+                "max_length": trainer.args.generation_max_length,
+                "num_beams": trainer.args.generation_num_beams,
+            }
+            trainer._gen_kwargs = {name: value for name, value in settings.items() if value is not None}
+        if trainer.compute_metrics is None or getattr(trainer.args, "predict_with_generate", False):
+            return None
+        trainer.model.eval()
+        with torch.no_grad():
+            size = max(len(dumps(self._predict(one.batches, 0))) for one in self._sets) * len(self._chunks)
+        if size > _MAX_ESTIMATED_BYTES:
+            return (
+                f"compute_metrics needs about {size >> 20} MiB of outputs; reduce them in preprocess_logits_for_metrics"
+            )
+        return None
+
+    def _predict(self, batches: Batches, index: int) -> dict[str, Any]:
+        trainer, inputs, starts = self._trainer, batches.read(index), batches.epoch(0).starts
+        is_loss_only = trainer.compute_metrics is None or trainer.args.prediction_loss_only
+        loss, logits, labels = trainer.prediction_step(
+            trainer.model, inputs, is_loss_only, ignore_keys=self._ignore_keys
+        )
+        if logits is not None and trainer.preprocess_logits_for_metrics is not None:
+            logits = trainer.preprocess_logits_for_metrics(logits, labels)
+        # The stock Seq2SeqTrainer counts a short last batch like a full one.
+        is_seq2seq = isinstance(trainer, transformers.Seq2SeqTrainer)
+        count = trainer.args.eval_batch_size if is_seq2seq else starts[index + 1] - starts[index]
+        has_inputs = "inputs" in trainer.args.include_for_metrics
+        return {
+            "losses": None if loss is None else loss.float().repeat(count),
+            "predictions": _plain(logits),
+            "label_ids": _plain(labels),
+            "inputs": inputs[getattr(trainer.model, "main_input_name", "input_ids")] if has_inputs else None,
+            "extra": _trl.take_metrics(trainer, "eval"),
+        }
+
+    def _metrics(self, outputs: list[dict[str, Any]]) -> dict[str, float]:
+        trainer, args, arrays = self._trainer, self._trainer.args, {}
+        for name in ("losses", "predictions", "label_ids", "inputs"):
+            container = EvalLoopContainer(args.eval_do_concat_batches)
+            for output in outputs:
+                if output[name] is not None:
+                    container.add(output[name])
+            arrays[name] = container.get_arrays()
+        losses, metrics = arrays["losses"], {}
+        if "loss" not in args.include_for_metrics:
+            arrays["losses"] = None
+        if (
+            trainer.compute_metrics is not None
+            and arrays["predictions"] is not None
+            and arrays["label_ids"] is not None
+        ):
+            metrics.update(denumpify_detensorize(trainer.compute_metrics(transformers.EvalPrediction(**arrays))))
+        metrics.update({name: fmean(output["extra"][name] for output in outputs) for name in outputs[0]["extra"]})
+        if losses is not None:
+            losses = np.concatenate(losses) if isinstance(losses, list) else losses
+            is_finite = np.isfinite(losses)
+            metrics["loss"] = (losses[is_finite] if args.logging_nan_inf_filter and is_finite.any() else losses).mean()
+        return self._numbers(metrics)
+
+    def _evaluate_alone(self) -> dict[str, float]:
+        with _without_events(self._trainer):
+            metrics = self._trainer.evaluate(ignore_keys=self._ignore_keys)
+        return self._numbers({**metrics, **_trl.take_metrics(self._trainer, "eval")})
+
+    def _numbers(self, metrics: Mapping[str, Any]) -> dict[str, float]:
+        """Return the metrics that all ranks can share."""
+        for name, value in metrics.items():
+            if not isinstance(value, Real) and name not in self._dropped:
+                self._dropped.add(name)
+                warn(f"the metric {name!r} is not a number, so evaluations during training leave it out")
+        return {
+            name.removeprefix(PREFIX): float(value)
+            for name, value in metrics.items()
+            if isinstance(value, Real) and not _is_measurement(name)
+        }
+
+
+def _is_measurement(name: str) -> bool:
+    return is_timing(name) or "_mem_" in name
+
+
+def _plain(value: Any) -> Any:
+    """Replace ``ModelOutput`` and other containers, which cannot be sent to another rank, with built-in ones."""
+    if isinstance(value, Mapping):
+        return {key: _plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return (list if isinstance(value, list) else tuple)(_plain(item) for item in value)
+    return value
+
+
+@contextmanager
+def _without_events(trainer: Any) -> Iterator[None]:
+    """Keep ``trainer.evaluate`` from changing the state. All ranks log its metrics and send its events later."""
+    control, trainer.control = trainer.control, transformers.TrainerControl()
+    trainer.log = lambda *_, **__: None
+    try:
+        with trainer.callback_handler.muted():
+            yield
+    finally:
+        trainer.control = control
+        del trainer.log

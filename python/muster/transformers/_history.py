@@ -1,0 +1,66 @@
+"""``TrainerState.log_history`` in a form that is cheap to save after every step."""
+
+import io
+from typing import Any
+
+from muster._serialize import dumps, load, loads
+from muster.transformers._process import warn
+
+# About 40,000 entries. The size must not depend on the length of the run, which may change when it resumes.
+MAX_BYTES = 4 << 20
+
+_TIMING_SUFFIXES = ("_runtime", "_per_second", "_time")
+
+
+def is_timing(name: Any) -> bool:
+    """Return whether a metric is a duration or a speed, which differs between ranks."""
+    return str(name).endswith(_TIMING_SUFFIXES)
+
+
+class PackedHistory:
+    """The entries of a log without their timings. Each is serialized only once."""
+
+    def __init__(self) -> None:
+        self._packed, self._num_entries = b"", 0
+
+    def pack(self, entries: list[dict[str, Any]]) -> bytes:
+        """Return the serialized form of a log that has grown since the last call."""
+        if len(entries) != self._num_entries:
+            self._packed += b"".join(_serialize(entry) for entry in entries[self._num_entries :])
+            self._num_entries = len(entries)
+        if len(self._packed) > MAX_BYTES:
+            warn(
+                f"log_history exceeds {MAX_BYTES >> 20} MiB, so a restarted rank will have only its later entries;"
+                " raise logging_steps to keep all of them"
+            )
+            stream = io.BytesIO(self._packed)
+            while len(self._packed) - stream.tell() > MAX_BYTES // 2:
+                load(stream)
+            self._packed = stream.read()
+        return self._packed
+
+    def unpack(self, packed: bytes) -> list[dict[str, Any]]:
+        """Reverse :meth:`pack`, and continue from the result."""
+        stream, entries = io.BytesIO(packed), []
+        while stream.tell() < len(packed):
+            entries.append(load(stream))
+        self._packed, self._num_entries = packed, len(entries)
+        return entries
+
+
+def checked_dumps(value: Any, owner: str) -> bytes:
+    """Serialize a value, or raise an error that names its owner if it could not be loaded again."""
+    try:
+        data = dumps(value)
+        loads(data)
+    except Exception as error:
+        raise TypeError(
+            f"{owner} cannot be saved with the training state ({error}); keep only numbers, strings, tensors, lists and"
+            " dicts in it"
+        ) from error
+    return data
+
+
+def _serialize(entry: dict[str, Any]) -> bytes:
+    values = {name: value for name, value in entry.items() if not is_timing(name)}
+    return checked_dumps(values, f"the log entry with {', '.join(map(str, values))}")

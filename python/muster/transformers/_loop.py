@@ -1,0 +1,221 @@
+"""The training loop, which runs a trainer's own methods and callbacks as the steps of a ``muster.Run``."""
+
+import os
+import sys
+import time
+from typing import Any
+
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from transformers.trainer_utils import TrainOutput, speed_metrics
+
+from muster._run import Run
+from muster._step import Step
+from muster.transformers import _history, _trl, _update
+from muster.transformers._checkpoints import Checkpoints
+from muster.transformers._evaluation import PREFIX, TrainerEvaluator
+from muster.transformers._process import claim_output_dir, is_first, set_run
+from muster.transformers._progress import Progress
+from muster.transformers._setup import Setup
+
+_ALIKE = "a callback must act alike on every rank, and not depend on is_world_process_zero, the clock or a file"
+
+
+class Loop:
+    """One call of ``trainer.train``. Events follow the stock order; those after an evaluation wait for it."""
+
+    def __init__(self, trainer: Any, setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
+        self._trainer, self._args, self._setup = trainer, trainer.args, setup
+        self._resume, self._ignore_keys = resume, ignore_keys
+        self._progress = Progress(trainer)
+        self.checkpoints = Checkpoints(trainer, self._progress)
+        if resume and self._args.ignore_data_skip:
+            raise ValueError("muster.transformers does not support ignore_data_skip; remove it to resume")
+        if is_first():
+            claim_output_dir(self._args.output_dir)
+        trainer.control = trainer.callback_handler.begin(self._args, trainer.state, trainer.control)
+        scalers = [trainer.accelerator.scaler] if trainer.accelerator.scaler is not None else []
+        self._run = Run(
+            *(trainer.model, trainer.optimizer, trainer.lr_scheduler, *scalers, self._progress),
+            seed=self._args.seed,
+            shards=setup.num_shards,
+            not_finite=setup.not_finite,
+            reserve_bytes=_history.MAX_BYTES,
+        )
+        set_run(self._run)
+        self._run.on_first(self._become_first)
+        if trainer.eval_dataset is not None:
+            self._run._set_evaluator(TrainerEvaluator(trainer, ignore_keys, self._finish_evaluation))
+
+    def train(self) -> TrainOutput:
+        """Run the remaining steps."""
+        trainer, batching = self._trainer, self._setup.batching
+        steps = self._run.steps(
+            self._setup.loader,
+            count=trainer.state.max_steps,
+            accumulate=batching.num_batches,
+            micro_batch_size=batching.per_device,
+        )
+        start, num_steps, num_samples = time.time(), 0, 0
+        for step in steps:
+            self._compute(step)
+            if not num_steps and self._run.is_first:
+                self._announce(step)
+            num_steps, num_samples = num_steps + 1, num_samples + step.batch_size
+            if paths := step.gathered.get("resume"):
+                self._load_checkpoint(paths[0])
+            else:
+                self._apply(step)
+        return self._finish(speed_metrics("train", start, num_samples=num_samples, num_steps=num_steps))
+
+    def _compute(self, step: Step) -> None:
+        """Run the inner loop. A step that ends by loading a checkpoint computes nothing."""
+        trainer, run, num_loads = self._trainer, self._run, self._progress.num_loads
+        resume = self.checkpoints.resolve(self._resume) if self._resume and run.step == 0 else None
+        if not resume:
+            self._begin_step(step)
+        try:
+            for batch in step:
+                if run.step == 0:
+                    step.gather(ranks=[os.environ.get("MUSTER_RANK_PROCESS")], resume=[resume] if resume else [])
+                if not resume:
+                    _update.backward(trainer, self._setup.model, run, step, batch)
+                    if step.shard + 1 < step.num_shards and self._setup.batching.num_batches > 1:
+                        self._fire("on_substep_end")
+        except RuntimeError:
+            if step._has_diverged:
+                raise RuntimeError(
+                    f"the ranks disagree on the trainer's state after step {trainer.state.global_step}: its control"
+                    f" flags, log_history, output_dir, scheduler or a callback's exported state; {_ALIKE}"
+                ) from None
+            raise
+        if self._progress.num_loads != num_loads and not resume:
+            # The state was replaced during the inner loop, which undid the start of the step.
+            self._begin_step(step)
+
+    def _begin_step(self, step: Step) -> None:
+        trainer = self._trainer
+        if trainer.state.global_step:
+            # The previous step may have been the last one of a shorter run.
+            trainer.control.should_training_stop = False
+        elif self._args.eval_on_start:
+            trainer.evaluate(ignore_keys=self._ignore_keys)
+            self._setup.model.train()
+        if step.begins_epoch:
+            self._fire("on_epoch_begin")
+        self._fire("on_step_begin")
+
+    def _apply(self, step: Step) -> None:
+        """Update the model, and then log, evaluate and save."""
+        trainer, state, counters = self._trainer, self._trainer.state, self._progress.counters
+        norm = _update.clip_gradients(trainer)
+        self._fire("on_pre_optimizer_step")
+        has_stepped = _update.step_optimizer(trainer)
+        self._fire("on_optimizer_step")
+        counters.latest = {"grad_norm": norm, "learning_rate": trainer._get_learning_rate()}
+        if has_stepped and not _follows_metric(trainer.lr_scheduler):
+            trainer.lr_scheduler.step()
+        counters.add(self._run.means)
+        if _trl.has_metrics(trainer):
+            trainer._total_train_tokens += int(step.sums.get(_trl.NUM_TOKENS, 0))
+            counters.latest[_trl.NUM_TOKENS] = trainer._total_train_tokens
+        state.total_flos += float(step.sums["flos"])
+        state.num_input_tokens_seen += int(step.sums["input_tokens"])
+        state.global_step += 1
+        counters.position = (step.epoch + 1, 0) if step.ends_epoch else (step.epoch, step.index + 1)
+        state.epoch = self._setup.epoch_at(*counters.position, state.max_steps)
+        counters.ends_epoch = step.ends_epoch
+        self._fire("on_step_end")
+        trainer.callback_handler.warn_about_unsaved_state()
+        self._respond(None)
+
+    def _respond(self, metrics: dict[str, float] | None) -> None:
+        """Carry out the control flags. ``metrics`` is this step's evaluation; if one is needed, this runs again."""
+        trainer, counters = self._trainer, self._progress.counters
+        while True:
+            if trainer.control.should_log and counters.latest:
+                trainer.log(counters.take_logs())
+            if trainer.control.should_evaluate:
+                if trainer.eval_dataset is None:
+                    raise ValueError("a callback set control.should_evaluate, but the trainer has no eval_dataset")
+                if metrics is None:
+                    self._run.request_evaluation()
+                    return
+                self._record_evaluation(dict(metrics))
+            if trainer.control.should_save:
+                self.checkpoints.save()
+                self._fire("on_save")
+            is_stopping = trainer.control.should_training_stop
+            if counters.ends_epoch is None or not (counters.ends_epoch or is_stopping):
+                break
+            counters.ends_epoch = None
+            self._fire("on_epoch_end")
+        if trainer.control.should_epoch_stop and counters.ends_epoch is not None:
+            raise RuntimeError(
+                "a callback set control.should_epoch_stop in the middle of an epoch, which muster.transformers does not"
+                " support; set should_training_stop, or shorten the dataset"
+            )
+        if is_stopping and trainer.state.global_step < trainer.state.max_steps:
+            self._run.stop()
+
+    def _finish_evaluation(self, metrics: dict[str, float]) -> None:
+        self._respond(
+            {PREFIX + name: metrics[name] for name in sorted(metrics, key=lambda name: (name != "loss", name))}
+        )
+
+    def _record_evaluation(self, metrics: dict[str, float]) -> None:
+        trainer = self._trainer
+        trainer.log(metrics)
+        self._fire("on_evaluate", metrics)
+        is_best = trainer._determine_best_metric(metrics=metrics, trial=None)
+        if _follows_metric(trainer.lr_scheduler):
+            trainer.lr_scheduler.step(metrics[PREFIX + self._args.metric_for_best_model.removeprefix(PREFIX)])
+        if self._args.save_strategy == "best":
+            trainer.control.should_save = is_best
+            if is_best:
+                trainer.state.best_global_step = trainer.state.global_step
+
+    def _load_checkpoint(self, path: str) -> None:
+        """Replace this step's update with a checkpoint. Every rank does so, even if its script found none."""
+        trainer = self._trainer
+        self.checkpoints.load(path, self._setup.steps_per_epoch)
+        self._run._skip_to(trainer.state.global_step, *self._progress.counters.position)
+        trainer.control.should_training_stop = False
+        if self._run.is_first:
+            print(f"resuming from {path} at step {trainer.state.global_step}", file=sys.stderr, flush=True)
+        if self._args.eval_on_start:
+            trainer.evaluate(ignore_keys=self._ignore_keys)
+            self._setup.model.train()
+
+    def _become_first(self) -> None:
+        self._trainer.callback_handler.become_first(self._args, self._trainer.state)
+        self.checkpoints.repair()
+
+    def _announce(self, step: Step) -> None:
+        ranks = set(step.gathered.get("ranks", [None]))
+        text = self._setup.batching.describe(step.num_shards, None if None in ranks else len(ranks))
+        if self._resume and self._run.step:
+            text += "; the job's own state is used instead of resume_from_checkpoint, unless you pass --fresh"
+        print(text, file=sys.stderr, flush=True)
+
+    def _finish(self, metrics: dict[str, float]) -> TrainOutput:
+        trainer, state, counters = self._trainer, self._trainer.state, self._progress.counters
+        if state.global_step < state.max_steps and not trainer.control.should_training_stop:
+            raise RuntimeError(
+                f"a callback stopped training after step {state.global_step} on another rank, but not on this one;"
+                f" {_ALIKE}"
+            )
+        loss = counters.total_loss / max(counters.num_losses, 1)
+        metrics.update(total_flos=state.total_flos, train_loss=loss)
+        trainer._memory_tracker.stop_and_update_metrics(metrics)
+        trainer.log(metrics)
+        self.checkpoints.finish()
+        trainer.control = trainer.callback_handler.end(self._args, state, trainer.control)
+        return TrainOutput(state.global_step, loss, metrics)
+
+    def _fire(self, event: str, *values: Any) -> None:
+        trainer = self._trainer
+        trainer.control = getattr(trainer.callback_handler, event)(self._args, trainer.state, trainer.control, *values)
+
+
+def _follows_metric(scheduler: Any) -> bool:
+    return isinstance(scheduler, ReduceLROnPlateau) or type(scheduler).__name__ == "GreedyLR"

@@ -1,0 +1,132 @@
+"""Makes the main process of Transformers and Accelerate follow Muster's first rank.
+
+Both libraries see a single process without a process group, so every rank would otherwise act as the main one.
+"""
+
+import fcntl
+import logging
+import os
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate import PartialState
+from transformers import TrainingArguments
+from transformers.trainer_utils import get_last_checkpoint
+
+from muster._launcher import require_ranks
+from muster._run import Run
+
+# A file in `output_dir` with the name of the job that writes there.
+_JOB_FILE = ".muster-job"
+
+_run: Run | None = None
+_has_lock = False
+
+
+def is_first() -> bool:
+    """Return whether this process is the one that prints and writes files."""
+    if _run is not None:
+        return _run.is_first
+    if "MUSTER_SHARDS_FILE" in os.environ:
+        return os.environ.get("RANK", "0") == "0"
+    return os.environ.get("MUSTER_IS_FIRST") != "0"
+
+
+def set_run(run: Run) -> None:
+    """Let ``run`` decide which rank is the first."""
+    global _run
+    _run = run
+
+
+def warn(message: str) -> None:
+    """Print a warning on the first rank."""
+    if is_first():
+        logging.getLogger("muster").warning("warning: %s", message)
+
+
+def leave_torchrun_mode(num_shards: int) -> None:
+    """If the script was launched like a torchrun script, have ``muster run`` start it again, or exit with advice."""
+    if "MUSTER_PROGRAM" not in os.environ:
+        # `TrainingArguments` has created this group from torchrun's variables, which the next launch does not have.
+        if _has_process_group() and ("MUSTER_SHARDS_FILE" in os.environ or torch.distributed.get_world_size() > 1):
+            torch.distributed.destroy_process_group()
+        require_ranks(num_shards)
+
+
+def claim_output_dir(output_dir: str) -> None:
+    """Record that the files in ``output_dir`` belong to this job, for scripts that insist on an empty directory."""
+    if "MUSTER_PROGRAM" in os.environ and hasattr(TrainingArguments, "overwrite_output_dir"):
+        os.makedirs(output_dir, exist_ok=True)
+        if not _is_claimed(output_dir):
+            Path(output_dir, _JOB_FILE).write_text(os.environ["MUSTER_RANK_JOB"])
+
+
+def follow_first_rank() -> None:
+    """Patch the classes. With a process group, or outside Muster, they behave as before."""
+    for name in ("process_index", "local_process_index"):
+        setattr(TrainingArguments, name, _unless_first(getattr(TrainingArguments, name), 1))
+    for name in ("is_main_process", "is_local_main_process"):
+        setattr(PartialState, name, _unless_first(getattr(PartialState, name), False))
+    TrainingArguments.main_process_first = _one_at_a_time(TrainingArguments.main_process_first)
+    PartialState.main_process_first = _one_at_a_time(PartialState.main_process_first)
+    PartialState.local_main_process_first = _one_at_a_time(PartialState.local_main_process_first)
+    if hasattr(TrainingArguments, "overwrite_output_dir"):
+        TrainingArguments.__post_init__ = _accepting_own_files(TrainingArguments.__post_init__)
+
+
+def _has_process_group() -> bool:
+    return torch.distributed.is_available() and torch.distributed.is_initialized()
+
+
+def _unless_first(original: property, value: int) -> property:
+    return property(lambda self: original.__get__(self) if is_first() or _has_process_group() else value)
+
+
+def _one_at_a_time(original: Callable[..., AbstractContextManager[None]]) -> Callable[..., Any]:
+    """Replace a barrier with a lock. A rank may start at any time, so it cannot wait for the first one to arrive."""
+
+    @contextmanager
+    def locked(*args: Any, **kwargs: Any) -> Iterator[None]:
+        global _has_lock
+        if _has_lock or _has_process_group() or "MUSTER_RANK_JOB" not in os.environ:
+            with original(*args, **kwargs):
+                yield
+            return
+        # The ranks on a machine share their working directory, and locking it leaves no file behind.
+        directory = os.open(".", os.O_RDONLY)
+        try:
+            fcntl.flock(directory, fcntl.LOCK_EX)
+            _has_lock = True
+            yield
+        finally:
+            _has_lock = False
+            # Closing is not enough if a forked child has inherited the descriptor.
+            fcntl.flock(directory, fcntl.LOCK_UN)
+            os.close(directory)
+
+    return locked
+
+
+def _accepting_own_files(original: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Scripts for Transformers 4 fail if ``output_dir`` has files but no checkpoint, as a restarted rank may find."""
+
+    @wraps(original)
+    def post_init(args: Any) -> None:
+        original(args)
+        if "MUSTER_RANK_JOB" in os.environ:
+            folder = args.output_dir
+            # The first rank may write to an empty directory before this one checks it.
+            is_empty = not (os.path.isdir(folder) and set(os.listdir(folder)) - {_JOB_FILE})
+            if is_empty or (_is_claimed(folder) and get_last_checkpoint(folder) is None):
+                args.overwrite_output_dir = True
+
+    return post_init
+
+
+def _is_claimed(output_dir: str) -> bool:
+    file = Path(output_dir, _JOB_FILE)
+    return file.is_file() and file.read_text() == os.environ["MUSTER_RANK_JOB"]

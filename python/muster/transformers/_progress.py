@@ -1,0 +1,94 @@
+"""The trainer's part of the training state. It must be identical on all ranks, so it holds no timings."""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from muster.transformers import _trl
+from muster.transformers._history import PackedHistory
+
+_STATE_FIELDS = (
+    "epoch",
+    "global_step",
+    "num_input_tokens_seen",
+    "total_flos",
+    "best_metric",
+    "best_global_step",
+    "best_model_checkpoint",
+)
+
+
+@dataclass
+class Counters:
+    """The variables of the training loop."""
+
+    # The total and the number of values of each metric since the last log entry.
+    recent: dict[str, tuple[float, int]] = field(default_factory=dict)
+    # The values of the last update that the next log entry includes.
+    latest: dict[str, float] = field(default_factory=dict)
+    total_loss: float = 0.0
+    num_losses: int = 0
+    # The epoch of the next step, and its index in that epoch.
+    position: tuple[int, int] = (0, 0)
+    # Whether the last step was the last of its epoch, or None once `on_epoch_end` has been sent.
+    ends_epoch: bool | None = None
+    # The step of the last checkpoint in `output_dir`, which the first rank must have written.
+    saved_step: int | None = None
+
+    def add(self, means: dict[str, float]) -> None:
+        """Add the metrics of a step."""
+        for name, value in means.items():
+            total, count = self.recent.get(name, (0.0, 0))
+            self.recent[name] = total + value, count + 1
+        if "loss" in means:
+            self.total_loss += means["loss"]
+            self.num_losses += 1
+
+    def take_logs(self) -> dict[str, float]:
+        """Return the values for a log entry, and start a new interval."""
+        logs = {name: total / count for name, (total, count) in self.recent.items()}
+        logs, self.recent, self.latest = {**logs, **self.latest}, {}, {}
+        return logs
+
+
+class Progress:
+    """A part of a ``Run`` that saves a trainer's ``state``, ``control`` and callbacks, and the loop's counters."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self._history = trainer, PackedHistory()
+        self.counters = Counters()
+        self.num_loads = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        trainer = self._trainer
+        return {
+            "state": {name: getattr(trainer.state, name) for name in _STATE_FIELDS},
+            "history": self._history.pack(trainer.state.log_history),
+            "control": vars(trainer.control),
+            "callbacks": trainer.callback_handler.state_dict(),
+            "counters": vars(self.counters),
+            "num_tokens": getattr(trainer, "_total_train_tokens", 0),
+        }
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        trainer = self._trainer
+        vars(trainer.state).update(state_dict["state"], log_history=self._history.unpack(state_dict["history"]))
+        vars(trainer.control).update(state_dict["control"])
+        trainer.callback_handler.load_state_dict(state_dict["callbacks"])
+        self.counters = Counters(**state_dict["counters"])
+        if _trl.has_metrics(trainer):
+            trainer._total_train_tokens = state_dict["num_tokens"]
+        self.num_loads += 1
+
+    def resume(self, loaded: Any, supplement: dict[str, Any]) -> None:
+        """Continue from the ``TrainerState`` of a checkpoint, and from its :meth:`supplement` if it has one."""
+        trainer = self._trainer
+        self.load_state_dict({**self.state_dict(), **supplement, "history": b""})
+        names = (*_STATE_FIELDS, "log_history", "stateful_callbacks")
+        vars(trainer.state).update({name: getattr(loaded, name) for name in names})
+        self.counters.saved_step = None
+
+    def supplement(self) -> dict[str, Any]:
+        """Return the values that a stock checkpoint lacks, and that a run needs in order to resume exactly."""
+        return {
+            key: value for key, value in self.state_dict().items() if key in ("callbacks", "counters", "num_tokens")
+        }

@@ -1,0 +1,69 @@
+"""Prepares a trainer's loader, model, optimizer and state, as the stock loop does before its first step."""
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+from torch.utils.data import DataLoader
+from transformers import TrainerControl, TrainerState
+from transformers.trainer_utils import has_length
+
+from muster.transformers._batches import Batching, plain_loader
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The inputs of the training loop."""
+
+    batching: Batching
+    num_shards: int
+    not_finite: str
+    loader: DataLoader[Any]
+    # None if the dataset has no length.
+    steps_per_epoch: int | None
+    # The model with mixed precision and compilation applied.
+    model: Any
+
+    def epoch_at(self, epoch: int, index: int, max_steps: int) -> float:
+        """Return ``TrainerState.epoch`` before the step with this index in its epoch."""
+        if self.steps_per_epoch is None:
+            return epoch + index / max_steps
+        return epoch + index * self.batching.num_batches / len(self.loader)
+
+
+def prepare(trainer: Any, batching: Batching, num_shards: int, not_finite: str) -> Setup:
+    """Prepare ``trainer`` for one call of ``train``."""
+    args = trainer.args
+    trainer.accelerator.free_memory()
+    prepared = trainer.get_train_dataloader()
+    loader = plain_loader(prepared)
+    size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None) or batching.per_device
+    if size != batching.per_device:
+        raise ValueError(
+            f"get_train_dataloader returned batches of {size} samples, but the global batch is derived from"
+            f" per_device_train_batch_size={batching.per_device}; set it to {size}"
+        )
+    steps_per_epoch = math.ceil(len(loader) / batching.num_batches) if has_length(loader) else None
+    if steps_per_epoch == 0:
+        raise ValueError("the training set has no batches; check that it found its files, and dataloader_drop_last")
+    max_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * (steps_per_epoch or 0))
+
+    # Transformers 5 has done this in `train`.
+    if args.gradient_checkpointing and not getattr(trainer.model, "is_gradient_checkpointing", True):
+        trainer.model.gradient_checkpointing_enable(gradient_checkpointing_kwargs=args.gradient_checkpointing_kwargs)
+    if trainer._created_lr_scheduler:
+        trainer.lr_scheduler, trainer._created_lr_scheduler = None, False
+    trainer.create_optimizer_and_scheduler(num_training_steps=max_steps)
+    model = trainer.model_wrapped = trainer.accelerator.prepare_model(trainer.model)
+    model.train()
+    # `training_step` divides by this. The run averages the micro-batches itself.
+    trainer.current_gradient_accumulation_steps = 1
+
+    trainer.state, trainer.control = TrainerState(train_batch_size=batching.per_device), TrainerControl()
+    trainer.state.compute_steps(args, max_steps)
+    trainer.state.init_training_references(trainer, max_steps, math.ceil(max_steps / (steps_per_epoch or 1)), None)
+    trainer.state.epoch = 0.0
+    for name in ("model", "optimizer", "lr_scheduler"):
+        setattr(trainer.callback_handler, name, getattr(trainer, name))
+    trainer.callback_handler.train_dataloader = prepared
+    return Setup(batching, num_shards, not_finite, loader, steps_per_epoch, model)

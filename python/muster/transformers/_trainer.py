@@ -1,0 +1,91 @@
+"""The trainer classes."""
+
+import inspect
+from typing import Any
+
+import transformers
+from transformers.trainer_utils import TrainOutput
+
+from muster.transformers._batches import Batching
+from muster.transformers._callbacks import Callbacks
+from muster.transformers._loop import Loop
+from muster.transformers._options import check_arguments, check_class, check_training
+from muster.transformers._process import leave_torchrun_mode
+from muster.transformers._setup import prepare
+
+
+class TrainerMixin(transformers.Trainer):
+    """Makes a ``transformers.Trainer`` or one of its subclasses fault tolerant. List it before that class.
+
+    Args:
+        global_batch_size: The number of samples per step across all ranks: a multiple of
+            ``per_device_train_batch_size``. The default is ``MUSTER_GLOBAL_BATCH_SIZE``, or else
+            ``per_device_train_batch_size * gradient_accumulation_steps``.
+        shards: The number of parts that each global batch is split into, unless ``muster run --shards`` sets it.
+        not_finite: The action for a NaN or infinite gradient, as in :class:`muster.Run`.
+        *args, **kwargs: The arguments of the stock trainer.
+    """
+
+    def __init__(
+        self,
+        *args: Any,
+        global_batch_size: int | None = None,
+        shards: int | None = None,
+        not_finite: str = "stop",
+        **kwargs: Any,
+    ) -> None:
+        check_class(type(self))
+        if shards is not None and shards < 1:
+            raise ValueError(f"shards must be at least 1, got {shards}")
+        self._global_batch_size, self._shards, self._not_finite = global_batch_size, shards, not_finite
+        self._loop: Loop | None = None
+        given = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
+        if isinstance(given.get("args"), transformers.TrainingArguments):
+            check_arguments(given["args"])
+            batching = Batching.choose(given["args"], global_batch_size)
+            # Waiting for `train` would let a subclass load its model and tokenize its data in both launches.
+            if given.get("train_dataset") is not None:
+                leave_torchrun_mode(shards or batching.default_shards)
+        super().__init__(*args, **kwargs)
+        self.callback_handler: Callbacks = Callbacks(self.callback_handler)
+
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
+        """Train, as the stock trainer does. ``resume_from_checkpoint`` applies only if the job has no state yet."""
+        # The stock method would load it at once, also in a restarted rank that has found its own run's checkpoint.
+        self._resume_from_checkpoint = resume_from_checkpoint
+        return super().train(None, *args, **kwargs)
+
+    def _inner_training_loop(
+        self, *_: Any, trial: Any = None, ignore_keys_for_eval: list[str] | None = None, **__: Any
+    ) -> TrainOutput:
+        check_training(self, trial)
+        batching = Batching.choose(self.args, self._global_batch_size)
+        num_shards = self._shards or batching.default_shards
+        leave_torchrun_mode(num_shards)
+        # Samplers, trackers and model cards derive the global batch from this.
+        self.args.gradient_accumulation_steps = batching.num_batches
+        setup = prepare(self, batching, num_shards, self._not_finite)
+        self._loop = Loop(self, setup, self._resume_from_checkpoint, ignore_keys_for_eval)
+        try:
+            output = self._loop.train()
+        finally:
+            self._loop, self.is_in_train = None, False
+        self._finish_current_push()
+        if self.neftune_noise_alpha is not None:
+            self.neftune_hook_handle.remove()
+        return output
+
+    def _get_output_dir(self, trial: Any) -> str:
+        return (self._loop and self._loop.checkpoints.staging) or super()._get_output_dir(trial)
+
+    def _push_from_checkpoint(self, checkpoint_folder: str) -> None:
+        if not (self._loop and self._loop.checkpoints.staging):
+            super()._push_from_checkpoint(checkpoint_folder)
+
+
+class Trainer(TrainerMixin):
+    """A fault-tolerant ``transformers.Trainer``. See :class:`TrainerMixin` for its additional arguments."""
+
+
+class Seq2SeqTrainer(TrainerMixin, transformers.Seq2SeqTrainer):
+    """A fault-tolerant ``transformers.Seq2SeqTrainer``. See :class:`TrainerMixin` for its additional arguments."""

@@ -1,0 +1,37 @@
+"""The metrics that TRL's trainers collect in attributes, which would cover only one rank's micro-batches."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from statistics import fmean
+from typing import Any
+
+from muster._step import Step
+
+# The name of the running total of training tokens.
+NUM_TOKENS = "num_tokens"
+
+
+def has_metrics(trainer: Any) -> bool:
+    """Return whether a trainer collects metrics as TRL's ``SFTTrainer`` does."""
+    return hasattr(trainer, "_metrics") and hasattr(trainer, "_total_train_tokens")
+
+
+def take_metrics(trainer: Any, mode: str) -> dict[str, float]:
+    """Remove the metrics of the ``"train"`` or ``"eval"`` batches since the last call, and return their means."""
+    if not has_metrics(trainer):
+        return {}
+    means = {name: fmean(values) for name, values in trainer._metrics[mode].items() if values}
+    trainer._metrics[mode].clear()
+    if mode == "train":
+        means.pop(NUM_TOKENS, None)
+    return means
+
+
+@contextmanager
+def counting_tokens(trainer: Any, step: Step) -> Iterator[None]:
+    """Add the tokens that the trainer counts in a micro-batch to the step's sums, instead of its own total."""
+    before = getattr(trainer, "_total_train_tokens", 0)
+    yield
+    if has_metrics(trainer):
+        step.add(**{NUM_TOKENS: trainer._total_train_tokens - before})
+        trainer._total_train_tokens = before
