@@ -8,7 +8,7 @@ use muster_worker::memory::Memory;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 pub(crate) const HEAP: Heap = Heap {
-    look: free_memory,
+    free_memory,
     release,
 };
 

@@ -17,7 +17,7 @@ const MAX_MARKS: usize = 500;
 
 /// The source of a set of curves.
 #[derive(Clone, Debug)]
-pub enum Of {
+pub enum CurveSource {
     /// A job. Its curves are indexed by step.
     Job(String),
     /// A worker's machine. Its curves are indexed by seconds since the Unix epoch.
@@ -34,16 +34,24 @@ pub struct Curves {
     cursor: Option<CurvesKnown>,
 }
 
+/// Deprecated name of [`CurveSource`].
+#[deprecated(note = "renamed to `CurveSource`")]
+pub type Of = CurveSource;
+
+/// Deprecated name of [`CurveChanges`].
+#[deprecated(note = "renamed to `CurveChanges`")]
+pub type News = CurveChanges;
+
 /// The changes from one update.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct News {
+pub struct CurveChanges {
     /// The curves that changed, each with the number of leading points that are unchanged.
     pub curves: Vec<(String, usize)>,
     /// The events since the previous update.
     pub marks: Vec<Mark>,
 }
 
-impl News {
+impl CurveChanges {
     /// Whether nothing changed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -56,10 +64,14 @@ impl Curves {
     ///
     /// # Errors
     /// Returns an error if no coordinator responds or the request is rejected.
-    pub async fn update(&mut self, client: &Client, source: &Of) -> Result<News, Error> {
+    pub async fn update(
+        &mut self,
+        client: &Client,
+        source: &CurveSource,
+    ) -> Result<CurveChanges, Error> {
         let (job, worker) = match source {
-            Of::Job(job) => (job.clone(), String::new()),
-            Of::Worker(worker) => (String::new(), worker.clone()),
+            CurveSource::Job(job) => (job.clone(), String::new()),
+            CurveSource::Worker(worker) => (String::new(), worker.clone()),
         };
         let reply = client.curves(CurvesRequest {
             job,
@@ -68,7 +80,7 @@ impl Curves {
             ..CurvesRequest::default()
         });
         let reply = reply.await?;
-        let mut changes = News::default();
+        let mut changes = CurveChanges::default();
         for curve in reply.curves {
             let points = self.curves.entry(curve.name.clone()).or_default();
             let num_unchanged = match (reply.adds, curve.at.first()) {
@@ -117,7 +129,7 @@ impl Curves {
     /// Converts an update to JSON: for each curve, the number of unchanged points and the points
     /// after them, plus the new marks.
     #[must_use]
-    pub fn news(&self, changes: &News) -> Value {
+    pub fn changes_to_json(&self, changes: &CurveChanges) -> Value {
         let curve = |(name, num_unchanged): &(String, usize)| {
             let points = &self.points(name)[*num_unchanged..];
             (
@@ -131,5 +143,12 @@ impl Curves {
             json!({ "time": mark.time, "kind": mark.kind, "step": mark.step, "text": mark.text })
         });
         json!({ "curves": curves, "marks": marks.collect::<Vec<_>>() })
+    }
+
+    /// Deprecated name of [`Self::changes_to_json`].
+    #[deprecated(note = "renamed to `changes_to_json`")]
+    #[must_use]
+    pub fn news(&self, changes: &CurveChanges) -> Value {
+        self.changes_to_json(changes)
     }
 }

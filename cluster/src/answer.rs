@@ -36,7 +36,7 @@ pub enum Effect {
         /// The job that is stopping.
         job: JobName,
         /// Whether the job has already stopped, because it had no world.
-        at_rest: bool,
+        is_stopped: bool,
     },
     /// A worker was registered.
     Registered,
@@ -101,7 +101,7 @@ pub enum Effect {
 pub enum Refusal {
     /// The same request was refused earlier, with this message.
     #[error("{0}")]
-    Earlier(String),
+    AlreadyRefused(String),
     /// No job has this name.
     #[error("no job named {0:?}; run `muster ps` to list jobs")]
     UnknownJob(String),
@@ -114,7 +114,7 @@ pub enum Refusal {
          or start over with --fresh",
         format_changes(changes)
     )]
-    OtherIdentity {
+    IdentityMismatch {
         /// The existing job.
         job: JobName,
         /// The changed settings that are incompatible with its state.
@@ -127,7 +127,7 @@ pub enum Refusal {
          settings",
         format_changes(changes)
     )]
-    OtherSettings {
+    SettingsMismatch {
         /// The running job.
         job: JobName,
         /// The settings that differ from its current ones.

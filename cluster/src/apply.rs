@@ -15,7 +15,8 @@ use crate::command::{Command, Stamped};
 use crate::device::{Device, NumericsClass};
 use crate::ids::{Generation, JobName, ProcessId, RequestId, WorkerName};
 use crate::state::{
-    ClusterState, Job, LedgerEntry, Manifest, Outcome, Phase, Poison, Seat, StopWhy, World,
+    ClusterState, DeviceLocation, Job, LedgerEntry, Manifest, Outcome, Phase, StopReason,
+    SuspectShards, World,
 };
 
 pub use crate::answer::{Answer, Effect, Refusal};
@@ -96,9 +97,13 @@ impl ClusterState {
                 world,
                 reason,
                 predecessor_progressed,
-                poison,
-            } => self.start_world(&job, world, reason, predecessor_progressed, poison),
-            Command::StartStandby { job, process, seat } => self.start_standby(&job, process, seat),
+                suspect_shards,
+            } => self.start_world(&job, world, reason, predecessor_progressed, suspect_shards),
+            Command::StartStandby {
+                job,
+                process,
+                location,
+            } => self.start_standby(&job, process, location),
             Command::EndStandby { job, process, .. } => {
                 self.job_mut(&job)?.standbys.remove(&process);
                 Ok(Effect::StandbyEnded)
@@ -160,7 +165,7 @@ impl ClusterState {
             .ok_or_else(|| Refusal::UnknownJob(name.to_string()))
     }
 
-    fn stop(&mut self, name: &JobName, reason: StopWhy) -> Answer {
+    fn stop(&mut self, name: &JobName, reason: StopReason) -> Answer {
         let job = self.job_mut(name)?;
         match &job.phase {
             Phase::Ended(outcome) => Err(Refusal::AlreadyEnded {
@@ -174,14 +179,14 @@ impl ClusterState {
                 self.open.remove(name);
                 Ok(Effect::Stopping {
                     job: name.clone(),
-                    at_rest: true,
+                    is_stopped: true,
                 })
             }
             Phase::Running | Phase::Stopping(_) => {
                 job.phase = Phase::Stopping(reason);
                 Ok(Effect::Stopping {
                     job: name.clone(),
-                    at_rest: false,
+                    is_stopped: false,
                 })
             }
         }
@@ -193,14 +198,14 @@ impl ClusterState {
         world: World,
         reason: String,
         progressed: bool,
-        poison: Option<Poison>,
+        suspect_shards: Option<SuspectShards>,
     ) -> Answer {
         let stamp_ms = self.stamp_ms;
         let class = self.class_of(&world).cloned();
         let job = self.job_mut(name)?;
         // The state may have changed since the plan was made. Resubmitting a job advances its
         // history, and a stale plan must not undo that.
-        let is_valid = if world.finish.is_some() {
+        let is_valid = if world.recovery.is_some() {
             job.is_valid_recovery(&world)
         } else {
             job.is_valid_restart(&world)
@@ -213,22 +218,22 @@ impl ClusterState {
                 current: job.generation,
             });
         }
-        // A world that lost a rank does not count as a world without progress. `poison` tracks
+        // A world that lost a rank does not count as a world without progress. `suspect_shards` tracks
         // repeated rank failures instead.
         let all_continue = job.world.as_ref().is_some_and(|old| {
             let mut ranks = old.ranks.iter();
-            world.finish.is_none() || ranks.all(|rank| world.has(rank.process))
+            world.recovery.is_none() || ranks.all(|rank| world.has(rank.process))
         });
         if progressed || job.world.is_none() {
             job.num_worlds_without_progress = 0;
         } else if all_continue {
             job.num_worlds_without_progress = job.num_worlds_without_progress.saturating_add(1);
         }
-        if world.finish.is_none() {
+        if world.recovery.is_none() {
             // A world of new processes does not use the standbys of the old world.
             job.standbys.clear();
         }
-        job.poison = poison;
+        job.suspect_shards = suspect_shards;
         job.history = world.history;
         job.generation = world.generation;
         for placement in &world.ranks {
@@ -238,7 +243,7 @@ impl ClusterState {
         if job.phase == Phase::Queued {
             job.phase = Phase::Running;
         }
-        let reason = match job.ran_with.take() {
+        let reason = match job.previous_settings.take() {
             Some(previous) => with_changes(reason, &previous.changed(&job.spec.work.table)),
             None => reason,
         };
@@ -259,7 +264,12 @@ impl ClusterState {
         Ok(Effect::WorldStarted { job: name.clone() })
     }
 
-    fn start_standby(&mut self, name: &JobName, process: ProcessId, seat: Seat) -> Answer {
+    fn start_standby(
+        &mut self,
+        name: &JobName,
+        process: ProcessId,
+        location: DeviceLocation,
+    ) -> Answer {
         let job = self.job_mut(name)?;
         if !job.has_world() || process != job.newest_process.next() {
             return Err(Refusal::Stale {
@@ -270,7 +280,7 @@ impl ClusterState {
             });
         }
         job.newest_process = process;
-        job.standbys.insert(process, seat);
+        job.standbys.insert(process, location);
         Ok(Effect::StandbyStarted)
     }
 
@@ -325,7 +335,7 @@ impl ClusterState {
         let step = manifest.step;
         job.manifests.push(manifest);
         // After a fresh start, the first new checkpoint replaces those that were set aside.
-        job.aside = None;
+        job.previous_checkpoints = None;
         let excess = job
             .manifests
             .len()
@@ -382,8 +392,8 @@ impl ClusterState {
     #[must_use]
     pub fn class_of(&self, world: &World) -> Option<&NumericsClass> {
         let first = world.ranks.first()?;
-        let node = self.nodes.get(&first.seat.worker)?;
-        node.class_on(first.seat.device)
+        let node = self.nodes.get(&first.location.worker)?;
+        node.class_on(first.location.device)
     }
 }
 

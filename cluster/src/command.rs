@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use crate::ids::{Generation, History, JobName, ProcessId, Step, WorkerName};
 use crate::job::{Error, JobSpec};
-use crate::state::{Manifest, Poison, Seat, World};
+use crate::state::{DeviceLocation, Manifest, SuspectShards, World};
 
 pub use crate::device::NumericsClass;
 pub use crate::ids::RequestId;
-pub use crate::state::{Found, Node, Outcome, OutcomeKind, StopWhy};
+pub use crate::state::{FoundCheckpoints, Node, Outcome, OutcomeKind, StopReason};
 
 /// A command with its timestamp and request id.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,7 +42,7 @@ pub enum Command {
         /// The job. The command is refused if the job has already ended.
         job: JobName,
         /// Determines whether the outcome is interrupted or cancelled.
-        why: StopWhy,
+        why: StopReason,
     },
     /// Registers a worker and its devices.
     RegisterWorker {
@@ -62,7 +62,7 @@ pub enum Command {
         /// Whether the previous world applied a step or was closed deliberately.
         predecessor_progressed: bool,
         /// The shards currently suspected of crashing ranks repeatedly, if any.
-        poison: Option<Poison>,
+        suspect_shards: Option<SuspectShards>,
     },
     /// Starts a standby: a process that will join a later world.
     StartStandby {
@@ -71,7 +71,7 @@ pub enum Command {
         /// The process. Its number is one greater than that of the job's newest process.
         process: ProcessId,
         /// The worker and the device that the process runs on.
-        seat: Seat,
+        location: DeviceLocation,
     },
     /// Removes a standby that has exited or is not needed.
     EndStandby {
@@ -176,7 +176,7 @@ impl Command {
 
 /// The current version of the submission rules. Each log entry records the version that it was
 /// proposed with, so that the log replays to the same state in every later build.
-pub const RULES: u32 = 2;
+pub const SUBMISSION_RULES_VERSION: u32 = 2;
 
 /// A job as a client submits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -193,10 +193,10 @@ pub struct Submission {
     /// Whether to start over, replacing any earlier job with this name.
     pub fresh: bool,
     /// Whether the submitter knows that no process of the job is alive.
-    pub alone: bool,
+    pub has_no_processes: bool,
     /// Checkpoints found in the job's folder, used if the replicated state lists none.
-    pub found: Option<Box<Found>>,
-    /// The version of the rules that apply to the submission: [`RULES`], or 0 for those of the
+    pub found: Option<Box<FoundCheckpoints>>,
+    /// The version of the rules that apply to the submission: [`SUBMISSION_RULES_VERSION`], or 0 for those of the
     /// first released build.
     pub rules: u32,
 }

@@ -25,7 +25,9 @@ mod tests;
 
 pub use draft::{JobDraft, Override};
 pub use error::Error;
-pub use key::{Decides, Key, Kind};
+#[expect(deprecated, reason = "keeps the former name available")]
+pub use key::Decides;
+pub use key::{Affects, Key, Kind};
 pub use resolve::Resolved;
 pub use schema::{Alternative, Choice, Schema, Section};
 pub use spec::{JobSpec, Work};

@@ -10,7 +10,7 @@
 //! 3. [`device`]: compute devices and their numerics classes.
 //! 4. [`job`]: job configuration, from the user's file (`JobDraft`) to the validated form that the
 //!    control plane stores (`JobSpec`).
-//! 5. [`answer`]: the results of commands; [`answered`]: the cache of results for retries.
+//! 5. [`answer`]: the results of commands; [`answer_cache`]: the cache of results for retries.
 //! 6. [`state`]: the state that Raft replicates; [`command`]: the commands that change it;
 //!    [`apply`]: their implementation.
 //! 7. [`plan`]: the leader's decisions, computed from the state, its observations and the time.
@@ -23,11 +23,11 @@
 //! - The same commands produce the same state on every replica.
 
 pub mod answer;
-pub mod answered;
+pub mod answer_cache;
 pub mod apply;
-mod chain;
 pub mod command;
 pub mod device;
+mod error_chain;
 pub mod ids;
 pub mod job;
 pub mod partition;
@@ -37,8 +37,8 @@ pub mod state;
 pub mod text;
 pub mod tree;
 
-pub use chain::chain as error_chain;
 pub use device::Device;
+pub use error_chain::error_chain;
 pub use ids::{Generation, History, Incarnation, JobName, RankId, ShardId, Step, WorkerName};
 
 #[cfg(test)]

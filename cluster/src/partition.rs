@@ -69,9 +69,9 @@ pub struct SectionSize {
     /// The memory saved from its forward pass for its backward pass.
     pub saved_bytes: u64,
     /// The additional memory that it holds during the backward pass of its stage.
-    pub recorded_bytes: u64,
+    pub autograd_bytes: u64,
     /// The temporary memory needed while this section is computed, in addition to `saved_bytes` and
-    /// `recorded_bytes`.
+    /// `autograd_bytes`.
     pub temporary_bytes: u64,
     /// The memory needed to evaluate one chunk of samples.
     pub evaluation_bytes: u64,
@@ -96,7 +96,7 @@ pub struct SectionTime {
     /// The backward pass, including accumulating its gradients with those of other shards.
     pub backward_s: f64,
     /// Both passes in the last stage, which computes the loss and runs them together.
-    pub both_s: f64,
+    pub forward_backward_s: f64,
 }
 
 /// The ranks of a world (the job's current process group) and the network between them.
@@ -216,7 +216,7 @@ impl Timings {
             SectionTime {
                 forward_s,
                 backward_s: 2.0 * forward_s,
-                both_s: 3.0 * forward_s,
+                forward_backward_s: 3.0 * forward_s,
             }
         };
         Self {
@@ -230,7 +230,7 @@ impl Timings {
         let sum =
             |part: fn(&SectionTime) -> f64| self.sections[sections.clone()].iter().map(part).sum();
         if sections.end == self.sections.len() {
-            [0.0, sum(|time| time.both_s)]
+            [0.0, sum(|time| time.forward_backward_s)]
         } else {
             [sum(|time| time.forward_s), sum(|time| time.backward_s)]
         }

@@ -10,12 +10,11 @@ use crate::state::{ClusterState, Job, Outcome, Phase};
 mod balance;
 mod devices;
 mod exclusion;
-mod finish;
+mod interrupted_step;
 mod next_world;
 mod observed;
 mod observed_world;
 mod placement;
-mod poison;
 mod rank_order;
 mod rank_status;
 mod recovery;
@@ -23,16 +22,17 @@ mod reservations;
 mod segments;
 mod standby;
 mod straggler;
+mod suspect_shards;
 mod timeouts;
 mod verdict;
 mod world_reason;
 
 pub use observed::Observed;
-pub use observed_world::{Closed, Failures, ObservedWorld, Standby, Suspect};
-pub use poison::MAX_POISONED_WORLDS;
-pub use straggler::{Activity, Pace, Speed, Straggler, slow};
+pub use observed_world::{CloseReport, Failures, ObservedWorld, Standby, SuspectSamples};
+pub use straggler::{Activity, ProcessTimings, Straggler, WorldTimings, find_stragglers};
+pub use suspect_shards::MAX_SUSPECT_WORLDS;
 pub use timeouts::Timeouts;
-pub use verdict::{Closing, Wait};
+pub use verdict::{CloseOrder, Wait};
 
 pub(crate) use segments::initial as initial_holders;
 
@@ -53,7 +53,7 @@ pub struct Plan {
     /// The reason why each waiting job waits.
     pub waits: BTreeMap<JobName, Wait>,
     /// The worlds to close.
-    pub closing: BTreeMap<JobName, Closing>,
+    pub closing: BTreeMap<JobName, CloseOrder>,
     /// Unresponsive processes that block a job. Their workers must kill them, so that replacements
     /// can use their devices.
     pub stuck: BTreeMap<JobName, BTreeSet<ProcessId>>,
@@ -75,7 +75,7 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
             .worlds
             .get(name)
             .filter(|observations| observations.generation == job.generation);
-        let (reason, since, poison) = match &job.phase {
+        let (reason, since, suspect_shards) = match &job.phase {
             Phase::Ended(_) => continue,
             Phase::Queued if !reservations.unreserved().can_serve(job.spec.workers.device) => {
                 // No suitable device is free, so skip the search for a placement.
@@ -114,13 +114,18 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
                     continue;
                 }
                 let verdict = recovery::decide(&running);
-                let Verdict::FallBack(reason, poison) = verdict else {
+                let Verdict::FallBack(reason, suspect_shards) = verdict else {
                     plan.keep_running(&running, verdict, &mut reservations);
                     continue;
                 };
                 let outcome = final_outcome(job, observed_world, &reason);
                 if let Some(outcome) = outcome.or_else(|| {
-                    poison::failure_outcome(job, observed_world, poison.as_ref(), &reason)
+                    suspect_shards::failure_outcome(
+                        job,
+                        observed_world,
+                        suspect_shards.as_ref(),
+                        &reason,
+                    )
                 }) {
                     plan.commands.push(Command::Finish {
                         job: name.clone(),
@@ -130,9 +135,10 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
                     continue;
                 }
                 // A step before the checkpoint will not run again, so its shards need no tracking.
-                let poison = poison.filter(|poison| poison.step >= job.committed_step());
+                let suspect_shards = suspect_shards
+                    .filter(|suspect_shards| suspect_shards.step >= job.committed_step());
                 let since = observed_world.and_then(|observations| observations.gathering_since_ms);
-                (reason, since, poison)
+                (reason, since, suspect_shards)
             }
         };
         // A lost world keeps its devices until its successor is committed. Later jobs in the queue
@@ -154,7 +160,7 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
             reason,
             since,
             observed_world,
-            poison,
+            suspect_shards,
             kind,
             kind_reason,
             position: reservations.position(job, kind),
@@ -180,14 +186,17 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
 impl Plan {
     /// Records in `observed_world` when each of the job's current decisions was first made.
     pub fn record_in(&self, observed_world: &mut ObservedWorld, job: &JobName, now_ms: u64) {
-        if let Some(Closing::Now(_)) = self.closing.get(job) {
+        if let Some(CloseOrder::Now(_)) = self.closing.get(job) {
             observed_world.closing_since_ms.get_or_insert(now_ms);
         }
         let update_since = |holds: bool, since: &mut Option<u64>| {
             *since = holds.then(|| since.unwrap_or(now_ms));
         };
-        let gathers = self.waits.get(job).is_some_and(|wait| wait.gathers);
-        update_since(gathers, &mut observed_world.gathering_since_ms);
+        let waits_for_more_ranks = self
+            .waits
+            .get(job)
+            .is_some_and(|wait| wait.waits_for_more_ranks);
+        update_since(waits_for_more_ranks, &mut observed_world.gathering_since_ms);
         update_since(
             self.imbalanced.contains(job),
             &mut observed_world.speed.uneven_since_ms,
@@ -203,7 +212,7 @@ impl Plan {
     ) {
         let is_stable = matches!(
             verdict,
-            Verdict::Healthy | Verdict::Close(Closing::AfterStep(_), None)
+            Verdict::Healthy | Verdict::Close(CloseOrder::AfterStep(_), None)
         );
         if is_stable && balance::find_imbalance(running).is_some() {
             self.imbalanced.insert(running.name.clone());
@@ -217,11 +226,11 @@ impl Plan {
             Verdict::Close(closing, message) => {
                 self.closing.insert(running.name.clone(), closing);
                 if let Some(message) = message {
-                    let gathers = false;
+                    let waits_for_more_ranks = false;
                     self.waits.insert(
                         running.name.clone(),
                         Wait {
-                            gathers,
+                            waits_for_more_ranks,
                             reason: message,
                         },
                     );
@@ -232,12 +241,12 @@ impl Plan {
                 message,
                 stuck: unresponsive,
             } => {
-                let (name, gathers) = (running.name, false);
+                let (name, waits_for_more_ranks) = (running.name, false);
                 self.closing.insert(name.clone(), closing);
                 self.waits.insert(
                     name.clone(),
                     Wait {
-                        gathers,
+                        waits_for_more_ranks,
                         reason: message,
                     },
                 );

@@ -10,16 +10,18 @@ mod world;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::answered::AnswerCache;
+use crate::answer_cache::AnswerCache;
 use crate::device::{Device, Gpu, NumericsClass};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, RankId, Step, WorkerName};
 use crate::job::{JobSpec, Table};
 use crate::segments::NUM_SEGMENTS;
 
 pub use ledger::LedgerEntry;
-pub use manifest::{FileRef, Found, Manifest};
-pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopSignal, StopWhy};
-pub use world::{Finish, Heal, Part, Placement, Poison, Seat, World};
+pub use manifest::{FileRef, FoundCheckpoints, Manifest};
+pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
+pub use world::{
+    CatchUp, DeviceLocation, Placement, RankRecovery, RecoveryPlan, SuspectShards, World,
+};
 
 /// The cluster state that survives the loss of a coordinator.
 #[derive(Clone, Debug, Default)]
@@ -83,22 +85,22 @@ pub struct Job {
     /// The newest world, while the job is running.
     pub world: Option<World>,
     /// The processes that wait to join a later world: new ranks and hot spares.
-    pub standbys: BTreeMap<ProcessId, Seat>,
+    pub standbys: BTreeMap<ProcessId, DeviceLocation>,
     /// The number of the newest process; 0 before the first.
     pub newest_process: ProcessId,
     /// The workers that are excluded until the job is submitted again, each with the reason.
     pub distrusted: BTreeMap<WorkerName, String>,
     /// The shards suspected of repeatedly crashing ranks at one step, if any.
-    pub poison: Option<Poison>,
+    pub suspect_shards: Option<SuspectShards>,
     /// The world whose unreachable ranks an operator has abandoned, together with their state.
     pub abandoned: Option<Generation>,
     /// Committed checkpoints, oldest first, at most `checkpoint.keep`.
     pub manifests: Vec<Manifest>,
     /// The checkpoints from before a fresh start, kept until the job commits a new one.
-    pub aside: Option<Found>,
+    pub previous_checkpoints: Option<FoundCheckpoints>,
     /// The settings that the job last ran with (see [`Table::settings`]). `None` unless they have
     /// changed since.
-    pub ran_with: Option<Table>,
+    pub previous_settings: Option<Table>,
     /// Every world of the job, oldest first.
     pub ledger: Vec<LedgerEntry>,
     /// The number of consecutive worlds that applied no step.
@@ -125,7 +127,7 @@ pub enum Phase {
     /// The job has a world.
     Running,
     /// The job has a world that will stop at the next step boundary.
-    Stopping(StopWhy),
+    Stopping(StopReason),
     /// The job has ended, or is stopped until it is submitted again.
     Ended(Outcome),
 }
@@ -202,8 +204,10 @@ impl Job {
     /// replacement process is listed with the same device as the process that exited.
     pub fn occupied_devices(&self) -> impl Iterator<Item = (&WorkerName, Device)> {
         let ranks = self.world.iter().flat_map(|world| &world.ranks);
-        let seats = ranks.map(|rank| &rank.seat).chain(self.standbys.values());
-        seats.map(|seat| (&seat.worker, seat.device))
+        let locations = ranks
+            .map(|rank| &rank.location)
+            .chain(self.standbys.values());
+        locations.map(|location| (&location.worker, location.device))
     }
 
     /// Returns whether a process is a rank or a standby of the job.
@@ -257,15 +261,15 @@ impl Job {
     }
 
     /// Returns whether `world` is a valid recovery from the in-memory state of the current world.
-    /// Its ranks must be current ranks or standbys, each with a [`Part`]. The world may repeat a
+    /// Its ranks must be current ranks or standbys, each with a [`RankRecovery`]. The world may repeat a
     /// step that only failed ranks had applied, because the results are bitwise identical.
     pub(crate) fn is_valid_recovery(&self, world: &World) -> bool {
         let mut members = BTreeSet::new();
-        let has_all_parts = |finish: &Finish| finish.parts.len() == world.ranks.len();
+        let has_all_parts = |recovery: &RecoveryPlan| recovery.parts.len() == world.ranks.len();
         self.has_valid_holders(world)
             && world.history == self.history
             && self.has_world()
-            && world.finish.as_ref().is_some_and(has_all_parts)
+            && world.recovery.as_ref().is_some_and(has_all_parts)
             && world
                 .ranks
                 .iter()

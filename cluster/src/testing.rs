@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::{Command, RULES, Submission};
+use crate::command::{Command, SUBMISSION_RULES_VERSION, Submission};
 use crate::device::{Device, DeviceSpec, Gpu, NumericsClass};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, Step, WorkerName};
 use crate::job::spec::{CheckpointSpec, Partition, Redundancy, StopSpec, WorkersSpec};
 use crate::job::table::identity;
-use crate::job::{Decides, JobSpec, Table, Work};
-use crate::state::{Manifest, Node, Outcome, OutcomeKind, Placement, Seat};
+use crate::job::{Affects, JobSpec, Table, Work};
+use crate::state::{DeviceLocation, Manifest, Node, Outcome, OutcomeKind, Placement};
 use crate::tree::IndexRange;
 
 /// Returns a small job with eight shards. `overrides` are settings such as `workers.max=2`. Unknown
@@ -24,7 +24,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             max: 8,
             spares: 0,
             redundancy: Redundancy::Full,
-            partition: Partition::Whole,
+            partition: Partition::Unpartitioned,
             device: DeviceSpec::Cpu,
         },
         checkpoint: CheckpointSpec {
@@ -36,10 +36,10 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
         work: Work::default(),
     };
     let table = &mut spec.work.table;
-    table.set("model.width", 8, Decides::State);
-    table.set("train.seed", 0, Decides::State);
-    table.set("train.steps", 1000, Decides::Course);
-    table.set("optimizer.learning_rate", 0.1, Decides::Steps);
+    table.set("model.width", 8, Affects::State);
+    table.set("train.seed", 0, Affects::State);
+    table.set("train.steps", 1000, Affects::StopOrReports);
+    table.set("optimizer.learning_rate", 0.1, Affects::Steps);
     for setting in overrides {
         let (key, value) = setting.split_once('=').unwrap();
         let value = value.trim_matches(['"', '\'']);
@@ -52,12 +52,12 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             "program.restarts" => spec.restarts = Some(value.parse().unwrap()),
             "workers.device" => spec.workers.device = value.parse().unwrap(),
             "checkpoint.folder" => spec.checkpoint.folder = Some(value.into()),
-            "model.width" | "train.seed" => spec.work.table.set(key, value, Decides::State),
+            "model.width" | "train.seed" => spec.work.table.set(key, value, Affects::State),
             "train.steps" => {
                 spec.stop = StopSpec::Steps(value.parse().unwrap());
-                spec.work.table.set(key, value, Decides::Course);
+                spec.work.table.set(key, value, Affects::StopOrReports);
             }
-            _ => spec.work.table.set(key, value, Decides::Steps),
+            _ => spec.work.table.set(key, value, Affects::Steps),
         }
     }
     spec.work.identity = table_identity(&spec.work.table);
@@ -67,7 +67,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
 /// Hashes the table without the stop condition, which does not affect the result of any step.
 fn table_identity(table: &Table) -> String {
     let keys = table.iter();
-    let keys = keys.filter(|(_, entry)| entry.decides != Decides::Course);
+    let keys = keys.filter(|(_, entry)| entry.affects != Affects::StopOrReports);
     let texts = keys.map(|(key, entry)| (key, entry.text.as_str()));
     identity(&texts.collect())
 }
@@ -84,7 +84,7 @@ pub(crate) fn submit_with(
     change: impl FnOnce(&mut Submission),
 ) -> Command {
     let mut submission = Submission {
-        rules: RULES,
+        rules: SUBMISSION_RULES_VERSION,
         ..Submission::default()
     };
     change(&mut submission);
@@ -104,14 +104,14 @@ pub(crate) fn worker(name: &str) -> WorkerName {
 pub(crate) fn placement(process: ProcessId, worker_name: &str, shards: IndexRange) -> Placement {
     Placement {
         process,
-        seat: seat(worker_name),
+        location: location(worker_name),
         shards,
     }
 }
 
 /// Returns a CPU slot of a worker's first incarnation.
-pub(crate) fn seat(worker_name: &str) -> Seat {
-    Seat {
+pub(crate) fn location(worker_name: &str) -> DeviceLocation {
+    DeviceLocation {
         worker: worker(worker_name),
         incarnation: Incarnation(1),
         device: Device::Cpu,

@@ -2,7 +2,7 @@
 
 /// Formats `1234567` as `1,234,567`.
 #[must_use]
-pub fn grouped(number: u64) -> String {
+pub fn format_integer(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
     for (index, digit) in digits.chars().enumerate() {
@@ -16,13 +16,13 @@ pub fn grouped(number: u64) -> String {
 
 /// Formats a count with its noun: `1 row`, `2 rows`, `3 classes`.
 #[must_use]
-pub fn counted(number: u64, singular: &str) -> String {
+pub fn format_count(number: u64, singular: &str) -> String {
     let suffix = match number {
         1 => "",
         _ if singular.ends_with('s') => "es",
         _ => "s",
     };
-    format!("{} {singular}{suffix}", grouped(number))
+    format!("{} {singular}{suffix}", format_integer(number))
 }
 
 #[cfg(test)]
@@ -31,9 +31,9 @@ mod tests {
 
     #[test]
     fn counts_have_digit_groups_and_plural_nouns() {
-        assert_eq!(counted(0, "rank"), "0 ranks");
-        assert_eq!(counted(1, "class"), "1 class");
-        assert_eq!(counted(999, "class"), "999 classes");
-        assert_eq!(counted(1_234_567, "row"), "1,234,567 rows");
+        assert_eq!(format_count(0, "rank"), "0 ranks");
+        assert_eq!(format_count(1, "class"), "1 class");
+        assert_eq!(format_count(999, "class"), "999 classes");
+        assert_eq!(format_count(1_234_567, "row"), "1,234,567 rows");
     }
 }

@@ -23,7 +23,7 @@ use tonic::{Status, Streaming};
 use v1::snapshot_piece::Piece;
 
 use crate::bootstrap::{BootstrapError, initial_identity};
-use crate::event_files::{self, EventFiles, Lengths, event_lengths};
+use crate::event_files::{self, EventFileLengths, EventFiles, event_lengths};
 use crate::identity::{IdentityError, write_durably};
 use crate::options::Group;
 use crate::peers::{CHUNK_BYTES, FileChunks};
@@ -155,7 +155,7 @@ pub async fn receive(
     let events = folder.join("events");
     fs::create_dir_all(&events).map_err(io_error(&events))?;
     let mut info = None;
-    let mut received = Lengths::new();
+    let mut received = EventFileLengths::new();
     let path = folder.join("snapshot");
     let mut snapshot = File::create(&path).map_err(io_error(&path))?;
     loop {

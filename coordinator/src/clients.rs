@@ -8,7 +8,7 @@ mod lists;
 use std::pin::Pin;
 
 use muster_cluster::apply::{Effect, Refusal};
-use muster_cluster::command::{Command, RULES, ResolveJob, Submission};
+use muster_cluster::command::{Command, ResolveJob, SUBMISSION_RULES_VERSION, Submission};
 use muster_coordinator_core::Reply;
 use muster_proto::v1::clients_server::Clients;
 use muster_proto::{convert, leader, v1};
@@ -112,7 +112,7 @@ impl Clients for ClientsService {
             return Err(Status::invalid_argument("the request contains no job"));
         };
         let submission = Submission {
-            rules: RULES,
+            rules: SUBMISSION_RULES_VERSION,
             ..Submission::from(submit)
         };
         // Parse the job here, so that parsing does not block the task that runs the state machine.
@@ -167,7 +167,9 @@ impl Clients for ClientsService {
             )
             .await?;
         let message = match effect {
-            Effect::Stopping { at_rest: true, .. } => {
+            Effect::Stopping {
+                is_stopped: true, ..
+            } => {
                 format!("job {job} had no ranks and is stopped")
             }
             _ => {
@@ -313,7 +315,7 @@ impl Clients for ClientsService {
     ) -> Result<Response<v1::TellStacksReply>, Status> {
         let job = request.into_inner().job;
         self.existing_job(false, &job).await?;
-        let call = |answer| Call::TellStacks {
+        let call = |answer| Call::DumpStacks {
             job: job.clone(),
             answer,
         };

@@ -283,7 +283,7 @@ impl Driver {
                         self.incompatible_peers.remove(&ReplicaId(member.id));
                         self.inputs.push(Input::PeerHello(member.clone()));
                     }
-                    Err(AdmissionError::OtherRules { from }) => {
+                    Err(AdmissionError::RulesMismatch { from }) => {
                         self.incompatible_peers.insert(ReplicaId(*from));
                     }
                     Err(_) => {}
@@ -372,7 +372,7 @@ impl Driver {
                     self.waiting_reads.push(read);
                 }
             }
-            Call::TellStacks { job, answer } => {
+            Call::DumpStacks { job, answer } => {
                 let reachable = self.components.coordinator.reachable_ranks(&job);
                 let reply = reachable.map(|(sessions, reply)| {
                     for session in sessions {

@@ -64,7 +64,7 @@ pub(crate) enum Call {
     Read { read: StateRead, is_stale: bool },
     /// Asks a job's processes to dump their stacks to the job log. The reply is `None` if the job
     /// has no processes.
-    TellStacks {
+    DumpStacks {
         job: String,
         answer: oneshot::Sender<Option<v1::TellStacksReply>>,
     },

@@ -53,10 +53,10 @@ pub enum EventFilesError {
 }
 
 /// The length in bytes of each job's event file as of some applied log entry.
-pub(crate) type Lengths = BTreeMap<String, u64>;
+pub(crate) type EventFileLengths = BTreeMap<String, u64>;
 
 /// Returns the event file lengths recorded in a snapshot.
-pub(crate) fn event_lengths(snapshot: &Snapshot) -> Lengths {
+pub(crate) fn event_lengths(snapshot: &Snapshot) -> EventFileLengths {
     let lengths = snapshot.event_bytes();
     lengths
         .map(|(job, bytes)| (job.to_string(), bytes))
@@ -72,7 +72,7 @@ enum WriteRequest {
     /// Update the files to match a received snapshot.
     Install {
         index: u64,
-        lengths: Lengths,
+        lengths: EventFileLengths,
     },
     /// Reply once all earlier events are written.
     Written(oneshot::Sender<()>),
@@ -82,7 +82,7 @@ enum WriteRequest {
 
 #[derive(Debug, Default)]
 struct Streams {
-    lengths: Lengths,
+    lengths: EventFileLengths,
     /// Per-job channels that publish the file length to clients following the job's events.
     subscribers: BTreeMap<String, watch::Sender<u64>>,
 }
@@ -102,7 +102,7 @@ impl EventFiles {
     pub(crate) fn open(
         folder: &Path,
         index: u64,
-        lengths: Lengths,
+        lengths: EventFileLengths,
         on_failure: impl FnOnce(EventFilesError) + Send + 'static,
     ) -> Result<Self, EventFilesError> {
         fs::create_dir_all(folder).map_err(|source| io_error(folder, source))?;
@@ -137,7 +137,7 @@ impl EventFiles {
     }
 
     /// Updates the files to match a received snapshot.
-    pub(crate) fn install(&self, index: u64, lengths: Lengths) {
+    pub(crate) fn install(&self, index: u64, lengths: EventFileLengths) {
         let _ = self.requests.send(WriteRequest::Install { index, lengths });
     }
 
@@ -165,7 +165,7 @@ impl EventFiles {
     }
 
     /// Returns the current length of each job's file.
-    pub(crate) fn lengths(&self) -> Lengths {
+    pub(crate) fn lengths(&self) -> EventFileLengths {
         lock(&self.streams).lengths.clone()
     }
 

@@ -48,7 +48,7 @@ impl RefusalCounter {
 
 /// The local users that a coordinator serves. Users on other machines cannot be identified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Users {
+pub enum AllowedUsers {
     /// The user who started the coordinator, and root.
     Own,
     /// Every user.
@@ -59,7 +59,7 @@ pub enum Users {
 ///
 /// # Errors
 /// Returns an error with a message for the caller if the connection is refused.
-pub fn check_user(users: Users, stream: &TcpStream) -> Result<(), String> {
+pub fn check_user(users: AllowedUsers, stream: &TcpStream) -> Result<(), String> {
     let refusal = accept::refusal_for(stream, users);
     refusal.map_or(Ok(()), |refusal| Err(refusal.message().to_owned()))
 }
@@ -68,7 +68,7 @@ pub fn check_user(users: Users, stream: &TcpStream) -> Result<(), String> {
 pub(crate) fn admit(
     listener: TcpListener,
     refusals: RefusalCounter,
-    users: Users,
+    users: AllowedUsers,
 ) -> impl Stream<Item = io::Result<GuardedConnection>> {
     let (sender, receiver) = accept::queue();
     let max_files = accept::max_files();
@@ -203,7 +203,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let refusals = RefusalCounter::default();
-        let mut connections = Box::pin(admit(listener, refusals.clone(), Users::Own));
+        let mut connections = Box::pin(admit(listener, refusals.clone(), AllowedUsers::Own));
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(bytes).await.unwrap();
         client.shutdown().await.unwrap();
@@ -249,7 +249,13 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (sender, receiver) = accept::queue();
         // Half of the four file descriptors are reserved for other uses.
-        let run = accept::run(listener, RefusalCounter::default(), Users::Own, 4, sender);
+        let run = accept::run(
+            listener,
+            RefusalCounter::default(),
+            AllowedUsers::Own,
+            4,
+            sender,
+        );
         tokio::spawn(run);
         let mut connections = ReceiverStream::new(receiver);
         let mut clients = Vec::new();

@@ -52,7 +52,7 @@ pub use bootstrap::{BootstrapError, stored_listen_address};
 pub use driver::DriverError;
 pub use event_files::EventFilesError;
 pub use hooks::{Hook, Trigger};
-pub use http2_guard::{Users, check_user};
+pub use http2_guard::{AllowedUsers, check_user};
 pub use identity::IdentityError;
 pub use options::{Group, Options};
 pub use serve::{Error, serve, serve_users};

@@ -29,7 +29,7 @@ use crate::driver::{Components, Driver, DriverError};
 use crate::driver_handle::Handle;
 use crate::event_files::{EventFiles, EventFilesError, event_lengths};
 use crate::hooks::{self, DeliveredUntil};
-use crate::http2_guard::{self, RefusalCounter, Users};
+use crate::http2_guard::{self, AllowedUsers, RefusalCounter};
 use crate::lazy_history::LazyHistory;
 use crate::logs::Logs;
 use crate::machines;
@@ -111,7 +111,7 @@ pub async fn serve(
     shutdown: CancellationToken,
     ready: impl FnOnce(SocketAddr),
 ) -> Result<(), Error> {
-    serve_users(Users::Own, options, shutdown, ready).await
+    serve_users(AllowedUsers::Own, options, shutdown, ready).await
 }
 
 /// Like [`serve`], but serves the given set of local users.
@@ -119,7 +119,7 @@ pub async fn serve(
 /// # Errors
 /// Returns an error in the same cases as [`serve`].
 pub async fn serve_users(
-    users: Users,
+    users: AllowedUsers,
     options: Options,
     shutdown: CancellationToken,
     ready: impl FnOnce(SocketAddr),

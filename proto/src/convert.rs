@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use muster_cluster::Device;
 use muster_cluster::command::{Command, Stamped, Submission};
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, Step};
-use muster_cluster::state::{FileRef, Found, Manifest, Seat};
+use muster_cluster::state::{DeviceLocation, FileRef, FoundCheckpoints, Manifest};
 use prost::Message;
 
 use crate::v1;
@@ -96,20 +96,24 @@ fn command_to_proto(stamped: &Stamped) -> v1::StampedCommand {
             world,
             reason,
             predecessor_progressed,
-            poison,
+            suspect_shards,
         } => Wire::StartWorld(v1::StartWorld {
             job: job.to_string(),
             world: Some(world.into()),
             reason: reason.clone(),
             predecessor_progressed: *predecessor_progressed,
-            poison: poison.as_ref().map(Into::into),
+            poison: suspect_shards.as_ref().map(Into::into),
         }),
-        Command::StartStandby { job, process, seat } => Wire::StartStandby(v1::StartStandby {
+        Command::StartStandby {
+            job,
+            process,
+            location,
+        } => Wire::StartStandby(v1::StartStandby {
             job: job.to_string(),
             process: process.0,
-            worker: seat.worker.to_string(),
-            incarnation: seat.incarnation.0,
-            cuda: seat.device.cuda(),
+            worker: location.worker.to_string(),
+            incarnation: location.incarnation.0,
+            cuda: location.device.cuda(),
         }),
         Command::EndStandby {
             job,
@@ -206,12 +210,12 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<Stamped, BadMessage
                 .try_into()?,
             reason: start.reason,
             predecessor_progressed: start.predecessor_progressed,
-            poison: start.poison.map(TryInto::try_into).transpose()?,
+            suspect_shards: start.poison.map(TryInto::try_into).transpose()?,
         },
         Wire::StartStandby(start) => Command::StartStandby {
             job: job_name(&start.job)?,
             process: ProcessId(start.process),
-            seat: Seat {
+            location: DeviceLocation {
                 worker: worker_name(&start.worker)?,
                 incarnation: Incarnation(start.incarnation),
                 device: Device::from_cuda_index(start.cuda),
@@ -282,7 +286,7 @@ impl From<&Submission> for v1::Submit {
 fn without_text(submission: &Submission) -> v1::Submit {
     v1::Submit {
         fresh: submission.fresh,
-        alone: submission.alone,
+        alone: submission.has_no_processes,
         found: submission.found.as_deref().map(Into::into),
         rules: submission.rules,
         ..v1::Submit::default()
@@ -297,15 +301,15 @@ impl From<v1::Submit> for Submission {
             data_digest: message.data_digest,
             owner: message.owner,
             fresh: message.fresh,
-            alone: message.alone,
+            has_no_processes: message.alone,
             found: message.found.map(|found| Box::new(found.into())),
             rules: message.rules,
         }
     }
 }
 
-impl From<&Found> for v1::Found {
-    fn from(found: &Found) -> Self {
+impl From<&FoundCheckpoints> for v1::Found {
+    fn from(found: &FoundCheckpoints) -> Self {
         Self {
             settings: Some(table_to_proto(&found.settings)),
             manifests: found.manifests.iter().map(Into::into).collect(),
@@ -313,7 +317,7 @@ impl From<&Found> for v1::Found {
     }
 }
 
-impl From<v1::Found> for Found {
+impl From<v1::Found> for FoundCheckpoints {
     fn from(message: v1::Found) -> Self {
         Self {
             settings: table_from_proto(message.settings.unwrap_or_default()),

@@ -21,9 +21,9 @@ use tokio_util::sync::CancellationToken;
 use crate::memory::OomDetector;
 use crate::probe::{Libraries, invoked_name};
 use crate::process_handle::{ProcessHandle, ProcessIdentity};
-use crate::roster::{Exit, Roster, TOKEN_ENV_VAR};
+use crate::registry::{Exit, ProcessRegistry, TOKEN_ENV_VAR};
 use crate::shutdown::SHUTDOWN_SIGNAL;
-use crate::tail::{Tail, open_log};
+use crate::tail::{LogTail, open_log};
 use crate::task_event::{EventSender, LogSender, TaskEvent};
 
 /// The interval for polling a process's log and memory use.
@@ -53,7 +53,7 @@ pub(crate) struct LaunchOptions {
     /// Whether several ranks may share one GPU.
     pub(crate) shares_gpus: bool,
     pub(crate) logs: PathBuf,
-    pub(crate) roster: Arc<Roster>,
+    pub(crate) registry: Arc<ProcessRegistry>,
     /// The worker's state directory.
     pub(crate) state_folder: PathBuf,
     /// The system libraries that affect numerical results, as of the worker's registration.
@@ -178,7 +178,7 @@ pub(crate) async fn adopt(
 ) {
     let key = supervisor.key.borrow().clone();
     let log = open_log(&launch.logs.join(&key.job), key.process);
-    let tail = log.map(|log| Tail::resume(log, launch.roster.offset_file(&process_key(&key))));
+    let tail = log.map(|log| LogTail::resume(log, launch.registry.offset_file(&process_key(&key))));
     let exit = match (recorded_exit, handle, tail) {
         (Some(exit), _, _) => exit,
         (None, None, tail) => Exit {
@@ -209,11 +209,11 @@ fn spawn(
     token: &str,
     cuda: Option<u32>,
     launch: &LaunchOptions,
-) -> io::Result<(Child, Tail)> {
+) -> io::Result<(Child, LogTail)> {
     // The job name is used as a directory name.
     let job = convert::job_name(&key.job).map_err(io::Error::other)?;
     // Record the process before starting it, so that the next daemon knows about every process.
-    launch.roster.add(key, token)?;
+    launch.registry.add(key, token)?;
     let process_key = process_key(key);
     let log = open_log(&launch.logs.join(job.to_string()), key.process)?;
     let mut command = Command::new(&launch.program);
@@ -269,17 +269,17 @@ fn spawn(
     if launch.inherits_stdin {
         command.env("MUSTER_TREE", "1");
     }
-    let tail = Tail::from_end(log, launch.roster.offset_file(&process_key))?;
+    let tail = LogTail::from_end(log, launch.registry.offset_file(&process_key))?;
     let child = command.spawn()?;
     if let Some(process) = child.id().and_then(ProcessIdentity::from_pid) {
-        launch.roster.record_start(&process_key, process);
+        launch.registry.record_start(&process_key, process);
     }
     Ok((child, tail))
 }
 
 impl Supervisor {
     /// Waits for a process to exit, and forwards its output in the meantime.
-    async fn supervise(&self, mut process: RankProcess, mut tail: Tail) -> Exit {
+    async fn supervise(&self, mut process: RankProcess, mut tail: LogTail) -> Exit {
         let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut detector = OomDetector::new();
@@ -332,7 +332,7 @@ impl Supervisor {
     }
 
     /// Sends the new lines of a log. While no coordinator accepts them, they stay in the file.
-    fn send_new_lines(&self, tail: &mut Tail) {
+    fn send_new_lines(&self, tail: &mut LogTail) {
         let log_sender = self.log_sender.borrow();
         let result = match &*log_sender {
             Some(sender) => tail.read(false).map(|lines| self.send(sender, lines)),
@@ -349,7 +349,7 @@ impl Supervisor {
     }
 
     /// Sends the rest of a log and returns its last lines.
-    fn flush_log(&self, tail: &mut Tail) -> String {
+    fn flush_log(&self, tail: &mut LogTail) -> String {
         while let Ok(lines) = tail.read(true)
             && !lines.is_empty()
         {

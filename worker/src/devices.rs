@@ -25,11 +25,11 @@ mod visible;
 pub use inventory::Inventory;
 pub use libraries::{Libdevice, Library, libdevice, libraries};
 pub use offer::{Choice, offered};
-pub use source::{Driver, Gpu, GpuList, Source, SourceError};
+pub use source::{Driver, Gpu, GpuList, GpuSource, SourceError};
 pub use visible::Environment;
 
 pub(crate) use claim::Claims;
-pub(crate) use nvml::GpuMeter;
+pub(crate) use nvml::GpuSampler;
 pub(crate) use offer::{gpus_to_proto, uuids_by_index};
 
 #[cfg(test)]

@@ -4,14 +4,14 @@
 //! depend on any model.
 //!
 //! 1. [`Options`]: the worker's configuration; [`run()`]: its entry point.
-//! 2. Internals: `hub` owns the agent and receives events (`task_event`) from the other tasks;
+//! 2. Internals: `event_loop` owns the agent and receives events (`task_event`) from the other tasks;
 //!    `coordinator_link` connects to the coordinator; `rank_listener` accepts connections from
 //!    ranks; `child` supervises a rank's process, `tail` reads its log, and `stacks` dumps its
 //!    stacks.
 //! 3. [`devices`]: the machine's GPUs, and which of them the worker offers.
 //! 4. [`memory`]: memory limits; `machine`: resource utilization; `host`: the address at which
 //!    other machines reach the ranks.
-//! 5. Daemon restarts: `state_folder` is the worker's directory, `roster` keeps one file per
+//! 5. Daemon restarts: `state_folder` is the worker's directory, `registry` keeps one file per
 //!    process, `process_handle` checks whether a process is still running, and `takeover` decides
 //!    whether to adopt it.
 //!
@@ -28,15 +28,15 @@ mod child;
 mod coordinator_link;
 pub mod devices;
 mod error;
+mod event_loop;
 mod host;
-mod hub;
 mod machine;
 pub mod memory;
 mod options;
 mod probe;
 mod process_handle;
 mod rank_listener;
-mod roster;
+mod registry;
 mod run;
 mod shutdown;
 mod stacks;

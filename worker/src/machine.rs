@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 use muster_proto::v1::{Heartbeat, MachineUse};
 use tokio::sync::watch;
 
-use crate::devices::GpuMeter;
+use crate::devices::GpuSampler;
 use crate::memory::Memory;
 
 /// The interval between readings.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Attaches each reading to one heartbeat.
-pub(crate) struct Meter(watch::Receiver<MachineUse>);
+pub(crate) struct UsageReporter(watch::Receiver<MachineUse>);
 
-impl Meter {
+impl UsageReporter {
     /// Starts taking readings until all receivers are dropped. `disk` is a directory on the disk to
     /// monitor, and `gpus` contains the index and UUID of each offered GPU.
     pub(crate) fn start(
@@ -29,14 +29,14 @@ impl Meter {
     ) -> io::Result<Self> {
         let receiver = sender.subscribe();
         let read = move || {
-            let gpus = GpuMeter::new(gpus);
+            let gpus = GpuSampler::new(gpus);
             let mut previous = Counters::now();
             while !sender.is_closed() {
                 thread::sleep(SAMPLE_INTERVAL);
                 let now = Counters::now();
                 let mut machine = now.usage_since(&previous);
                 let memory = Memory::of_this_process();
-                let total = memory.all_bytes.unwrap_or_default();
+                let total = memory.total_bytes.unwrap_or_default();
                 machine.memory_total_bytes = total;
                 machine.memory_bytes =
                     total.saturating_sub(memory.available_bytes.unwrap_or(total));
@@ -190,14 +190,14 @@ mod tests {
     #[test]
     fn each_reading_is_sent_once() {
         let (sender, receiver) = watch::channel(MachineUse::default());
-        let mut meter = Meter(receiver);
-        assert_eq!(meter.heartbeat().machine, None);
+        let mut usage_reporter = UsageReporter(receiver);
+        assert_eq!(usage_reporter.heartbeat().machine, None);
         let machine = MachineUse {
             processors: 0.5,
             ..MachineUse::default()
         };
         sender.send_replace(machine.clone());
-        assert_eq!(meter.heartbeat().machine, Some(machine));
-        assert_eq!(meter.heartbeat().machine, None);
+        assert_eq!(usage_reporter.heartbeat().machine, Some(machine));
+        assert_eq!(usage_reporter.heartbeat().machine, None);
     }
 }

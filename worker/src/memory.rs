@@ -18,10 +18,10 @@ pub(crate) use oom::OomDetector;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
     /// The total memory, used and free, or `None` if the OS does not report it.
-    pub all_bytes: Option<u64>,
+    pub total_bytes: Option<u64>,
     /// The memory that a process can allocate without taking it from another one.
     pub available_bytes: Option<u64>,
-    /// The control group limit that determines `all_bytes`, if it is below physical memory.
+    /// The control group limit that determines `total_bytes`, if it is below physical memory.
     pub limit: Option<Limit>,
 }
 
@@ -46,7 +46,7 @@ impl Memory {
         let meminfo = fs::read(proc.join("meminfo")).unwrap_or_default();
         let read_bytes = |name: &str| parse_field(&meminfo, name)?.checked_mul(1024);
         Self {
-            all_bytes: read_bytes("MemTotal:"),
+            total_bytes: read_bytes("MemTotal:"),
             available_bytes: read_bytes("MemAvailable:"),
             limit: None,
         }
@@ -58,8 +58,8 @@ impl Memory {
             let Some(bytes) = group.limit_bytes() else {
                 continue;
             };
-            if memory.all_bytes.is_none_or(|total| bytes < total) {
-                memory.all_bytes = Some(bytes);
+            if memory.total_bytes.is_none_or(|total| bytes < total) {
+                memory.total_bytes = Some(bytes);
                 memory.limit = Some(Limit {
                     bytes,
                     group: group.folder.clone(),

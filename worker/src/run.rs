@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use muster_cluster::text::counted;
+use muster_cluster::text::format_count;
 use muster_proto::leader::LeaderResolver;
 use muster_proto::v1;
 use tokio::net::TcpListener;
@@ -15,13 +15,13 @@ use tokio_util::sync::CancellationToken;
 use crate::child::LaunchOptions;
 use crate::devices::{self, Claims, Driver, Gpu, Inventory};
 use crate::error::Error;
+use crate::event_loop::EventLoop;
 use crate::host::HostOptions;
-use crate::hub::Hub;
-use crate::machine::Meter;
+use crate::machine::UsageReporter;
 use crate::options::Options;
 use crate::probe::{ProbeResult, probe};
 use crate::process_handle::ProcessHandle;
-use crate::roster::{Entry, Roster};
+use crate::registry::{Entry, ProcessRegistry};
 use crate::shutdown::Shutdown;
 use crate::state_folder::{Incarnation, StateFolder};
 use crate::takeover::{Takeover, TakeoverInputs};
@@ -73,7 +73,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
     let host = tokio::select! {
         // If an earlier daemon recorded an address, do not exit yet: its ranks may need a graceful
         // shutdown. The lookup is quick in that case.
-        () = shutdown.asked.cancelled(), if previous.is_none() => return Ok(()),
+        () = shutdown.graceful.cancelled(), if previous.is_none() => return Ok(()),
         result = host::find(&host_options, previous) => result.map_err(if options.host.is_none() && options.interface.is_some() { Error::Interface } else { Error::Host })?,
     };
     let incarnation = match inherited.incarnation {
@@ -109,28 +109,28 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         gpus: offer.uuids,
         shares_gpus: options.shares_gpus,
         logs: folder.logs(),
-        roster: inherited.roster,
+        registry: inherited.registry,
         state_folder: folder.path().to_owned(),
         libraries,
     };
     tracing::info!(
         "worker {} offers {} and {} at {host}",
         options.name,
-        counted(options.devices.into(), "CPU slot"),
-        counted(offer.gpus.len() as u64, "GPU"),
+        format_count(options.devices.into(), "CPU slot"),
+        format_count(offer.gpus.len() as u64, "GPU"),
     );
     let gpus = offer.gpus.into_iter().map(|(index, gpu)| (index, gpu.uuid));
     let machine = options.machine.clone();
-    let machine = Meter::start(machine, folder.path().to_owned(), gpus.collect())
+    let machine = UsageReporter::start(machine, folder.path().to_owned(), gpus.collect())
         .map_err(io_error("cannot monitor this machine's utilization"))?;
     let (events, receiver) = mpsc::unbounded_channel();
     let cancel = CancellationToken::new();
     let _cancel_on_drop = cancel.clone().drop_guard();
-    let mut hub = Hub::new(worker, launch, machine, events.clone());
+    let mut event_loop = EventLoop::new(worker, launch, machine, events.clone());
     for (entry, handle) in inherited.adopted {
-        hub.adopt(entry, handle);
+        event_loop.adopt(entry, handle);
     }
-    let ready_to_register = hub.ready_to_register();
+    let ready_to_register = event_loop.ready_to_register();
     tokio::spawn(rank_listener::accept(
         listener,
         events.clone(),
@@ -147,7 +147,7 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
             }
         }
     });
-    hub.run(receiver, shutdown).await
+    event_loop.run(receiver, shutdown).await
 }
 
 /// The GPUs that a worker offers.
@@ -198,7 +198,7 @@ fn claim_gpus(options: &Options) -> Result<GpuOffer, Error> {
 
 /// The state that a daemon inherits from its predecessor.
 struct Inherited {
-    roster: Arc<Roster>,
+    registry: Arc<ProcessRegistry>,
     /// The incarnation (numbered run of the worker) to continue, or `None` to start a new one.
     incarnation: Option<Incarnation>,
     /// The number for a new incarnation: higher than any recorded here, even if the clock went
@@ -211,8 +211,8 @@ struct Inherited {
 /// Takes over from the previous daemon. If possible, continues its incarnation and adopts its
 /// processes. Otherwise kills the processes, waits for them to exit and starts a new incarnation.
 async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Result<Inherited> {
-    let roster = Arc::new(Roster::load(&folder.ranks())?);
-    let entries = roster.entries().into_iter().map(|entry| {
+    let registry = Arc::new(ProcessRegistry::load(&folder.ranks())?);
+    let entries = registry.entries().into_iter().map(|entry| {
         let handle = entry.open()?;
         Ok((entry, handle))
     });
@@ -224,7 +224,7 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
         num_running: running().count(),
         class: &class.clone().into(),
     };
-    let ranks = counted(inputs.num_running as u64, "rank");
+    let ranks = format_count(inputs.num_running as u64, "rank");
     let takeover = Takeover::decide(inputs);
     let since_epoch = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -236,7 +236,7 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
         Takeover::Continue => {
             tracing::info!("adopting {ranks} still running from the previous daemon");
             return Ok(Inherited {
-                roster,
+                registry,
                 incarnation,
                 next_incarnation,
                 adopted,
@@ -255,9 +255,9 @@ async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Resul
             return Err(io::Error::other(message));
         }
     }
-    roster.retain(|_| false);
+    registry.retain(|_| false);
     Ok(Inherited {
-        roster,
+        registry,
         incarnation: None,
         next_incarnation,
         adopted: Vec::new(),

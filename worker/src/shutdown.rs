@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 pub const SHUTDOWN_SIGNAL: Signal = Signal::POWER;
 
 /// The time limit for writing a final checkpoint. A user who cannot wait can request shutdown
-/// a second time ([`Shutdown::at_once`]).
+/// a second time ([`Shutdown::immediate`]).
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The timeout while the worker has no coordinator, since no checkpoint can be committed then.
@@ -23,9 +23,9 @@ const DISCONNECTED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown {
     /// Cancelled to shut down without losing a step.
-    pub asked: CancellationToken,
+    pub graceful: CancellationToken,
     /// Cancelled to shut down immediately, even if steps are lost.
-    pub at_once: CancellationToken,
+    pub immediate: CancellationToken,
 }
 
 /// The state of a worker that is waiting for its ranks to leave.

@@ -1,6 +1,6 @@
 //! A worker's state directory. It records which daemon holds the lock, the address that ranks
 //! connect to, and the current incarnation (numbered run of the worker). The worker's processes are
-//! recorded by [`crate::roster`].
+//! recorded by [`crate::registry`].
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -68,7 +68,7 @@ const LOCK_FILE: &str = "lock";
 /// The file that holds the rank listener's address, and the daemon's pid and start time.
 const RANK_LISTENER_FILE: &str = "door";
 /// The directory that holds the process records.
-const ROSTER_DIR: &str = "ranks";
+const REGISTRY_DIR: &str = "ranks";
 /// The directory that holds the ranks' logs, with one subdirectory per job.
 const LOGS_DIR: &str = "logs";
 
@@ -103,7 +103,7 @@ pub fn worker_state_folder(worker: &str, shared: &Path) -> io::Result<PathBuf> {
         }
     }
     // Move the incarnation last: until it has moved, the next daemon repeats the migration.
-    for name in [RANK_LISTENER_FILE, ROSTER_DIR, INCARNATION_FILE] {
+    for name in [RANK_LISTENER_FILE, REGISTRY_DIR, INCARNATION_FILE] {
         migrate(Path::new(name))?;
     }
     fs::remove_file(shared.join(LOCK_FILE))?;
@@ -165,7 +165,7 @@ impl StateFolder {
 
     /// Returns the directory for the roster.
     pub(crate) fn ranks(&self) -> PathBuf {
-        self.folder.join(ROSTER_DIR)
+        self.folder.join(REGISTRY_DIR)
     }
 
     /// Returns the file from which ranks read the address of this daemon's listener.

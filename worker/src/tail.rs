@@ -26,7 +26,7 @@ const TAIL_LINES: usize = 10;
 
 /// Reads a log line by line while the process writes it.
 #[derive(Debug)]
-pub(crate) struct Tail {
+pub(crate) struct LogTail {
     log: File,
     /// The number of bytes already returned as lines.
     offset: u64,
@@ -51,7 +51,7 @@ pub(crate) fn open_log(folder: &Path, process: u64) -> io::Result<File> {
     options.create(true).append(true).read(true).open(path)
 }
 
-impl Tail {
+impl LogTail {
     /// Starts reading a log at its current end.
     ///
     /// # Errors
@@ -201,13 +201,14 @@ mod tests {
         let mut log = open_log(&folder, 7).unwrap();
         log.write_all(b"of an older process\n").unwrap();
         let offset_file = folder.join("offset");
-        let mut tail = Tail::from_end(open_log(&folder, 7).unwrap(), offset_file.clone()).unwrap();
+        let mut tail =
+            LogTail::from_end(open_log(&folder, 7).unwrap(), offset_file.clone()).unwrap();
         assert_eq!(tail.read(false).unwrap(), [""; 0]);
         log.write_all(b"one\ntwo\nthr").unwrap();
         assert_eq!(tail.read(false).unwrap(), ["one", "two"]);
         log.write_all(b"ee\nfour").unwrap();
 
-        let mut tail = Tail::resume(open_log(&folder, 7).unwrap(), offset_file);
+        let mut tail = LogTail::resume(open_log(&folder, 7).unwrap(), offset_file);
         assert_eq!(tail.read(false).unwrap(), ["three"]);
         assert_eq!(tail.read(true).unwrap(), ["four"], "the process has exited");
         assert_eq!(tail.last_lines(), "three\nfour");
@@ -219,7 +220,7 @@ mod tests {
         let folder = folder("progress");
         let mut log = open_log(&folder, 7).unwrap();
         let mut tail =
-            Tail::from_end(open_log(&folder, 7).unwrap(), folder.join("offset")).unwrap();
+            LogTail::from_end(open_log(&folder, 7).unwrap(), folder.join("offset")).unwrap();
         let mut write_and_read = |text: &str| {
             log.write_all(text.as_bytes()).unwrap();
             tail.read(false).unwrap()
@@ -249,7 +250,7 @@ mod tests {
         let folder = folder("bounds");
         let mut log = open_log(&folder, 7).unwrap();
         let mut tail =
-            Tail::from_end(open_log(&folder, 7).unwrap(), folder.join("offset")).unwrap();
+            LogTail::from_end(open_log(&folder, 7).unwrap(), folder.join("offset")).unwrap();
         let long = "x".repeat(MAX_LINE_BYTES + 3) + "\n";
         log.write_all(long.as_bytes()).unwrap();
         let lens: Vec<usize> = tail.read(false).unwrap().iter().map(String::len).collect();

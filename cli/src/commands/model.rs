@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use muster_inference::{Error, Model, ProgramWeights, SavedModel, Which};
+use muster_inference::{Error, Model, ParameterChoice, ProgramWeights, SavedModel};
 
 pub(crate) use self::evaluate::Evaluate;
 pub(crate) use self::predict::Predict;
@@ -58,9 +58,9 @@ impl ModelArguments {
             false => self.locator.locate_model(&name, &self.model)?,
         };
         let which = if self.newest {
-            Which::Newest
+            ParameterChoice::Newest
         } else {
-            Which::Best
+            ParameterChoice::Best
         };
         Ok(SavedModel::open(&location.path, which).map_err(Error::from)?)
     }

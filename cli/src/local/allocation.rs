@@ -144,7 +144,7 @@ mod tests {
             max,
             spares,
             redundancy: Redundancy::Full,
-            partition: Partition::Whole,
+            partition: Partition::Unpartitioned,
             device: device.parse().unwrap(),
         }
     }

@@ -179,21 +179,24 @@ pub(crate) fn listen_in_rank(on_stop: fn()) -> Result<(), Failure> {
 /// them.
 pub(crate) fn shutdown(is_child: bool) -> Result<Shutdown, Failure> {
     let shutdown = Shutdown::default();
-    let Shutdown { asked, at_once } = shutdown.clone();
+    let Shutdown {
+        graceful,
+        immediate,
+    } = shutdown.clone();
     if is_child {
         let mut from_parent = listen_to_parent_only()?;
         tokio::spawn(async move {
             from_parent.recv().await;
-            asked.cancel();
+            graceful.cancel();
         });
         return Ok(shutdown);
     }
     let mut signals = Signals::new()?;
     tokio::spawn(async move {
         signals.next().await;
-        asked.cancel();
+        graceful.cancel();
         signals.wait_for_immediate().await;
-        at_once.cancel();
+        immediate.cancel();
     });
     Ok(shutdown)
 }

@@ -22,7 +22,7 @@ pub struct ParsedJob {
     /// The job's name.
     pub job: String,
     /// A summary of the job, one line per item.
-    pub facts: Vec<String>,
+    pub summary_lines: Vec<String>,
     /// The submission to send to the cluster.
     pub submit: v1::Submit,
 }
@@ -92,7 +92,9 @@ async fn check_job(
     Json(file): Json<JobFile>,
 ) -> Result<Json<Value>, ApiError> {
     let parsed = parse_job_file(&app, file).await?;
-    Ok(Json(json!({ "job": parsed.job, "facts": parsed.facts })))
+    Ok(Json(
+        json!({ "job": parsed.job, "facts": parsed.summary_lines }),
+    ))
 }
 
 async fn submit(

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::extract::{Query, State};
 use axum::response::sse::{Event, KeepAlive, Sse};
-use muster_client::curves::{Curves, Of};
+use muster_client::curves::{CurveSource, Curves};
 use muster_client::{Client, json, v1};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -41,7 +41,7 @@ pub(crate) async fn updates(
     Query(subscription): Query<Subscription>,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
     let (sender, receiver) = mpsc::channel(8);
-    let mut source = subscription.worker.map(Of::Worker);
+    let mut source = subscription.worker.map(CurveSource::Worker);
     // These tasks fail only if the browser disconnects, so their results are ignored.
     if let Some(job) = subscription.job {
         let (client, browser) = (app.client.clone(), sender.clone());
@@ -52,7 +52,7 @@ pub(crate) async fn updates(
         tokio::spawn(async move { send_lines(&client, request, &browser).await });
         let (client, browser, job_name) = (app.client.clone(), sender.clone(), job.clone());
         tokio::spawn(async move { send_job(&client, &job_name, &browser).await });
-        source = Some(Of::Job(job));
+        source = Some(CurveSource::Job(job));
     }
     if let Some(source) = source {
         let (client, browser) = (app.client.clone(), sender.clone());
@@ -102,7 +102,7 @@ async fn send_job(client: &Client, job: &str, browser: &mpsc::Sender<Event>) -> 
 
 async fn send_curves(
     client: &Client,
-    source: &Of,
+    source: &CurveSource,
     browser: &mpsc::Sender<Event>,
 ) -> Result<(), Closed> {
     let mut curves = Curves::default();
@@ -111,7 +111,7 @@ async fn send_curves(
         if let Ok(update) = curves.update(client, source).await
             && !update.is_empty()
         {
-            let update = curves.news(&update).to_string();
+            let update = curves.changes_to_json(&update).to_string();
             browser.send(event("curves", update)).await?;
         }
         tokio::time::sleep(UPDATE_INTERVAL).await;

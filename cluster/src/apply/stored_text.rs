@@ -40,13 +40,13 @@ fn describe(change: &Change) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::job::Decides;
+    use crate::job::Affects;
 
     #[test]
     fn hashed_sentences_match_the_released_wording() {
         let entry = |text: &str| Entry {
             text: text.to_owned(),
-            decides: Decides::Steps,
+            affects: Affects::Steps,
         };
         let change = |key: &str, old: Option<&str>, new: Option<&str>| Change {
             key: key.to_owned(),

@@ -2,7 +2,7 @@
 //! over, or does nothing because the job is running or complete. Jobs are compared by their tables
 //! (resolved settings), without interpreting the keys.
 
-mod first_rules;
+mod legacy_rules;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::command::Submission;
 use crate::ids::{Generation, History, ProcessId, Step};
 use crate::job::JobSpec;
 use crate::job::spec::{StopSpec, WorkersSpec};
-use crate::state::{ClusterState, Found, Job, OutcomeKind, Phase};
+use crate::state::{ClusterState, FoundCheckpoints, Job, OutcomeKind, Phase};
 
 /// The history id for adopted checkpoints, such as those that another cluster committed. A job's
 /// own history ids start at 1, so they never collide with this one.
@@ -26,11 +26,11 @@ impl ClusterState {
         };
         let is_fresh = submission.fresh;
         if submission.rules == 0 {
-            return self.submit_by_first_rules(is_fresh, spec);
+            return self.submit_by_legacy_rules(is_fresh, spec);
         }
         let name = spec.name.clone();
         let found = submission.found.filter(|_| !is_fresh);
-        let has_no_process = submission.alone;
+        let has_no_process = submission.has_no_processes;
         let Some(job) = self.jobs.get_mut(&name).map(Arc::make_mut) else {
             let mut job = new_job(spec, self.stamp_ms);
             if let Some(found) = found
@@ -48,7 +48,7 @@ impl ClusterState {
         let starts_over = job.manifests.is_empty() && (job.is_over() || has_no_process);
         let checkpoints = match starts_over && !is_fresh {
             true => {
-                let set_aside = job.aside.clone().into_iter();
+                let set_aside = job.previous_checkpoints.clone().into_iter();
                 let mut candidates = set_aside.chain(found.map(|found| *found));
                 candidates.find(|checkpoints| checkpoints.matches_identity(&spec))
             }
@@ -64,13 +64,13 @@ impl ClusterState {
                 let incompatible = changes.into_iter();
                 let incompatible = incompatible.filter(|change| !change.is_resumable());
                 let changes = incompatible.collect();
-                return Err(Refusal::OtherIdentity { job: name, changes });
+                return Err(Refusal::IdentityMismatch { job: name, changes });
             }
             // No process is left that could continue with the old settings.
             let replaces_job = has_no_process && is_changed(&job.spec, &spec);
             if !job.is_over() && !replaces_job {
                 if job.spec.work.identity != spec.work.identity {
-                    return Err(Refusal::OtherSettings { job: name, changes });
+                    return Err(Refusal::SettingsMismatch { job: name, changes });
                 }
                 // Running ranks keep the state layout and the device kind that they started with.
                 let WorkersSpec {
@@ -113,7 +113,7 @@ impl ClusterState {
         job.queue(spec, self.stamp_ms);
         if let Some(checkpoints) = checkpoints {
             job.adopt(checkpoints);
-            job.aside = None;
+            job.previous_checkpoints = None;
         }
         let from = job.committed_step();
         self.open.insert(name.clone());
@@ -131,11 +131,11 @@ fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
         standbys: BTreeMap::new(),
         newest_process: ProcessId(0),
         distrusted: BTreeMap::new(),
-        poison: None,
+        suspect_shards: None,
         abandoned: None,
         manifests: Vec::new(),
-        aside: None,
-        ran_with: None,
+        previous_checkpoints: None,
+        previous_settings: None,
         ledger: Vec::new(),
         num_worlds_without_progress: 0,
         num_submissions: 1,
@@ -184,7 +184,7 @@ impl Job {
         self.spec = spec;
         self.phase = Phase::Queued;
         self.num_worlds_without_progress = 0;
-        self.poison = None;
+        self.suspect_shards = None;
         self.distrusted.clear();
         self.num_submissions += 1;
         self.submitted_ms = submitted_ms;
@@ -195,8 +195,8 @@ impl Job {
     /// changes.
     fn prepare_settings_change(&mut self) {
         self.label_checkpoints();
-        if self.ran_with.is_none() {
-            self.ran_with = Some(self.spec.work.table.settings());
+        if self.previous_settings.is_none() {
+            self.previous_settings = Some(self.spec.work.table.settings());
         }
     }
 
@@ -209,20 +209,20 @@ impl Job {
 
     /// Starts the job over. Its checkpoints are set aside until it commits a new one.
     fn set_aside(&mut self) {
-        self.ran_with = None;
+        self.previous_settings = None;
         if self.manifests.is_empty() {
             return;
         }
         self.label_checkpoints();
-        self.aside = Some(Found {
+        self.previous_checkpoints = Some(FoundCheckpoints {
             settings: self.spec.work.table.settings(),
             manifests: std::mem::take(&mut self.manifests),
         });
     }
 
     /// Makes the job resume from checkpoints that its replicated state did not list.
-    fn adopt(&mut self, found: Found) {
-        let Found {
+    fn adopt(&mut self, found: FoundCheckpoints) {
+        let FoundCheckpoints {
             settings,
             mut manifests,
         } = found;
@@ -237,12 +237,12 @@ impl Job {
         }
         self.manifests = manifests;
         if !settings.changed(&self.spec.work.table).is_empty() {
-            self.ran_with = Some(settings);
+            self.previous_settings = Some(settings);
         }
     }
 }
 
-impl Found {
+impl FoundCheckpoints {
     /// Returns whether a job can resume from these checkpoints, possibly with different settings.
     fn is_resumable_by(&self, spec: &JobSpec) -> bool {
         self.settings.can_resume_with(&spec.work.table)

@@ -10,9 +10,12 @@ use super::{Answer, Effect, Refusal};
 use crate::command::{Command, Stamped};
 use crate::ids::{Generation, History, JobName, ProcessId, Step};
 use crate::state::{
-    ClusterState, Finish, Job, Manifest, OutcomeKind, Part, Phase, Poison, StopWhy, World,
+    ClusterState, Job, Manifest, OutcomeKind, Phase, RankRecovery, RecoveryPlan, StopReason,
+    SuspectShards, World,
 };
-use crate::testing::{job, manifest, node, outcome, placement, seat, spec, submit_with, worker};
+use crate::testing::{
+    job, location, manifest, node, outcome, placement, spec, submit_with, worker,
+};
 use crate::tree::IndexRange;
 
 fn apply(state: &mut ClusterState, command: Command) -> Answer {
@@ -38,7 +41,7 @@ fn world(job: Option<&Job>, add_generation: u64, add_history: u64, add_step: u64
         generation: Generation(generation.wrapping_add(add_generation)),
         first_step: Step(step.wrapping_add(add_step)),
         ranks: vec![placement(process, "w1", IndexRange::new(0, 8))],
-        finish: None,
+        recovery: None,
         segments: Vec::new(),
     }
 }
@@ -58,7 +61,7 @@ fn start_world(name: &str, world: World, progressed: bool) -> Command {
         world,
         reason: "a test".to_owned(),
         predecessor_progressed: progressed,
-        poison: None,
+        suspect_shards: None,
     }
 }
 
@@ -70,9 +73,9 @@ fn recovery_world(job: &Job, processes: &[u64]) -> World {
         generation: job.generation.next(),
         first_step: Step(7),
         ranks: processes.iter().map(rank).collect(),
-        finish: Some(Finish {
+        recovery: Some(RecoveryPlan {
             evaluated: false,
-            parts: vec![Part::default(); processes.len()],
+            parts: vec![RankRecovery::default(); processes.len()],
             moves: Vec::new(),
             gather: false,
         }),
@@ -84,7 +87,7 @@ fn start_standby(state: &mut ClusterState, name: &str, process: u64) -> Answer {
     let command = Command::StartStandby {
         job: job(name),
         process: ProcessId(process),
-        seat: seat("w1"),
+        location: location("w1"),
     };
     apply(state, command)
 }
@@ -117,7 +120,7 @@ fn world_planned_before_a_resubmission_does_not_revert_the_history() {
     let planned = world(find_job(&state, "a"), 0, 0, 0);
     let stop = Command::Stop {
         job: job("a"),
-        why: StopWhy::Cancelled,
+        why: StopReason::Cancelled,
     };
     apply(&mut state, stop).unwrap();
     apply(&mut state, submit("a")).unwrap();
@@ -127,7 +130,7 @@ fn world_planned_before_a_resubmission_does_not_revert_the_history() {
         world: planned,
         reason: "planned before the stop".to_owned(),
         predecessor_progressed: false,
-        poison: None,
+        suspect_shards: None,
     };
     apply(&mut state, late).unwrap_err();
     assert_eq!(state.jobs[&job("a")].history, History(2));
@@ -150,7 +153,7 @@ fn recovery_accepts_only_current_ranks_and_standbys() {
         refused.push(recovery_world(&state.jobs[&job("a")], processes));
     }
     let mut without_parts = valid.clone();
-    without_parts.finish = Some(Finish {
+    without_parts.recovery = Some(RecoveryPlan {
         evaluated: false,
         parts: Vec::new(),
         moves: Vec::new(),
@@ -195,7 +198,7 @@ fn fallback_drops_standbys_and_keeps_suspected_shards() {
     apply(&mut state, submit("a")).unwrap();
     start(&mut state, "a", false).unwrap();
     start_standby(&mut state, "a", 2).unwrap();
-    let poison = Poison {
+    let suspect_shards = SuspectShards {
         step: Step(9),
         shards: vec![IndexRange::new(3, 4)],
         num_worlds: 2,
@@ -205,12 +208,12 @@ fn fallback_drops_standbys_and_keeps_suspected_shards() {
         world: world(find_job(&state, "a"), 0, 0, 0),
         reason: "a test".to_owned(),
         predecessor_progressed: true,
-        poison: Some(poison.clone()),
+        suspect_shards: Some(suspect_shards.clone()),
     };
     apply(&mut state, command).unwrap();
     let job_state = &state.jobs[&job("a")];
     assert!(job_state.standbys.is_empty());
-    assert_eq!(job_state.poison, Some(poison));
+    assert_eq!(job_state.suspect_shards, Some(suspect_shards));
 }
 
 #[test]

@@ -40,13 +40,13 @@ struct LocatedValue {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// A TOML integer.
-    Whole(i64),
+    Integer(i64),
     /// A finite TOML float.
     Number(f64),
     /// A TOML string.
     Text(String),
     /// An array of integers.
-    Wholes(Vec<i64>),
+    Integers(Vec<i64>),
     /// `true` or `false`.
     Flag(bool),
     /// An array of strings.
@@ -229,11 +229,11 @@ impl Value {
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
-            Value::Whole(value) => value.to_string(),
+            Value::Integer(value) => value.to_string(),
             Value::Number(value) => format!("{value:?}"),
             Value::Text(value) => quoted(value),
-            Value::Wholes(values) if values.len() > 8 => format!("{:?} and more", &values[..8]),
-            Value::Wholes(values) => format!("{values:?}"),
+            Value::Integers(values) if values.len() > 8 => format!("{:?} and more", &values[..8]),
+            Value::Integers(values) => format!("{values:?}"),
             Value::Flag(value) => value.to_string(),
             Value::Texts(values) => {
                 let items: Vec<String> = values.iter().take(8).map(|text| quoted(text)).collect();
@@ -245,11 +245,11 @@ impl Value {
 
     fn to_toml(&self) -> String {
         match self {
-            Value::Whole(value) => value.to_string(),
+            Value::Integer(value) => value.to_string(),
             // `{:?}` prints the shortest string that round-trips, and its form is valid TOML.
             Value::Number(value) => format!("{value:?}"),
             Value::Text(value) => toml_edit::Value::from(value.as_str()).to_string(),
-            Value::Wholes(values) => format!("{values:?}"),
+            Value::Integers(values) => format!("{values:?}"),
             Value::Flag(value) => value.to_string(),
             Value::Texts(values) => values.iter().collect::<toml_edit::Array>().to_string(),
         }

@@ -2,13 +2,18 @@
 //! Muster lists the keys that it uses. Parsing, validation, documentation, storage and comparison
 //! all derive from those lists ([`super::schema`]).
 
+mod deprecated;
+
 use std::ops::Bound::{self, Excluded, Included};
+
+#[expect(deprecated, reason = "keeps the former name available")]
+pub use deprecated::Decides;
 
 /// The type and range of a key's value.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
     /// An integer from `min` to `max`.
-    Whole {
+    Integer {
         /// The minimum.
         min: u64,
         /// The maximum.
@@ -22,7 +27,7 @@ pub enum Kind {
         high: Bound<f64>,
     },
     /// An array of 1 to `max_len` integers, each from 1 to `max`.
-    Wholes {
+    Integers {
         /// The maximum length.
         max_len: usize,
         /// The maximum value of an entry.
@@ -56,7 +61,7 @@ pub enum Default {
     /// The job is rejected. The string is an example, in TOML.
     Required(&'static str),
     /// The key takes this value, in TOML.
-    Is(&'static str),
+    Value(&'static str),
     /// The key stays unset, or its value is derived from other keys. The string is an example, in
     /// TOML.
     Absent(&'static str),
@@ -64,14 +69,14 @@ pub enum Default {
 
 /// The part of a job that is affected when a key changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decides {
+pub enum Affects {
     /// Defines the job's state. A different value makes a different job.
     State,
     /// Affects how future steps update the state. The user may change it between runs.
     Steps,
     /// Affects only when the job stops or what it reports, not the result of any step. A change is
     /// reported to the user.
-    Course,
+    StopOrReports,
     /// Has none of these effects. File locations are an example.
     Nothing,
 }
@@ -89,13 +94,13 @@ pub struct Key {
     /// A one-sentence description, printed by `muster job-reference`.
     pub about: &'static str,
     /// The effect of the key's value.
-    pub decides: Decides,
+    pub affects: Affects,
     /// Whether the key was added after jobs had already been stored. If so, its default value
-    /// counts as [`Decides::Nothing`], so that the settings fingerprint of those jobs does not
+    /// counts as [`Affects::Nothing`], so that the settings fingerprint of those jobs does not
     /// change.
-    pub is_later: bool,
+    pub is_added_later: bool,
     /// A special value: a job cannot resume if the key changes to or from it, regardless of
-    /// [`Key::decides`].
+    /// [`Key::affects`].
     pub incompatible: Option<&'static str>,
 }
 
@@ -106,16 +111,16 @@ impl Key {
             kind,
             default: Default::Required(example),
             about: "",
-            decides: Decides::State,
-            is_later: false,
+            affects: Affects::State,
+            is_added_later: false,
             incompatible: None,
         }
     }
 
     /// Creates a key for an integer from `min` to `max`.
     #[must_use]
-    pub const fn whole(name: &'static str, min: u64, max: u64, example: &'static str) -> Self {
-        Self::new(name, Kind::Whole { min, max }, example)
+    pub const fn integer(name: &'static str, min: u64, max: u64, example: &'static str) -> Self {
+        Self::new(name, Kind::Integer { min, max }, example)
     }
 
     /// Creates a key for a number in a range.
@@ -145,13 +150,13 @@ impl Key {
 
     /// Creates a key for an array of 1 to `max_len` integers, each from 1 to `max`.
     #[must_use]
-    pub const fn wholes(
+    pub const fn integers(
         name: &'static str,
         max_len: usize,
         max: u32,
         example: &'static str,
     ) -> Self {
-        Self::new(name, Kind::Wholes { max_len, max }, example)
+        Self::new(name, Kind::Integers { max_len, max }, example)
     }
 
     /// Creates a key for one of `names`. `noun` is used in the message "unknown ...".
@@ -180,29 +185,29 @@ impl Key {
 
     /// Makes the key optional, with its example as the default value.
     #[must_use]
-    pub const fn or_example(mut self) -> Self {
-        self.default = Default::Is(self.default.text());
+    pub const fn default_to_example(mut self) -> Self {
+        self.default = Default::Value(self.default.text());
         self
     }
 
     /// Makes the key optional, with no default value.
     #[must_use]
-    pub const fn or_nothing(mut self) -> Self {
+    pub const fn optional(mut self) -> Self {
         self.default = Default::Absent(self.default.text());
         self
     }
 
-    /// Sets the effect of the key's value. The default is [`Decides::State`].
+    /// Sets the effect of the key's value. The default is [`Affects::State`].
     #[must_use]
-    pub const fn decides(mut self, decides: Decides) -> Self {
-        self.decides = decides;
+    pub const fn affects(mut self, affects: Affects) -> Self {
+        self.affects = affects;
         self
     }
 
-    /// Marks the key as added after jobs were already stored. See [`Key::is_later`].
+    /// Marks the key as added after jobs were already stored. See [`Key::is_added_later`].
     #[must_use]
-    pub const fn later(mut self) -> Self {
-        self.is_later = true;
+    pub const fn added_later(mut self) -> Self {
+        self.is_added_later = true;
         self
     }
 
@@ -212,13 +217,6 @@ impl Key {
     pub const fn incompatible_at(mut self, value: &'static str) -> Self {
         self.incompatible = Some(value);
         self
-    }
-
-    /// Deprecated name of [`Key::incompatible_at`].
-    #[deprecated(note = "renamed to `incompatible_at`")]
-    #[must_use]
-    pub const fn apart_at(self, value: &'static str) -> Self {
-        self.incompatible_at(value)
     }
 
     /// Returns whether the job file template sets the key instead of commenting it out.
@@ -238,7 +236,7 @@ impl Default {
     #[must_use]
     pub const fn text(self) -> &'static str {
         match self {
-            Default::Required(text) | Default::Is(text) | Default::Absent(text) => text,
+            Default::Required(text) | Default::Value(text) | Default::Absent(text) => text,
         }
     }
 
@@ -251,11 +249,11 @@ impl Default {
 impl Kind {
     /// Returns a description of the type for the message "expected ...".
     #[must_use]
-    pub fn words(self) -> &'static str {
+    pub fn type_description(self) -> &'static str {
         match self {
-            Kind::Whole { .. } => "an integer",
+            Kind::Integer { .. } => "an integer",
             Kind::Number { .. } => "a finite number",
-            Kind::Wholes { .. } => "an array of integers",
+            Kind::Integers { .. } => "an array of integers",
             Kind::Text | Kind::Path | Kind::Choice { .. } | Kind::Device => "a string",
             Kind::Flag => "true or false",
             Kind::Texts => "an array of strings",

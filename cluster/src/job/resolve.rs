@@ -10,7 +10,7 @@ use std::path::Path;
 use super::closest_match::closest_match;
 use super::draft::{JobDraft, Value, resolve_path};
 use super::error::{Error, quoted};
-use super::key::{Decides, Default, Key, Kind};
+use super::key::{Affects, Default, Key, Kind};
 use super::schema::{Choice, Schema, Section};
 use super::table::Table;
 use crate::device::DeviceSpec;
@@ -138,22 +138,22 @@ impl Resolver<'_, '_> {
                 Ok(text) => text,
                 Err(message) => return self.resolved.refuse(&path, message),
             },
-            (None, Default::Is(_)) => key.default.value().to_owned(),
+            (None, Default::Value(_)) => key.default.value().to_owned(),
             (None, Default::Absent(_)) => return,
             (None, Default::Required(_)) => {
                 let message = self.resolved.draft.missing(&path, &key.example_line());
                 return self.resolved.refuse(&path, message);
             }
         };
-        let is_default = matches!(key.default, Default::Is(_)) && key.default.value() == text;
-        let decides = if key.is_later && is_default {
-            Decides::Nothing
+        let is_default = matches!(key.default, Default::Value(_)) && key.default.value() == text;
+        let affects = if key.is_added_later && is_default {
+            Affects::Nothing
         } else if key.incompatible == Some(text.as_str()) {
-            Decides::State
+            Affects::State
         } else {
-            key.decides
+            key.affects
         };
-        self.resolved.table.set(&path, text, decides);
+        self.resolved.table.set(&path, text, affects);
     }
 
     /// Validates a value, and returns the text to store in the table, or an error message.
@@ -165,22 +165,24 @@ impl Resolver<'_, '_> {
         names: &[&str],
     ) -> Result<String, String> {
         let type_error = || {
-            let (found, expected) = (value.describe(), key.kind.words());
+            let (found, expected) = (value.describe(), key.kind.type_description());
             format!(
                 "{path} is {found}; expected {expected}, e.g. {}",
                 key.example_line()
             )
         };
         match (key.kind, value) {
-            (Kind::Whole { min, max }, Value::Whole(integer)) => match u64::try_from(*integer) {
-                Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
-                _ => Err(format!(
-                    "{path} is {integer}; expected an integer from {min} to {max}"
-                )),
-            },
-            (Kind::Number { low, high }, Value::Whole(_) | Value::Number(_)) => {
+            (Kind::Integer { min, max }, Value::Integer(integer)) => {
+                match u64::try_from(*integer) {
+                    Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
+                    _ => Err(format!(
+                        "{path} is {integer}; expected an integer from {min} to {max}"
+                    )),
+                }
+            }
+            (Kind::Number { low, high }, Value::Integer(_) | Value::Number(_)) => {
                 let number = match value {
-                    Value::Whole(integer) => *integer as f64,
+                    Value::Integer(integer) => *integer as f64,
                     Value::Number(number) => *number,
                     _ => return Err(type_error()),
                 };
@@ -194,7 +196,7 @@ impl Resolver<'_, '_> {
                 );
                 Err(format!("{path} is {number:?}; {expected}"))
             }
-            (Kind::Wholes { max_len, max }, Value::Wholes(values)) => {
+            (Kind::Integers { max_len, max }, Value::Integers(values)) => {
                 let is_in_range = |value: &i64| (1..=i64::from(max)).contains(value);
                 if (1..=max_len).contains(&values.len()) && values.iter().all(is_in_range) {
                     return Ok(value.to_text());
@@ -226,7 +228,7 @@ impl Resolver<'_, '_> {
             (Kind::Text | Kind::TextOrNumber, Value::Text(_))
             | (Kind::Flag, Value::Flag(_))
             | (Kind::Texts, Value::Texts(_))
-            | (Kind::TextOrNumber, Value::Whole(_) | Value::Number(_)) => Ok(value.to_text()),
+            | (Kind::TextOrNumber, Value::Integer(_) | Value::Number(_)) => Ok(value.to_text()),
             _ => Err(type_error()),
         }
     }

@@ -1,7 +1,7 @@
 //! The schema of a job file: its sections and their keys. Parsing, validation, documentation and
 //! storage all use this one list. The crates that interpret the keys define them.
 
-use super::key::{Decides, Default, Key, Kind};
+use super::key::{Affects, Default, Key, Kind};
 use super::table::Table;
 
 /// The sections and keys that a job file accepts.
@@ -98,8 +98,10 @@ impl Section {
         let keys: Vec<&Key> = self.keys.iter().chain(chosen).collect();
         for key in keys {
             let path = self.path(key.name);
-            if let (Default::Is(_), None, true) = (key.default, table.get(&path), key.is_later) {
-                table.set(&path, key.default.value(), Decides::Nothing);
+            if let (Default::Value(_), None, true) =
+                (key.default, table.get(&path), key.is_added_later)
+            {
+                table.set(&path, key.default.value(), Affects::Nothing);
             }
         }
     }

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use super::error::Error;
-use super::key::{Decides, Key, Kind};
+use super::key::{Affects, Key, Kind};
 use super::resolve::Resolved;
 use super::schema::Section;
 use super::table::{Table, TableError};
@@ -99,7 +99,7 @@ pub enum Redundancy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Partition {
     /// Every rank holds all parameters (data parallelism).
-    Whole,
+    Unpartitioned,
     /// A rank holds only the parameters of its optimizer state segments, and fetches the others
     /// while it computes with them (like ZeRO-3 or FSDP).
     Segments,
@@ -124,38 +124,38 @@ pub struct CheckpointSpec {
 }
 
 const WORKERS_KEYS: [Key; 7] = [
-    Key::whole("min", 1, MAX_SHARDS as u64, "1")
-        .or_example()
+    Key::integer("min", 1, MAX_SHARDS as u64, "1")
+        .default_to_example()
         .about("Minimum number of ranks; the job is elastic between min and max."),
-    Key::whole("max", 1, MAX_SHARDS as u64, "8")
-        .or_nothing()
+    Key::integer("max", 1, MAX_SHARDS as u64, "8")
+        .optional()
         .about("Maximum number of data parallel or pipeline ranks; default: logical_shards."),
-    Key::whole("spares", 0, MAX_SHARDS as u64, "0")
-        .or_example()
+    Key::integer("spares", 0, MAX_SHARDS as u64, "0")
+        .default_to_example()
         .about("Number of hot spares: extra processes kept ready to replace failed ranks."),
     Key::choice("redundancy", "redundancy", &Redundancy::NAMES, "\"full\"")
-        .or_example()
+        .default_to_example()
         .about(
             "Optimizer state sharding (like ZeRO-1): \"full\" replicates the state on all \
              ranks, \"shadow\" stores each segment on two and \"none\" on one; default: \
              \"shadow\" if the model is partitioned.",
         ),
     Key::choice("partition", "partition", &Partition::NAMES, "\"whole\"")
-        .or_example()
+        .default_to_example()
         .about(
             "Parallelism: \"whole\" replicates the model on each rank (data parallel), \
              \"segments\" shards the parameters and fetches them layer by layer (like ZeRO-3 \
              or FSDP), \"stages\" is pipeline parallel, and \"auto\" picks the fastest that \
              fits in memory.",
         ),
-    Key::whole("stages", 1, MAX_STAGES as u64, "2")
-        .or_nothing()
+    Key::integer("stages", 1, MAX_STAGES as u64, "2")
+        .optional()
         .about(
             "Number of pipeline stages (ranks per pipeline) with partition = \"stages\"; \
              default: the fastest.",
         ),
     Key::of("device", Kind::Device, "\"cpu\"")
-        .or_example()
+        .default_to_example()
         .about(
             "Device of each rank: \"cpu\", \"cuda\" (any GPU), \"cuda:N\" (GPU N of each \
          worker) or \"auto\" (GPUs if the cluster has enough).",
@@ -164,24 +164,24 @@ const WORKERS_KEYS: [Key; 7] = [
 
 const CHECKPOINT_KEYS: [Key; 3] = [
     Key::of("folder", Kind::Path, "\"checkpoints\"")
-        .or_nothing()
+        .optional()
         .about(
             "Checkpoint folder, relative to this file, with one subfolder per job; default: \
              inside the state folder.",
         ),
-    Key::whole("every_steps", 1, MAX_STEPS, "100")
-        .or_example()
+    Key::integer("every_steps", 1, MAX_STEPS, "100")
+        .default_to_example()
         .about("Checkpoint interval in steps; a checkpoint is also saved at the end."),
-    Key::whole("keep", 1, 1000, "3")
-        .or_example()
+    Key::integer("keep", 1, 1000, "3")
+        .default_to_example()
         .about("Number of most recent checkpoints to keep."),
 ];
 
 /// Returns the top-level section of a job file.
 #[must_use]
-pub fn top() -> Section {
-    let name = Key::of("name", Kind::Text, "\"digits\"").or_nothing();
-    let name = name.decides(Decides::Nothing);
+pub fn top_level() -> Section {
+    let name = Key::of("name", Kind::Text, "\"digits\"").optional();
+    let name = name.affects(Affects::Nothing);
     Section {
         name: "",
         keys: vec![name.about("Name of the job; default: the name of this file's folder.")],
@@ -197,7 +197,7 @@ pub fn sections() -> [Section; 2] {
         // Placement and storage settings do not affect the results.
         keys: keys
             .iter()
-            .map(|key| key.decides(Decides::Nothing))
+            .map(|key| key.affects(Affects::Nothing))
             .collect(),
         choice: None,
     };
@@ -235,7 +235,7 @@ impl JobSpec {
             resolved.table.set(
                 "workers.redundancy",
                 Redundancy::Shadow.name(),
-                Decides::Nothing,
+                Affects::Nothing,
             );
         }
         if !is_staged && resolved.table.get("workers.stages").is_some() {
@@ -373,7 +373,7 @@ impl Partition {
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Partition::Whole => "whole",
+            Partition::Unpartitioned => "whole",
             Partition::Segments => "segments",
             Partition::Stages(_) => "stages",
             Partition::Auto => "auto",
@@ -383,7 +383,7 @@ impl Partition {
     /// Returns whether each rank holds only the parameters of its own segments.
     #[must_use]
     pub fn is_partitioned(self) -> bool {
-        self != Partition::Whole
+        self != Partition::Unpartitioned
     }
 
     /// Returns the requested number of stages, if any.
@@ -410,7 +410,7 @@ impl std::str::FromStr for Partition {
 
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         let variants = [
-            Partition::Whole,
+            Partition::Unpartitioned,
             Partition::Segments,
             Partition::Stages(None),
             Partition::Auto,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use super::key::Decides;
+use super::key::Affects;
 
 /// Values by key, such as `model.layers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct Entry {
     /// The value in TOML syntax, but with strings unquoted. Equal values have equal text.
     pub text: String,
     /// The effect of the value on the job.
-    pub decides: Decides,
+    pub affects: Affects,
 }
 
 /// The error for a missing key or an invalid value, which means that another build created the
@@ -50,9 +50,9 @@ pub struct Change {
 
 impl Table {
     /// Sets a key.
-    pub fn set(&mut self, key: &str, text: impl fmt::Display, decides: Decides) {
+    pub fn set(&mut self, key: &str, text: impl fmt::Display, affects: Affects) {
         let text = text.to_string();
-        self.entries.insert(key.to_owned(), Entry { text, decides });
+        self.entries.insert(key.to_owned(), Entry { text, affects });
     }
 
     /// Returns the text of a key, if it applies.
@@ -141,7 +141,7 @@ impl Table {
     #[must_use]
     pub fn settings(&self) -> Self {
         let entries = self.entries.iter();
-        let relevant = entries.filter(|(_, entry)| entry.decides != Decides::Nothing);
+        let relevant = entries.filter(|(_, entry)| entry.affects != Affects::Nothing);
         Self {
             entries: relevant
                 .map(|(key, entry)| (key.clone(), entry.clone()))
@@ -150,7 +150,7 @@ impl Table {
     }
 
     /// Returns the keys that differ between `self` (the older table) and `new`, in alphabetical
-    /// order. Keys marked [`Decides::Nothing`] are omitted.
+    /// order. Keys marked [`Affects::Nothing`] are omitted.
     #[must_use]
     pub fn changed(&self, new: &Self) -> Vec<Change> {
         let mut keys: Vec<&String> = self.entries.keys().chain(new.entries.keys()).collect();
@@ -159,7 +159,7 @@ impl Table {
         let change = |key: &String| {
             let (old, new) = (self.entries.get(key), new.entries.get(key));
             let text = |entry: Option<&Entry>| entry.map(|entry| entry.text.clone());
-            let affects_job = |entry: &Entry| entry.decides != Decides::Nothing;
+            let affects_job = |entry: &Entry| entry.affects != Affects::Nothing;
             let matters = old.into_iter().chain(new).any(affects_job);
             (matters && text(old) != text(new)).then(|| Change {
                 key: key.clone(),
@@ -190,7 +190,7 @@ impl Change {
     #[must_use]
     pub fn is_resumable(&self) -> bool {
         let mut sides = self.old.iter().chain(&self.new);
-        sides.all(|entry| entry.decides != Decides::State)
+        sides.all(|entry| entry.affects != Affects::State)
     }
 }
 
@@ -248,32 +248,32 @@ pub fn identity(keys: &BTreeMap<&str, &str>) -> String {
 mod tests {
     use super::*;
 
-    fn table(entries: &[(&str, &str, Decides)]) -> Table {
+    fn table(entries: &[(&str, &str, Affects)]) -> Table {
         let mut table = Table::default();
-        for (key, text, decides) in entries {
-            table.set(key, text, *decides);
+        for (key, text, affects) in entries {
+            table.set(key, text, *affects);
         }
         table
     }
 
     #[test]
     fn job_can_resume_unless_a_state_key_changes() {
-        use Decides::{Course, Nothing, State, Steps};
+        use Affects::{Nothing, State, Steps, StopOrReports};
         let old = table(&[
             ("a.width", "8", State),
             ("a.rate", "0.1", Steps),
-            ("a.end", "5", Course),
+            ("a.end", "5", StopOrReports),
             ("a.folder", "/x", Nothing),
         ]);
-        let with_value = |key: &str, text: &str, decides| {
+        let with_value = |key: &str, text: &str, affects| {
             let mut new = old.clone();
-            new.set(key, text, decides);
+            new.set(key, text, affects);
             new
         };
         assert_eq!(old.changed(&with_value("a.folder", "/y", Nothing)), []);
         for (new, can_resume) in [
             (with_value("a.rate", "0.2", Steps), true),
-            (with_value("a.end", "6", Course), true),
+            (with_value("a.end", "6", StopOrReports), true),
             (with_value("a.width", "9", State), false),
             (with_value("a.other", "1", State), false),
             // A key that was added later, at its default value.
@@ -296,9 +296,9 @@ mod tests {
     #[test]
     fn values_parse_by_type_and_errors_name_the_key() {
         let table = table(&[
-            ("a.widths", "[16, 32]", Decides::State),
-            ("a.rate", "1e-8", Decides::Steps),
-            ("a.names", r#"["b c", 'd"']"#, Decides::Steps),
+            ("a.widths", "[16, 32]", Affects::State),
+            ("a.rate", "1e-8", Affects::Steps),
+            ("a.names", r#"["b c", 'd"']"#, Affects::Steps),
         ]);
         assert_eq!(table.list("a.widths"), Ok(vec![16, 32]));
         assert_eq!(

@@ -7,8 +7,8 @@ use expect_test::expect;
 
 use super::*;
 
-const SPEED: Key = Key::whole("speed", 1, 9, "3")
-    .or_example()
+const SPEED: Key = Key::integer("speed", 1, 9, "3")
+    .default_to_example()
     .about("Top speed.");
 
 const WINGS: [Key; 2] = [
@@ -18,11 +18,11 @@ const WINGS: [Key; 2] = [
 
 /// Returns the schema of a toy that is a car, a plane or a stone.
 fn schema() -> Schema {
-    let kind = Key::choice("kind", "toy", &[], "\"car\"").or_example();
-    let colour = Key::choice("colour", "colour", &["red", "blue"], "\"red\"").or_example();
+    let kind = Key::choice("kind", "toy", &[], "\"car\"").default_to_example();
+    let colour = Key::choice("colour", "colour", &["red", "blue"], "\"red\"").default_to_example();
     let toy = Section {
         name: "toy",
-        keys: vec![colour.later().about("Paint colour.")],
+        keys: vec![colour.added_later().about("Paint colour.")],
         choice: Some(Choice {
             key: kind.about("Kind of toy."),
             alternatives: vec![
@@ -42,7 +42,7 @@ fn schema() -> Schema {
         }),
     };
     Schema {
-        sections: vec![spec::top(), toy],
+        sections: vec![spec::top_level(), toy],
     }
 }
 

@@ -81,7 +81,7 @@ fn candidates(
         Partition::Segments => 0..0,
         Partition::Stages(Some(depth)) => depth as usize..depth as usize + 1,
         Partition::Stages(None) => deepest.min(2)..deepest + 1,
-        Partition::Auto | Partition::Whole => 1..deepest + 1,
+        Partition::Auto | Partition::Unpartitioned => 1..deepest + 1,
     };
     // Deep pipelines of similar depth perform similarly, so only some depths are tried.
     let last = depths.end.saturating_sub(1);

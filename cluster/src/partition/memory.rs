@@ -138,7 +138,7 @@ fn resident_phases(
     let parameters = parameters(model, &workload.sections);
     let input = model.sections[workload.sections.start].input_bytes;
     let activations = in_flight * (input + sum(|section| section.saved_bytes))
-        + sum(|section| section.recorded_bytes)
+        + sum(|section| section.autograd_bytes)
         + max_over(|section| section.temporary_bytes);
     let tied = (in_flight_at_first - 1) * model.extra_tied_bytes(&workload.sections);
     let [num_pending, num_final] = num_sums(model, workload.shards);
@@ -170,7 +170,7 @@ fn per_section_phases(model: &Model, shards: IndexRange, sums: u64) -> Vec<Phase
     let [num_pending, num_final] = num_sums(model, shards);
     let phases = sections.enumerate().flat_map(|(index, section)| {
         let parameters = parameters(model, &(index..index + 1));
-        let temporary = section.recorded_bytes + section.temporary_bytes;
+        let temporary = section.autograd_bytes + section.temporary_bytes;
         [
             // The gradient, its flattened copy, the data received from peers, and the total.
             Phase {

@@ -17,7 +17,7 @@ pub enum Op {
     Backward(ShardId),
     /// Receives the first stage's gradient for tied parameters and adds it to the last stage's
     /// gradient.
-    Tie(ShardId),
+    AddTiedGradient(ShardId),
 }
 
 /// Returns the number of forward passes by which a stage runs ahead of its next backward pass.
@@ -54,7 +54,11 @@ pub fn order(
     } else if is_tied && depth > 1 {
         // The first stage sends a shard's tied gradient before its next activations. Receive them
         // in the same order.
-        interleave(Op::Backward, Op::Tie, num_ahead(0, depth, lookahead))
+        interleave(
+            Op::Backward,
+            Op::AddTiedGradient,
+            num_ahead(0, depth, lookahead),
+        )
     } else {
         shards.shards().map(ShardId).map(Op::Backward).collect()
     }

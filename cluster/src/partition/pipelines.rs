@@ -57,7 +57,7 @@ pub(super) fn arrange(
         sums
     };
     let (fused, separate) = (
-        prefix_sums(|time| time.both_s),
+        prefix_sums(|time| time.forward_backward_s),
         prefix_sums(|time| time.forward_s + time.backward_s),
     );
     let mut start = 0;

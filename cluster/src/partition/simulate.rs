@@ -125,7 +125,9 @@ impl Simulation<'_> {
         let is_last = stage + 1 == self.stages.len();
         let shard_ids = || shards.shards().map(ShardId);
         let forward = shard_ids().map(Op::Forward).filter(|_| !is_last);
-        let ties = shard_ids().map(Op::Tie).filter(|_| is_last && self.is_tied);
+        let ties = shard_ids()
+            .map(Op::AddTiedGradient)
+            .filter(|_| is_last && self.is_tied);
         let mut ops = schedule.to_vec();
         ops.sort_unstable();
         let is_complete = forward
@@ -145,7 +147,7 @@ impl Simulation<'_> {
             Op::Forward(shard) | Op::Backward(shard) => {
                 previous.map(|from| (from, Op::Forward(shard)))
             }
-            Op::Tie(shard) => Some((0, Op::Backward(shard))),
+            Op::AddTiedGradient(shard) => Some((0, Op::Backward(shard))),
         };
         let progress = &mut self.stages[stage];
         if let Some((from, expected)) = dependency {
@@ -168,7 +170,7 @@ impl Simulation<'_> {
             Op::Backward(shard) if stage == last => {
                 !self.is_tied || progress.in_flight.insert(shard)
             }
-            Op::Backward(shard) | Op::Tie(shard) => progress.in_flight.remove(&shard),
+            Op::Backward(shard) | Op::AddTiedGradient(shard) => progress.in_flight.remove(&shard),
         };
         if !is_in_order {
             return Err(ScheduleError::OutOfOrder(stage, op));
@@ -177,7 +179,7 @@ impl Simulation<'_> {
         let (time_s, to) = match op {
             Op::Forward(_) => (cost.forward_s, Some(stage + 1)),
             Op::Backward(_) => (cost.backward_s, previous.or(self.is_tied.then_some(last))),
-            Op::Tie(_) => (0.0, None),
+            Op::AddTiedGradient(_) => (0.0, None),
         };
         progress.num_done += 1;
         progress.now_s += time_s;

@@ -102,7 +102,7 @@ fn simulation_detects_invalid_schedules() {
     );
     assert_eq!(
         error_after(|schedules| schedules[1].swap(1, 2)),
-        ScheduleError::OutOfOrder(1, Op::Tie(first))
+        ScheduleError::OutOfOrder(1, Op::AddTiedGradient(first))
     );
 }
 

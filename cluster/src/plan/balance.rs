@@ -91,11 +91,11 @@ pub(super) fn speeds(
     running: &RunningJob<'_>,
     processes: impl Iterator<Item = ProcessId>,
 ) -> Vec<Option<u32>> {
-    let paces = running
+    let timings = running
         .observed_world
-        .map(|observations| &observations.speed.paces);
-    let pace = |process| paces.and_then(|paces| paces.get(&process));
-    let shard_us = processes.map(|process| pace(process).map(|pace| pace.computing_us));
+        .map(|observations| &observations.speed.timings);
+    let timing = |process| timings.and_then(|timings| timings.get(&process));
+    let shard_us = processes.map(|process| timing(process).map(|timing| timing.computing_us));
     shard_us
         .map(|shard_us| shard_us.filter(|shard_us| *shard_us > 0))
         .collect()

@@ -8,7 +8,7 @@ use super::observed::Observed;
 use super::timeouts::Timeouts;
 use crate::device::{Device, DeviceSpec, NumericsClass};
 use crate::ids::WorkerName;
-use crate::state::{ClusterState, Job, Node, Seat};
+use crate::state::{ClusterState, DeviceLocation, Job, Node};
 
 /// The free devices by worker.
 #[derive(Clone, Debug, Default)]
@@ -82,15 +82,15 @@ impl Devices {
     }
 
     /// Removes the device that is assigned to a process.
-    pub(super) fn take(&mut self, seat: &Seat) {
-        match seat.device {
+    pub(super) fn take(&mut self, location: &DeviceLocation) {
+        match location.device {
             Device::Cpu => {
-                if let Some(slots) = self.slots.get_mut(&seat.worker) {
+                if let Some(slots) = self.slots.get_mut(&location.worker) {
                     *slots -= 1;
                 }
             }
             Device::Cuda(index) => {
-                if let Some(gpus) = self.gpus.get_mut(&seat.worker) {
+                if let Some(gpus) = self.gpus.get_mut(&location.worker) {
                     gpus.remove(&index);
                 }
             }

@@ -15,21 +15,26 @@ pub(super) fn next(running: &RunningJob<'_>) -> Option<Command> {
     let (placement, reason) = closed
         .flat_map(|closed| closed.suspects.iter().map(move |rank| (rank, &closed.why)))
         .filter_map(|(rank, reason)| Some((world.ranks.get(rank.0 as usize)?, reason)))
-        .find(|(placement, _)| !running.job.distrusted.contains_key(&placement.seat.worker))?;
+        .find(|(placement, _)| {
+            !running
+                .job
+                .distrusted
+                .contains_key(&placement.location.worker)
+        })?;
     Some(exclude_command(running.name, world, placement, reason))
 }
 
 /// Excludes the entire worker, because only an operator can determine whether its other devices are
 /// healthy. The reason names the faulty GPU.
 fn exclude_command(job: &JobName, world: &World, placement: &Placement, reason: &str) -> Command {
-    let gpu_suffix = match placement.seat.device {
+    let gpu_suffix = match placement.location.device {
         Device::Cpu => String::new(),
         gpu => format!(" (on {gpu})"),
     };
     Command::Distrust {
         job: job.clone(),
         generation: world.generation,
-        worker: placement.seat.worker.clone(),
+        worker: placement.location.worker.clone(),
         reason: format!("{reason}{gpu_suffix}"),
     }
 }

@@ -1,19 +1,19 @@
 //! Plans the world (process group) that replaces a closed one: chooses its ranks, or explains why
-//! it must wait. A standby is a process waiting to join. `finish` plans the world's first step.
+//! it must wait. A standby is a process waiting to join. `interrupted_step` plans the world's first step.
 
 use std::collections::BTreeSet;
 
-use super::finish::{computed_shards, plan_finish, usable_segments};
-use super::observed_world::Closed;
+use super::interrupted_step::{computed_shards, plan_recovery_step, usable_segments};
+use super::observed_world::CloseReport;
 use super::rank_status::{RankStatus, RunningJob};
 use super::segments::{self, RankSegments};
 use super::verdict::{Verdict, closing};
 use super::world_reason::WorldReason;
-use super::{balance, poison, rank_order};
+use super::{balance, rank_order, suspect_shards};
 use crate::command::Command;
 use crate::ids::{ProcessId, RankId, Step};
 use crate::job::spec::Redundancy;
-use crate::state::{Phase, Placement, Seat, World};
+use crate::state::{DeviceLocation, Phase, Placement, World};
 use crate::tree::IndexRange;
 
 /// A state of this size transfers between machines in a few tenths of a second.
@@ -39,7 +39,7 @@ pub(super) struct NextWorld<'a> {
 pub(super) struct Survivor<'a> {
     rank: RankId,
     placement: &'a Placement,
-    pub(super) closed: &'a Closed,
+    pub(super) closed: &'a CloseReport,
 }
 
 /// The members of the next world.
@@ -91,17 +91,17 @@ impl<'a> NextWorld<'a> {
         let computed =
             computed.flat_map(|survivor| computed_shards(survivor.closed, self.step, num_shards));
         let computed: Vec<IndexRange> = computed.collect();
-        let poison = poison::next(
+        let suspect_shards = suspect_shards::next(
             running,
             self.closed_world,
             &self.statuses,
             self.step,
             &computed,
         );
-        if let Some(outcome) = poison::failure_outcome(
+        if let Some(outcome) = suspect_shards::failure_outcome(
             running.job,
             running.observed_world,
-            poison.as_ref(),
+            suspect_shards.as_ref(),
             &self.reason,
         ) {
             return Verdict::Recover(Command::Finish {
@@ -115,7 +115,7 @@ impl<'a> NextWorld<'a> {
             world: self.world(&members.survivors, &members.joining, &members.leaving),
             reason: self.describe(&members),
             predecessor_progressed: self.progressed() || self.is_planned(),
-            poison,
+            suspect_shards,
         })
     }
 
@@ -126,9 +126,9 @@ impl<'a> NextWorld<'a> {
             members
                 .survivors
                 .iter()
-                .map(|survivor| &survivor.placement.seat.worker)
+                .map(|survivor| &survivor.placement.location.worker)
         };
-        let workers = ranks.iter().map(|rank| &rank.seat.worker);
+        let workers = ranks.iter().map(|rank| &rank.location.worker);
         let (draining, drained) = workers
             .filter(|worker| running.must_leave(worker))
             .partition(|worker| staying().any(|other| other == *worker));
@@ -143,7 +143,7 @@ impl<'a> NextWorld<'a> {
             drained,
             draining,
             disconnected: disconnected
-                .map(|survivor| (survivor.rank, &survivor.placement.seat.worker))
+                .map(|survivor| (survivor.rank, &survivor.placement.location.worker))
                 .collect(),
             joined: joined
                 .map(|process| &running.job.standbys[process].worker)
@@ -172,27 +172,27 @@ impl<'a> NextWorld<'a> {
     ) -> World {
         let job = self.running.job;
         let staying = survivors.iter().map(|survivor| survivor.placement);
-        let staying = staying.map(|placement| (placement.process, &placement.seat));
+        let staying = staying.map(|placement| (placement.process, &placement.location));
         let standbys = joining.iter();
         let standbys = standbys.map(|process| (*process, &job.standbys[process]));
-        let seats = staying.chain(standbys).map(|rank| (&rank.1.worker, rank));
-        let mut seats: Vec<(_, (ProcessId, &Seat))> = seats.collect();
-        // `finish` lists the survivors first, but a script does not use it.
-        rank_order::group_by_machine(&mut seats, job, self.running.state);
-        let processes = seats.iter().map(|(_, (process, _))| *process);
+        let locations = staying.chain(standbys).map(|rank| (&rank.1.worker, rank));
+        let mut locations: Vec<(_, (ProcessId, &DeviceLocation))> = locations.collect();
+        // `recovery` lists the survivors first, but a script does not use it.
+        rank_order::group_by_machine(&mut locations, job, self.running.state);
+        let processes = locations.iter().map(|(_, (process, _))| *process);
         let speeds = balance::speeds(self.running, processes);
         let ranges = balance::assign(job.spec.num_shards, &speeds);
-        let ranks = seats.into_iter().zip(ranges);
-        let ranks = ranks.map(|((_, (process, seat)), shards)| Placement {
+        let ranks = locations.into_iter().zip(ranges);
+        let ranks = ranks.map(|((_, (process, location)), shards)| Placement {
             process,
-            seat: seat.clone(),
+            location: location.clone(),
             shards,
         });
-        let closed: Vec<&Closed> = survivors.iter().map(|survivor| survivor.closed).collect();
-        let mut finish = plan_finish(&closed, joining.len(), self.step, &job.spec);
+        let closed: Vec<&CloseReport> = survivors.iter().map(|survivor| survivor.closed).collect();
+        let mut recovery = plan_recovery_step(&closed, joining.len(), self.step, &job.spec);
         // A world with too few ranks to fit the model exists only to stop the job. Its ranks need
         // their memory for the checkpoint, not for replicas.
-        let redundancy = match finish.parts.len() < self.running.fewest_ranks() {
+        let redundancy = match recovery.parts.len() < self.running.fewest_ranks() {
             true => Redundancy::None,
             false => job.spec.workers.redundancy,
         };
@@ -207,17 +207,17 @@ impl<'a> NextWorld<'a> {
                     leaves: leaving.contains(&survivor.rank),
                 })
                 .collect();
-            by_rank.resize(finish.parts.len(), RankSegments::default());
+            by_rank.resize(recovery.parts.len(), RankSegments::default());
             let assignment = segments::assign(redundancy, job.spec.workers.partition, &by_rank);
             holders = assignment.holders;
-            finish.moves = assignment.moves;
+            recovery.moves = assignment.moves;
         }
         World {
             history: self.closed_world.history,
             generation: self.closed_world.generation.next(),
             first_step: self.step,
             ranks: ranks.collect(),
-            finish: Some(finish),
+            recovery: Some(recovery),
             segments: holders,
         }
     }
@@ -236,7 +236,7 @@ impl<'a> NextWorld<'a> {
         // Up-to-date ranks are the last to be dropped. The remaining ranks keep their order,
         // because the lowest one has records that the coordinator has not acknowledged yet.
         let must_leave =
-            |survivor: &Survivor<'_>| self.running.must_leave(&survivor.placement.seat.worker);
+            |survivor: &Survivor<'_>| self.running.must_leave(&survivor.placement.location.worker);
         survivors.sort_by_key(|survivor| (!self.is_at_step(survivor), must_leave(survivor)));
         survivors.truncate(max);
         let leaving = self.hand_over(&mut survivors, joining.len());
@@ -271,7 +271,7 @@ impl<'a> NextWorld<'a> {
             return Vec::new();
         }
         let must_leave =
-            |survivor: &Survivor<'_>| self.running.must_leave(&survivor.placement.seat.worker);
+            |survivor: &Survivor<'_>| self.running.must_leave(&survivor.placement.location.worker);
         let stays = |survivor: &Survivor<'_>| !must_leave(survivor) && self.is_at_step(survivor);
         let mut leaving: Vec<RankId> = Vec::new();
         let num_staying = selected
@@ -288,7 +288,7 @@ impl<'a> NextWorld<'a> {
             );
         }
         let num_lost = |ranks: &[Survivor<'_>]| {
-            let closed: Vec<&Closed> = ranks.iter().map(|survivor| survivor.closed).collect();
+            let closed: Vec<&CloseReport> = ranks.iter().map(|survivor| survivor.closed).collect();
             segments::missing_segments(usable_segments(&closed, self.step).into_iter()).len()
         };
         let mut lost = num_lost(selected);
@@ -322,8 +322,8 @@ impl<'a> NextWorld<'a> {
             return Vec::new();
         }
         let staying = self.survivors.iter();
-        let staying =
-            staying.filter(|survivor| !self.running.must_leave(&survivor.placement.seat.worker));
+        let staying = staying
+            .filter(|survivor| !self.running.must_leave(&survivor.placement.location.worker));
         let staying: BTreeSet<ProcessId> =
             staying.map(|survivor| survivor.placement.process).collect();
         let mut joining = self.running.joinable_standbys(&staying);
@@ -357,7 +357,7 @@ impl<'a> NextWorld<'a> {
     /// `workers.max`, or 0 if no handover is needed.
     fn remove_draining(&self, survivors: &mut Vec<Survivor<'a>>, min: usize) -> usize {
         let stays =
-            |survivor: &Survivor<'_>| !self.running.must_leave(&survivor.placement.seat.worker);
+            |survivor: &Survivor<'_>| !self.running.must_leave(&survivor.placement.location.worker);
         if survivors.iter().filter(|survivor| stays(survivor)).count() < min {
             return 0;
         }
@@ -472,8 +472,8 @@ impl<'a> NextWorld<'a> {
             .detect_ms
             .saturating_mul(1u64.checked_shl(doublings).unwrap_or(u64::MAX));
         if pause_ms > running.timeouts.fallback_after_ms {
-            let poison = running.job.poison.clone();
-            return Some(Verdict::FallBack(self.reason.clone(), poison));
+            let suspect_shards = running.job.suspect_shards.clone();
+            return Some(Verdict::FallBack(self.reason.clone(), suspect_shards));
         }
         let since = running
             .observed_world

@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::straggler::Speed;
+use super::straggler::WorldTimings;
 use super::timeouts::Timeouts;
 use crate::ids::{Generation, Incarnation, ProcessId, RankId, Step, WorkerName};
-use crate::state::{Heal, Placement, ProgramFailure, Seat, World};
+use crate::state::{CatchUp, DeviceLocation, Placement, ProgramFailure, World};
 use crate::tree::IndexRange;
 
 /// The leader's observations of one world.
@@ -19,7 +19,7 @@ pub struct ObservedWorld {
     /// worker observed.
     pub gone: BTreeMap<RankId, String>,
     /// The ranks that have closed this world, with their reports.
-    pub closed: BTreeMap<RankId, Closed>,
+    pub closed: BTreeMap<RankId, CloseReport>,
     /// The start of the wait for the ranks' reports: when they were ordered to close immediately,
     /// or when the first rank closed. An order to close after the step does not start the wait,
     /// because a step may take long.
@@ -37,16 +37,16 @@ pub struct ObservedWorld {
     /// The workers on which the job's processes exit before they take part in a step.
     pub failures: BTreeMap<WorkerName, Failures>,
     /// The hosts that cannot run the job until the user fixes something, each with the problem.
-    pub unable: BTreeMap<String, String>,
+    pub unusable_hosts: BTreeMap<String, String>,
     /// The measured speed of the ranks.
-    pub speed: Speed,
+    pub speed: WorldTimings,
     /// The last output lines of the process that exited most recently.
     pub log_tail: String,
     /// The first program failure in this world. Failures that follow the loss of a rank are its
     /// consequences, and do not count.
     pub program_failure: Option<ProgramFailure>,
     /// The samples of the shards suspected of crashing ranks, once a rank has reported them.
-    pub suspect: Option<Suspect>,
+    pub suspect: Option<SuspectSamples>,
     /// For a partitioned model, the shards that each rank computes, once the ranks have reported
     /// them.
     pub shards: Vec<IndexRange>,
@@ -57,7 +57,7 @@ pub struct ObservedWorld {
 
 /// The first samples of suspected shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Suspect {
+pub struct SuspectSamples {
     /// The step that the shards belong to.
     pub step: Step,
     /// The first data rows of each shard, counted from 0.
@@ -66,7 +66,7 @@ pub struct Suspect {
 
 /// The report that a rank sends when it closes its world (stops training in it).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Closed {
+pub struct CloseReport {
     /// The reason for closing the world, in one sentence.
     pub why: String,
     /// Whether the rank closed after a step as ordered, in which case the other ranks do so too.
@@ -86,7 +86,7 @@ pub struct Closed {
     /// The optimizer state segments that the rank has; empty if the state is fully replicated.
     pub kept: Vec<IndexRange>,
     /// Whether all of the rank's parameters are up to date with `step`.
-    pub is_whole: bool,
+    pub has_current_parameters: bool,
 }
 
 /// The progress of a process that waits to join a world.
@@ -95,7 +95,7 @@ pub enum Standby {
     /// The process is initialized and needs only the state.
     Ready,
     /// The process also has the state, and lags the ranks by at most one step.
-    Follows {
+    Following {
         /// The processes with which it has exchanged a frame.
         reached: BTreeSet<ProcessId>,
     },
@@ -144,13 +144,13 @@ impl ObservedWorld {
     pub fn record_standby_exit(
         &mut self,
         process: ProcessId,
-        seat: &Seat,
+        location: &DeviceLocation,
         cause: String,
         now_ms: u64,
     ) {
         let last = self.standbys.insert(process, Standby::Gone(cause));
         if !matches!(last, Some(Standby::Gone(_))) {
-            self.record_failure(process, seat, now_ms);
+            self.record_failure(process, location, now_ms);
         }
     }
 
@@ -161,12 +161,12 @@ impl ObservedWorld {
         let mut next = ObservedWorld {
             generation: new.generation,
             failures: self.failures.clone(),
-            unable: self.unable.clone(),
+            unusable_hosts: self.unusable_hosts.clone(),
             suspect: self.suspect.clone(),
             ..ObservedWorld::default()
         };
         // A world of new processes terminates all standbys.
-        if new.finish.is_some() {
+        if new.recovery.is_some() {
             next.fewest_ranks = self.fewest_ranks;
             let waiting = self
                 .standbys
@@ -176,26 +176,31 @@ impl ObservedWorld {
                 .map(|(process, standby)| (*process, standby.clone()))
                 .collect();
         }
-        let paces = self
+        let timings = self
             .speed
-            .paces
+            .timings
             .iter()
             .filter(|(process, _)| new.has(**process));
-        next.speed.paces = paces.map(|(process, pace)| (*process, *pace)).collect();
+        next.speed.timings = timings
+            .map(|(process, timing)| (*process, *timing))
+            .collect();
         next.speed.step_us = self.speed.step_us;
         let Some(old) = old else { return next };
         next.gone = self.exits_in(old, new);
         if self.progressed || new.first_step > old.first_step {
             next.failures.retain(|worker, failures| {
                 let is_newer = |rank: &Placement| rank.process > failures.process;
-                let mut ranks = old.ranks.iter().filter(|rank| rank.seat.worker == *worker);
+                let mut ranks = old
+                    .ranks
+                    .iter()
+                    .filter(|rank| rank.location.worker == *worker);
                 !ranks.any(is_newer)
             });
         } else {
             next.failures = self.failures_after(old, now_ms);
             let newcomers = old.newcomers().filter(|rank| !new.has(rank.process));
             for rank in newcomers {
-                next.record_failure(rank.process, &rank.seat, now_ms);
+                next.record_failure(rank.process, &rank.location, now_ms);
             }
         }
         next
@@ -213,13 +218,13 @@ impl ObservedWorld {
             failures: self.failures.clone(),
             ..ObservedWorld::default()
         };
-        if world.finish.is_none() && !self.progressed {
+        if world.recovery.is_none() && !self.progressed {
             let exited = self
                 .gone
                 .keys()
                 .filter_map(|rank| world.ranks.get(rank.0 as usize));
             for rank in exited {
-                after.record_failure(rank.process, &rank.seat, now_ms);
+                after.record_failure(rank.process, &rank.location, now_ms);
             }
         }
         after.failures
@@ -237,7 +242,7 @@ impl ObservedWorld {
             .iter()
             .filter_map(|(process, standby)| match standby {
                 Standby::Gone(cause) => Some((*process, cause)),
-                Standby::Ready | Standby::Follows { .. } => None,
+                Standby::Ready | Standby::Following { .. } => None,
             });
         let gone: BTreeMap<ProcessId, &String> = ranks.chain(standbys).collect();
         let ranks = (0u32..).map(RankId).zip(&new.ranks);
@@ -248,25 +253,25 @@ impl ObservedWorld {
         exited.collect()
     }
 
-    fn record_failure(&mut self, process: ProcessId, seat: &Seat, now_ms: u64) {
-        let previous = self.failures.get(&seat.worker);
-        let previous = previous.filter(|previous| previous.incarnation == seat.incarnation);
+    fn record_failure(&mut self, process: ProcessId, location: &DeviceLocation, now_ms: u64) {
+        let previous = self.failures.get(&location.worker);
+        let previous = previous.filter(|previous| previous.incarnation == location.incarnation);
         let failures = Failures {
-            incarnation: seat.incarnation,
+            incarnation: location.incarnation,
             process: previous.map_or(process, |previous| previous.process.max(process)),
             times: previous.map_or(1, |previous| previous.times.saturating_add(1)),
             last_ms: now_ms,
         };
-        self.failures.insert(seat.worker.clone(), failures);
+        self.failures.insert(location.worker.clone(), failures);
     }
 }
 
 impl World {
     /// Iterates over the ranks that joined this world without a state.
     fn newcomers(&self) -> impl Iterator<Item = &Placement> {
-        let parts = self.finish.iter().flat_map(|finish| &finish.parts);
+        let parts = self.recovery.iter().flat_map(|recovery| &recovery.parts);
         let pairs = self.ranks.iter().zip(parts);
-        let new = pairs.filter(|(_, part)| matches!(part.heal, Some(Heal::State { .. })));
+        let new = pairs.filter(|(_, part)| matches!(part.catch_up, Some(CatchUp::State { .. })));
         new.map(|(rank, _)| rank)
     }
 }
@@ -287,7 +292,7 @@ mod tests {
             generation: Generation(generation),
             first_step: Step(3),
             ranks: ranks.collect(),
-            finish: Some(crate::state::Finish {
+            recovery: Some(crate::state::RecoveryPlan {
                 evaluated: false,
                 parts: Vec::new(),
                 moves: Vec::new(),

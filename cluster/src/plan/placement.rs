@@ -15,7 +15,7 @@ use super::verdict::Wait;
 use crate::command::Command;
 use crate::device::{Device, NumericsClass};
 use crate::ids::{JobName, ProcessId, WorkerName};
-use crate::state::{ClusterState, Job, Placement, Poison, Seat, World};
+use crate::state::{ClusterState, DeviceLocation, Job, Placement, SuspectShards, World};
 use crate::tree;
 
 /// A job that needs a world of new processes.
@@ -29,7 +29,7 @@ pub(super) struct WorldRequest<'a> {
     /// The observations of the job's last world.
     pub(super) observed_world: Option<&'a ObservedWorld>,
     /// The shards suspected of crashing ranks.
-    pub(super) poison: Option<Poison>,
+    pub(super) suspect_shards: Option<SuspectShards>,
     /// The kind of device to run on.
     pub(super) kind: Kind,
     /// The reason for that kind, if the job left the choice to the planner.
@@ -118,9 +118,9 @@ pub(super) fn no_free_devices(
         }
         _ => shortage_message(job, kind, 0, position) + &details,
     };
-    let gathers = false;
+    let waits_for_more_ranks = false;
     Wait {
-        gathers,
+        waits_for_more_ranks,
         reason: explanation,
     }
 }
@@ -157,7 +157,7 @@ pub(super) fn place_world(
         mut reason,
         since,
         observed_world,
-        poison,
+        suspect_shards,
         kind,
         kind_reason,
         position,
@@ -173,8 +173,11 @@ pub(super) fn place_world(
         failures.filter(|failures| failures.incarnation == state.nodes[worker].incarnation)
     };
     let is_unable = |worker: &WorkerName| {
-        observed_world
-            .is_some_and(|observations| observations.unable.contains_key(&state.nodes[worker].host))
+        observed_world.is_some_and(|observations| {
+            observations
+                .unusable_hosts
+                .contains_key(&state.nodes[worker].host)
+        })
     };
     let mut pools = candidates(state, free, job, kind);
     for candidate in &mut pools {
@@ -219,7 +222,7 @@ pub(super) fn place_world(
             + &others
             + &reservation_note.unwrap_or_default();
         return Err(Wait {
-            gathers: false,
+            waits_for_more_ranks: false,
             reason: explanation,
         });
     }
@@ -232,7 +235,7 @@ pub(super) fn place_world(
             kind.noun()
         );
         return Err(Wait {
-            gathers: false,
+            waits_for_more_ranks: false,
             reason: explanation,
         });
     }
@@ -243,7 +246,7 @@ pub(super) fn place_world(
         let explanation =
             format!("waiting briefly for more {noun}: {num_free} of up to {max} available{others}");
         return Err(Wait {
-            gathers: true,
+            waits_for_more_ranks: true,
             reason: explanation,
         });
     }
@@ -274,7 +277,7 @@ pub(super) fn place_world(
         .zip(job.newest_process.0 + 1..)
         .map(|(((worker, device), shards), process)| Placement {
             process: ProcessId(process),
-            seat: Seat {
+            location: DeviceLocation {
                 worker: worker.clone(),
                 incarnation: state.nodes[worker].incarnation,
                 device,
@@ -283,7 +286,7 @@ pub(super) fn place_world(
         })
         .collect();
     for placement in &ranks {
-        free.take(&placement.seat);
+        free.take(&placement.location);
     }
     Ok(Command::StartWorld {
         job: name.clone(),
@@ -301,11 +304,11 @@ pub(super) fn place_world(
                 ranks.len(),
             ),
             ranks,
-            finish: None,
+            recovery: None,
         },
         reason,
         predecessor_progressed: observed_world.is_some_and(|observations| observations.progressed),
-        poison,
+        suspect_shards,
     })
 }
 

@@ -5,10 +5,10 @@
 use std::collections::BTreeSet;
 
 use super::observed::Observed;
-use super::observed_world::{Closed, ObservedWorld, Standby};
+use super::observed_world::{CloseReport, ObservedWorld, Standby};
 use super::timeouts::Timeouts;
 use crate::ids::{JobName, ProcessId, RankId, WorkerName};
-use crate::state::{ClusterState, Job, Placement, ProgramFailure, Seat, World};
+use crate::state::{ClusterState, DeviceLocation, Job, Placement, ProgramFailure, World};
 
 /// A job that has a world, with all inputs for its next decision.
 pub(super) struct RunningJob<'a> {
@@ -26,7 +26,7 @@ pub(super) struct RunningJob<'a> {
 pub(super) enum RankStatus<'a> {
     /// The rank has not closed, and there is no sign of a failure.
     Alive,
-    Closed(&'a Closed),
+    Closed(&'a CloseReport),
     /// The rank's worker is disconnected, which does not prove a failure yet.
     Silent,
     /// The rank is unreachable. It may still return with its state, but the other ranks need not
@@ -82,7 +82,7 @@ impl<'a> RunningJob<'a> {
     }
 
     fn status(&self, rank: RankId, placement: &Placement) -> RankStatus<'a> {
-        let (worker, observed_world) = (&placement.seat.worker, self.observed_world);
+        let (worker, observed_world) = (&placement.location.worker, self.observed_world);
         if let Some(cause) = observed_world.and_then(|observations| observations.gone.get(&rank)) {
             return RankStatus::Gone(cause.clone());
         }
@@ -92,7 +92,7 @@ impl<'a> RunningJob<'a> {
         let any_rank_closed =
             observed_world.is_some_and(|observations| !observations.closed.is_empty());
         let closed = observed_world.and_then(|observations| observations.closed.get(&rank));
-        match (self.presence(&placement.seat), closed) {
+        match (self.presence(&placement.location), closed) {
             (Presence::Restarted, _) => RankStatus::Gone("its worker restarted".to_owned()),
             (Presence::SilentForMs(ms), _) if ms > self.timeouts.fallback_after_ms => {
                 RankStatus::Gone(format!("no heartbeat from its worker for {} s", ms / 1000))
@@ -135,25 +135,26 @@ impl<'a> RunningJob<'a> {
             .observed_world
             .and_then(|observations| observations.closing_since_ms);
         let waited_ms = since.map_or(0, |since| self.now_ms.saturating_sub(since));
-        let pace = self
+        let timing = self
             .observed_world
-            .and_then(|observations| observations.speed.paces.get(&process));
-        let pace = pace.copied().unwrap_or_default();
+            .and_then(|observations| observations.speed.timings.get(&process));
+        let timing = timing.copied().unwrap_or_default();
         if waited_ms > self.timeouts.fallback_after_ms {
             RankStatus::Gone(format!("no response for {} s", waited_ms / 1000))
-        } else if any_rank_closed && waited_ms > self.timeouts.answer_ms(pace.updating_us) {
+        } else if any_rank_closed && waited_ms > self.timeouts.report_timeout_ms(timing.updating_us)
+        {
             RankStatus::Unreachable("it is not responding".to_owned())
         } else {
             RankStatus::Alive
         }
     }
 
-    fn presence(&self, seat: &Seat) -> Presence {
-        match self.observed.connected.get(&seat.worker) {
-            Some(current) if *current == seat.incarnation => Presence::Connected,
+    fn presence(&self, location: &DeviceLocation) -> Presence {
+        match self.observed.connected.get(&location.worker) {
+            Some(current) if *current == location.incarnation => Presence::Connected,
             Some(_) => Presence::Restarted,
             None => {
-                let since = self.observed.silent_since_ms.get(&seat.worker).copied();
+                let since = self.observed.silent_since_ms.get(&location.worker).copied();
                 let since = since.unwrap_or(self.now_ms);
                 Presence::SilentForMs(self.now_ms.saturating_sub(since))
             }
@@ -162,13 +163,13 @@ impl<'a> RunningJob<'a> {
 
     /// Returns whether the worker of a process is connected, and can therefore kill it.
     pub(super) fn is_worker_connected(&self, placement: &Placement) -> bool {
-        matches!(self.presence(&placement.seat), Presence::Connected)
+        matches!(self.presence(&placement.location), Presence::Connected)
     }
 
     /// Returns the reason why a process is unavailable, if its worker has restarted or is silent.
-    pub(super) fn unavailable_reason(&self, seat: &Seat) -> Option<String> {
-        let worker = &seat.worker;
-        match self.presence(seat) {
+    pub(super) fn unavailable_reason(&self, location: &DeviceLocation) -> Option<String> {
+        let worker = &location.worker;
+        match self.presence(location) {
             Presence::Restarted => Some(format!("{worker} restarted")),
             Presence::SilentForMs(ms) if ms > self.timeouts.detect_ms => {
                 Some(format!("no heartbeat from {worker}"))
@@ -181,7 +182,7 @@ impl<'a> RunningJob<'a> {
     pub(super) fn has_exited(&self, rank: RankId, placement: &Placement) -> bool {
         let is_gone = |observations: &ObservedWorld| observations.gone.contains_key(&rank);
         self.observed_world.is_some_and(is_gone)
-            || matches!(self.presence(&placement.seat), Presence::Restarted)
+            || matches!(self.presence(&placement.location), Presence::Restarted)
     }
 
     /// Returns the standbys (processes waiting to join) that are initialized, oldest first.
@@ -206,7 +207,7 @@ impl<'a> RunningJob<'a> {
         }
         let mut joining: Vec<(ProcessId, &BTreeSet<ProcessId>)> = Vec::new();
         for (process, standby) in self.usable_standbys() {
-            let Standby::Follows { reached } = standby else {
+            let Standby::Following { reached } = standby else {
                 continue;
             };
             // For each pair of standbys, only one connects to the other.
@@ -222,9 +223,9 @@ impl<'a> RunningJob<'a> {
 
     /// Iterates over the usable standbys with their progress, oldest first.
     fn usable_standbys(&self) -> impl Iterator<Item = (ProcessId, &'a Standby)> {
-        let usable = self.job.standbys.iter().filter(|(_, seat)| {
-            let is_connected = matches!(self.presence(seat), Presence::Connected);
-            is_connected && !self.must_leave(&seat.worker)
+        let usable = self.job.standbys.iter().filter(|(_, location)| {
+            let is_connected = matches!(self.presence(location), Presence::Connected);
+            is_connected && !self.must_leave(&location.worker)
         });
         usable.filter_map(|(process, _)| {
             let standby = self.observed_world?.standbys.get(process)?;

@@ -13,11 +13,11 @@
 
 use super::next_world::{NextWorld, Survivor, survivors};
 use super::rank_status::{RankStatus, RunningJob};
-use super::verdict::{Closing, Verdict, closing};
-use super::{balance, finish, poison, segments};
+use super::verdict::{CloseOrder, Verdict, closing};
+use super::{balance, interrupted_step, segments, suspect_shards};
 use crate::ids::Step;
 use crate::state::{Phase, ProgramFailure, World};
-use crate::text::counted;
+use crate::text::format_count;
 
 /// Decides what happens to the world of `running`.
 pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
@@ -28,12 +28,12 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
         .observed_world
         .and_then(|observations| observations.broken.as_ref())
     {
-        return Verdict::FallBack(reason.clone(), running.job.poison.clone());
+        return Verdict::FallBack(reason.clone(), running.job.suspect_shards.clone());
     }
     let statuses = running.statuses(world);
     let Some(reason) = failure_reason(world, &statuses, running.program_failure()) else {
         return match reconfiguration_reason(running, world, &statuses) {
-            Some(reason) => Verdict::Close(Closing::AfterStep(reason), None),
+            Some(reason) => Verdict::Close(CloseOrder::AfterStep(reason), None),
             None => Verdict::Healthy,
         };
     };
@@ -42,7 +42,7 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
     let owes_report =
         |status: &RankStatus<'_>| matches!(status, RankStatus::Alive | RankStatus::Silent);
     if let Some(rank) = statuses.iter().position(owes_report) {
-        let worker = &world.ranks[rank].seat.worker;
+        let worker = &world.ranks[rank].location.worker;
         let message = format!("{reason}; waiting for rank {rank} on {worker} to report its state");
         return close(message);
     }
@@ -56,7 +56,7 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
         // the state.
         let is_unreachable = |status: &RankStatus<'_>| matches!(status, RankStatus::Unreachable(_));
         if let Some(rank) = statuses.iter().position(is_unreachable) {
-            let worker = &world.ranks[rank].seat.worker;
+            let worker = &world.ranks[rank].location.worker;
             return close(format!(
                 "{reason}; waiting for rank {rank} on {worker} because no reachable rank \
                  has the training state"
@@ -67,24 +67,24 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
             true => format!("{reason}; an operator abandoned the unreachable ranks"),
             false => reason,
         };
-        let poison = match last_step(running, world) {
-            Some(step) => poison::next(running, world, &statuses, step, &[]),
-            None => running.job.poison.clone(),
+        let suspect_shards = match last_step(running, world) {
+            Some(step) => suspect_shards::next(running, world, &statuses, step, &[]),
+            None => running.job.suspect_shards.clone(),
         };
-        return Verdict::FallBack(reason, poison);
+        return Verdict::FallBack(reason, suspect_shards);
     };
     if let Some(segment) = lost_segment(running, &survivors, step) {
         let is_unreachable = |status: &RankStatus<'_>| matches!(status, RankStatus::Unreachable(_));
         if let Some(rank) = statuses.iter().position(is_unreachable) {
-            let worker = &world.ranks[rank].seat.worker;
+            let worker = &world.ranks[rank].location.worker;
             return close(format!(
                 "{reason}; waiting for rank {rank} on {worker} because no reachable rank \
                  has segment {segment} of the optimizer state"
             ));
         }
-        let poison = poison::next(running, world, &statuses, step, &[]);
+        let suspect_shards = suspect_shards::next(running, world, &statuses, step, &[]);
         let reason = format!("{reason}; segment {segment} of the optimizer state was lost");
-        return Verdict::FallBack(reason, poison);
+        return Verdict::FallBack(reason, suspect_shards);
     }
     let next_world = NextWorld {
         running,
@@ -103,7 +103,7 @@ fn lost_segment(running: &RunningJob<'_>, survivors: &[Survivor<'_>], step: Step
         return None;
     }
     let closed: Vec<_> = survivors.iter().map(|survivor| survivor.closed).collect();
-    let held = finish::usable_segments(&closed, step);
+    let held = interrupted_step::usable_segments(&closed, step);
     segments::missing_segments(held.into_iter())
         .first()
         .copied()
@@ -117,7 +117,7 @@ fn failure_reason(
     failure: Option<ProgramFailure>,
 ) -> Option<String> {
     let ranks = || statuses.iter().enumerate();
-    let name = |rank: usize| format!("rank {rank} on {}", world.ranks[rank].seat.worker);
+    let name = |rank: usize| format!("rank {rank} on {}", world.ranks[rank].location.worker);
     let gone = ranks().find_map(|(rank, status)| match status {
         RankStatus::Gone(cause) => Some(format!("{} failed ({cause})", name(rank))),
         _ => None,
@@ -164,7 +164,7 @@ fn reconfiguration_reason(
     let (leaving, staying): (Vec<_>, Vec<_>) = world
         .ranks
         .iter()
-        .partition(|rank| running.must_leave(&rank.seat.worker));
+        .partition(|rank| running.must_leave(&rank.location.worker));
     let ready = running.joinable_standbys(&staying.iter().map(|rank| rank.process).collect());
     // With a single shard, a world cannot contain both the leaving rank and its replacement.
     let can_hand_over = !staying.is_empty() || running.job.spec.num_shards > 1;
@@ -172,10 +172,10 @@ fn reconfiguration_reason(
         && staying.len() + ready.len() >= min
         && can_hand_over
     {
-        return Some(format!("{} is being drained", first.seat.worker));
+        return Some(format!("{} is being drained", first.location.worker));
     }
     if size > max {
-        let ranks = counted(max as u64, "rank");
+        let ranks = format_count(max as u64, "rank");
         return Some(format!("scaling down to {ranks}"));
     }
     if let Some(joining) = ready.first().filter(|_| size < max) {

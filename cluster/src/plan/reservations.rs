@@ -117,9 +117,9 @@ impl<'a> Reservations<'a> {
     /// Allocates the devices of a queued job's new world.
     pub(super) fn start_world(&mut self, command: &Command) {
         for rank in placements_in(command) {
-            self.free.take(&rank.seat);
+            self.free.take(&rank.location);
             if let Some(unreserved) = &mut self.unreserved {
-                unreserved.take(&rank.seat);
+                unreserved.take(&rank.location);
             }
         }
     }
@@ -132,7 +132,7 @@ impl<'a> Reservations<'a> {
         // the queue.
         if let Some(unreserved) = &mut self.unreserved {
             for rank in placements_in(command) {
-                unreserved.take(&rank.seat);
+                unreserved.take(&rank.location);
             }
         }
     }
@@ -153,8 +153,8 @@ impl<'a> Reservations<'a> {
             (unreserved, &mut self.free)
         };
         let command = choose(from);
-        if let Some(Command::StartStandby { seat, .. }) = &command {
-            other.take(seat);
+        if let Some(Command::StartStandby { location, .. }) = &command {
+            other.take(location);
         }
         command
     }

@@ -241,30 +241,34 @@ mod tests {
     fn no_segment_moves_if_the_ranks_are_unchanged() {
         for redundancy in [Redundancy::Shadow, Redundancy::None] {
             for size in 1..9 {
-                let holders = initial(redundancy, Partition::Whole, size);
-                let assignment = assign(redundancy, Partition::Whole, &ranks_with(&holders, size));
+                let holders = initial(redundancy, Partition::Unpartitioned, size);
+                let assignment = assign(
+                    redundancy,
+                    Partition::Unpartitioned,
+                    &ranks_with(&holders, size),
+                );
                 assert_eq!(assignment.moves, [], "{redundancy:?} over {size}");
             }
         }
-        assert_eq!(initial(Redundancy::Full, Partition::Whole, 4), []);
+        assert_eq!(initial(Redundancy::Full, Partition::Unpartitioned, 4), []);
     }
 
     #[test]
     fn only_segments_that_lost_a_holder_move_after_a_rank_failure() {
-        let holders = initial(Redundancy::Shadow, Partition::Whole, 4);
+        let holders = initial(Redundancy::Shadow, Partition::Unpartitioned, 4);
         let lost = holders.iter().filter(|holders| holders.has(RankId(1)));
         let num_lost = lost.count();
         let mut survivors = ranks_with(&holders, 4);
         survivors.remove(1);
         assert_eq!(
-            assign(Redundancy::Shadow, Partition::Whole, &survivors)
+            assign(Redundancy::Shadow, Partition::Unpartitioned, &survivors)
                 .moves
                 .len(),
             num_lost
         );
         // A joining rank takes over the failed rank's segments, and nothing else moves.
         survivors.push(RankSegments::default());
-        let assignment = assign(Redundancy::Shadow, Partition::Whole, &survivors);
+        let assignment = assign(Redundancy::Shadow, Partition::Unpartitioned, &survivors);
         assert_eq!(assignment.moves.len(), num_lost);
         assert!(
             assignment
@@ -277,9 +281,9 @@ mod tests {
     #[test]
     fn leaving_rank_hands_over_all_its_segments() {
         for redundancy in [Redundancy::Shadow, Redundancy::None] {
-            let mut ranks = ranks_with(&initial(redundancy, Partition::Whole, 3), 3);
+            let mut ranks = ranks_with(&initial(redundancy, Partition::Unpartitioned, 3), 3);
             ranks[2].leaves = true;
-            let assignment = assign(redundancy, Partition::Whole, &ranks);
+            let assignment = assign(redundancy, Partition::Unpartitioned, &ranks);
             assert!(
                 assignment
                     .holders
@@ -317,7 +321,7 @@ mod tests {
             for segment in missing_segments(ranks.iter().map(|rank| rank.held.as_slice())) {
                 ranks[0].held.push(IndexRange::new(segment, segment + 1));
             }
-            let assignment = assign(redundancy, Partition::Whole, &ranks);
+            let assignment = assign(redundancy, Partition::Unpartitioned, &ranks);
             let staying: Vec<usize> = (0..ranks.len()).filter(|rank| !ranks[*rank].leaves).collect();
             prop_assert_eq!(assignment.holders.len(), NUM_SEGMENTS as usize);
             let has = |rank: RankId, segment: u32| {

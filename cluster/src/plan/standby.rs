@@ -12,11 +12,11 @@ use super::rank_status::{RankStatus, RunningJob};
 use crate::command::Command;
 use crate::device::{Device, DeviceSpec, NumericsClass};
 use crate::ids::{ProcessId, RankId, WorkerName};
-use crate::state::{Node, Phase, Seat, World};
+use crate::state::{DeviceLocation, Node, Phase, World};
 
 /// The score of a worker as the host of a new standby. Fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct SeatScore<'a> {
+struct LocationScore<'a> {
     num_failures: Reverse<u32>,
     num_free: i64,
     worker: Reverse<&'a WorkerName>,
@@ -32,8 +32,8 @@ pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Comma
         process,
         reason,
     };
-    for (process, seat) in &job.standbys {
-        if let Some(reason) = unusable_reason(running, *process, seat) {
+    for (process, location) in &job.standbys {
+        if let Some(reason) = unusable_reason(running, *process, location) {
             return Some(end_standby(*process, reason));
         }
     }
@@ -65,23 +65,27 @@ pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Comma
     if job.standbys.len() == wanted {
         return None;
     }
-    let (worker, device) = best_seat(running, world, free)?;
+    let (worker, device) = best_location(running, world, free)?;
     let incarnation = running.state.nodes[&worker].incarnation;
-    let seat = Seat {
+    let location = DeviceLocation {
         worker,
         incarnation,
         device,
     };
-    free.take(&seat);
+    free.take(&location);
     Some(Command::StartStandby {
         job: running.name.clone(),
         process: job.newest_process.next(),
-        seat,
+        location,
     })
 }
 
 /// Returns the reason why a standby can never join a world, if any.
-fn unusable_reason(running: &RunningJob<'_>, process: ProcessId, seat: &Seat) -> Option<String> {
+fn unusable_reason(
+    running: &RunningJob<'_>,
+    process: ProcessId,
+    location: &DeviceLocation,
+) -> Option<String> {
     let standby = running
         .observed_world
         .and_then(|observations| observations.standbys.get(&process));
@@ -89,14 +93,14 @@ fn unusable_reason(running: &RunningJob<'_>, process: ProcessId, seat: &Seat) ->
         return Some(cause.clone());
     }
     let drained = || {
-        let worker = &seat.worker;
+        let worker = &location.worker;
         let drained = || format!("{worker} is being drained");
         let exclusion = exclusion::exclusion_reason(running.job, worker);
         running
             .must_leave(worker)
             .then(|| exclusion.unwrap_or_else(drained))
     };
-    running.unavailable_reason(seat).or_else(drained)
+    running.unavailable_reason(location).or_else(drained)
 }
 
 /// Returns whether a job has fewer ranks than it needs to continue.
@@ -116,21 +120,21 @@ fn num_staying(running: &RunningJob<'_>, world: &World) -> usize {
     let ranks = world.ranks.iter().zip(statuses);
     let staying = ranks.filter(|(placement, status)| {
         let is_lost = matches!(status, RankStatus::Unreachable(_) | RankStatus::Gone(_));
-        let unavailable = running.unavailable_reason(&placement.seat);
-        !is_lost && unavailable.is_none() && !running.must_leave(&placement.seat.worker)
+        let unavailable = running.unavailable_reason(&placement.location);
+        !is_lost && unavailable.is_none() && !running.must_leave(&placement.location.worker)
     });
     staying.count()
 }
 
 /// Chooses the worker and device for a new standby, in the job's numerics class. Skips workers that
 /// are in backoff after startup failures, and workers whose machine currently cannot run the job.
-fn best_seat(
+fn best_location(
     running: &RunningJob<'_>,
     world: &World,
     free: &Devices,
 ) -> Option<(WorkerName, Device)> {
     let class = running.job.ledger.last()?.class.as_ref()?;
-    let kind = match world.ranks.first()?.seat.device {
+    let kind = match world.ranks.first()?.location.device {
         Device::Cpu => Kind::Slots,
         Device::Cuda(_) => Kind::Gpus(match running.job.spec.workers.device {
             DeviceSpec::Cuda(index) => index,
@@ -139,7 +143,7 @@ fn best_seat(
     };
     let freed = FreedDevices::new(running, world);
     let nodes = &running.state.nodes;
-    let is_world_local = is_local(nodes.get(&world.ranks.first()?.seat.worker)?);
+    let is_world_local = is_local(nodes.get(&world.ranks.first()?.location.worker)?);
     let scores = free.workers().filter_map(|worker| {
         let node = nodes.get(worker);
         let node = node.filter(|node| is_local(node) == is_world_local)?;
@@ -151,10 +155,11 @@ fn best_seat(
         let (timeouts, now_ms) = (running.timeouts, running.now_ms);
         let is_backing_off =
             failures.is_some_and(|failures| failures.is_backing_off(timeouts, now_ms));
-        let is_unable = |observations: &ObservedWorld| observations.unable.contains_key(&node.host);
+        let is_unable =
+            |observations: &ObservedWorld| observations.unusable_hosts.contains_key(&node.host);
         let is_unable = running.observed_world.is_some_and(is_unable);
         let is_usable = !is_backing_off && !is_unable && !running.must_leave(worker);
-        let score = SeatScore {
+        let score = LocationScore {
             num_failures: Reverse(failures.map_or(0, |failures| failures.times)),
             num_free,
             worker: Reverse(worker),
@@ -180,17 +185,17 @@ impl<'a> FreedDevices<'a> {
         let mut num_slots = BTreeMap::new();
         let mut gpus = BTreeSet::new();
         for (_, placement) in exited {
-            let seat = &placement.seat;
-            match seat.device {
-                Device::Cpu => *num_slots.entry(&seat.worker).or_default() += 1,
+            let location = &placement.location;
+            match location.device {
+                Device::Cpu => *num_slots.entry(&location.worker).or_default() += 1,
                 Device::Cuda(index) => {
-                    gpus.insert((&seat.worker, index));
+                    gpus.insert((&location.worker, index));
                 }
             }
         }
-        for seat in running.job.standbys.values() {
-            if let Device::Cuda(index) = seat.device {
-                gpus.remove(&(&seat.worker, index));
+        for location in running.job.standbys.values() {
+            if let Device::Cuda(index) = location.device {
+                gpus.remove(&(&location.worker, index));
             }
         }
         Self { num_slots, gpus }

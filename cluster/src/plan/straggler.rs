@@ -8,7 +8,7 @@ use crate::state::World;
 
 /// The timings of a process in microseconds, as medians over its recent steps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pace {
+pub struct ProcessTimings {
     /// The time to compute one shard; 0 if unknown.
     pub computing_us: u32,
     /// The mean time that the other ranks wait for this rank during a gradient reduction, once
@@ -20,9 +20,9 @@ pub struct Pace {
 
 /// The leader's measurements of the speed of a world (the job's current process group).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Speed {
+pub struct WorldTimings {
     /// The timings of each process, including those measured in earlier worlds.
-    pub paces: BTreeMap<ProcessId, Pace>,
+    pub timings: BTreeMap<ProcessId, ProcessTimings>,
     /// The median duration of recent steps. Carried over from the previous world until this world's
     /// first step.
     pub step_us: u32,
@@ -76,13 +76,17 @@ const MIN_SHARE_PERCENT: u64 = 10;
 /// Returns the stragglers of a world, each with its most costly activity. Returns none if too few
 /// steps are measured or there is no other rank to compare with.
 #[must_use]
-pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Straggler> {
+pub fn find_stragglers(world: &World, speed: &WorldTimings) -> BTreeMap<RankId, Straggler> {
     if speed.num_steps < MIN_STEPS {
         return BTreeMap::new();
     }
-    let pace = |process| speed.paces.get(process).copied().unwrap_or_default();
-    let paces: Vec<Pace> = world.ranks.iter().map(|rank| pace(&rank.process)).collect();
-    let size = u64::try_from(paces.len()).unwrap_or(u64::MAX).max(1);
+    let timing = |process| speed.timings.get(process).copied().unwrap_or_default();
+    let timings: Vec<ProcessTimings> = world
+        .ranks
+        .iter()
+        .map(|rank| timing(&rank.process))
+        .collect();
+    let size = u64::try_from(timings.len()).unwrap_or(u64::MAX).max(1);
     let num_shards = world.ranks.iter().map(|rank| rank.shards.num_shards());
     let num_shards: u64 = num_shards.map(u64::from).sum();
     let activities = [
@@ -90,17 +94,17 @@ pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Straggler> {
         (
             Activity::Computing,
             num_shards.div_ceil(size),
-            Measurements::new(&paces, |pace| pace.computing_us),
+            Measurements::new(&timings, |timing| timing.computing_us),
         ),
         (
             Activity::Reducing,
             1,
-            Measurements::new(&paces, |pace| pace.reducing_us),
+            Measurements::new(&timings, |timing| timing.reducing_us),
         ),
         (
             Activity::Updating,
             1,
-            Measurements::new(&paces, |pace| pace.updating_us),
+            Measurements::new(&timings, |timing| timing.updating_us),
         ),
     ];
     let step_us = u64::from(speed.step_us);
@@ -123,7 +127,7 @@ pub fn slow(world: &World, speed: &Speed) -> BTreeMap<RankId, Straggler> {
         });
         costs.max_by_key(|(cost, _)| *cost).map(|(_, slow)| slow)
     };
-    let ranks = (0u32..).map(RankId).zip(0..paces.len());
+    let ranks = (0u32..).map(RankId).zip(0..timings.len());
     ranks
         .filter_map(|(rank, index)| Some((rank, slowest(index)?)))
         .collect()
@@ -136,8 +140,11 @@ struct Measurements {
 }
 
 impl Measurements {
-    fn new(paces: &[Pace], measure: fn(&Pace) -> u32) -> Self {
-        let by_rank: Vec<u64> = paces.iter().map(|pace| u64::from(measure(pace))).collect();
+    fn new(timings: &[ProcessTimings], measure: fn(&ProcessTimings) -> u32) -> Self {
+        let by_rank: Vec<u64> = timings
+            .iter()
+            .map(|timing| u64::from(measure(timing)))
+            .collect();
         let mut sorted = by_rank.clone();
         sorted.sort_unstable();
         Self { by_rank, sorted }
@@ -161,8 +168,8 @@ mod tests {
 
     /// Returns a world with 10 ms steps whose ranks have these timings (computing, reducing,
     /// updating).
-    fn measured_world(paces: &[(u32, u32, u32)], num_steps: u32) -> (World, Speed) {
-        let size = u32::try_from(paces.len()).unwrap();
+    fn measured_world(timings: &[(u32, u32, u32)], num_steps: u32) -> (World, WorldTimings) {
+        let size = u32::try_from(timings.len()).unwrap();
         let ranges = crate::tree::split_evenly(8, size).unwrap();
         let processes = (1..).map(ProcessId);
         let ranks = processes.clone().zip(ranges);
@@ -172,16 +179,18 @@ mod tests {
             generation: Generation(3),
             first_step: Step(0),
             ranks: ranks.collect(),
-            finish: None,
+            recovery: None,
             segments: Vec::new(),
         };
-        let paces = paces.iter().map(|(computing, reducing, updating)| Pace {
-            computing_us: *computing,
-            reducing_us: *reducing,
-            updating_us: *updating,
-        });
-        let speed = Speed {
-            paces: processes.zip(paces).collect(),
+        let timings = timings
+            .iter()
+            .map(|(computing, reducing, updating)| ProcessTimings {
+                computing_us: *computing,
+                reducing_us: *reducing,
+                updating_us: *updating,
+            });
+        let speed = WorldTimings {
+            timings: processes.zip(timings).collect(),
             step_us: 10_000,
             num_steps,
             uneven_since_ms: None,
@@ -189,9 +198,9 @@ mod tests {
         (world, speed)
     }
 
-    fn stragglers(paces: &[(u32, u32, u32)], num_steps: u32) -> Vec<(u32, &'static str, u32)> {
-        let (world, speed) = measured_world(paces, num_steps);
-        let slow = slow(&world, &speed).into_iter();
+    fn stragglers(timings: &[(u32, u32, u32)], num_steps: u32) -> Vec<(u32, &'static str, u32)> {
+        let (world, speed) = measured_world(timings, num_steps);
+        let slow = find_stragglers(&world, &speed).into_iter();
         slow.map(|(rank, slow)| (rank.0, slow.activity.as_str(), slow.percent))
             .collect()
     }
@@ -254,12 +263,12 @@ mod tests {
     #[test]
     fn median_of_others_matches_the_median_without_that_rank() {
         let values = [5, 1, 4, 4, 9, 0, 4, 7];
-        let paces = values.map(|computing_us| Pace {
+        let timings = values.map(|computing_us| ProcessTimings {
             computing_us,
-            ..Pace::default()
+            ..ProcessTimings::default()
         });
         for size in 2..=values.len() {
-            let measurements = Measurements::new(&paces[..size], |pace| pace.computing_us);
+            let measurements = Measurements::new(&timings[..size], |timing| timing.computing_us);
             for rank in 0..size {
                 let mut others = values[..size].to_vec();
                 others.remove(rank);

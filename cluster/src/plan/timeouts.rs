@@ -32,7 +32,7 @@ impl Timeouts {
     /// Returns how long a rank on a connected worker may take to report its state after training is
     /// interrupted. The rank first finishes any update in progress, which takes `updating_us`.
     #[must_use]
-    pub fn answer_ms(self, updating_us: u32) -> u64 {
+    pub fn report_timeout_ms(self, updating_us: u32) -> u64 {
         let updates_ms = u64::from(updating_us) / 1000 * 4;
         self.detect_ms.saturating_mul(2).saturating_add(updates_ms)
     }

@@ -6,16 +6,16 @@ use std::collections::BTreeSet;
 use super::rank_status::RankStatus;
 use crate::command::Command;
 use crate::ids::ProcessId;
-use crate::state::Poison;
+use crate::state::SuspectShards;
 
 /// The decision about a running world.
 pub(super) enum Verdict {
     Healthy,
     /// The world must close. The string is the reason why the job waits once it has closed.
-    Close(Closing, Option<String>),
+    Close(CloseOrder, Option<String>),
     /// The world is closed, and too few ranks have its state to form the next one.
     Wait {
-        closing: Closing,
+        closing: CloseOrder,
         message: String,
         /// The processes of unresponsive ranks whose workers are connected and can kill them.
         stuck: BTreeSet<ProcessId>,
@@ -23,12 +23,12 @@ pub(super) enum Verdict {
     /// A command that starts a world at the current step, or that ends the job.
     Recover(Command),
     /// No rank can continue. Contains the reason and the shards suspected of crashing ranks.
-    FallBack(String, Option<Poison>),
+    FallBack(String, Option<SuspectShards>),
 }
 
 /// An order to close a world, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Closing {
+pub enum CloseOrder {
     /// Close immediately, because the world cannot continue.
     Now(String),
     /// Close after the current step, because the next world has different ranks or shards.
@@ -39,7 +39,7 @@ pub enum Closing {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wait {
     /// Whether the job has enough workers and is only waiting briefly for more.
-    pub gathers: bool,
+    pub waits_for_more_ranks: bool,
     /// The reason, in one sentence.
     pub reason: String,
 }
@@ -52,15 +52,15 @@ impl std::fmt::Display for Wait {
 
 /// Decides how the remaining ranks close the world: after the current step if no rank has failed or
 /// closed mid-step, and immediately otherwise.
-pub(super) fn closing(statuses: &[RankStatus<'_>], reason: String) -> Closing {
+pub(super) fn closing(statuses: &[RankStatus<'_>], reason: String) -> CloseOrder {
     let is_orderly = |status: &RankStatus<'_>| match status {
         RankStatus::Closed(closed) => closed.paused,
         RankStatus::Alive | RankStatus::Silent => true,
         RankStatus::Gone(_) | RankStatus::Unreachable(_) => false,
     };
     if statuses.iter().all(is_orderly) {
-        Closing::AfterStep(reason)
+        CloseOrder::AfterStep(reason)
     } else {
-        Closing::Now(reason)
+        CloseOrder::Now(reason)
     }
 }

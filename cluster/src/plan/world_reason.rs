@@ -30,7 +30,9 @@ impl WorldReason<'_> {
     /// explanation enough.
     fn explanation(&self) -> Option<String> {
         let clause = |workers: &[&WorkerName], singular: &str, plural: &str| {
-            let names: Vec<String> = tally(workers).map(|(name, _)| name.to_string()).collect();
+            let names: Vec<String> = count_by_worker(workers)
+                .map(|(name, _)| name.to_string())
+                .collect();
             let verb = if names.len() == 1 { singular } else { plural };
             format!("{} {verb} drained", list(&names))
         };
@@ -57,7 +59,7 @@ impl fmt::Display for WorldReason<'_> {
                 "removed rank {rank} on {worker}, which some ranks cannot reach; "
             )?;
         }
-        let joined = tally(&self.joined).map(|(name, num_ranks)| match num_ranks {
+        let joined = count_by_worker(&self.joined).map(|(name, num_ranks)| match num_ranks {
             1 => name.to_string(),
             _ => format!("{name} ({num_ranks} ranks)"),
         });
@@ -72,7 +74,9 @@ impl fmt::Display for WorldReason<'_> {
 }
 
 /// Returns each worker once, ordered by name, with its number of occurrences.
-fn tally<'a>(workers: &[&'a WorkerName]) -> impl Iterator<Item = (&'a WorkerName, usize)> {
+fn count_by_worker<'a>(
+    workers: &[&'a WorkerName],
+) -> impl Iterator<Item = (&'a WorkerName, usize)> {
     let mut counts = BTreeMap::new();
     for worker in workers {
         *counts.entry(*worker).or_default() += 1;

@@ -44,14 +44,14 @@ impl LedgerEntry {
         hasher.numbers(&numbers);
         for rank in &self.ranks {
             let range = rank.shards;
-            let seat = &rank.seat;
-            hasher.text(seat.worker.as_str());
-            let (process, incarnation) = (rank.process.0, seat.incarnation.0);
+            let location = &rank.location;
+            hasher.text(location.worker.as_str());
+            let (process, incarnation) = (rank.process.0, location.incarnation.0);
             hasher.numbers(&[process, incarnation, range.start.into(), range.end.into()]);
             // CPU devices are not hashed, so that ledgers that predate GPU support keep their
             // hashes.
-            if let Device::Cuda(_) = seat.device {
-                hasher.text(&seat.device.to_string());
+            if let Device::Cuda(_) = location.device {
+                hasher.text(&location.device.to_string());
             }
         }
         let class = self.class.as_ref();

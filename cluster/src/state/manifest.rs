@@ -66,7 +66,7 @@ pub struct FileRef {
 
 /// Checkpoints that a job can resume from, although its replicated state does not list them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct FoundCheckpoints {
     /// The settings that produced the newest checkpoint, as returned by [`Table::settings`].
     pub settings: Table,
     /// The checkpoints, oldest first.

@@ -45,12 +45,12 @@ impl ProgramFailure {
     }
 }
 
-impl From<StopWhy> for OutcomeKind {
+impl From<StopReason> for OutcomeKind {
     /// Returns the outcome of a job that was stopped for this reason.
-    fn from(reason: StopWhy) -> Self {
+    fn from(reason: StopReason) -> Self {
         match reason {
-            StopWhy::Interrupted | StopWhy::Signal(_) => OutcomeKind::Interrupted,
-            StopWhy::Cancelled => OutcomeKind::Cancelled,
+            StopReason::Interrupted | StopReason::Signal(_) => OutcomeKind::Interrupted,
+            StopReason::Cancelled => OutcomeKind::Cancelled,
         }
     }
 }
@@ -83,7 +83,7 @@ impl OutcomeKind {
 
 /// The reason for stopping a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopWhy {
+pub enum StopReason {
     /// The user interrupted a foreground run.
     Interrupted,
     /// The user cancelled the job.

@@ -20,7 +20,7 @@ pub struct World {
     pub ranks: Vec<Placement>,
     /// The plan for finishing the step that the previous world started; `None` for a world of new
     /// processes.
-    pub finish: Option<Finish>,
+    pub recovery: Option<RecoveryPlan>,
     /// The holders of each segment of the optimizer state; empty if the state is fully replicated.
     pub segments: Vec<Holders>,
 }
@@ -39,15 +39,15 @@ pub struct Placement {
     /// The process that acts as this rank.
     pub process: ProcessId,
     /// The location of the process.
-    pub seat: Seat,
+    pub location: DeviceLocation,
     /// The rank's logical shards. After a recovery, they apply from the world's second step on;
-    /// [`Finish`] assigns the shards of the first step.
+    /// [`RecoveryPlan`] assigns the shards of the first step.
     pub shards: IndexRange,
 }
 
 /// The worker and device on which a process runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seat {
+pub struct DeviceLocation {
     /// The worker that runs the process.
     pub worker: WorkerName,
     /// The incarnation of the worker that started the process.
@@ -58,11 +58,11 @@ pub struct Seat {
 
 /// The plan by which a world finishes the step that the previous world started.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finish {
+pub struct RecoveryPlan {
     /// Whether every rank already has the evaluation results for the steps applied so far.
     pub evaluated: bool,
     /// Each rank's part in that step.
-    pub parts: Vec<Part>,
+    pub parts: Vec<RankRecovery>,
     /// The segments of the optimizer state that are transferred before the step.
     pub moves: Vec<Move>,
     /// Whether some rank is missing parameters and must gather them from the segment holders.
@@ -71,17 +71,17 @@ pub struct Finish {
 
 /// One rank's part in finishing a step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Part {
+pub struct RankRecovery {
     /// The shards that the rank contributes to the sum, whether it has already computed them or
     /// not.
     pub shards: Vec<IndexRange>,
     /// The transfer that the rank needs first, if it has not reached the step yet.
-    pub heal: Option<Heal>,
+    pub catch_up: Option<CatchUp>,
 }
 
 /// The transfer that brings a rank up to the first step of its world.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Heal {
+pub enum CatchUp {
     /// The rank lags by one step, and applies the reduced gradient that another rank still has.
     Reduced {
         /// The rank that has the reduced gradient.
@@ -97,7 +97,7 @@ pub enum Heal {
 /// The shards suspected of crashing ranks: at one step, the ranks that were assigned them failed
 /// repeatedly.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Poison {
+pub struct SuspectShards {
     /// The step that keeps failing.
     pub step: Step,
     /// The shards that were assigned to the failed ranks every time.

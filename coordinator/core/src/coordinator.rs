@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use muster_cluster::command::{Command, RequestId, Stamped};
 use muster_cluster::ids::{Generation, JobName, ProcessId, WorkerName};
-use muster_cluster::plan::{Closing, Observed, Timeouts, Wait};
+use muster_cluster::plan::{CloseOrder, Observed, Timeouts, Wait};
 use muster_cluster::state::{ClusterState, Job, World};
 use muster_consensus::{Recovered, Replica, ReplicaId};
 use muster_proto::convert::LogEntry;
@@ -24,7 +24,7 @@ use crate::goodput::LiveStatus;
 use crate::job_progress::JobProgress;
 use crate::links::{Link, Links, Session};
 use crate::members::Members;
-use crate::ranks::WorldWatch;
+use crate::ranks::WorldTracker;
 use crate::snapshot::Snapshot;
 
 mod admission;
@@ -36,6 +36,7 @@ mod io;
 mod job_events;
 mod options;
 mod pending;
+mod process_role;
 mod reconciler;
 mod records;
 mod reports;
@@ -91,11 +92,11 @@ pub struct Coordinator {
     links: Links,
     /// The remaining budget for large messages in the current tick.
     send_budget: SendBudget,
-    worlds: BTreeMap<JobName, WorldWatch>,
+    worlds: BTreeMap<JobName, WorldTracker>,
     waits: BTreeMap<JobName, Wait>,
     /// For each job, the generation of the world to close, and whether to close it immediately or
     /// after the current step.
-    closing: BTreeMap<JobName, (Generation, Closing)>,
+    closing: BTreeMap<JobName, (Generation, CloseOrder)>,
     /// Unresponsive processes that must be killed.
     stuck: BTreeMap<JobName, BTreeSet<ProcessId>>,
     observations: PendingObservations,
@@ -231,7 +232,7 @@ impl Coordinator {
         self.observed.silent_since_ms.get(worker).copied()
     }
 
-    pub(crate) fn world_watch(&self, job: &JobName) -> Option<&WorldWatch> {
+    pub(crate) fn world_tracker(&self, job: &JobName) -> Option<&WorldTracker> {
         self.worlds.get(job)
     }
 
@@ -253,10 +254,10 @@ impl Coordinator {
     /// Returns the breakdown of a job's rank time so far.
     pub(crate) fn rank_time(&self, name: &JobName, job: &Job, progress: &JobProgress) -> RankTime {
         let now_s = wall_seconds(self.now);
-        let watch = self.worlds.get(name).map(|world| &world.watch);
-        let closed_ms = watch
-            .filter(|watch| watch.generation == job.generation)
-            .and_then(|watch| watch.closing_since_ms);
+        let tracker = self.worlds.get(name).map(|world| &world.observed);
+        let closed_ms = tracker
+            .filter(|tracker| tracker.generation == job.generation)
+            .and_then(|tracker| tracker.closing_since_ms);
         let elapsed_ms = closed_ms.map(|since| self.now.monotonic_ms.saturating_sub(since));
         progress.goodput.rank_time(LiveStatus {
             now_s,
@@ -448,11 +449,11 @@ impl Coordinator {
 
     /// Starts tracking a job's new world. Observations of the previous world are kept if they are
     /// still valid.
-    fn watch_next_world(&mut self, job: &JobName, previous: Option<&World>, world: &World) {
+    fn track_next_world(&mut self, job: &JobName, previous: Option<&World>, world: &World) {
         let now_ms = self.last_tick_ms.unwrap_or_default();
-        let watch = self.worlds.remove(job).unwrap_or_default();
+        let tracker = self.worlds.remove(job).unwrap_or_default();
         self.worlds
-            .insert(job.clone(), watch.for_next_world(previous, world, now_ms));
+            .insert(job.clone(), tracker.for_next_world(previous, world, now_ms));
     }
 }
 

@@ -5,7 +5,7 @@
 //! 2. [`links`]: worker streams and the orders sent on each.
 //! 3. [`ranks`]: the leader's observations of each world (a job's process group). They determine
 //!    when a world can start and when it has finished.
-//! 4. `paces`: rank speeds and straggler detection; `stall`: explanations for stalled jobs.
+//! 4. `timings`: rank speeds and straggler detection; `stall`: explanations for stalled jobs.
 //! 5. `job_progress`: job progress derived from events; `goodput`: the breakdown of rank time.
 //! 6. [`view`]: user-facing views of jobs and workers.
 //! 7. [`members`]: group membership; `archive`: ended jobs; [`snapshot`]: the serialized replicated
@@ -34,10 +34,10 @@ mod goodput;
 mod job_progress;
 pub mod links;
 pub mod members;
-mod paces;
 pub mod ranks;
 pub mod snapshot;
 mod stall;
+mod timings;
 pub mod view;
 
 pub use coordinator::{Coordinator, Input, Now, Output, Reply, ReplyTo};

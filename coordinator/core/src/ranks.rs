@@ -5,24 +5,24 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::ids::{Generation, History, ProcessId, RankId, Step};
-use muster_cluster::plan::{Closed, ObservedWorld, Standby};
+use muster_cluster::plan::{CloseReport, ObservedWorld, Standby};
 use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
 use muster_cluster::state::{FileRef, Job, Manifest, ProgramFailure, World};
 use muster_cluster::tree::IndexRange;
 use muster_proto::convert::{self, BadMessage};
 use muster_proto::v1;
 
-use crate::paces::Paces;
 use crate::stall::BusyReports;
+use crate::timings::TimingTracker;
 
 /// Two failures on one machine are considered unrelated if at least this many steps separate them.
 const UNRELATED_AFTER_STEPS: u64 = 100;
 
 /// The leader's observations of one world.
 #[derive(Clone, Debug, Default)]
-pub struct WorldWatch {
+pub struct WorldTracker {
     /// The observations that the planner uses.
-    pub watch: ObservedWorld,
+    pub observed: ObservedWorld,
     /// The OS process ID of each process.
     pub pids: BTreeMap<ProcessId, u32>,
     /// The two listen addresses of each process. Peer ranks connect to the first. Standbys
@@ -42,7 +42,7 @@ pub struct WorldWatch {
     /// damage.
     pub damaged: Option<(History, Step, String)>,
     /// The recent step timings of the ranks.
-    pub paces: Paces,
+    pub timings: TimingTracker,
     /// The long-running activities that the ranks reported.
     pub busy: BusyReports,
     /// The duration of the stall in this world's latest `stalled` event; 0 if there is none.
@@ -54,12 +54,12 @@ pub struct WorldWatch {
     pub suspect_hosts: BTreeMap<String, (Generation, Step)>,
 }
 
-impl WorldWatch {
+impl WorldTracker {
     /// Creates a watch with no observations.
     #[must_use]
     pub fn new(generation: Generation) -> Self {
         Self {
-            watch: ObservedWorld {
+            observed: ObservedWorld {
                 generation,
                 ..ObservedWorld::default()
             },
@@ -73,23 +73,23 @@ impl WorldWatch {
     #[must_use]
     pub fn for_next_world(mut self, previous: Option<&World>, world: &World, now_ms: u64) -> Self {
         self.following.retain(|process, _| !world.has(*process));
-        let watch = self.watch.follow(previous, world, now_ms);
-        if world.finish.is_none() {
+        let observed = self.observed.follow(previous, world, now_ms);
+        if world.recovery.is_none() {
             return Self {
-                watch,
+                observed,
                 suspect_hosts: self.suspect_hosts,
                 ..Self::default()
             };
         }
         Self {
-            watch,
+            observed,
             pids: self.pids,
             addresses: self.addresses,
             following: self.following,
             parts: self.parts,
             failed: self.failed,
             failed_program: self.failed_program,
-            paces: self.paces.for_next_world(world),
+            timings: self.timings.for_next_world(world),
             suspect_hosts: self.suspect_hosts,
             ..Self::default()
         }
@@ -103,25 +103,25 @@ impl WorldWatch {
     /// `is_repeat` means that the previous process failed in the same way, and that neither process
     /// ran a step. Such a second failure is always permanent.
     pub fn record_host_failure(&mut self, host: &str, reason: String, is_repeat: bool) {
-        let generation = self.watch.generation;
-        let step = self.watch.applied.unwrap_or_default();
+        let generation = self.observed.generation;
+        let step = self.observed.applied.unwrap_or_default();
         let last_failure = self.suspect_hosts.get(host);
         let may_be_transient = last_failure.is_none_or(|(failed_generation, failed_step)| {
             let is_unrelated = step.0 >= failed_step.0.saturating_add(UNRELATED_AFTER_STEPS);
             !is_repeat && (*failed_generation == generation || is_unrelated)
         });
-        if self.watch.progressed && may_be_transient {
+        if self.observed.progressed && may_be_transient {
             self.suspect_hosts
                 .insert(host.to_owned(), (generation, step));
         } else {
-            self.watch.unable.insert(host.to_owned(), reason);
+            self.observed.unusable_hosts.insert(host.to_owned(), reason);
         }
     }
 
     /// Clears a host's failures after a worker restarts on it, because the user may have fixed the
     /// problem.
     pub fn clear_host_failures(&mut self, host: &str) {
-        self.watch.unable.remove(host);
+        self.observed.unusable_hosts.remove(host);
         self.suspect_hosts.remove(host);
     }
 
@@ -129,9 +129,9 @@ impl WorldWatch {
     #[must_use]
     pub fn may_have_state(&self, world: &World) -> bool {
         let ranks = (0u32..).map(RankId).zip(&world.ranks);
-        let mut ranks = ranks.filter(|(rank, _)| !self.watch.gone.contains_key(rank));
+        let mut ranks = ranks.filter(|(rank, _)| !self.observed.gone.contains_key(rank));
         ranks.any(|(rank, _)| {
-            let closed = self.watch.closed.get(&rank);
+            let closed = self.observed.closed.get(&rank);
             closed.is_none_or(|closed| closed.step.is_some())
         })
     }
@@ -139,13 +139,13 @@ impl WorldWatch {
     /// Returns the user-facing name of a rank's state.
     #[must_use]
     pub fn rank_state_name(&self, rank: RankId, process: ProcessId) -> &'static str {
-        if self.watch.gone.contains_key(&rank) {
+        if self.observed.gone.contains_key(&rank) {
             "gone"
         } else if self.done.contains_key(&process) {
             "done"
-        } else if self.watch.closed.contains_key(&rank) {
+        } else if self.observed.closed.contains_key(&rank) {
             "closed"
-        } else if self.watch.progressed {
+        } else if self.observed.progressed {
             "running"
         } else if self.addresses.contains_key(&process) {
             "ready"
@@ -160,9 +160,9 @@ impl WorldWatch {
     #[must_use]
     pub fn standby_state_name(&self, process: ProcessId) -> &'static str {
         let following = self.following.get(&process);
-        match self.watch.standbys.get(&process) {
+        match self.observed.standbys.get(&process) {
             Some(Standby::Gone(_)) => "gone",
-            Some(Standby::Follows { .. }) => "follows",
+            Some(Standby::Following { .. }) => "follows",
             _ if following.is_some_and(|following| following.bytes_total > 0) => "takes the state",
             Some(Standby::Ready) => "ready",
             None if self.pids.contains_key(&process) => "starting",
@@ -189,7 +189,7 @@ impl WorldWatch {
         let mut processes = world.ranks.iter().map(|rank| rank.process);
         let is_starting =
             |process| self.pids.contains_key(&process) && !self.addresses.contains_key(&process);
-        world.finish.is_none() && processes.any(is_starting)
+        world.recovery.is_none() && processes.any(is_starting)
     }
 
     /// Returns the processes that a standby must connect to: the world's ranks, and the standbys
@@ -221,7 +221,7 @@ impl WorldWatch {
     pub fn record_ready(&mut self, process: ProcessId, ready: v1::Ready, is_standby: bool) {
         self.addresses.insert(process, ready);
         if is_standby {
-            let standbys = &mut self.watch.standbys;
+            let standbys = &mut self.observed.standbys;
             standbys.entry(process).or_insert(Standby::Ready);
         }
     }
@@ -230,13 +230,13 @@ impl WorldWatch {
     pub fn record_following(&mut self, process: ProcessId, following: v1::Following) {
         let standby = match following.step {
             None => Standby::Ready,
-            Some(_) => Standby::Follows {
+            Some(_) => Standby::Following {
                 reached: following.reached.iter().copied().map(ProcessId).collect(),
             },
         };
-        let current = self.watch.standbys.get(&process);
+        let current = self.observed.standbys.get(&process);
         if !matches!(current, Some(Standby::Gone(_))) {
-            self.watch.standbys.insert(process, standby);
+            self.observed.standbys.insert(process, standby);
             self.following.insert(process, following);
         }
     }
@@ -259,7 +259,7 @@ impl WorldWatch {
         } else {
             format!("rank {rank}: {}", closed.reason)
         };
-        let closed = Closed {
+        let closed = CloseReport {
             why: reason,
             paused: closed.paused,
             lost: closed.lost.into_iter().map(RankId).collect(),
@@ -269,11 +269,11 @@ impl WorldWatch {
             has_reduced: holdings.reduced,
             evaluated: holdings.evaluated,
             kept: convert::runs(holdings.kept)?,
-            is_whole: !holdings.partial,
+            has_current_parameters: !holdings.partial,
         };
-        self.watch.record_program_exit(rank, program_exit_code);
-        self.watch.closing_since_ms.get_or_insert(now_ms);
-        self.watch.closed.insert(rank, closed);
+        self.observed.record_program_exit(rank, program_exit_code);
+        self.observed.closing_since_ms.get_or_insert(now_ms);
+        self.observed.closed.insert(rank, closed);
         Ok(())
     }
 
@@ -283,17 +283,17 @@ impl WorldWatch {
         let shards = |field: &v1::Field| {
             IndexRange::new(field.shards_start.min(field.shards_end), field.shards_end)
         };
-        self.watch.fewest_ranks = arrangement.fewest_ranks;
+        self.observed.fewest_ranks = arrangement.fewest_ranks;
         if arrangement.fields.is_empty() {
             return false;
         }
-        self.watch.shards = arrangement.fields.iter().map(shards).collect();
+        self.observed.shards = arrangement.fields.iter().map(shards).collect();
         self.arrangement.replace(arrangement.clone()).as_ref() != Some(arrangement)
     }
 
     /// Forgets a process that has left the job.
     pub fn remove_process(&mut self, process: ProcessId) {
-        self.watch.standbys.remove(&process);
+        self.observed.standbys.remove(&process);
         self.addresses.remove(&process);
         self.following.remove(&process);
         self.pids.remove(&process);
@@ -364,7 +364,7 @@ impl WorldWatch {
         files.sort_by(|a, b| a.name.cmp(&b.name));
         Some(Manifest {
             history,
-            generation: self.watch.generation,
+            generation: self.observed.generation,
             step: Step(first.step),
             folder: first.folder.clone(),
             files,

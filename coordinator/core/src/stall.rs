@@ -47,7 +47,7 @@ pub(crate) fn explain(
 ) -> Option<String> {
     let ranks = (0u32..).zip(&world.ranks);
     let ranks = ranks.map(|(rank, placement)| {
-        let name = format!("rank {rank} on {}", placement.seat.worker);
+        let name = format!("rank {rank} on {}", placement.location.worker);
         (name, describe_activity(reports, placement.process, now))
     });
     let ranks: Vec<_> = ranks.collect();
@@ -93,7 +93,7 @@ pub(crate) fn explain(
 #[cfg(test)]
 mod tests {
     use muster_cluster::ids::{Generation, History, Incarnation, Step, WorkerName};
-    use muster_cluster::state::{Placement, Seat};
+    use muster_cluster::state::{DeviceLocation, Placement};
     use muster_cluster::tree::IndexRange;
 
     use super::*;
@@ -101,7 +101,7 @@ mod tests {
     fn world(num_ranks: u64) -> World {
         let rank = |process: u64| Placement {
             process: ProcessId(process),
-            seat: Seat {
+            location: DeviceLocation {
                 worker: WorkerName::new(&format!("w{process}")).expect("the name is valid"),
                 incarnation: Incarnation(1),
                 device: muster_cluster::device::Device::Cpu,
@@ -113,7 +113,7 @@ mod tests {
             generation: Generation(1),
             first_step: Step(0),
             ranks: (0..num_ranks).map(rank).collect(),
-            finish: None,
+            recovery: None,
             segments: Vec::new(),
         }
     }

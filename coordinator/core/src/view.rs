@@ -12,7 +12,7 @@ use muster_proto::{convert, v1};
 use crate::coordinator::{Coordinator, Now};
 use crate::job_progress::JobProgress;
 use crate::links::{Link, Session};
-use crate::ranks::WorldWatch;
+use crate::ranks::WorldTracker;
 use crate::stall;
 
 /// How long after its last message a worker may still reconnect. This allows for the old connection
@@ -206,7 +206,7 @@ impl Coordinator {
         let world = self.state().jobs.get(&name)?.world.as_ref()?;
         let (mut sessions, mut reply) = (BTreeSet::new(), v1::TellStacksReply::default());
         for (rank, placement) in (0u32..).zip(&world.ranks) {
-            match self.worker_session(&placement.seat.worker) {
+            match self.worker_session(&placement.location.worker) {
                 Some(session) => {
                     sessions.insert(session);
                     reply.ranks.push(rank);
@@ -278,19 +278,19 @@ impl Coordinator {
             arrangement: self.arrangement(name, job).cloned(),
             owner: job.spec.owner.clone(),
             step_us: self
-                .current_watch(name, job)
-                .map_or(0, |watch| watch.watch.speed.step_us),
+                .current_tracker(name, job)
+                .map_or(0, |tracker| tracker.observed.speed.step_us),
         }
     }
 
     /// Returns the leader's observations of a job's current world.
-    fn current_watch(&self, name: &JobName, job: &Job) -> Option<&WorldWatch> {
-        self.world_watch(name)
-            .filter(|watch| watch.watch.generation == job.generation)
+    fn current_tracker(&self, name: &JobName, job: &Job) -> Option<&WorldTracker> {
+        self.world_tracker(name)
+            .filter(|tracker| tracker.observed.generation == job.generation)
     }
 
     fn arrangement(&self, name: &JobName, job: &Job) -> Option<&v1::Arrangement> {
-        self.current_watch(name, job)?.arrangement.as_ref()
+        self.current_tracker(name, job)?.arrangement.as_ref()
     }
 
     /// Explains why a job with running ranks is stalled. Returns `None` if the job is not stalled.
@@ -300,77 +300,77 @@ impl Coordinator {
         job: &Job,
         progress: &JobProgress,
     ) -> Option<String> {
-        let watch = self.current_watch(name, job)?;
+        let tracker = self.current_tracker(name, job)?;
         let step = applied_steps(job, progress);
-        let now = (step, watch.watch.speed.step_us, self.now.monotonic_ms);
-        stall::explain(job.world.as_ref()?, &watch.busy, now)
+        let now = (step, tracker.observed.speed.step_us, self.now.monotonic_ms);
+        stall::explain(job.world.as_ref()?, &tracker.busy, now)
     }
 
     fn standby_views(&self, name: &JobName, job: &Job) -> Vec<v1::StandbyView> {
-        let watch = self.current_watch(name, job);
-        let standbys = job.standbys.iter().map(|(process, seat)| {
-            let following = watch.and_then(|watch| watch.following.get(process));
+        let tracker = self.current_tracker(name, job);
+        let standbys = job.standbys.iter().map(|(process, location)| {
+            let following = tracker.and_then(|tracker| tracker.following.get(process));
             let following = following.cloned().unwrap_or_default();
             v1::StandbyView {
                 process: process.0,
-                worker: seat.worker.to_string(),
-                pid: watch
-                    .and_then(|watch| watch.pids.get(process))
+                worker: location.worker.to_string(),
+                pid: tracker
+                    .and_then(|tracker| tracker.pids.get(process))
                     .copied()
                     .unwrap_or_default(),
-                state: watch
-                    .map_or("assigned", |watch| watch.standby_state_name(*process))
+                state: tracker
+                    .map_or("assigned", |tracker| tracker.standby_state_name(*process))
                     .to_owned(),
                 reason: describe_unreachable(job, &following),
                 bytes_taken: following.bytes_taken,
                 bytes_total: following.bytes_total,
-                device: seat.device.to_string(),
+                device: location.device.to_string(),
             }
         });
         standbys.collect()
     }
 
     fn rank_views(&self, name: &JobName, job: &Job, step: u64) -> Vec<v1::RankView> {
-        let watch = self.current_watch(name, job);
-        let pace = |process| {
-            let pace = watch.and_then(|watch| watch.watch.speed.paces.get(&process));
-            pace.copied().unwrap_or_default()
+        let tracker = self.current_tracker(name, job);
+        let timing = |process| {
+            let timing = tracker.and_then(|tracker| tracker.observed.speed.timings.get(&process));
+            timing.copied().unwrap_or_default()
         };
         let busy = |process| {
-            let watch = watch?;
-            let now = (step, watch.watch.speed.step_us, self.now.monotonic_ms);
-            stall::describe_activity(&watch.busy, process, now).map(|(activity, _)| activity)
+            let tracker = tracker?;
+            let now = (step, tracker.observed.speed.step_us, self.now.monotonic_ms);
+            stall::describe_activity(&tracker.busy, process, now).map(|(activity, _)| activity)
         };
         let placements = job.world.iter().flat_map(|world| &world.ranks);
         let field = |rank: u32| self.arrangement(name, job)?.fields.get(rank as usize);
         let share = |rank| field(rank).map_or(1.0, |field| field.share);
-        let slow = |process| watch.and_then(|watch| watch.paces.slow(process));
+        let straggler = |process| tracker.and_then(|tracker| tracker.timings.straggler(process));
         (0u32..)
             .zip(placements)
             .map(|(rank, placement)| v1::RankView {
-                slow_in: slow(placement.process)
+                slow_in: straggler(placement.process)
                     .map(|slow| slow.activity.as_str().to_owned())
                     .unwrap_or_default(),
-                slow_percent: slow(placement.process).map_or(0, |slow| slow.percent),
-                shard_us: (f64::from(pace(placement.process).computing_us) * share(rank)) as u32,
-                update_us: pace(placement.process).updating_us,
-                awaited_us: pace(placement.process).reducing_us,
+                slow_percent: straggler(placement.process).map_or(0, |slow| slow.percent),
+                shard_us: (f64::from(timing(placement.process).computing_us) * share(rank)) as u32,
+                update_us: timing(placement.process).updating_us,
+                awaited_us: timing(placement.process).reducing_us,
                 busy: busy(placement.process).unwrap_or_default(),
                 rank,
-                worker: placement.seat.worker.to_string(),
-                pid: watch
-                    .and_then(|watch| watch.pids.get(&placement.process))
+                worker: placement.location.worker.to_string(),
+                pid: tracker
+                    .and_then(|tracker| tracker.pids.get(&placement.process))
                     .copied()
                     .unwrap_or_default(),
-                state: watch
-                    .map_or("assigned", |watch| {
-                        watch.rank_state_name(RankId(rank), placement.process)
+                state: tracker
+                    .map_or("assigned", |tracker| {
+                        tracker.rank_state_name(RankId(rank), placement.process)
                     })
                     .to_owned(),
                 shards_start: field(rank)
                     .map_or(placement.shards.start, |field| field.shards_start),
                 shards_end: field(rank).map_or(placement.shards.end, |field| field.shards_end),
-                device: placement.seat.device.to_string(),
+                device: placement.location.device.to_string(),
             })
             .collect()
     }
@@ -403,9 +403,9 @@ fn distrusted_views(job: &Job) -> Vec<v1::DistrustedView> {
 /// an empty string if all workers are reachable.
 fn describe_unreachable(job: &Job, following: &v1::Following) -> String {
     let placements = job.world.iter().flat_map(|world| &world.ranks);
-    let ranks = placements.map(|rank| (rank.process, &rank.seat.worker));
+    let ranks = placements.map(|rank| (rank.process, &rank.location.worker));
     let standbys = job.standbys.iter();
-    let standbys = standbys.map(|(process, seat)| (*process, &seat.worker));
+    let standbys = standbys.map(|(process, location)| (*process, &location.worker));
     let workers: BTreeMap<ProcessId, &WorkerName> = ranks.chain(standbys).collect();
     let unreached = following.unreached.iter().filter_map(|unreached| {
         let worker = workers.get(&ProcessId(unreached.process))?;

@@ -10,40 +10,40 @@ use muster_proto::event::{Event, What};
 use muster_proto::v1::Mark;
 use serde::Deserialize;
 
+use crate::curve_set::CurveSet;
 use crate::error::Error;
-use crate::owner::Owner;
 
 /// The number of bytes of the event log to read before storing the results.
 const MAX_READ_BYTES: u64 = 8 << 20;
 
 /// Ingests the next events from a job's log, up to byte offset `end`. Returns whether more remain.
-pub(crate) fn ingest(owner: &mut Owner<'_>, events: &Path, end: u64) -> Result<bool, Error> {
+pub(crate) fn ingest(curve_set: &mut CurveSet<'_>, events: &Path, end: u64) -> Result<bool, Error> {
     let read_error = |source| Error::Events {
         path: events.to_owned(),
         source,
     };
     let mut file = File::open(events).map_err(read_error)?;
-    let from = owner.metadata.position;
+    let from = curve_set.metadata.position;
     file.seek(SeekFrom::Start(from)).map_err(read_error)?;
     let mut lines = BufReader::new(file.take(end - from));
     let mut line = Vec::new();
-    while owner.metadata.position - from < MAX_READ_BYTES {
+    while curve_set.metadata.position - from < MAX_READ_BYTES {
         line.clear();
         let num_bytes = lines.read_until(b'\n', &mut line).map_err(read_error)?;
         if num_bytes == 0 {
             return Ok(false);
         }
-        owner.metadata.position += num_bytes as u64;
+        curve_set.metadata.position += num_bytes as u64;
         if let Ok(step) = serde_json::from_slice::<Step>(&line)
             && step.event == "step"
         {
-            add_step(owner, &step)?;
+            add_step(curve_set, &step)?;
         } else if let Ok(event) = serde_json::from_slice(&line) {
-            add_event(owner, &event)?;
+            add_event(curve_set, &event)?;
         }
         // Other lines are skipped: a newer version may have written an unknown kind of event.
     }
-    Ok(owner.metadata.position < end)
+    Ok(curve_set.metadata.position < end)
 }
 
 /// The fields of a step event that curves need. Almost all events are steps, and parsing one
@@ -64,14 +64,14 @@ struct Step<'a> {
     update_ms: Option<f64>,
 }
 
-fn add_step(owner: &mut Owner<'_>, step: &Step<'_>) -> Result<(), Error> {
-    if step.history < owner.metadata.history {
+fn add_step(curve_set: &mut CurveSet<'_>, step: &Step<'_>) -> Result<(), Error> {
+    if step.history < curve_set.metadata.history {
         return Ok(());
     }
-    owner.metadata.step = step.step;
+    curve_set.metadata.step = step.step;
     let builtin = [
         ("loss", step.loss),
-        ("ranks", Some(f64::from(owner.metadata.num_ranks))),
+        ("ranks", Some(f64::from(curve_set.metadata.num_ranks))),
         ("samples/s", step.samples_per_s),
         ("learning rate", step.learning_rate),
         ("gradient norm", step.grad_norm),
@@ -82,29 +82,29 @@ fn add_step(owner: &mut Owner<'_>, step: &Step<'_>) -> Result<(), Error> {
     let custom = step.metrics.iter().map(|(name, value)| (&**name, *value));
     for (name, value) in builtin.into_iter().chain(custom) {
         // Non-finite numbers are written as JSON null.
-        owner.append(name, step.step, value.unwrap_or(f64::NAN))?;
+        curve_set.append(name, step.step, value.unwrap_or(f64::NAN))?;
     }
     Ok(())
 }
 
-fn add_event(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
+fn add_event(curve_set: &mut CurveSet<'_>, event: &Event) -> Result<(), Error> {
     let mark = |kind: &str, step: u64, text: String| Mark {
         time: event.time,
         kind: kind.to_owned(),
         step,
         text,
     };
-    let step = owner.metadata.step;
+    let step = curve_set.metadata.step;
     match &event.what {
-        What::Evaluated { .. } if event.history < owner.metadata.history => {}
+        What::Evaluated { .. } if event.history < curve_set.metadata.history => {}
         What::Evaluated { step, metrics } => {
             for (name, value) in metrics {
-                owner.append(&format!("held-out {name}"), *step, *value)?;
+                curve_set.append(&format!("held-out {name}"), *step, *value)?;
             }
         }
         What::Submitted { from_step, .. } => {
-            start_history(owner, event.history, *from_step)?;
-            owner.mark(mark("begin", *from_step, "submitted".to_owned()));
+            start_history(curve_set, event.history, *from_step)?;
+            curve_set.mark(mark("begin", *from_step, "submitted".to_owned()));
         }
         What::Generation {
             world_size,
@@ -112,11 +112,11 @@ fn add_event(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
             reason,
             ..
         } => {
-            start_history(owner, event.history, *from_step)?;
-            owner.metadata.num_ranks = *world_size;
+            start_history(curve_set, event.history, *from_step)?;
+            curve_set.metadata.num_ranks = *world_size;
             let ranks = if *world_size == 1 { "rank" } else { "ranks" };
             let text = format!("{reason} ({world_size} {ranks})");
-            owner.mark(mark("world", *from_step, text));
+            curve_set.mark(mark("world", *from_step, text));
         }
         What::Lost {
             rank,
@@ -124,10 +124,10 @@ fn add_event(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
             reason,
         } => {
             let text = format!("rank {rank} on {worker} was lost: {reason}");
-            owner.mark(mark("lost", step, text));
+            curve_set.mark(mark("lost", step, text));
         }
         What::Checkpoint { step, .. } => {
-            owner.mark(mark("checkpoint", *step, "checkpoint".to_owned()));
+            curve_set.mark(mark("checkpoint", *step, "checkpoint".to_owned()));
         }
         What::Finished {
             state,
@@ -139,12 +139,12 @@ fn add_event(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
                 "" => state.clone(),
                 reason => format!("{state}: {reason}"),
             };
-            owner.mark(mark("end", *step, text));
+            curve_set.mark(mark("end", *step, text));
         }
         What::Damaged { reason, .. }
         | What::Unwritten { reason, .. }
         | What::Stalled { reason, .. }
-        | What::Distrusted { reason, .. } => owner.mark(mark("fault", step, reason.clone())),
+        | What::Distrusted { reason, .. } => curve_set.mark(mark("fault", step, reason.clone())),
         What::Step { .. } | What::Rank { .. } | What::Partition { .. } => {}
     }
     Ok(())
@@ -152,10 +152,10 @@ fn add_event(owner: &mut Owner<'_>, event: &Event) -> Result<(), Error> {
 
 /// Discards the values after `from_step` if `history` has increased. The history ID increases at
 /// each rollback or resubmission.
-fn start_history(owner: &mut Owner<'_>, history: u64, from_step: u64) -> Result<(), Error> {
-    if history > owner.metadata.history {
-        owner.metadata.history = history;
-        owner.truncate(from_step)?;
+fn start_history(curve_set: &mut CurveSet<'_>, history: u64, from_step: u64) -> Result<(), Error> {
+    if history > curve_set.metadata.history {
+        curve_set.metadata.history = history;
+        curve_set.truncate(from_step)?;
     }
     Ok(())
 }

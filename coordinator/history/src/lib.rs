@@ -3,7 +3,7 @@
 //!
 //! 1. [`History`]: the store. A job's curves are derived from its events, and are rebuilt from them
 //!    if they are missing or corrupt.
-//! 2. `owner`: the curves of one job or worker, which are updated together.
+//! 2. `curve_set`: the curves of one job or worker, which are updated together.
 //! 3. `job_events` and `machine_samples`: the values that job events and machine usage samples add
 //!    to curves.
 //! 4. `curve`: one metric at several resolutions.
@@ -11,10 +11,10 @@
 
 mod chunks;
 mod curve;
+mod curve_set;
 mod error;
 mod job_events;
 mod machine_samples;
-mod owner;
 mod store;
 
 pub use error::Error;

@@ -12,9 +12,9 @@ use prost::Message as _;
 
 use crate::chunks::{self, Chunks, Key};
 use crate::curve::Curve;
+use crate::curve_set::{CurveSet, Metadata};
 use crate::error::Error;
 use crate::machine_samples::{SAMPLE_INTERVAL_S, Sample};
-use crate::owner::{Metadata, Owner};
 use crate::{job_events, machine_samples};
 
 /// Job curves are deleted when the store grows beyond this size.
@@ -168,7 +168,9 @@ impl History {
                 let _guard = self.lock(&name);
                 Ok::<_, Error>(
                     has_new_events()?
-                        && self.update(&name, |owner| job_events::ingest(owner, events, end))?,
+                        && self.update(&name, |curve_set| {
+                            job_events::ingest(curve_set, events, end)
+                        })?,
                 )
             };
             while ingest_batch()? {}
@@ -257,10 +259,14 @@ impl History {
         let name = KeyPrefix::worker(worker);
         let _guard = self.lock(&name);
         self.flush_buffered(&name, worker)?;
-        self.update(&name, |owner| {
+        self.update(&name, |curve_set| {
             for curve in &curves.curves {
                 for (position, mean) in curve.at.iter().zip(&curve.mean) {
-                    owner.append(&curve.name, position / SAMPLE_INTERVAL_S, f64::from(*mean))?;
+                    curve_set.append(
+                        &curve.name,
+                        position / SAMPLE_INTERVAL_S,
+                        f64::from(*mean),
+                    )?;
                 }
             }
             Ok(())
@@ -279,10 +285,10 @@ impl History {
 
     fn add(&self, name: &KeyPrefix, samples: &[Sample]) -> Result<(), Error> {
         let add = || {
-            self.update(name, |owner| {
+            self.update(name, |curve_set| {
                 samples
                     .iter()
-                    .try_for_each(|sample| machine_samples::add(owner, sample))
+                    .try_for_each(|sample| machine_samples::add(curve_set, sample))
             })
         };
         match add() {
@@ -317,13 +323,13 @@ impl History {
         )
     }
 
-    fn owner<'a>(&'a self, name: &'a KeyPrefix) -> Result<Owner<'a>, Error> {
+    fn curve_set<'a>(&'a self, name: &'a KeyPrefix) -> Result<CurveSet<'a>, Error> {
         let chunks = Chunks::new(|key| {
             let bytes = self.db.get(name.chunk(key))?;
             let points = bytes.map(|bytes| chunks::decode(&bytes).ok_or(Error::Corrupt));
             Ok(points.transpose()?.unwrap_or_default())
         });
-        Ok(Owner {
+        Ok(CurveSet {
             metadata: self.metadata(name)?,
             chunks,
             marks: BTreeMap::new(),
@@ -334,25 +340,25 @@ impl History {
     fn update<T>(
         &self,
         name: &KeyPrefix,
-        update: impl FnOnce(&mut Owner<'_>) -> Result<T, Error>,
+        update: impl FnOnce(&mut CurveSet<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let mut owner = self.owner(name)?;
-        let result = update(&mut owner)?;
+        let mut curve_set = self.curve_set(name)?;
+        let result = update(&mut curve_set)?;
         let mut batch = sled::Batch::default();
-        for (key, points) in owner.chunks.into_changes() {
+        for (key, points) in curve_set.chunks.into_changes() {
             match points.as_slice() {
                 [] => batch.remove(name.chunk(key)),
                 points => batch.insert(name.chunk(key), chunks::encode(points)),
             }
         }
-        for (number, mark) in owner.marks {
+        for (number, mark) in curve_set.marks {
             match mark {
                 None => batch.remove(name.mark(number)),
                 Some(mark) => batch.insert(name.mark(number), mark.encode_to_vec()),
             }
         }
-        let metadata =
-            serde_json::to_vec(&owner.metadata).map_err(|error| Error::Store(error.to_string()))?;
+        let metadata = serde_json::to_vec(&curve_set.metadata)
+            .map_err(|error| Error::Store(error.to_string()))?;
         batch.insert(name.metadata(), metadata);
         self.db.apply_batch(batch)?;
         Ok(result)
@@ -364,7 +370,7 @@ impl History {
         request: &CurvesRequest,
         unit: u64,
     ) -> Result<CurvesReply, Error> {
-        let mut reply = self.owner(name)?.read(request, unit)?;
+        let mut reply = self.curve_set(name)?.read(request, unit)?;
         let first_new_mark = request.known.as_ref().map_or(0, |known| known.num_marks);
         for entry in self
             .db

@@ -74,7 +74,7 @@ impl Driver {
                     self.components.event_files.install(mark.index, lengths);
                     self.components.snapshotter.remove_below(mark.index);
                 }
-                Output::Leads(is_leader) => {
+                Output::LeadershipChanged(is_leader) => {
                     self.epoch += 1;
                     let transition = if is_leader {
                         "is now the leader"

@@ -7,7 +7,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{EventFilesError, Lengths, file_path, io_error};
+use super::{EventFileLengths, EventFilesError, file_path, io_error};
 
 /// The name prefix of staging directories.
 const STAGING_PREFIX: &str = "incoming-";
@@ -34,7 +34,11 @@ impl StagedFile {
 /// Extends the files to at least `lengths` with the events staged for the snapshot at `index`, and
 /// removes the events staged for older snapshots. Extra bytes are left to be overwritten when the
 /// log is replayed, because truncating thousands of files takes seconds.
-pub(super) fn install(folder: &Path, index: u64, lengths: &Lengths) -> Result<(), EventFilesError> {
+pub(super) fn install(
+    folder: &Path,
+    index: u64,
+    lengths: &EventFileLengths,
+) -> Result<(), EventFilesError> {
     let staging = staging_folder(folder, index);
     let staged = list(&staging).map_err(|source| io_error(&staging, source))?;
     for (job, offset) in &staged {

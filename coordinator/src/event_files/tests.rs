@@ -56,7 +56,7 @@ fn staged_events_are_appended_to_the_files() {
     fs::write(staging.join(StagedFile::name("a", 4)), "two\n").unwrap();
     fs::write(staging.join(StagedFile::name("new", 0)), "first\n").unwrap();
     let (_, stream) = event_files.stream("a");
-    let lengths: Lengths = [("a".to_owned(), 8), ("new".to_owned(), 6)].into();
+    let lengths: EventFileLengths = [("a".to_owned(), 8), ("new".to_owned(), 6)].into();
     event_files.install(7, lengths);
     assert!(event_files.sync());
     assert_eq!(*stream.borrow(), 8);

@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tonic::{Code, Status};
 
 use super::socket_owner::{self, Owner};
-use super::{GuardedConnection, RefusalCounter, Users};
+use super::{AllowedUsers, GuardedConnection, RefusalCounter};
 
 /// File descriptors reserved for events, rank logs, the replicated log and snapshots.
 const RESERVED_FILES: u64 = 320;
@@ -46,7 +46,7 @@ pub(super) fn max_files() -> u64 {
 pub(super) async fn run(
     listener: TcpListener,
     refusals: RefusalCounter,
-    users: Users,
+    users: AllowedUsers,
     max_files: u64,
     sender: mpsc::Sender<io::Result<GuardedConnection>>,
 ) {
@@ -151,8 +151,8 @@ fn is_out_of_resources(error: &io::Error) -> bool {
 /// Returns the reason to refuse a caller, if any. Other local users are refused. A caller that has
 /// already closed its socket is also refused, because the socket's owner is unknown. Its buffered
 /// calls would otherwise still be executed.
-pub(super) fn refusal_for(stream: &TcpStream, users: Users) -> Option<Status> {
-    if users == Users::All {
+pub(super) fn refusal_for(stream: &TcpStream, users: AllowedUsers) -> Option<Status> {
+    if users == AllowedUsers::All {
         return None;
     }
     let server_uid = rustix::process::geteuid().as_raw();

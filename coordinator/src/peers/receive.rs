@@ -80,10 +80,10 @@ impl CoordinatorsService {
 /// Builds the status returned to a member that is refused.
 fn refusal_status(sender_id: u64, rejection: &AdmissionError) -> Status {
     let is_fatal = match rejection {
-        AdmissionError::OtherDisk { id } | AdmissionError::NotAMember(id) => *id == sender_id,
-        AdmissionError::OtherCluster { .. }
+        AdmissionError::DiskMismatch { id } | AdmissionError::NotAMember(id) => *id == sender_id,
+        AdmissionError::ClusterMismatch { .. }
         | AdmissionError::WrongRecipient { .. }
-        | AdmissionError::OtherRules { .. } => false,
+        | AdmissionError::RulesMismatch { .. } => false,
     };
     let mut status = Status::failed_precondition(rejection.to_string());
     let value = if is_fatal { "final" } else { "now" };

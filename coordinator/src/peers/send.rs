@@ -75,7 +75,7 @@ impl SnapshotTransfer {
     async fn send_chunks(
         &self,
         missing_events: v1::SnapshotWants,
-        lengths: &event_files::Lengths,
+        lengths: &event_files::EventFileLengths,
         pieces: mpsc::Sender<v1::SnapshotPiece>,
     ) -> Result<(), String> {
         let send_chunk = async |piece| {

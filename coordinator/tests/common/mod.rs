@@ -400,7 +400,7 @@ fn resolve_job(submission: &Submission, _known: Option<&JobSpec>) -> Result<JobS
             max: 8,
             spares: 0,
             redundancy: Redundancy::Full,
-            partition: Partition::Whole,
+            partition: Partition::Unpartitioned,
             device: DeviceSpec::Cpu,
         },
         checkpoint: CheckpointSpec {

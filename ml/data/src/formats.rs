@@ -16,15 +16,15 @@ use std::fs::File;
 use std::path::Path;
 
 use encoding_rs::Encoding;
-use muster_cluster::job::{Decides, JobDraft, Key};
+use muster_cluster::job::{Affects, JobDraft, Key};
 use serde::Serialize;
 
-use self::csv::{Fill, Label, ParserVersion};
+use self::csv::{Label, MissingValues, ParserVersion};
 use self::tokens::TokenType;
 use crate::conversion::{Conversion, Metadata};
 use crate::error::{DataError, MapWriteError};
 use crate::findings::Inspection;
-use crate::head::Head;
+use crate::head::FileHead;
 
 /// All formats that a job file can specify. The first is the default. If `muster data` is given
 /// only a file, it uses the first format that matches; the last one matches any file.
@@ -37,17 +37,17 @@ pub struct Format {
     /// A short description for `muster job-reference`.
     pub about: &'static str,
     /// The keys that the format adds to `[data]`. The hints among them are marked
-    /// `Decides::Nothing`, which means that the key does not directly affect results.
+    /// `Affects::Nothing`, which means that the key does not directly affect results.
     pub keys: &'static [Key],
     /// See [`Format::is_tokens`].
     pub(crate) has_tokens: bool,
     /// Checks whether a file could have this format, given its encoding if it is text.
-    pub(crate) fits: fn(&Path, Option<&'static Encoding>) -> bool,
+    pub(crate) could_match: fn(&Path, Option<&'static Encoding>) -> bool,
     /// Reads the format's own hints, and returns errors for values that are invalid for any file.
     /// Unknown keys and values of the wrong type have already been rejected.
     pub(crate) hints: fn(&JobDraft, &mut DataHints) -> Vec<KeyError>,
     /// Inspects a file to determine its layout and contents.
-    pub(crate) look: fn(&Head<'_>, &DataHints) -> Result<Inspection, DataError>,
+    pub(crate) inspect: fn(&FileHead<'_>, &DataHints) -> Result<Inspection, DataError>,
     /// Writes a job's samples to a file, in the layout described in [`crate::samples`].
     pub(crate) write: fn(&Conversion<'_>, &File, MapWriteError<'_>) -> Result<Metadata, DataError>,
 }
@@ -59,7 +59,7 @@ pub(crate) type KeyError = (&'static str, String);
 /// job's settings fingerprint, because the parse settings in `data.reading` already record its
 /// outcome.
 pub(crate) const fn hint(key: Key) -> Key {
-    key.or_nothing().decides(Decides::Nothing)
+    key.optional().affects(Affects::Nothing)
 }
 
 impl Format {
@@ -113,7 +113,7 @@ pub struct DataHints {
     /// The feature columns, by name or number. Empty means all except the label.
     pub columns: Vec<String>,
     /// The handling of missing values.
-    pub missing: Option<Fill>,
+    pub missing: Option<MissingValues>,
     /// Whether to scale features to mean 0 and standard deviation 1.
     pub standardize: bool,
     /// The rules for inspecting a table.

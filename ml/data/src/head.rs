@@ -7,7 +7,7 @@ use crate::decompress::{self, read_up_to};
 use crate::error::DataError;
 
 /// The start of a data file, as passed to a format for inspection.
-pub(crate) struct Head<'a> {
+pub(crate) struct FileHead<'a> {
     /// The path of the file.
     pub(crate) path: &'a Path,
     /// The name of the compression type.

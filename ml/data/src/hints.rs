@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use muster_cluster::job::draft::Value;
-use muster_cluster::job::{Decides, Error, JobDraft, Key, Resolved, Schema, Section, Table};
+use muster_cluster::job::{Affects, Error, JobDraft, Key, Resolved, Schema, Section, Table};
 
 use crate::formats::{DataHints, FORMATS, Format, KeyError};
 
@@ -70,7 +70,7 @@ pub fn validate_hints(resolved: &mut Resolved<'_>, data_digest: &str) {
     let numeric_names: Vec<(String, String)> = hint_keys(format).filter_map(quoted).collect();
     report_errors(resolved, key_errors);
     for (path, text) in numeric_names {
-        resolved.table.set(&path, text, Decides::Nothing);
+        resolved.table.set(&path, text, Affects::Nothing);
     }
 }
 
@@ -87,7 +87,7 @@ pub fn hint_values(table: &Table) -> Vec<(String, String)> {
 /// Returns the hint keys of a format.
 fn hint_keys(format: &'static Format) -> impl Iterator<Item = &'static Key> {
     let keys = format.keys.iter();
-    keys.filter(|key| key.decides == Decides::Nothing)
+    keys.filter(|key| key.affects == Affects::Nothing)
 }
 
 fn all_hint_keys() -> impl Iterator<Item = &'static Key> {
@@ -108,12 +108,12 @@ fn report_errors(resolved: &mut Resolved<'_>, key_errors: Vec<KeyError>) {
 /// Reads the hints of a job file, and returns them with an error for each invalid one.
 fn parse_hints(draft: &JobDraft, format: &'static Format) -> (DataHints, Vec<KeyError>) {
     let mut hints = DataHints::for_format(format);
-    if let Some(Value::Wholes(sizes)) = draft.value("data.shape") {
+    if let Some(Value::Integers(sizes)) = draft.value("data.shape") {
         let sizes = sizes.iter();
         let sizes = sizes.map(|size| usize::try_from(*size).unwrap_or(usize::MAX));
         hints.num_features = Some(sizes.fold(1, usize::saturating_mul));
     }
-    if let Some(Value::Whole(number)) = draft.value(format.num_classes_key()) {
+    if let Some(Value::Integer(number)) = draft.value(format.num_classes_key()) {
         hints.num_classes = u32::try_from(*number).ok();
     }
     let key_errors = (format.hints)(draft, &mut hints);

@@ -1,6 +1,6 @@
 //! Formatting of numbers, counts and names for messages.
 
-pub(crate) use muster_cluster::text::{counted, grouped};
+pub(crate) use muster_cluster::text::{format_count, format_integer};
 
 /// Formats notes as a suffix for a summary: `; one, two`. Empty if there are no notes.
 pub(crate) fn notes_suffix(notes: &[String]) -> String {

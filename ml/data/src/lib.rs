@@ -3,7 +3,7 @@
 //!
 //! 1. [`spec`]: the `[data]` section of a job file, with its `hints`.
 //! 2. [`formats`]: the supported data formats, one module each.
-//! 3. [`look`]: inspects a file once before a job starts. `head` reads the file's first bytes, and
+//! 3. [`inspection`]: inspects a file once before a job starts. `head` reads the file's first bytes, and
 //!    `findings` defines the results.
 //! 4. [`samples`]: the samples that ranks read from the [`cache`], with their `holdout` (validation
 //!    set).
@@ -19,7 +19,7 @@
 //!
 //! Guarantees:
 //!
-//! - Only `look` uses heuristics.
+//! - Only `inspection` uses heuristics.
 //! - An error identifies the file's type or the offending line.
 //! - A file produces the same samples on every machine, and memory use does not grow with its size.
 
@@ -36,7 +36,7 @@ mod head;
 mod hints;
 mod holdout;
 mod humanize;
-pub mod look;
+pub mod inspection;
 pub mod permutation;
 pub mod philox;
 pub mod samples;
@@ -53,3 +53,10 @@ pub use error::{DataError, quoted_list};
 pub use formats::{DataHints, FORMATS, Format};
 pub use samples::{Samples, check_file};
 pub use spec::DataSpec;
+
+/// The former path of [`inspection`].
+#[doc(hidden)]
+pub mod look {
+    pub use crate::inspection::inspect_file as look;
+    pub use crate::inspection::*;
+}

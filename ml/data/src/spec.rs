@@ -5,7 +5,7 @@ use std::ops::Bound::Excluded;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use muster_cluster::job::{Alternative, Choice, Decides, Key, Kind, Section, Table, TableError};
+use muster_cluster::job::{Affects, Alternative, Choice, Key, Kind, Section, Table, TableError};
 
 use crate::formats::{FORMATS, Format};
 
@@ -75,14 +75,14 @@ fn format_of(table: &Table) -> Result<&'static Format, TableError> {
 /// The keys shared by all formats.
 const COMMON_KEYS: [Key; 3] = [
     Key::of("source", Kind::Path, "\"digits.csv.gz\"")
-        .decides(Decides::Nothing)
+        .affects(Affects::Nothing)
         .about("The path of the data file, relative to the job file."),
     Key::number("holdout", Excluded(0.0), Excluded(1.0), "0.2")
-        .or_example()
+        .default_to_example()
         .about("The fraction of samples used for validation."),
     Key::of("reading", Kind::Text, "\"\"")
-        .or_example()
-        .later()
+        .default_to_example()
+        .added_later()
         .about("The parse settings that Muster detected for the file; do not set this by hand."),
 ];
 
@@ -99,12 +99,12 @@ pub fn section() -> Section {
         keys: format.keys,
     };
     // Stored jobs may predate this key.
-    let format = Key::choice("format", "data format", &[], "\"csv\"").or_example();
+    let format = Key::choice("format", "data format", &[], "\"csv\"").default_to_example();
     Section {
         name: "data",
         keys: COMMON_KEYS.to_vec(),
         choice: Some(Choice {
-            key: format.later().about(&FORMAT_HELP),
+            key: format.added_later().about(&FORMAT_HELP),
             alternatives: FORMATS.into_iter().map(alternative).collect(),
         }),
     }

@@ -1,7 +1,7 @@
 //! Test helpers shared by the data formats.
 
 use crate::DataHints;
-use crate::look::{Inspection, find};
+use crate::inspection::{Inspection, find};
 
 /// Inspects a temporary file with the given name and contents. Strips the folder from error
 /// messages.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use muster_data::formats::csv::count_dropped_rows;
-use muster_data::{DataError, DataHints, DataSpec, digest_file, look};
+use muster_data::{DataError, DataHints, DataSpec, digest_file, inspection};
 use muster_trainer::{Dataset, LearnerError};
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +32,7 @@ pub struct Share {
 
 /// A misclassified row.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Mistake {
+pub struct Misclassification {
     /// The 1-based row number.
     pub row: u64,
     /// The true class.
@@ -62,7 +62,7 @@ pub struct Evaluation {
     /// The sparse confusion matrix: row counts by true class, then by predicted class.
     pub confusion: BTreeMap<usize, BTreeMap<usize, u64>>,
     /// The misclassified rows, highest loss first.
-    pub worst: Vec<Mistake>,
+    pub worst: Vec<Misclassification>,
 }
 
 /// The metrics of one class. A ratio is `None` if its denominator is 0.
@@ -153,7 +153,7 @@ fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
                 ..DataHints::for_format(spec.format)
             };
             Ok(DataSpec {
-                reading: look::look(path, &digest, &hints)?.reading,
+                reading: inspection::inspect_file(path, &digest, &hints)?.reading,
                 digest,
                 holdout: 1.0,
                 ..spec
@@ -185,7 +185,7 @@ fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
         result.count(class, predicted, 1);
         match predicted == class {
             true => result.num_right += 1,
-            false => result.worst.push(Mistake {
+            false => result.worst.push(Misclassification {
                 row: *row,
                 class,
                 predicted,

@@ -25,7 +25,7 @@ use muster_trainer::LearnerError;
 use muster_trainer::checkpoint::CheckpointError;
 
 pub use model::Model;
-pub use muster_trainer::checkpoint::{Card, SavedError, SavedModel, Which};
+pub use muster_trainer::checkpoint::{ModelCard, ParameterChoice, SavedError, SavedModel};
 pub use muster_trainer::use_threads;
 pub use weights::ProgramWeights;
 

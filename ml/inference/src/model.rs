@@ -7,12 +7,12 @@ use std::path::Path;
 use muster_data::formats::csv::{InferenceRows, MAX_PREPROCESSED_FEATURES};
 use muster_models::families::{Decoder, family_of};
 use muster_models::saved::{MatchedTensors, for_pytorch};
-use muster_models::{Computing, Family, SampleShape, build_model, options};
+use muster_models::{ComputeOptions, Family, SampleShape, build_model, options};
 use muster_tensor::{Device, Var};
-use muster_trainer::chain::{Chain, Parameters};
-use muster_trainer::checkpoint::{self, Card, Named, SavedModel};
+use muster_trainer::checkpoint::{self, ModelCard, NamedTensor, SavedModel};
 use muster_trainer::job::Table;
 use muster_trainer::recipe::Precision;
+use muster_trainer::sequential::{Parameters, SequentialModel};
 use muster_trainer::{Batch, Learner, LearnerError, Metrics, shard_pass};
 
 use crate::{Error, ProgramWeights};
@@ -20,7 +20,7 @@ use crate::{Error, ProgramWeights};
 /// A trained model, fully loaded into memory.
 pub struct Model {
     saved: SavedModel,
-    card: Card,
+    card: ModelCard,
     family: &'static dyn Family,
     options: Table,
     samples: SampleShape,
@@ -106,20 +106,20 @@ impl Model {
                 .error("the model card is inconsistent; copy or export the model again")
                 .into());
         }
-        let mut computing = Computing::on(Device::Host);
+        let mut compute_options = ComputeOptions::on(Device::Host);
         if table.get("train.precision") == Some("bf16") {
-            computing.precision = Precision::Bf16;
+            compute_options.precision = Precision::Bf16;
         }
-        let learner =
-            build_model(&options, &samples, &computing).map_err(|error| saved.error(error))?;
-        let chain = as_chain(&*learner);
-        let matched = MatchedTensors::strict(&saved, family, chain.layout())?;
-        let values = chain
+        let learner = build_model(&options, &samples, &compute_options)
+            .map_err(|error| saved.error(error))?;
+        let model = as_sequential(&*learner);
+        let matched = MatchedTensors::strict(&saved, family, model.layout())?;
+        let values = model
             .layout()
             .entries()
             .iter()
             .filter_map(|entry| matched.values(entry));
-        let parameters = shard_pass::parameters(chain, values.enumerate());
+        let parameters = shard_pass::parameters(model, values.enumerate());
         // Release the files, which can be deleted from this point on.
         saved.tensors.clear();
         Ok(Self {
@@ -135,7 +135,7 @@ impl Model {
 
     /// Returns the model card.
     #[must_use]
-    pub fn card(&self) -> &Card {
+    pub fn card(&self) -> &ModelCard {
         &self.card
     }
 
@@ -153,7 +153,7 @@ impl Model {
                 .map_err(LearnerError::from)?;
             match pytorch {
                 true => tensors.extend(for_pytorch(self.family, entry, values)),
-                false => tensors.push(Named::new(
+                false => tensors.push(NamedTensor::new(
                     entry.name.clone(),
                     entry.shape.clone(),
                     values.into(),
@@ -162,7 +162,7 @@ impl Model {
         }
         Ok(checkpoint::export(
             path,
-            Card {
+            ModelCard {
                 pytorch,
                 ..self.card.clone()
             },
@@ -190,14 +190,14 @@ impl Model {
 
     /// Computes the scores of a batch. `rows` holds the samples' row numbers for error messages.
     pub(crate) fn scores(&self, batch: &Batch, rows: &[u64]) -> Result<Scores, LearnerError> {
-        let (chain, num_classes) = (as_chain(&*self.learner), self.samples.num_classes);
+        let (model, num_classes) = (as_sequential(&*self.learner), self.samples.num_classes);
         let mut scores = Scores {
             logits: Vec::new(),
             log_probabilities: Vec::new(),
             num_classes,
         };
         if !rows.is_empty() {
-            let logits = chain.infer(0..chain.sections().len(), &self.parameters, batch, None)?;
+            let logits = model.infer(0..model.sections().len(), &self.parameters, batch, None)?;
             scores.log_probabilities =
                 Var::from(logits.clone()).log_softmax().value().into_vec()?;
             scores.logits = logits.into_vec()?;
@@ -217,7 +217,7 @@ impl Model {
     }
 
     pub(crate) fn measure(&self, batch: &Batch) -> Result<Metrics, LearnerError> {
-        as_chain(&*self.learner).measure(0, &self.parameters, batch, None)
+        as_sequential(&*self.learner).measure(0, &self.parameters, batch, None)
     }
 
     /// Creates a decoder with an empty context.
@@ -238,6 +238,6 @@ impl Model {
     }
 }
 
-fn as_chain(learner: &dyn Learner) -> &dyn Chain {
+fn as_sequential(learner: &dyn Learner) -> &dyn SequentialModel {
     learner.chain().expect("invariant: every family is a chain")
 }

@@ -14,7 +14,7 @@ pub struct OutputFormat {
     /// Whether to write JSON Lines instead of CSV.
     pub is_json: bool,
     /// Whether to include the probability of every class.
-    pub has_all: bool,
+    pub has_probabilities: bool,
     /// Whether to escape the CSV cells that a spreadsheet would evaluate as formulas.
     pub is_for_spreadsheet: bool,
 }
@@ -37,7 +37,7 @@ pub fn predict(
         .map(|name| form.quote(&mut quoter, name))
         .collect();
     if !form.is_json {
-        let columns = classes.iter().filter(|_| form.has_all);
+        let columns = classes.iter().filter(|_| form.has_probabilities);
         let columns: Vec<String> = columns
             .map(|name| format!(",{}", quoter.cell(&format!("p({name})"))))
             .collect();
@@ -89,7 +89,11 @@ impl OutputFormat {
         scores: Option<(usize, &[f32])>,
         names: &[String],
     ) -> io::Result<()> {
-        let num_shown = if self.has_all { names.len() } else { 0 };
+        let num_shown = if self.has_probabilities {
+            names.len()
+        } else {
+            0
+        };
         let Some((class, log_probs)) = scores else {
             return match self.is_json {
                 true => writeln!(
@@ -113,7 +117,7 @@ impl OutputFormat {
             out,
             r#"{{"row": {row}, "class": {name}, "probability": {probability:?}"#
         )?;
-        if self.has_all {
+        if self.has_probabilities {
             let probabilities: Vec<String> = probabilities
                 .map(|(name, probability)| format!("{name}: {probability:?}"))
                 .collect();
@@ -137,7 +141,7 @@ mod tests {
             let (form, mut out) = (
                 OutputFormat {
                     is_json,
-                    has_all: true,
+                    has_probabilities: true,
                     is_for_spreadsheet: false,
                 },
                 Vec::new(),

@@ -20,13 +20,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use half::{bf16, f16};
-use muster_trainer::checkpoint::{CheckpointError, SavedModel, Stored};
+use muster_trainer::checkpoint::{CheckpointError, SavedModel, StoredTensor};
 use safetensors::{Dtype, SafeTensorError, View};
 use serde::Deserialize;
 
 use crate::Error;
 
-const REST: &str = "rest";
+const PYTHON_STATE_TENSOR: &str = "rest";
 const MAGIC: &[u8] = b"weights\x01";
 const ORDER_BYTES: usize = 32;
 
@@ -61,7 +61,9 @@ impl ProgramWeights {
     /// Returns whether `saved` is the checkpoint of a `muster.Run` program.
     #[must_use]
     pub fn is_in(saved: &SavedModel) -> bool {
-        saved.step.is_some() && saved.card.is_none() && saved.tensors.contains_key(REST)
+        saved.step.is_some()
+            && saved.card.is_none()
+            && saved.tensors.contains_key(PYTHON_STATE_TENSOR)
     }
 
     /// Selects the weights in a checkpoint. Returns `None` unless a program wrote it.
@@ -78,7 +80,7 @@ impl ProgramWeights {
                  run.export(path) in the program instead"
             ))
         };
-        let rest = saved.tensors[REST].values();
+        let rest = saved.tensors[PYTHON_STATE_TENSOR].values();
         let rest: Vec<u8> = rest.into_iter().flat_map(f32::to_le_bytes).collect();
         let mut warnings = Vec::new();
         let description = Description::parse(&rest)
@@ -95,7 +97,9 @@ impl ProgramWeights {
                 Description::default()
             });
         let own_names = saved.tensors.keys().filter(|name| {
-            *name != REST && !is_optimizer_state(name, saved) && !description.omit.contains(*name)
+            *name != PYTHON_STATE_TENSOR
+                && !is_optimizer_state(name, saved)
+                && !description.omit.contains(*name)
         });
         let (mut tensors, mut rounded) = (BTreeMap::new(), Vec::new());
         for (key, name) in own_names
@@ -116,14 +120,14 @@ impl ProgramWeights {
                 "the file lacks {}; frozen parameters and values that float32 cannot hold are not \
                  exported. Load the original weights first, and then this file with \
                  load_state_dict(..., strict=False); or call run.export(path) in the program",
-                listed(&description.missing)
+                format_keys(&description.missing)
             ));
         }
         if !rounded.is_empty() {
             warnings.push(format!(
                 "{} may be rounded to float32; for exact values, call run.export(path) in the \
                  program",
-                listed(&rounded)
+                format_keys(&rounded)
             ));
         }
         Ok(Some(Self {
@@ -196,7 +200,7 @@ fn is_optimizer_state(name: &str, saved: &SavedModel) -> bool {
 }
 
 /// Formats the first few keys, and the number of the others.
-fn listed(keys: &[String]) -> String {
+fn format_keys(keys: &[String]) -> String {
     const MAX_LISTED: usize = 3;
     match keys.split_at(keys.len().min(MAX_LISTED)) {
         (first, []) => first.join(", "),
@@ -207,13 +211,13 @@ fn listed(keys: &[String]) -> String {
 /// A tensor that is converted to its original type when it is written.
 #[derive(Debug)]
 struct Weight {
-    stored: Stored,
+    stored: StoredTensor,
     dtype: Dtype,
 }
 
 impl Weight {
     /// Returns the weight, and whether its stored values are known to be exact.
-    fn new(stored: &Stored, dtype: &str) -> (Self, bool) {
+    fn new(stored: &StoredTensor, dtype: &str) -> (Self, bool) {
         let (dtype, is_exact) = match serde_json::from_value(dtype.into()) {
             Ok(dtype @ (Dtype::I32 | Dtype::U32 | Dtype::I64 | Dtype::U64)) => (
                 dtype,

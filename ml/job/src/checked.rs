@@ -5,7 +5,7 @@ use std::path::Path;
 use muster_cluster::job::spec::WorkersSpec;
 use muster_cluster::job::{JobDraft, JobSpec};
 use muster_data::DataHints;
-use muster_inference::Card;
+use muster_inference::ModelCard;
 
 use crate::error::Error;
 use crate::file::JobFile;
@@ -23,7 +23,7 @@ pub struct CheckedJob {
     /// The job's settings for reading its data file; `None` if the job runs a user's program.
     hints: Option<DataHints>,
     /// The metadata of the saved model in `model.from`.
-    saved: Option<Card>,
+    saved: Option<ModelCard>,
 }
 
 impl JobFile {
@@ -95,7 +95,7 @@ impl CheckedJob {
         let mut job = PreparedJob::new(file, inspected.digest, inspected.remarks)?;
         let (draft, spec, remarks) = (&job.file.draft, &job.spec, &mut job.remarks);
         remarks.extend(validate::validate(spec)?);
-        remarks.extend(muster_models::start::remarks(spec).map_err(Error::with_causes)?);
+        remarks.extend(muster_models::fine_tuning::remarks(spec).map_err(Error::with_causes)?);
         remarks.extend(describe_defaults(draft, spec));
         let is_unset = |key| draft.value(key).is_none();
         if draft.text("model.family") == Some("gpt")

@@ -6,10 +6,10 @@ use std::path::Path;
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Override};
 use muster_data::DataHints;
-use muster_data::look::{Inspection, format_of, look};
+use muster_data::inspection::{Inspection, format_of, inspect_file};
 use muster_data::spec::has_hints;
-use muster_inference::Card;
-use muster_models::{FAMILIES, Takes};
+use muster_inference::ModelCard;
+use muster_models::{FAMILIES, InputKind};
 
 use crate::error::Error;
 
@@ -34,10 +34,10 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
     if hints.num_features.is_none() {
         // Use the smallest image size that can be halved once per convolution.
         let side = match draft.value("model.channels") {
-            Some(Value::Wholes(channels)) => 1 << channels.len().min(12),
+            Some(Value::Integers(channels)) => 1 << channels.len().min(12),
             _ => 4,
         };
-        let shape = if input_kind(draft) == Takes::Images {
+        let shape = if input_kind(draft) == InputKind::Images {
             &format!("[1, {side}, {side}]")
         } else {
             "[1]"
@@ -51,16 +51,17 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
 }
 
 /// Returns the kind of input that the job's model takes. An unknown family is reported elsewhere.
-fn input_kind(draft: &JobDraft) -> Takes {
+fn input_kind(draft: &JobDraft) -> InputKind {
     let family = FAMILIES
         .iter()
         .find(|family| Some(family.name()) == draft.text("model.family"));
-    family.map_or(Takes::Rows, |family| family.takes())
+    family.map_or(InputKind::Rows, |family| family.takes())
 }
 
 /// Detects the data format for a language model whose job specifies none.
 pub(crate) fn format(draft: &JobDraft, base_dir: &Path) -> Option<Override> {
-    let should_detect = input_kind(draft) == Takes::Tokens && draft.value("data.format").is_none();
+    let should_detect =
+        input_kind(draft) == InputKind::Tokens && draft.value("data.format").is_none();
     let source = base_dir.join(draft.text("data.source").filter(|_| should_detect)?);
     // An unreadable file is reported later.
     let name = format_of(&source).map_or("text", |format| format.name);
@@ -72,7 +73,7 @@ pub(crate) fn inspect(
     source: &Path,
     draft: &JobDraft,
     hints: &DataHints,
-    saved: Option<&Card>,
+    saved: Option<&ModelCard>,
 ) -> Result<InspectedData, Error> {
     let location = draft.location("data.source");
     let file_error = |error: muster_data::DataError| {
@@ -81,8 +82,8 @@ pub(crate) fn inspect(
     };
     let digest = muster_data::digest_file(source).map_err(file_error)?;
     // An error inside the data file is reported at its line in that file, not in the job file.
-    let mut found = look(source, &digest, hints)?;
-    if let Some(Card {
+    let mut found = inspect_file(source, &digest, hints)?;
+    if let Some(ModelCard {
         inputs: Some(inputs),
         classes,
         ..
@@ -115,7 +116,7 @@ fn overrides(
     draft: &JobDraft,
     hints: &DataHints,
     found: &Inspection,
-    saved: Option<&Card>,
+    saved: Option<&ModelCard>,
 ) -> Result<Vec<Override>, Error> {
     let mut overrides = Vec::new();
     if !hints.format.is_tokens() {
@@ -138,15 +139,19 @@ fn overrides(
 }
 
 /// Infers the sample shape for a job that does not specify it.
-fn shape(draft: &JobDraft, num_features: usize, saved: Option<&Card>) -> Result<Vec<usize>, Error> {
-    let matches_model = |card: &&Card| {
+fn shape(
+    draft: &JobDraft,
+    num_features: usize,
+    saved: Option<&ModelCard>,
+) -> Result<Vec<usize>, Error> {
+    let matches_model = |card: &&ModelCard| {
         card.inputs
             .as_ref()
             .is_some_and(|inputs| inputs.num_features() == num_features)
     };
     match (saved.filter(matches_model), input_kind(draft)) {
         (Some(card), _) => Ok(card.shape.clone()),
-        (None, Takes::Images) => image_shape(num_features).map(Vec::from).ok_or_else(|| {
+        (None, InputKind::Images) => image_shape(num_features).map(Vec::from).ok_or_else(|| {
             let (location, missing) = (
                 draft.location("data.shape"),
                 draft.missing("data.shape", "shape = [1, 8, 16]"),

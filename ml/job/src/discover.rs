@@ -58,7 +58,7 @@ mod tests {
     use muster_cluster::ids::{Generation, History};
     use muster_cluster::job::{JobDraft, Override};
     use muster_cluster::state::Manifest;
-    use muster_trainer::checkpoint::Content;
+    use muster_trainer::checkpoint::FileKind;
 
     use super::*;
 
@@ -78,7 +78,7 @@ mod tests {
         let file = checkpoint::publish(
             &folder,
             Step(step),
-            Content::Params,
+            FileKind::Params,
             &b"parameters"[..].into(),
         );
         let description = Description {

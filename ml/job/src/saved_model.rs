@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use muster_cluster::job::{JobDraft, Override};
 use muster_data::formats::csv::InferenceRows;
-use muster_inference::{Card, SavedModel, Which};
+use muster_inference::{ModelCard, ParameterChoice, SavedModel};
 use muster_models::FAMILIES;
 
 use crate::error::Error;
@@ -50,7 +50,7 @@ pub(crate) fn inherit(
     base_dir: &Path,
     locate: impl FnOnce(&str, &Path) -> Result<ModelLocation, String>,
     overrides: &mut Vec<Override>,
-) -> Result<Option<Card>, Error> {
+) -> Result<Option<ModelCard>, Error> {
     let Some(from) = draft.text("model.from") else {
         return Ok(None);
     };
@@ -67,7 +67,7 @@ pub(crate) fn inherit(
              file written by `muster export {from} FILE`"
         )));
     }
-    let saved = SavedModel::open(&location.path, Which::Best)
+    let saved = SavedModel::open(&location.path, ParameterChoice::Best)
         .map_err(|error| invalid(error.to_string()))?;
     overrides.push(Override::inherited(
         "model.from",
@@ -118,7 +118,7 @@ pub(crate) fn inherit(
 }
 
 /// Whether the job's table has the saved model's columns, including its label column.
-fn has_label(draft: &JobDraft, base_dir: &Path, card: &Card) -> bool {
+fn has_label(draft: &JobDraft, base_dir: &Path, card: &ModelCard) -> bool {
     let source = base_dir.join(draft.text("data.source").unwrap_or_default());
     let rows = card
         .inputs

@@ -102,7 +102,7 @@ fn warnings(recipe: &Recipe, dataset: &Dataset) -> Vec<String> {
     const MAX_LISTED_CLASSES: usize = 5;
     let missing = dataset.samples().absent_classes();
     if !missing.is_empty() {
-        let names = &dataset.facts().classes;
+        let names = &dataset.table_stats().classes;
         let name = |class: &u32| {
             names
                 .get(*class as usize)

@@ -8,7 +8,7 @@ use muster_trainer::recipe::Recipe;
 use muster_trainer::{Device, Learner};
 
 use crate::families::{family_of, section};
-use crate::family::{Computing, SampleShape};
+use crate::family::{ComputeOptions, SampleShape};
 use crate::jobs::check_keys_are_known;
 use crate::limits;
 
@@ -19,13 +19,13 @@ use crate::limits;
 /// returns an error if this build has no backend for `device`.
 pub fn build(recipe: &Recipe, device: Device) -> Result<Box<dyn Learner>, LearnerError> {
     check_keys_are_known(&recipe.table)?;
-    let compute = Computing {
+    let compute = ComputeOptions {
         device: tensors(device)?,
         precision: recipe.train.precision,
         recompute: recipe.train.recompute,
     };
     let learner = build_model(&recipe.table, &SampleShape::from_recipe(recipe), &compute)?;
-    crate::start::with_fine_tuning(learner, recipe)
+    crate::fine_tuning::with_fine_tuning(learner, recipe)
 }
 
 /// Builds a learner like [`build`], but from model options alone, as returned by
@@ -37,7 +37,7 @@ pub fn build(recipe: &Recipe, device: Device) -> Result<Box<dyn Learner>, Learne
 pub fn build_model(
     options: &Table,
     samples: &SampleShape,
-    compute: &Computing,
+    compute: &ComputeOptions,
 ) -> Result<Box<dyn Learner>, LearnerError> {
     let mut options = options.clone();
     section().complete(&mut options);

@@ -7,17 +7,17 @@
 use std::ops::Range;
 
 use muster_tensor::{Device, Tensor, Var, read_at_once};
-use muster_trainer::chain::{
-    Activations, Chain, ForwardState, GradientHook, Gradients, LateMetrics, Parameters, Section,
-    Shard,
-};
 use muster_trainer::job::Table;
 use muster_trainer::learner::LearnerError;
+use muster_trainer::sequential::{
+    Activations, DeferredMetrics, ForwardState, GradientHook, Gradients, Parameters, Section,
+    SequentialModel, Shard,
+};
 use muster_trainer::{Batch, Entry, Inputs, Layout, Learner, Metrics};
 
 use crate::dropout::Dropout;
-use crate::family::{Computing, SampleShape};
-use crate::network::{Network, Pass};
+use crate::family::{ComputeOptions, SampleShape};
+use crate::network::{ForwardPass, Network};
 
 /// A classifier trained with softmax cross-entropy loss.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl ClassifierLearner {
         network: Network,
         options: &Table,
         samples: &SampleShape,
-        compute: &Computing,
+        compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         Ok(Box::new(Self {
             network,
@@ -154,7 +154,7 @@ impl ClassifierLearner {
         finish_forward: impl FnOnce(Var<2>) -> (Var<2>, Tensor<2>, R),
     ) -> (Gradients, R) {
         let (layout, sections) = (self.network.layout(), self.network.sections());
-        let pass = Pass::for_training(parameters, self.dropout(shard));
+        let pass = ForwardPass::for_training(parameters, self.dropout(shard));
         let mut pass = pass.with_gradients(layout, &sections[range.clone()]);
         let is_first = range.start == 0;
         let input = if is_first {
@@ -221,7 +221,7 @@ impl ForwardState for RecomputedSections<'_> {
     }
 }
 
-impl Chain for ClassifierLearner {
+impl SequentialModel for ClassifierLearner {
     fn layout(&self) -> &Layout {
         self.network.layout()
     }
@@ -256,7 +256,7 @@ impl Chain for ClassifierLearner {
         input: Option<Tensor<2>>,
     ) -> Result<(Tensor<2>, Box<dyn ForwardState + 'a>), LearnerError> {
         let input = self.input(shard.batch, input)?;
-        let mut pass = Pass::for_training(parameters, self.dropout(shard));
+        let mut pass = ForwardPass::for_training(parameters, self.dropout(shard));
         let activations = self
             .network
             .forward(range.clone(), input.clone().into(), &mut pass);
@@ -276,7 +276,7 @@ impl Chain for ClassifierLearner {
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
         on_gradient: GradientHook<'_>,
-    ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
+    ) -> Result<(Gradients, DeferredMetrics<'a>), LearnerError> {
         let labels = &shard.batch.labels;
         let input = self.input(shard.batch, input)?;
         let range = first..self.network.sections().len();
@@ -297,7 +297,7 @@ impl Chain for ClassifierLearner {
         input: Option<Tensor<2>>,
     ) -> Result<Tensor<2>, LearnerError> {
         let input = self.input(batch, input)?.into();
-        let mut pass = Pass::for_evaluation(parameters);
+        let mut pass = ForwardPass::for_evaluation(parameters);
         Ok(self.network.forward(range, input, &mut pass).value())
     }
 

@@ -7,7 +7,7 @@ use muster_trainer::rng::ShardRng;
 
 /// The `model.dropout` key, shared by the families that support dropout.
 pub(crate) const DROPOUT: Key = Key::fraction("dropout", "0.0")
-    .or_example()
+    .default_to_example()
     .about("Dropout probability, applied to activations during training.");
 
 /// The dropout mode of a forward pass.

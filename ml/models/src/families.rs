@@ -8,14 +8,28 @@ mod lstm;
 mod mlp;
 mod resnet;
 
+use muster_trainer::job::{Affects, Error, Kind, Table, TableError};
 use muster_trainer::job::{Alternative, Choice, JobDraft, Key, Override, Schema, Section};
-use muster_trainer::job::{Decides, Error, Kind, Table, TableError};
 
-pub use crate::family::{Computing, ConfigError, Decoder, Family, InPytorch, SampleShape, Takes};
+pub use crate::family::{
+    ComputeOptions, ConfigError, Decoder, Family, InputKind, PytorchMapping, SampleShape,
+};
 
 /// Deprecated alias of [`ConfigError`].
 #[deprecated(note = "renamed to `ConfigError`")]
 pub type Unfit = ConfigError;
+
+/// Deprecated name of [`InputKind`].
+#[deprecated(note = "renamed to `InputKind`")]
+pub type Takes = InputKind;
+
+/// Deprecated name of [`ComputeOptions`].
+#[deprecated(note = "renamed to `ComputeOptions`")]
+pub type Computing = ComputeOptions;
+
+/// Deprecated name of [`PytorchMapping`].
+#[deprecated(note = "renamed to `PytorchMapping`")]
+pub type InPytorch = PytorchMapping;
 
 /// All families that a job file can select, in alphabetical order.
 #[rustfmt::skip] // One family per line.
@@ -30,17 +44,17 @@ pub static FAMILIES: &[&dyn Family] = &[
 /// The `[model]` keys shared by all families, which configure fine-tuning.
 const COMMON_KEYS: [Key; 4] = [
     Key::of("from", Kind::Path, "\"model.safetensors\"")
-        .or_nothing()
-        .decides(Decides::Nothing)
+        .optional()
+        .affects(Affects::Nothing)
         .about("Pretrained weights for fine-tuning: a Muster or PyTorch file, or a job name."),
     Key::of("rename", Kind::Texts, "[\"0=fc1\", \"2=fc2\"]")
-        .or_nothing()
+        .optional()
         .about("Layers of the pretrained model to rename, as \"old=new\" pairs."),
     Key::of("freeze", Kind::Texts, "[\"conv1\"]")
-        .or_nothing()
+        .optional()
         .about("Layers to freeze during fine-tuning; their parameters are not updated."),
     Key::of("from_digest", Kind::Text, "\"\"")
-        .or_nothing()
+        .optional()
         .about("Hash of the pretrained weights. Muster sets this key; do not set it yourself."),
 ];
 
@@ -82,7 +96,7 @@ pub fn section() -> Section {
 /// Returns an error if a setting would be invalid in a job file.
 pub fn options(family: &str, settings: &[&str]) -> Result<Table, Error> {
     let schema = Schema {
-        sections: vec![muster_trainer::job::spec::top(), section()],
+        sections: vec![muster_trainer::job::spec::top_level(), section()],
     };
     let family = format!("family={family}");
     let settings = std::iter::once(family.as_str()).chain(settings.iter().copied());

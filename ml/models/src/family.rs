@@ -3,10 +3,10 @@
 use std::fmt;
 
 use muster_tensor::Device;
-use muster_trainer::chain::Parameters;
 use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::{Precision, Recompute};
+use muster_trainer::sequential::Parameters;
 use muster_trainer::{Entry, Learner};
 
 /// A model architecture: defines its options, computes the model size, and builds the learner.
@@ -18,7 +18,7 @@ pub trait Family: fmt::Debug + Sync {
     fn options(&self) -> &'static [Key];
 
     /// Returns the kind of samples that this family trains on.
-    fn takes(&self) -> Takes;
+    fn takes(&self) -> InputKind;
 
     /// Whether this family supports mixed precision (`train.precision = "bf16"`) and activation
     /// checkpointing (`train.recompute = "blocks"`).
@@ -39,11 +39,11 @@ pub trait Family: fmt::Debug + Sync {
     /// # Errors
     /// Returns an error if the options are incompatible with each other or with the samples. The
     /// error names the key to change and how to fix it.
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError>;
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError>;
 
     /// Returns the name and form of a parameter in the equivalent PyTorch module.
-    fn in_pytorch(&self, entry: &Entry) -> InPytorch {
-        InPytorch::named(entry.name.clone(), entry)
+    fn in_pytorch(&self, entry: &Entry) -> PytorchMapping {
+        PytorchMapping::named(entry.name.clone(), entry)
     }
 
     /// Returns a decoder for text generation, or `None` if this family is not a language model.
@@ -64,7 +64,7 @@ pub trait Family: fmt::Debug + Sync {
         &self,
         options: &Table,
         samples: &SampleShape,
-        compute: &Computing,
+        compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError>;
 }
 
@@ -82,27 +82,27 @@ pub trait Decoder {
 
 /// The representation of a parameter in a PyTorch `state_dict`.
 #[derive(Clone, Debug)]
-pub struct InPytorch {
+pub struct PytorchMapping {
     pub(crate) name: String,
     /// Whether the matrix is transposed. PyTorch stores linear weights as `[outputs, inputs]`.
     pub(crate) is_transposed: bool,
     /// The name of a second tensor, if Muster's parameter is the sum of two PyTorch tensors.
-    pub(crate) summand: Option<&'static str>,
+    pub(crate) added_tensor: Option<&'static str>,
 }
 
-impl InPytorch {
+impl PytorchMapping {
     pub(crate) fn named(name: String, entry: &Entry) -> Self {
         Self {
             name,
             is_transposed: entry.shape.len() == 2,
-            summand: None,
+            added_tensor: None,
         }
     }
 }
 
 /// The kind of samples that a family trains on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Takes {
+pub enum InputKind {
     /// Rows of features, in any shape.
     Rows,
     /// Rows of features with shape `[channels, height, width]`.
@@ -151,19 +151,19 @@ impl SampleShape {
 
 /// The size of a model, for limit checks and memory estimates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Size {
+pub struct ModelSize {
     /// The number of parameters.
     pub num_parameters: u64,
     /// The number of activations per sample in the widest layer.
-    pub widest: u64,
+    pub max_layer_width: u64,
 }
 
-impl Size {
+impl ModelSize {
     /// Returns the size of a model with no layers, which counts only the input.
     pub(crate) fn new(samples: &SampleShape) -> Self {
         Self {
             num_parameters: 0,
-            widest: samples.num_features() as u64,
+            max_layer_width: samples.num_features() as u64,
         }
     }
 
@@ -171,7 +171,7 @@ impl Size {
     pub(crate) fn with_layer(self, num_parameters: u64, num_values: u64) -> Self {
         Self {
             num_parameters: self.num_parameters.saturating_add(num_parameters),
-            widest: self.widest.max(num_values),
+            max_layer_width: self.max_layer_width.max(num_values),
         }
     }
 
@@ -184,7 +184,7 @@ impl Size {
 
 /// The device and compute settings of a model.
 #[derive(Clone, Debug)]
-pub struct Computing {
+pub struct ComputeOptions {
     /// The device that runs the model.
     pub device: Device,
     /// The floating-point precision: f32, or bf16 mixed precision.
@@ -193,7 +193,7 @@ pub struct Computing {
     pub recompute: Recompute,
 }
 
-impl Computing {
+impl ComputeOptions {
     /// Returns the default settings for `device`: f32 without activation checkpointing.
     #[must_use]
     pub fn on(device: Device) -> Self {

@@ -4,13 +4,13 @@
 use std::path::Path;
 use std::sync::LazyLock;
 
-use muster_trainer::job::spec::{JobSpec, Partition, sections, top};
-use muster_trainer::job::{Decides, Error, JobDraft, Resolved, Schema, Table, TableError};
+use muster_trainer::job::spec::{JobSpec, Partition, sections, top_level};
+use muster_trainer::job::{Affects, Error, JobDraft, Resolved, Schema, Table, TableError};
 use muster_trainer::recipe::{self, Precision, Recipe, Recompute, resolve_stop};
 use muster_trainer::{Submission, schedule};
 
 use crate::families::{self, family_of};
-use crate::family::{ConfigError, Family, SampleShape, Size, Takes};
+use crate::family::{ConfigError, Family, InputKind, ModelSize, SampleShape};
 use crate::limits;
 
 /// Returns the schema of a job file.
@@ -18,7 +18,14 @@ use crate::limits;
 pub fn schema() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         let [data, train, optimizer, schedule] = recipe::sections();
-        let workload_sections = [top(), families::section(), data, train, optimizer, schedule];
+        let workload_sections = [
+            top_level(),
+            families::section(),
+            data,
+            train,
+            optimizer,
+            schedule,
+        ];
         Schema {
             sections: workload_sections.into_iter().chain(sections()).collect(),
         }
@@ -91,31 +98,31 @@ fn check_with_reading(
         return Err(Error::new(&draft.location("data.format"), message));
     }
     resolve_stop(&mut resolved);
-    crate::start::validate(&mut resolved, data_digest);
+    crate::fine_tuning::validate(&mut resolved, data_digest);
     muster_trainer::data::validate_hints(&mut resolved, data_digest);
     if !resolved.is_valid() {
         return Err(collect_errors(resolved));
     }
     let table = &mut resolved.table;
-    table.set("data.digest", data_digest, Decides::State);
+    table.set("data.digest", data_digest, Affects::State);
     if let Some(reading) = reading {
-        let decides = if reading.is_empty() {
-            Decides::Nothing
+        let affects = if reading.is_empty() {
+            Affects::Nothing
         } else {
-            Decides::State
+            Affects::State
         };
-        table.set("data.reading", reading, decides);
+        table.set("data.reading", reading, affects);
     }
     let job_error = |error: &dyn std::fmt::Display| Error::new("the job", error);
     let family = family_of(table).map_err(|error| job_error(&error))?;
     if let Some(context) = family.context(table).map_err(|error| job_error(&error))? {
-        table.set("data.shape", format!("[{context}]"), Decides::Nothing);
+        table.set("data.shape", format!("[{context}]"), Affects::Nothing);
     }
     schedule::add_implied_keys(&mut resolved.table);
     let recipe = Recipe::read(&resolved.table).map_err(|error| job_error(&error))?;
     check_compute_settings(family, &recipe, &mut resolved);
     recipe.validate(&mut resolved);
-    if resolved.table.get("workers.partition") != Some(Partition::Whole.name())
+    if resolved.table.get("workers.partition") != Some(Partition::Unpartitioned.name())
         && recipe.train.audit_every.is_some()
     {
         let message = "an audit recomputes a full gradient on a second rank, but no rank of a partitioned \
@@ -139,10 +146,10 @@ fn check_with_reading(
 /// Rejects a stored job if an unknown key affects its results. Such a job was submitted through a
 /// newer build. `table` holds the job's resolved settings.
 pub(crate) fn check_keys_are_known(table: &Table) -> Result<(), TableError> {
-    let affects_results = |effect| matches!(effect, Decides::State | Decides::Steps);
+    let affects_results = |effect| matches!(effect, Affects::State | Affects::Steps);
     let mut relevant = table
         .iter()
-        .filter(|(_, entry)| affects_results(entry.decides));
+        .filter(|(_, entry)| affects_results(entry.affects));
     let unknown = relevant.find(|(key, _)| *key != "data.digest" && !schema().has(key));
     match unknown {
         Some((key, _)) => Err(table.unknown(key, "no such key")),
@@ -160,7 +167,7 @@ fn format_mismatch(table: &Table) -> Option<String> {
     let family = family_of(table).ok()?;
     let format = table.get("data.format")?;
     let is_tokens = muster_trainer::data::is_tokens(table).ok()?;
-    let takes_tokens = family.takes() == Takes::Tokens;
+    let takes_tokens = family.takes() == InputKind::Tokens;
     if is_tokens == takes_tokens {
         return None;
     }
@@ -203,7 +210,7 @@ fn check_compute_settings(family: &dyn Family, recipe: &Recipe, resolved: &mut R
 }
 
 /// Computes the size of the job's model.
-fn model_size(recipe: &Recipe) -> Result<Size, ConfigError> {
+fn model_size(recipe: &Recipe) -> Result<ModelSize, ConfigError> {
     let samples = SampleShape::from_recipe(recipe);
     limits::check_samples(&samples)?;
     family_of(&recipe.table)?.size(&recipe.table, &samples)

@@ -13,7 +13,7 @@
 //! 6. `init`: parameter initialization. `dropout`: dropout masks.
 //! 7. [`canary()`]: a hash that fingerprints this machine's floating-point behaviour. [`smoke()`]:
 //!    checks that a device's results match the host's.
-//! 8. [`saved`]: maps parameters to the tensors in a model file. [`start`]: fine-tuning from such a
+//! 8. [`saved`]: maps parameters to the tensors in a model file. [`fine_tuning`]: fine-tuning from such a
 //!    file.
 //!
 //! To add a classifier family, create a file in `families/` with its `Network` and `Family`, and
@@ -28,18 +28,20 @@ mod classifier;
 mod dropout;
 pub mod families;
 mod family;
+pub mod fine_tuning;
 mod init;
 pub mod jobs;
 pub mod limits;
 mod network;
 pub mod saved;
 mod smoke;
-pub mod start;
 
 pub use build::{build, build_model, tensors};
 pub use canary::{canary, canary_hex};
+#[expect(deprecated, reason = "keeps the former names available")]
+pub use families::{Computing, Takes};
 pub use families::{FAMILIES, options};
-pub use family::{Computing, Family, SampleShape, Takes};
+pub use family::{ComputeOptions, Family, InputKind, SampleShape};
 #[expect(
     deprecated,
     reason = "keeps the former name of `resolve_job` available"

@@ -1,7 +1,7 @@
 //! All model size limits, used to reject oversized jobs at submission. These are sanity limits that
 //! rule out overflow; they do not reflect any machine's memory.
 
-pub use crate::family::Size;
+pub use crate::family::ModelSize;
 use crate::family::{ConfigError, SampleShape};
 
 /// Maximum number of parameters: 32 GiB of f32. Each rank needs several times that much memory.
@@ -28,10 +28,10 @@ pub(crate) fn check_samples(samples: &SampleShape) -> Result<(), ConfigError> {
 
 /// Rejects a model that has too many parameters, or too many activations for `samples_per_shard`
 /// samples.
-pub(crate) fn check(size: Size, samples_per_shard: u32) -> Result<(), ConfigError> {
-    let Size {
+pub(crate) fn check(size: ModelSize, samples_per_shard: u32) -> Result<(), ConfigError> {
+    let ModelSize {
         num_parameters,
-        widest,
+        max_layer_width,
     } = size;
     if num_parameters > MAX_PARAMETERS {
         let message = format!("the model has {num_parameters} parameters");
@@ -41,7 +41,7 @@ pub(crate) fn check(size: Size, samples_per_shard: u32) -> Result<(), ConfigErro
             format!("{message}; {expected}"),
         ));
     }
-    let values = widest.saturating_mul(u64::from(samples_per_shard));
+    let values = max_layer_width.saturating_mul(u64::from(samples_per_shard));
     if values > MAX_SHARD_VALUES {
         let message = format!(
             "a layer has {values} values for the {samples_per_shard} samples of a logical shard; expected at most \

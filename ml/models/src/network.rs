@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::Range;
 
 use muster_tensor::{Convolution, Gradients, Tape, Tensor, Var};
-use muster_trainer::chain::{Contribution, Parameters, Section};
+use muster_trainer::sequential::{Contribution, Parameters, Section};
 use muster_trainer::{Entry, Group, Layout};
 
 use crate::dropout::Dropout;
@@ -31,7 +31,7 @@ pub(crate) struct Network {
 pub(crate) type Shape = [usize; 3];
 
 /// The forward pass of a section.
-type Forward = dyn Fn(Var<4>, &mut Pass<'_>) -> Var<4> + Send + Sync;
+type Forward = dyn Fn(Var<4>, &mut ForwardPass<'_>) -> Var<4> + Send + Sync;
 
 /// Initializes a layout entry from a seed and the entry's name.
 type Initializer = fn(&Layout, &Entry, u64, &mut [f32]);
@@ -70,7 +70,7 @@ impl Network {
         inputs: Shape,
         add_layers: impl FnOnce(&mut Layout) -> F,
     ) where
-        F: Fn(Var<4>, &mut Pass<'_>) -> Var<4> + Send + Sync + 'static,
+        F: Fn(Var<4>, &mut ForwardPass<'_>) -> Var<4> + Send + Sync + 'static,
     {
         let first = self.layout.entries().len();
         let forward = add_layers(&mut self.layout);
@@ -86,7 +86,7 @@ impl Network {
 
     /// Declares that the most recently added section produces about `num_values` activations per
     /// sample. Used for memory planning.
-    pub(crate) fn makes(&mut self, num_values: usize) {
+    pub(crate) fn declare_activations(&mut self, num_values: usize) {
         if let Some(count) = self.activation_counts.last_mut() {
             *count += num_values;
         }
@@ -102,7 +102,7 @@ impl Network {
             let layer = Linear::new(layout, name, inputs, classes);
             move |activations, pass| unflatten(layer.forward(flatten(activations), pass))
         });
-        self.makes(4 * classes);
+        self.declare_activations(4 * classes);
     }
 
     pub(crate) fn layout(&self) -> &Layout {
@@ -118,7 +118,12 @@ impl Network {
     }
 
     /// Runs the sections in `range` and returns their output as `[samples, values]`.
-    pub(crate) fn forward(&self, range: Range<usize>, rows: Var<2>, pass: &mut Pass<'_>) -> Var<2> {
+    pub(crate) fn forward(
+        &self,
+        range: Range<usize>,
+        rows: Var<2>,
+        pass: &mut ForwardPass<'_>,
+    ) -> Var<2> {
         let [num_samples, _] = rows.dims();
         let [channels, height, width] = self.forward_fns[range.start].0;
         let mut activations = rows.reshape([num_samples, channels, height, width]);
@@ -161,13 +166,13 @@ impl<const D: usize> Parameter<D> {
         Self { index, shape }
     }
 
-    fn get(self, pass: &Pass<'_>) -> Var<D> {
+    fn get(self, pass: &ForwardPass<'_>) -> Var<D> {
         pass.values(self.index).reshape(self.shape)
     }
 }
 
 /// The state of one forward pass through a range of sections.
-pub(crate) struct Pass<'a> {
+pub(crate) struct ForwardPass<'a> {
     parameters: &'a Parameters,
     /// The parameters that need gradients, keyed by layout index. Each is added to the tape on
     /// first use.
@@ -178,7 +183,7 @@ pub(crate) struct Pass<'a> {
     buffers: Option<Vec<(usize, Tensor<1>)>>,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> ForwardPass<'a> {
     /// Creates a training pass that records no gradients until [`Self::with_gradients`] is called.
     pub(crate) fn for_training(parameters: &'a Parameters, dropout: Dropout<'a>) -> Self {
         Self {
@@ -266,7 +271,7 @@ impl Linear {
         }
     }
 
-    pub(crate) fn forward(&self, samples: Var<2>, pass: &Pass<'_>) -> Var<2> {
+    pub(crate) fn forward(&self, samples: Var<2>, pass: &ForwardPass<'_>) -> Var<2> {
         let bias = self.bias.map(|bias| bias.get(pass));
         samples.linear(self.weight.get(pass), bias)
     }
@@ -310,7 +315,7 @@ impl Conv {
         }
     }
 
-    pub(crate) fn forward(&self, images: Var<4>, pass: &Pass<'_>) -> Var<4> {
+    pub(crate) fn forward(&self, images: Var<4>, pass: &ForwardPass<'_>) -> Var<4> {
         let bias = self.bias.map(|bias| bias.get(pass));
         images.conv2d(self.weight.get(pass), bias, self.geometry)
     }
@@ -342,7 +347,7 @@ impl BatchNorm {
         }
     }
 
-    pub(crate) fn forward(&self, images: Var<4>, pass: &mut Pass<'_>) -> Var<4> {
+    pub(crate) fn forward(&self, images: Var<4>, pass: &mut ForwardPass<'_>) -> Var<4> {
         let parameters = self.parameters.map(|parameter| parameter.get(pass));
         let running = self.running.map(|buffer| buffer.get(pass));
         let Some(buffers) = &mut pass.buffers else {

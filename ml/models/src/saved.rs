@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use muster_tensor::{Device, Tensor};
-use muster_trainer::checkpoint::{Named, SavedError, SavedModel, Stored};
+use muster_trainer::checkpoint::{NamedTensor, SavedError, SavedModel, StoredTensor};
 use muster_trainer::data::quoted_list;
 use muster_trainer::{Entry, Layout};
 
-use crate::family::{Family, InPytorch};
+use crate::family::{Family, PytorchMapping};
 
 /// Name prefixes added by `DistributedDataParallel`, `torch.compile` and language model wrappers.
 const WRAPPER_PREFIXES: [&str; 3] = ["module", "_orig_mod", "transformer"];
@@ -23,8 +23,8 @@ pub struct MatchedTensors {
 
 #[derive(Debug)]
 struct Source {
-    tensor: Stored,
-    summand: Option<Stored>,
+    tensor: StoredTensor,
+    added_tensor: Option<StoredTensor>,
     is_transposed: bool,
 }
 
@@ -74,10 +74,10 @@ impl MatchedTensors {
             true => (entry, family.in_pytorch(entry)),
             false => (
                 entry,
-                InPytorch {
+                PytorchMapping {
                     name: entry.name.clone(),
                     is_transposed: false,
-                    summand: None,
+                    added_tensor: None,
                 },
             ),
         });
@@ -101,9 +101,11 @@ impl MatchedTensors {
             let shape = shape_of(entry, is_transposed);
             match tensors.remove(&stored_as.name) {
                 Some(tensor) if tensor.shape == shape => {
-                    let summand = stored_as.summand.and_then(|name| tensors.remove(name));
-                    if let Some(name) = stored_as.summand
-                        && summand.as_ref().is_none_or(|tensor| tensor.shape != shape)
+                    let added_tensor = stored_as.added_tensor.and_then(|name| tensors.remove(name));
+                    if let Some(name) = stored_as.added_tensor
+                        && added_tensor
+                            .as_ref()
+                            .is_none_or(|tensor| tensor.shape != shape)
                     {
                         return Err(saved.error(format!(
                             "{} needs a matching {name} of shape {shape:?}; save the complete \
@@ -115,7 +117,7 @@ impl MatchedTensors {
                         entry.name.clone(),
                         Source {
                             tensor,
-                            summand,
+                            added_tensor,
                             is_transposed,
                         },
                     );
@@ -168,13 +170,13 @@ impl MatchedTensors {
     pub fn values(&self, entry: &Entry) -> Option<Vec<f32>> {
         let Source {
             tensor,
-            summand,
+            added_tensor,
             is_transposed,
         } = self.sources.get(&entry.name)?;
         let mut values = tensor.values();
         for (value, other) in values
             .iter_mut()
-            .zip(summand.iter().flat_map(Stored::values))
+            .zip(added_tensor.iter().flat_map(StoredTensor::values))
         {
             *value += other;
         }
@@ -188,21 +190,25 @@ impl MatchedTensors {
 
 /// Converts a parameter to the tensors that PyTorch expects for it.
 #[must_use]
-pub fn for_pytorch(family: &dyn Family, entry: &Entry, values: Vec<f32>) -> Vec<Named<'static>> {
-    let InPytorch {
+pub fn for_pytorch(
+    family: &dyn Family,
+    entry: &Entry,
+    values: Vec<f32>,
+) -> Vec<NamedTensor<'static>> {
+    let PytorchMapping {
         name,
         is_transposed,
-        summand,
+        added_tensor,
     } = family.in_pytorch(entry);
     let values = if is_transposed {
         transpose(values, &entry.shape)
     } else {
         values
     };
-    let zeros = summand.map(|name| (name.to_owned(), vec![0.0; entry.len()]));
+    let zeros = added_tensor.map(|name| (name.to_owned(), vec![0.0; entry.len()]));
     let tensors = [(name, values)].into_iter().chain(zeros);
     tensors
-        .map(|(name, values)| Named::new(name, shape_of(entry, is_transposed), values.into()))
+        .map(|(name, values)| NamedTensor::new(name, shape_of(entry, is_transposed), values.into()))
         .collect()
 }
 

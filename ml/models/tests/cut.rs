@@ -1,5 +1,5 @@
 //! Checks that a model split into pipeline stages gives bitwise-identical gradients, metrics and
-//! evaluations. A model is a `Chain` of sections (groups of layers), and can be split between any
+//! evaluations. A model is a `SequentialModel` of sections (groups of layers), and can be split between any
 //! two sections. Every model family is tested with each two-stage split, and with one stage per
 //! section.
 //!
@@ -11,23 +11,27 @@ mod common;
 use std::ops::Range;
 
 use common::{batch, cnn, gpt, mlp, resnet, windows};
-use muster_models::{Computing, SampleShape, build_model, options};
+use muster_models::{ComputeOptions, SampleShape, build_model, options};
 use muster_tensor::{Device, Tensor};
-use muster_trainer::chain::{self, Chain, Contributions, Parameters, Shard};
 use muster_trainer::job::Table;
 use muster_trainer::rng::ShardRng;
-use muster_trainer::{Arena, Batch, Learner, Metrics};
+use muster_trainer::sequential::{self, Contributions, Parameters, SequentialModel, Shard};
+use muster_trainer::{Batch, FlatParams, Learner, Metrics};
 
 /// Returns only the parameters of the sections in `range`, as a rank would hold them.
-fn parameters(chain: &dyn Chain, arena: &[f32], range: &Range<usize>) -> Parameters {
-    let sections = &chain.sections()[range.clone()];
+fn parameters(
+    model: &dyn SequentialModel,
+    flat_params: &[f32],
+    range: &Range<usize>,
+) -> Parameters {
+    let sections = &model.sections()[range.clone()];
     let indices = sections.iter().flat_map(|section| &section.entries);
     let values = indices.map(|&index| {
-        let range = chain.layout().entries()[index].range();
-        let (len, values) = (range.len(), arena[range].to_vec());
-        (index, Tensor::new(values, [len], chain.device()))
+        let range = model.layout().entries()[index].range();
+        let (len, values) = (range.len(), flat_params[range].to_vec());
+        (index, Tensor::new(values, [len], model.device()))
     });
-    Parameters::new(chain.layout(), values)
+    Parameters::new(model.layout(), values)
 }
 
 /// Copies a tensor into new memory, as if it had been sent over the network.
@@ -39,31 +43,43 @@ fn simulate_transfer(rows: Tensor<2>) -> Tensor<2> {
 /// The gradient's bit patterns, the training metrics and the evaluation metrics.
 type Results = (Vec<u32>, Metrics, Metrics);
 
-fn run_unsplit(learner: &mut dyn Learner, arena: &[f32], batch: &Batch, rng: &ShardRng) -> Results {
-    let arena = Arena::Host(arena.to_vec());
+fn run_unsplit(
+    learner: &mut dyn Learner,
+    flat_params: &[f32],
+    batch: &Batch,
+    rng: &ShardRng,
+) -> Results {
+    let flat_params = FlatParams::Host(flat_params.to_vec());
     let (out, metrics) = if learner.device().is_some() {
-        let contributed = learner.contribute_on_device(&arena, batch, rng);
+        let contributed = learner.contribute_on_device(&flat_params, batch, rng);
         let (out, metrics) = contributed.expect("a valid batch");
         (out.into_vec().expect("readable"), metrics)
     } else {
-        let mut out = vec![0.0; arena.len()];
-        let metrics = learner.contribute(&arena, batch, rng, &mut out);
+        let mut out = vec![0.0; flat_params.len()];
+        let metrics = learner.contribute(&flat_params, batch, rng, &mut out);
         assert_reported_gradients(
             learner.chain().expect("a chain"),
-            &arena,
+            &flat_params,
             Shard { batch, rng },
             &out,
         );
         (out, metrics.expect("a valid batch"))
     };
-    let evaluated = learner.evaluate(&arena, batch).expect("a valid batch");
+    let evaluated = learner
+        .evaluate(&flat_params, batch)
+        .expect("a valid batch");
     let bits = out.into_iter().map(f32::to_bits).collect();
     (bits, metrics, evaluated)
 }
 
 /// Checks that the gradients reported during the backward pass are final, are reported once, and
 /// cover every parameter except the token and position embeddings.
-fn assert_reported_gradients(chain: &dyn Chain, arena: &Arena, shard: Shard<'_>, expected: &[f32]) {
+fn assert_reported_gradients(
+    model: &dyn SequentialModel,
+    flat_params: &FlatParams,
+    shard: Shard<'_>,
+    expected: &[f32],
+) {
     let bits = |values: &[f32]| {
         values
             .iter()
@@ -75,16 +91,16 @@ fn assert_reported_gradients(chain: &dyn Chain, arena: &Arena, shard: Shard<'_>,
         assert_eq!(bits(values), bits(&expected[offset..][..values.len()]));
         reported.push(offset..offset + values.len());
     };
-    chain::contribute(
-        chain,
-        arena,
+    sequential::contribute(
+        model,
+        flat_params,
         shard,
         &mut vec![0.0; expected.len()],
         &mut on_gradient,
     )
     .expect("a valid batch");
     reported.sort_by_key(|range| range.start);
-    let entries = chain.layout().entries().iter();
+    let entries = model.layout().entries().iter();
     let entries =
         entries.filter(|entry| !entry.name.starts_with("wte") && !entry.name.starts_with("wpe"));
     assert_eq!(
@@ -96,27 +112,27 @@ fn assert_reported_gradients(chain: &dyn Chain, arena: &Arena, shard: Shard<'_>,
 }
 
 fn run_split(
-    chain: &dyn Chain,
-    arena: &[f32],
+    model: &dyn SequentialModel,
+    flat_params: &[f32],
     batch: &Batch,
     rng: &ShardRng,
     stages: &[Range<usize>],
 ) -> Results {
-    let parameters = |stage: &Range<usize>| parameters(chain, arena, stage);
+    let parameters = |stage: &Range<usize>| parameters(model, flat_params, stage);
     let shard = Shard { batch, rng };
     let (last, earlier_stages) = stages.split_last().expect("one run");
 
     let (mut saved_states, mut rows) = (Vec::new(), None);
     for stage in earlier_stages {
-        let forward = chain.forward(stage.clone(), &parameters(stage), shard, rows);
+        let forward = model.forward(stage.clone(), &parameters(stage), shard, rows);
         let (next, saved) = forward.expect("a valid batch");
-        assert_eq!(next.dims()[1], chain.sections()[stage.end].num_inputs);
+        assert_eq!(next.dims()[1], model.sections()[stage.end].num_inputs);
         saved_states.push((stage, saved));
         rows = Some(simulate_transfer(next));
     }
-    let finished = chain.finish(last.start, &parameters(last), shard, rows, &mut |_, _| {});
+    let finished = model.finish(last.start, &parameters(last), shard, rows, &mut |_, _| {});
     let (mut gradients, metrics) = finished.expect("a valid batch");
-    let mut contributions = Contributions::new(chain.layout());
+    let mut contributions = Contributions::new(model.layout());
     for (stage, saved) in saved_states.into_iter().rev() {
         contributions.add(gradients.entries);
         let gradient =
@@ -125,7 +141,7 @@ fn run_split(
     }
     assert!(gradients.input.is_none(), "samples have no gradient");
     contributions.add(gradients.entries);
-    let bits = contributions.sums(chain.layout()).flat_map(|(entry, sum)| {
+    let bits = contributions.sums(model.layout()).flat_map(|(entry, sum)| {
         let sum = sum.map(|sum| sum.into_vec().expect("readable"));
         sum.unwrap_or_else(|| vec![0.0; entry.len()])
     });
@@ -133,10 +149,10 @@ fn run_split(
 
     let mut rows = None;
     for stage in earlier_stages {
-        let inferred = chain.infer(stage.clone(), &parameters(stage), batch, rows);
+        let inferred = model.infer(stage.clone(), &parameters(stage), batch, rows);
         rows = Some(simulate_transfer(inferred.expect("a valid batch")));
     }
-    let evaluated = chain.measure(last.start, &parameters(last), batch, rows);
+    let evaluated = model.measure(last.start, &parameters(last), batch, rows);
     let evaluated = evaluated.expect("a valid batch");
     (bits, metrics().expect("readable"), evaluated)
 }
@@ -158,13 +174,13 @@ fn assert_splits_match_on(
         shape: batch.shape.clone(),
         num_classes: num_classes as usize,
     };
-    let learner = build_model(model, &samples, &Computing::on(device));
+    let learner = build_model(model, &samples, &ComputeOptions::on(device));
     let mut learner = learner.expect("a valid model");
-    let arena = learner.init(5);
+    let flat_params = learner.init(5);
     let rng = ShardRng::new(8, 13, 21);
-    let expected = run_unsplit(&mut *learner, &arena, batch, &rng);
-    let chain = learner.chain().expect("every family can be split");
-    let sections = chain.sections();
+    let expected = run_unsplit(&mut *learner, &flat_params, batch, &rng);
+    let model = learner.chain().expect("every family can be split");
+    let sections = model.sections();
     assert_eq!(sections.len(), num_sections, "{sections:?}");
 
     let singles: Vec<_> = (0..num_sections)
@@ -173,7 +189,7 @@ fn assert_splits_match_on(
     let pairs =
         (1..num_sections).map(|split_point| vec![0..split_point, split_point..num_sections]);
     for stages in pairs.chain([singles]) {
-        let actual = run_split(chain, &arena, batch, &rng, &stages);
+        let actual = run_split(model, &flat_params, batch, &rng, &stages);
         assert!(
             actual == expected,
             "results differ when the model is split into {stages:?}: {sections:?}"

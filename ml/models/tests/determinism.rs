@@ -13,7 +13,7 @@ use std::process::Command;
 use common::{batch, cnn, gpt, hash, learner, mlp, resnet, windows};
 use muster_tensor::{Convolution, Device, Tape, Tensor, Var};
 use muster_trainer::rng::{ParamRng, ShardRng};
-use muster_trainer::{Arena, Batch, Learner};
+use muster_trainer::{Batch, FlatParams, Learner};
 
 /// Environment variable that makes a child process print its hashes. Its value selects whether the
 /// child does unrelated work first.
@@ -143,13 +143,13 @@ fn operation_hash(
     (name, shape, lengths, operation): &(&str, [usize; 4], Vec<usize>, Operation),
     offset: usize,
 ) -> String {
-    let mut arena = vec![0.25; offset];
+    let mut flat_params = vec![0.25; offset];
     for (i, &len) in lengths.iter().enumerate() {
-        arena.extend(random_values(&format!("{name} {i}"), len));
+        flat_params.extend(random_values(&format!("{name} {i}"), len));
     }
-    arena.extend([0.5; 3]);
-    let arena_len = arena.len();
-    let arena_tensor = Tensor::new(arena, [arena_len], &Device::Host);
+    flat_params.extend([0.5; 3]);
+    let arena_len = flat_params.len();
+    let arena_tensor = Tensor::new(flat_params, [arena_len], &Device::Host);
     let tape = Tape::default();
     let mut start = offset;
     let parameters: Vec<Var<1>> = lengths
@@ -185,7 +185,7 @@ fn operation_hash(
 fn contribution_hash(
     learner: &mut dyn Learner,
     samples: BatchGenerator,
-    arena: &Arena,
+    flat_params: &FlatParams,
     shard: u64,
 ) -> String {
     let layout = learner.layout();
@@ -193,7 +193,7 @@ fn contribution_hash(
     let batch = samples(&format!("shard {shard}"), 8);
     let rng = ShardRng::new(1, 2, shard as u32);
     let metrics = learner
-        .contribute(arena, &batch, &rng, &mut out)
+        .contribute(flat_params, &batch, &rng, &mut out)
         .expect("a valid batch");
     format!("{} {:016x}", hash(&out), metrics.sums["loss"].to_bits())
 }
@@ -240,11 +240,11 @@ fn report() -> String {
         }
     }
     for (name, mut learner, samples) in learners() {
-        let arena = Arena::Host(learner.init(7));
+        let flat_params = FlatParams::Host(learner.init(7));
         for shard in 0..3 {
             lines.push(format!(
                 "{name} {shard}: {}",
-                contribution_hash(&mut *learner, samples, &arena, shard)
+                contribution_hash(&mut *learner, samples, &flat_params, shard)
             ));
         }
     }
@@ -256,8 +256,8 @@ fn run_unrelated_work() {
     let noise = Tensor::new(random_values("noise", 300 * 300), [300, 300], &Device::Host);
     let _ = noise.clone().matmul(noise).into_vec();
     let mut other = learner(&cnn(&[5], 9, 0.5), &[1, 8, 8], 10);
-    let arena = Arena::Host(other.init(3));
-    contribution_hash(&mut *other, digit_batch, &arena, 77);
+    let flat_params = FlatParams::Host(other.init(3));
+    contribution_hash(&mut *other, digit_batch, &flat_params, 77);
 }
 
 fn child_report(threads: usize, other_work_first: bool) -> String {
@@ -343,14 +343,14 @@ fn results_do_not_depend_on_the_arena_offset() {
 #[test]
 fn gradient_is_unchanged_after_other_shards_and_evaluations() {
     for (name, mut learner, samples) in learners() {
-        let arena = Arena::Host(learner.init(7));
-        let first = contribution_hash(&mut *learner, samples, &arena, 0);
+        let flat_params = FlatParams::Host(learner.init(7));
+        let first = contribution_hash(&mut *learner, samples, &flat_params, 0);
         assert_ne!(
             first,
-            contribution_hash(&mut *learner, samples, &arena, 1),
+            contribution_hash(&mut *learner, samples, &flat_params, 1),
             "{name}: shards differ"
         );
-        let other = Arena::Host(learner.init(8));
+        let other = FlatParams::Host(learner.init(8));
         assert_ne!(
             first,
             contribution_hash(&mut *learner, samples, &other, 0),
@@ -362,7 +362,7 @@ fn gradient_is_unchanged_after_other_shards_and_evaluations() {
         run_unrelated_work();
         assert_eq!(
             first,
-            contribution_hash(&mut *learner, samples, &arena, 0),
+            contribution_hash(&mut *learner, samples, &flat_params, 0),
             "{name}"
         );
         // A new learner gives the same result as one that has already been used.
@@ -372,7 +372,7 @@ fn gradient_is_unchanged_after_other_shards_and_evaluations() {
             .expect("a learner with this name");
         assert_eq!(
             first,
-            contribution_hash(&mut *fresh, samples, &arena, 0),
+            contribution_hash(&mut *fresh, samples, &flat_params, 0),
             "{name}"
         );
     }

@@ -1,15 +1,15 @@
 //! Tests for the GPT learner: parameter names, initialization, per-token metrics, causality, bf16
-//! accuracy, and errors instead of panics for invalid batches. An `Arena` is the flat buffer that
+//! accuracy, and errors instead of panics for invalid batches. An `FlatParams` is the flat buffer that
 //! holds all parameters.
 
 mod common;
 
 use common::{build_error, gpt, hash, learner, samples, windows};
-use muster_models::{Computing, build_model};
+use muster_models::{ComputeOptions, build_model};
 use muster_trainer::job::Table;
 use muster_trainer::recipe::{Precision, Recompute};
 use muster_trainer::rng::ShardRng;
-use muster_trainer::{Arena, Batch, Group, Inputs, Learner, Metrics};
+use muster_trainer::{Batch, FlatParams, Group, Inputs, Learner, Metrics};
 
 const VOCABULARY: u32 = 31;
 
@@ -18,7 +18,7 @@ fn small_gpt(dropout: f64) -> Box<dyn Learner> {
 }
 
 fn build_with(model: &Table, precision: Precision, recompute: Recompute) -> Box<dyn Learner> {
-    let compute = Computing {
+    let compute = ComputeOptions {
         device: muster_tensor::Device::Host,
         precision,
         recompute,
@@ -26,10 +26,14 @@ fn build_with(model: &Table, precision: Precision, recompute: Recompute) -> Box<
     build_model(model, &samples(&[12], VOCABULARY), &compute).expect("a valid model")
 }
 
-fn contribution(learner: &mut dyn Learner, arena: &Arena, batch: &Batch) -> (Vec<f32>, Metrics) {
+fn contribution(
+    learner: &mut dyn Learner,
+    flat_params: &FlatParams,
+    batch: &Batch,
+) -> (Vec<f32>, Metrics) {
     let mut out = vec![f32::NAN; learner.layout().len()];
     let metrics = learner
-        .contribute(arena, batch, &ShardRng::new(1, 2, 3), &mut out)
+        .contribute(flat_params, batch, &ShardRng::new(1, 2, 3), &mut out)
         .expect("a valid batch");
     (out, metrics)
 }
@@ -95,15 +99,17 @@ fn initialization_matches_gpt2() {
 fn metrics_are_sums_over_tokens_and_evaluation_agrees_with_contribution() {
     let batch = windows("metrics", 3, 12, VOCABULARY);
     let mut learner = small_gpt(0.0);
-    let arena = Arena::Host(learner.init(7));
-    let (_, training_metrics) = contribution(&mut *learner, &arena, &batch);
+    let flat_params = FlatParams::Host(learner.init(7));
+    let (_, training_metrics) = contribution(&mut *learner, &flat_params, &batch);
     assert_eq!(training_metrics.num_samples, 36);
-    let evaluated = learner.evaluate(&arena, &batch).expect("a valid batch");
+    let evaluated = learner
+        .evaluate(&flat_params, &batch)
+        .expect("a valid batch");
     assert_eq!(training_metrics, evaluated);
     // An untrained model gives every token about the same probability.
     assert!((training_metrics.means()["loss"] - f64::from(VOCABULARY).ln()).abs() < 0.1);
     let empty = windows("metrics", 0, 12, VOCABULARY);
-    let empty = learner.evaluate(&arena, &empty).expect("no windows");
+    let empty = learner.evaluate(&flat_params, &empty).expect("no windows");
     assert_eq!((empty.num_samples, empty.sums["loss"]), (0, 0.0));
 }
 
@@ -113,8 +119,10 @@ fn metrics_are_sums_over_tokens_and_evaluation_agrees_with_contribution() {
 fn tied_logits_predict_the_lowest_token() {
     let batch = windows("ties", 4, 12, VOCABULARY);
     let mut learner = small_gpt(0.0);
-    let arena = Arena::Host(vec![0.0; learner.layout().len()]);
-    let metrics = learner.evaluate(&arena, &batch).expect("a valid batch");
+    let flat_params = FlatParams::Host(vec![0.0; learner.layout().len()]);
+    let metrics = learner
+        .evaluate(&flat_params, &batch)
+        .expect("a valid batch");
     let zeros = batch.labels.iter().filter(|&&label| label == 0).count();
     assert!(zeros > 0, "the batch has token 0");
     assert_eq!(metrics.sums["accuracy"], zeros as f64);
@@ -125,9 +133,11 @@ fn tied_logits_predict_the_lowest_token() {
 #[test]
 fn nan_parameters_never_predict_correctly() {
     let mut learner = small_gpt(0.0);
-    let arena = Arena::Host(vec![f32::NAN; learner.layout().len()]);
+    let flat_params = FlatParams::Host(vec![f32::NAN; learner.layout().len()]);
     let batch = windows("nan", 2, 12, VOCABULARY);
-    let metrics = learner.evaluate(&arena, &batch).expect("a valid batch");
+    let metrics = learner
+        .evaluate(&flat_params, &batch)
+        .expect("a valid batch");
     assert_eq!(metrics.sums["accuracy"], 0.0);
     assert!(metrics.sums["loss"].is_nan());
 }
@@ -136,7 +146,7 @@ fn nan_parameters_never_predict_correctly() {
 #[test]
 fn attention_is_causal() {
     let mut learner = small_gpt(0.0);
-    let arena = Arena::Host(learner.init(7));
+    let flat_params = FlatParams::Host(learner.init(7));
     let batch = windows("future", 1, 12, VOCABULARY);
     let Inputs::Tokens(tokens) = &batch.inputs else {
         panic!("expected tokens")
@@ -148,7 +158,7 @@ fn attention_is_causal() {
             labels: labels.to_vec(),
         };
         learner
-            .evaluate(&arena, &batch)
+            .evaluate(&flat_params, &batch)
             .expect("a valid batch")
             .sums["loss"]
     };
@@ -179,19 +189,19 @@ fn attention_is_causal() {
 fn dropout_is_deterministic_per_shard_and_off_in_evaluation() {
     let batch = windows("dropout", 3, 12, VOCABULARY);
     let (mut with_dropout, mut without_dropout) = (small_gpt(0.3), small_gpt(0.0));
-    let arena = Arena::Host(with_dropout.init(7));
-    let (dropped, _) = contribution(&mut *with_dropout, &arena, &batch);
+    let flat_params = FlatParams::Host(with_dropout.init(7));
+    let (dropped, _) = contribution(&mut *with_dropout, &flat_params, &batch);
     assert_eq!(
         hash(&dropped),
-        hash(&contribution(&mut *with_dropout, &arena, &batch).0)
+        hash(&contribution(&mut *with_dropout, &flat_params, &batch).0)
     );
     assert_ne!(
         hash(&dropped),
-        hash(&contribution(&mut *without_dropout, &arena, &batch).0)
+        hash(&contribution(&mut *without_dropout, &flat_params, &batch).0)
     );
     assert_eq!(
-        with_dropout.evaluate(&arena, &batch),
-        without_dropout.evaluate(&arena, &batch)
+        with_dropout.evaluate(&flat_params, &batch),
+        without_dropout.evaluate(&flat_params, &batch)
     );
 }
 
@@ -200,7 +210,7 @@ fn dropout_is_deterministic_per_shard_and_off_in_evaluation() {
 #[test]
 fn half_batches_add_up_to_the_full_batch() {
     let mut learner = learner(&gpt([1, 2, 16, 128], 0.0), &[128], VOCABULARY);
-    let arena = Arena::Host(learner.init(7));
+    let flat_params = FlatParams::Host(learner.init(7));
     let full = windows("parts", 20, 128, VOCABULARY);
     let Inputs::Tokens(tokens) = &full.inputs else {
         panic!("expected tokens")
@@ -210,15 +220,17 @@ fn half_batches_add_up_to_the_full_batch() {
         inputs: Inputs::Tokens(tokens[range.clone()].to_vec()),
         labels: full.labels[range].to_vec(),
     };
-    let (gradient, metrics) = contribution(&mut *learner, &arena, &full);
-    let (first, mut sums) = contribution(&mut *learner, &arena, &half(0..1280));
-    let (second, second_metrics) = contribution(&mut *learner, &arena, &half(1280..2560));
+    let (gradient, metrics) = contribution(&mut *learner, &flat_params, &full);
+    let (first, mut sums) = contribution(&mut *learner, &flat_params, &half(0..1280));
+    let (second, second_metrics) = contribution(&mut *learner, &flat_params, &half(1280..2560));
     sums.add(&second_metrics);
     assert_eq!(metrics.num_samples, sums.num_samples);
     assert_eq!(metrics.sums["accuracy"], sums.sums["accuracy"]);
     // The matmul may block the rows differently, which changes the last few bits of an f32.
     assert!((metrics.sums["loss"] / sums.sums["loss"] - 1.0).abs() < 1e-6);
-    let evaluated = learner.evaluate(&arena, &full).expect("a valid batch");
+    let evaluated = learner
+        .evaluate(&flat_params, &full)
+        .expect("a valid batch");
     assert_eq!(evaluated.num_samples, 2560);
     assert!((evaluated.sums["loss"] / sums.sums["loss"] - 1.0).abs() < 1e-6);
     let largest = gradient
@@ -241,9 +253,9 @@ fn bf16_is_close_to_f32_but_not_identical() {
     let model = gpt([2, 2, 16, 12], 0.1);
     let [mut f32s, mut bf16s] = [Precision::F32, Precision::Bf16]
         .map(|precision| build_with(&model, precision, Recompute::None));
-    let arena = Arena::Host(f32s.init(7));
-    let (exact, exact_metrics) = contribution(&mut *f32s, &arena, &batch);
-    let (approx, approx_metrics) = contribution(&mut *bf16s, &arena, &batch);
+    let flat_params = FlatParams::Host(f32s.init(7));
+    let (exact, exact_metrics) = contribution(&mut *f32s, &flat_params, &batch);
+    let (approx, approx_metrics) = contribution(&mut *bf16s, &flat_params, &batch);
     assert_ne!(hash(&exact), hash(&approx));
     let (exact_loss, approx_loss) = (
         exact_metrics.means()["loss"],
@@ -280,8 +292,8 @@ fn activation_checkpointing_gives_identical_results() {
             let [(baseline, metrics), (recomputed, recomputed_metrics)] =
                 [Recompute::None, Recompute::Blocks].map(|recompute| {
                     let mut learner = build_with(&model, precision, recompute);
-                    let arena = Arena::Host(learner.init(7));
-                    contribution(&mut *learner, &arena, &batch)
+                    let flat_params = FlatParams::Host(learner.init(7));
+                    contribution(&mut *learner, &flat_params, &batch)
                 });
             let description = format!("{precision:?}, dropout {dropout}");
             assert_eq!(hash(&recomputed), hash(&baseline), "{description}");
@@ -293,14 +305,14 @@ fn activation_checkpointing_gives_identical_results() {
 #[test]
 fn invalid_batches_are_rejected_with_a_specific_error() {
     let mut learner = small_gpt(0.0);
-    let arena = Arena::Host(learner.init(1));
+    let flat_params = FlatParams::Host(learner.init(1));
     let len = learner.layout().len();
     let valid = windows("bad", 2, 12, VOCABULARY);
-    let mut message = |arena: &Arena, batch: &Batch, len: usize| {
+    let mut message = |flat_params: &FlatParams, batch: &Batch, len: usize| {
         let mut out = vec![0.0; len];
         let rng = ShardRng::new(1, 2, 3);
         learner
-            .contribute(arena, batch, &rng, &mut out)
+            .contribute(flat_params, batch, &rng, &mut out)
             .expect_err("the batch is invalid")
             .to_string()
     };
@@ -310,17 +322,19 @@ fn invalid_batches_are_rejected_with_a_specific_error() {
         batch
     };
     let features = modified_batch(|batch| batch.inputs = Inputs::Features(vec![0.0; 24]));
-    assert!(message(&arena, &features, len).contains("expects tokens"));
+    assert!(message(&flat_params, &features, len).contains("expects tokens"));
     let shape = modified_batch(|batch| batch.shape = vec![3, 4]);
-    assert!(message(&arena, &shape, len).contains("shape [3, 4]; the model expects [12]"));
+    assert!(message(&flat_params, &shape, len).contains("shape [3, 4]; the model expects [12]"));
     let short_labels = modified_batch(|batch| batch.labels.truncate(23));
-    assert!(message(&arena, &short_labels, len).contains("24 tokens and 23 labels"));
+    assert!(message(&flat_params, &short_labels, len).contains("24 tokens and 23 labels"));
     let token = modified_batch(|batch| batch.labels[5] = VOCABULARY);
-    assert!(message(&arena, &token, len).contains("token 31; the model's vocabulary has 31"));
+    assert!(message(&flat_params, &token, len).contains("token 31; the model's vocabulary has 31"));
     let empty = windows("bad", 0, 12, VOCABULARY);
-    assert!(message(&arena, &empty, len).contains("without samples"));
-    assert!(message(&Arena::Host(vec![0.0; 3]), &valid, len).contains("the arena has 3 elements"));
-    assert!(message(&arena, &valid, 3).contains("the contribution buffer has 3 elements"));
+    assert!(message(&flat_params, &empty, len).contains("without samples"));
+    assert!(
+        message(&FlatParams::Host(vec![0.0; 3]), &valid, len).contains("the arena has 3 elements")
+    );
+    assert!(message(&flat_params, &valid, 3).contains("the contribution buffer has 3 elements"));
 }
 
 #[test]

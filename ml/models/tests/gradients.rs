@@ -7,7 +7,7 @@ use common::reference::{Classifier, Gpt, Reference};
 use common::{batch, cnn, gpt, learner, mlp, resnet, windows};
 use muster_trainer::job::Table;
 use muster_trainer::rng::ShardRng;
-use muster_trainer::{Arena, Batch, Group};
+use muster_trainer::{Batch, FlatParams, Group};
 
 /// The step on each side of a central difference. It gives a truncation error of about
 /// `1e-12 * f'''/6` and a rounding error of about `2e-16 * |loss| / 1e-6`, roughly 1e-9.
@@ -43,7 +43,7 @@ fn check_gradients_with(
     let mut gradient = vec![0.0; initial_values.len()];
     let metrics = learner
         .contribute(
-            &Arena::Host(initial_values.clone()),
+            &FlatParams::Host(initial_values.clone()),
             batch,
             &rng,
             &mut gradient,

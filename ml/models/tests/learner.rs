@@ -1,5 +1,5 @@
 //! Tests for the classifier learner: parameter names, initialization, deterministic dropout,
-//! metrics, and errors instead of panics for invalid batches. An `Arena` is the flat buffer that
+//! metrics, and errors instead of panics for invalid batches. An `FlatParams` is the flat buffer that
 //! holds all parameters.
 
 mod common;
@@ -7,17 +7,17 @@ mod common;
 use common::{batch, build_error, cnn, hash, learner, mlp};
 use muster_tensor::{Device, Tensor};
 use muster_trainer::rng::ShardRng;
-use muster_trainer::{Arena, Batch, Group, Inputs, Learner};
+use muster_trainer::{Batch, FlatParams, Group, Inputs, Learner};
 
 fn contribution(
     learner: &mut dyn Learner,
-    arena: &Arena,
+    flat_params: &FlatParams,
     batch: &Batch,
     rng: &ShardRng,
 ) -> Vec<f32> {
     let mut out = vec![f32::NAN; learner.layout().len()];
     learner
-        .contribute(arena, batch, rng, &mut out)
+        .contribute(flat_params, batch, rng, &mut out)
         .expect("a valid batch");
     out
 }
@@ -98,12 +98,22 @@ fn initial_values_span_the_range_of_their_layer() {
 fn dropout_depends_on_seed_step_and_shard_and_is_off_in_evaluation() {
     let batch = batch("dropout", 8, &[1, 8, 8], 10);
     let (mut with_dropout, mut without_dropout) = (digits_cnn(0.5), digits_cnn(0.0));
-    let arena = Arena::Host(with_dropout.init(7));
+    let flat_params = FlatParams::Host(with_dropout.init(7));
     let rng = ShardRng::new(1, 2, 3);
-    let dropped = hash(&contribution(&mut *with_dropout, &arena, &batch, &rng));
+    let dropped = hash(&contribution(
+        &mut *with_dropout,
+        &flat_params,
+        &batch,
+        &rng,
+    ));
     assert_eq!(
         dropped,
-        hash(&contribution(&mut *with_dropout, &arena, &batch, &rng))
+        hash(&contribution(
+            &mut *with_dropout,
+            &flat_params,
+            &batch,
+            &rng
+        ))
     );
     for other in [
         ShardRng::new(9, 2, 3),
@@ -112,19 +122,29 @@ fn dropout_depends_on_seed_step_and_shard_and_is_off_in_evaluation() {
     ] {
         assert_ne!(
             dropped,
-            hash(&contribution(&mut *with_dropout, &arena, &batch, &other))
+            hash(&contribution(
+                &mut *with_dropout,
+                &flat_params,
+                &batch,
+                &other
+            ))
         );
     }
     assert_ne!(
         dropped,
-        hash(&contribution(&mut *without_dropout, &arena, &batch, &rng))
+        hash(&contribution(
+            &mut *without_dropout,
+            &flat_params,
+            &batch,
+            &rng
+        ))
     );
     assert_eq!(
         with_dropout
-            .evaluate(&arena, &batch)
+            .evaluate(&flat_params, &batch)
             .expect("a valid batch"),
         without_dropout
-            .evaluate(&arena, &batch)
+            .evaluate(&flat_params, &batch)
             .expect("a valid batch")
     );
 }
@@ -135,8 +155,8 @@ fn device_and_host_arenas_give_identical_results() {
     let mut learner = digits_cnn(0.5);
     let values = learner.init(7);
     let tensor = Tensor::new(values.clone(), [values.len()], &Device::Host);
-    let on_device = Arena::Device(tensor);
-    let on_host = Arena::Host(values);
+    let on_device = FlatParams::Device(tensor);
+    let on_host = FlatParams::Host(values);
     let rng = ShardRng::new(1, 2, 3);
     assert_eq!(
         hash(&contribution(&mut *learner, &on_device, &batch, &rng)),
@@ -152,10 +172,11 @@ fn device_and_host_arenas_give_identical_results() {
 fn training_metrics_match_evaluation_without_dropout() {
     let batch = batch("metrics", 8, &[1, 8, 8], 10);
     let mut learner = digits_cnn(0.0);
-    let arena = Arena::Host(learner.init(7));
+    let flat_params = FlatParams::Host(learner.init(7));
     let mut out = vec![0.0; learner.layout().len()];
-    let training_metrics = learner.contribute(&arena, &batch, &ShardRng::new(1, 2, 3), &mut out);
-    assert_eq!(training_metrics, learner.evaluate(&arena, &batch));
+    let training_metrics =
+        learner.contribute(&flat_params, &batch, &ShardRng::new(1, 2, 3), &mut out);
+    assert_eq!(training_metrics, learner.evaluate(&flat_params, &batch));
 }
 
 /// With all parameters 0, all scores are equal, so the loss is `ln(classes)` per sample and the tie
@@ -163,9 +184,9 @@ fn training_metrics_match_evaluation_without_dropout() {
 #[test]
 fn tied_scores_predict_the_lowest_class() {
     let mut learner = learner(&mlp(&[3], 0.0), &[4], 5);
-    let arena = Arena::Host(vec![0.0; learner.layout().len()]);
+    let flat_params = FlatParams::Host(vec![0.0; learner.layout().len()]);
     let metrics = learner
-        .evaluate(&arena, &batch("ties", 10, &[4], 5))
+        .evaluate(&flat_params, &batch("ties", 10, &[4], 5))
         .expect("a valid batch");
     assert_eq!(metrics.num_samples, 10);
     assert_eq!(metrics.sums["accuracy"], 2.0);
@@ -176,7 +197,7 @@ fn tied_scores_predict_the_lowest_class() {
         ..Batch::default()
     };
     let empty_metrics = learner
-        .evaluate(&arena, &empty)
+        .evaluate(&flat_params, &empty)
         .expect("an empty batch is valid for evaluation");
     assert_eq!(
         (empty_metrics.num_samples, empty_metrics.sums["loss"]),
@@ -187,9 +208,9 @@ fn tied_scores_predict_the_lowest_class() {
 #[test]
 fn nan_parameters_never_predict_correctly() {
     let mut learner = learner(&mlp(&[3], 0.0), &[4], 5);
-    let arena = Arena::Host(vec![f32::NAN; learner.layout().len()]);
+    let flat_params = FlatParams::Host(vec![f32::NAN; learner.layout().len()]);
     let metrics = learner
-        .evaluate(&arena, &batch("nan", 10, &[4], 5))
+        .evaluate(&flat_params, &batch("nan", 10, &[4], 5))
         .expect("a valid batch");
     assert_eq!(metrics.sums["accuracy"], 0.0);
     assert!(metrics.sums["loss"].is_nan());
@@ -198,14 +219,14 @@ fn nan_parameters_never_predict_correctly() {
 #[test]
 fn invalid_batches_are_rejected_with_a_specific_error() {
     let mut learner = learner(&mlp(&[3], 0.0), &[4], 5);
-    let arena = Arena::Host(learner.init(1));
+    let flat_params = FlatParams::Host(learner.init(1));
     let len = learner.layout().len();
     let valid = batch("bad", 4, &[4], 5);
-    let mut message = |arena: &Arena, batch: &Batch, len: usize| {
+    let mut message = |flat_params: &FlatParams, batch: &Batch, len: usize| {
         let mut out = vec![0.0; len];
         let rng = ShardRng::new(1, 2, 3);
         learner
-            .contribute(arena, batch, &rng, &mut out)
+            .contribute(flat_params, batch, &rng, &mut out)
             .expect_err("the batch is invalid")
             .to_string()
     };
@@ -213,24 +234,26 @@ fn invalid_batches_are_rejected_with_a_specific_error() {
         labels: vec![0, 5, 1, 2],
         ..valid.clone()
     };
-    assert!(message(&arena, &label, len).contains("sample 1 of the batch has label 5"));
+    assert!(message(&flat_params, &label, len).contains("sample 1 of the batch has label 5"));
     let shape = Batch {
         shape: vec![2, 2],
         ..valid.clone()
     };
-    assert!(message(&arena, &shape, len).contains("shape [2, 2]; the model expects [4]"));
+    assert!(message(&flat_params, &shape, len).contains("shape [2, 2]; the model expects [4]"));
     let short = Batch {
         inputs: Inputs::Features(vec![0.0; 15]),
         ..valid.clone()
     };
-    assert!(message(&arena, &short, len).contains("15 feature values for 4 samples"));
+    assert!(message(&flat_params, &short, len).contains("15 feature values for 4 samples"));
     let empty = Batch {
         shape: vec![4],
         ..Batch::default()
     };
-    assert!(message(&arena, &empty, len).contains("without samples"));
-    assert!(message(&Arena::Host(vec![0.0; 3]), &valid, len).contains("the arena has 3 elements"));
-    assert!(message(&arena, &valid, 3).contains("the contribution buffer has 3 elements"));
+    assert!(message(&flat_params, &empty, len).contains("without samples"));
+    assert!(
+        message(&FlatParams::Host(vec![0.0; 3]), &valid, len).contains("the arena has 3 elements")
+    );
+    assert!(message(&flat_params, &valid, 3).contains("the contribution buffer has 3 elements"));
 }
 
 #[test]

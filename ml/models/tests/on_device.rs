@@ -8,7 +8,7 @@
 mod common;
 
 use common::training;
-use muster_models::{Computing, SampleShape, build_model};
+use muster_models::{ComputeOptions, SampleShape, build_model};
 use muster_tensor::Device;
 use muster_trainer::recipe::Recipe;
 use muster_trainer::tree::{self, IndexRange};
@@ -22,7 +22,7 @@ fn job(overrides: &[&str]) -> Recipe {
 
 fn trainer(recipe: &Recipe, device: &Device) -> Trainer {
     let dataset = Dataset::load(&recipe.data).expect("valid data");
-    let compute = Computing {
+    let compute = ComputeOptions {
         device: device.clone(),
         precision: recipe.train.precision,
         recompute: recipe.train.recompute,
@@ -101,8 +101,8 @@ fn device_results_are_identical_for_any_number_of_ranks() {
         .map(|num_ranks| {
             let mut trainer = trainer(&spec, &Device::cube_cpu());
             losses(&mut trainer, num_shards, num_ranks, 3);
-            let arena = trainer.arena_hash().expect("readable");
-            (arena, trainer.optimizer_hash().expect("readable"))
+            let flat_params = trainer.arena_hash().expect("readable");
+            (flat_params, trainer.optimizer_hash().expect("readable"))
         })
         .collect();
     assert!(
@@ -125,9 +125,9 @@ fn state_round_trips_between_device_and_host() {
         .load_state(sender.progress(), std::slice::from_ref(&values))
         .expect("a complete state");
     let hashes = |trainer: &Trainer| {
-        let arena = trainer.arena_hash().expect("readable");
+        let flat_params = trainer.arena_hash().expect("readable");
         (
-            arena,
+            flat_params,
             trainer.optimizer_hash().expect("readable"),
             trainer.step(),
         )

@@ -4,7 +4,7 @@ mod common;
 
 use muster_models::saved::MatchedTensors;
 use muster_models::{FAMILIES, options};
-use muster_trainer::checkpoint::{SavedModel, Which};
+use muster_trainer::checkpoint::{ParameterChoice, SavedModel};
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 
@@ -32,7 +32,7 @@ fn lstm_file_with_a_missing_or_misshapen_second_bias_is_rejected() {
         });
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, safetensors::serialize(views, None).unwrap()).unwrap();
-        let saved = SavedModel::open(file.path(), Which::Best).unwrap();
+        let saved = SavedModel::open(file.path(), ParameterChoice::Best).unwrap();
         MatchedTensors::strict(&saved, family, &layout).map_err(|error| error.to_string())
     };
     load(Some(12)).unwrap();

@@ -5,7 +5,7 @@ mod common;
 
 use common::{gpt, learner, resnet};
 use muster_trainer::rng::ShardRng;
-use muster_trainer::{Arena, Batch, Inputs, Layout, Learner};
+use muster_trainer::{Batch, FlatParams, Inputs, Layout, Learner};
 use safetensors::SafeTensors;
 
 const RECORDING: &[u8] = include_bytes!("../testdata/torch_families.safetensors");
@@ -21,22 +21,22 @@ fn recorded_integers(name: &str) -> Vec<u32> {
 }
 
 /// Concatenates the recorded tensors into one flat parameter buffer (an arena), in layout order.
-fn recorded_arena(prefix: &str, layout: &Layout) -> Vec<f32> {
+fn recorded_params(prefix: &str, layout: &Layout) -> Vec<f32> {
     let entries = layout.entries().iter();
     let parts = entries.map(|entry| recorded(&format!("{prefix}.{}", entry.name)));
-    let arena = parts.collect::<Vec<_>>().concat();
-    assert_eq!(arena.len(), layout.len());
-    arena
+    let flat_params = parts.collect::<Vec<_>>().concat();
+    assert_eq!(flat_params.len(), layout.len());
+    flat_params
 }
 
 /// Asserts that the learner's loss and accuracy match the recording, and that its gradient is
 /// within `tolerance`.
 fn assert_step_matches(learner: &mut dyn Learner, batch: &Batch, name: &str, tolerance: f32) {
     let layout = learner.layout();
-    let arena = Arena::Host(recorded_arena(&format!("{name}.init"), &layout));
+    let flat_params = FlatParams::Host(recorded_params(&format!("{name}.init"), &layout));
     let mut actual = vec![f32::NAN; layout.len()];
     let metrics = learner
-        .contribute(&arena, batch, &ShardRng::new(0, 0, 0), &mut actual)
+        .contribute(&flat_params, batch, &ShardRng::new(0, 0, 0), &mut actual)
         .expect("a valid batch");
     let loss = f64::from(recorded(&format!("{name}.loss"))[0]);
     // The means are below 4, where f32 values are 2.4e-7 apart, and each term has a few rounding
@@ -45,7 +45,7 @@ fn assert_step_matches(learner: &mut dyn Learner, batch: &Batch, name: &str, tol
     assert!((mean - loss).abs() < 2e-6, "{mean} here, {loss} in PyTorch");
     let correct = f64::from(recorded(&format!("{name}.right"))[0]);
     assert_eq!(metrics.sums["accuracy"], correct);
-    let expected = recorded_arena(&format!("{name}.grad"), &layout);
+    let expected = recorded_params(&format!("{name}.grad"), &layout);
     let is_large = |value: &&f32| value.abs() > 0.01;
     assert!(expected.iter().filter(is_large).count() > layout.len() / 4);
     for entry in layout.entries() {
@@ -96,15 +96,15 @@ fn resnet_forward_gradient_and_running_statistics_agree_with_pytorch() {
 fn resnet_is_evaluated_with_its_running_statistics() {
     let mut learner = learner(&resnet(2), &[2, 16, 16], 3);
     let layout = learner.layout();
-    let mut values = recorded_arena("resnet.init", &layout);
-    let updated = recorded_arena("resnet.grad", &layout);
+    let mut values = recorded_params("resnet.init", &layout);
+    let updated = recorded_params("resnet.grad", &layout);
     for entry in layout.entries() {
         if entry.name.contains("running_") {
             values[entry.range()].copy_from_slice(&updated[entry.range()]);
         }
     }
     let metrics = learner
-        .evaluate(&Arena::Host(values), &resnet_batch())
+        .evaluate(&FlatParams::Host(values), &resnet_batch())
         .expect("a valid batch");
     let (mean, expected) = (metrics.means()["loss"], recorded("resnet.evaluated")[0]);
     // Same tolerance as for the training loss.

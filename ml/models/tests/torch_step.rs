@@ -12,7 +12,7 @@ use muster_trainer::optimizers::adamw::AdamW;
 use muster_trainer::optimizers::sgd::Sgd;
 use muster_trainer::optimizers::{OptimizerSpec, Rule};
 use muster_trainer::rng::ShardRng;
-use muster_trainer::{Arena, Batch, Entry, Inputs, Layout, Learner, Optimizer};
+use muster_trainer::{Batch, Entry, FlatParams, Inputs, Layout, Learner, Optimizer};
 use safetensors::SafeTensors;
 
 const RECORDING: &[u8] = include_bytes!("../testdata/torch_step.safetensors");
@@ -34,14 +34,14 @@ fn recorded_entry(recording: &SafeTensors<'_>, prefix: &str, entry: &Entry) -> V
     }
 }
 
-fn recorded_arena(recording: &SafeTensors<'_>, prefix: &str, layout: &Layout) -> Vec<f32> {
+fn recorded_params(recording: &SafeTensors<'_>, prefix: &str, layout: &Layout) -> Vec<f32> {
     let parts = layout
         .entries()
         .iter()
         .map(|entry| recorded_entry(recording, prefix, entry));
-    let arena = parts.collect::<Vec<_>>().concat();
-    assert_eq!(arena.len(), layout.len());
-    arena
+    let flat_params = parts.collect::<Vec<_>>().concat();
+    assert_eq!(flat_params.len(), layout.len());
+    flat_params
 }
 
 fn recorded_batch(recording: &SafeTensors<'_>) -> Batch {
@@ -79,18 +79,22 @@ const GRADIENT_TOLERANCE: f32 = 3e-7;
 fn assert_gradient_matches(mut learner: Box<dyn Learner>, name: &str) {
     let recording = SafeTensors::deserialize(RECORDING).expect("a valid safetensors file");
     let layout = learner.layout();
-    let arena = Arena::Host(recorded_arena(&recording, &format!("{name}.init"), &layout));
+    let flat_params = FlatParams::Host(recorded_params(
+        &recording,
+        &format!("{name}.init"),
+        &layout,
+    ));
     let batch = recorded_batch(&recording);
     let mut gradient = vec![f32::NAN; layout.len()];
     let metrics = learner
-        .contribute(&arena, &batch, &ShardRng::new(0, 0, 0), &mut gradient)
+        .contribute(&flat_params, &batch, &ShardRng::new(0, 0, 0), &mut gradient)
         .expect("a valid batch");
     let loss = f64::from(recorded(&recording, &format!("{name}.loss"))[0]);
     // The recorded mean is about 2.3, where f32 values are 2.4e-7 apart.
     assert!((metrics.means()["loss"] - loss).abs() < 5e-7);
     let correct = f64::from(recorded(&recording, &format!("{name}.right"))[0]);
     assert_eq!(metrics.sums["accuracy"], correct);
-    let expected = recorded_arena(&recording, &format!("{name}.grad"), &layout);
+    let expected = recorded_params(&recording, &format!("{name}.grad"), &layout);
     assert!(
         expected.iter().any(|value| value.abs() > 0.01),
         "the recorded gradients must be nonzero"
@@ -128,13 +132,13 @@ fn optimizer(name: &str) -> OptimizerSpec {
 fn assert_first_update_matches(learner: &dyn Learner, name: &str) {
     let recording = SafeTensors::deserialize(RECORDING).expect("a valid safetensors file");
     let layout = learner.layout();
-    let mut arena = recorded_arena(&recording, &format!("{name}.init"), &layout);
-    let gradient = recorded_arena(&recording, &format!("{name}.grad"), &layout);
+    let mut flat_params = recorded_params(&recording, &format!("{name}.init"), &layout);
+    let gradient = recorded_params(&recording, &format!("{name}.grad"), &layout);
     let spec = optimizer("adamw");
-    Optimizer::new(&spec, &layout).step(&mut arena, &gradient, spec.learning_rate, 1);
-    let expected = recorded_arena(&recording, &format!("{name}.adamw"), &layout);
+    Optimizer::new(&spec, &layout).step(&mut flat_params, &gradient, spec.learning_rate, 1);
+    let expected = recorded_params(&recording, &format!("{name}.adamw"), &layout);
     // Parameters are below 1 and are rounded to f32 three times.
-    assert_close(&layout, &arena, &expected, 1.8e-7);
+    assert_close(&layout, &flat_params, &expected, 1.8e-7);
 }
 
 #[test]
@@ -148,7 +152,7 @@ fn assert_three_steps_match(name: &str, tolerance: f32) {
     let recording = SafeTensors::deserialize(RECORDING).expect("a valid safetensors file");
     let mut learner = learner(&mlp(&[16], 0.0), &[1, 8, 8], 10);
     let layout = learner.layout();
-    let mut arena = Arena::Host(recorded_arena(&recording, "mlp.init", &layout));
+    let mut flat_params = FlatParams::Host(recorded_params(&recording, "mlp.init", &layout));
     let batch = recorded_batch(&recording);
     let spec = optimizer(name);
     let mut optimizer = Optimizer::new(&spec, &layout);
@@ -156,17 +160,17 @@ fn assert_three_steps_match(name: &str, tolerance: f32) {
     for t in 1..=3 {
         let rng = ShardRng::new(0, t, 0);
         learner
-            .contribute(&arena, &batch, &rng, &mut gradient)
+            .contribute(&flat_params, &batch, &rng, &mut gradient)
             .expect("a valid batch");
-        let Arena::Host(values) = &mut arena else {
+        let FlatParams::Host(values) = &mut flat_params else {
             panic!("expected a host arena")
         };
         optimizer.step(values, &gradient, spec.learning_rate, t);
     }
-    let Arena::Host(actual) = arena else {
+    let FlatParams::Host(actual) = flat_params else {
         panic!("expected a host arena")
     };
-    let expected = recorded_arena(&recording, &format!("mlp.{name}3"), &layout);
+    let expected = recorded_params(&recording, &format!("mlp.{name}3"), &layout);
     assert_close(&layout, &actual, &expected, tolerance);
 }
 

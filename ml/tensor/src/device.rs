@@ -30,10 +30,10 @@ impl Device {
 /// An error from copying a tensor from its device to the host.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot read a tensor from its device: {0}")]
-pub struct Unreadable(String);
+pub struct HostCopyError(String);
 
 #[cfg(feature = "cube")]
-impl Unreadable {
+impl HostCopyError {
     pub(crate) fn from_cause(error: impl std::fmt::Display) -> Self {
         Self(error.to_string())
     }

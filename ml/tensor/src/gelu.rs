@@ -10,17 +10,17 @@ use crate::array::{Array, vectorized};
 use crate::exponential::sigmoid;
 use crate::tensor::{Storage, Tensor};
 
-const SLOPE: f64 = 1.595_769_121_605_731;
-const CURVE: f64 = SLOPE * 0.044_715;
+const LINEAR_COEFFICIENT: f64 = 1.595_769_121_605_731;
+const CUBIC_COEFFICIENT: f64 = LINEAR_COEFFICIENT * 0.044_715;
 
 impl Tensor<2> {
     /// Returns the GELU gate of each element.
     #[must_use]
     pub fn gelu_gate(self) -> Self {
         let Some(arguments) = self.host_slice() else {
-            return gate_by_operations(self);
+            return gate_unfused(self);
         };
-        let inner = |x: f32| x * (x * x * CURVE as f32 + SLOPE as f32);
+        let inner = |x: f32| x * (x * x * CUBIC_COEFFICIENT as f32 + LINEAR_COEFFICIENT as f32);
         let mut gates = arguments.to_vec();
         vectorized(
             #[inline(always)]
@@ -47,13 +47,14 @@ impl Tensor<2> {
                             *value *= gate
                                 + x * gate
                                     * (1.0 - gate)
-                                    * (x * x * (3.0 * CURVE) as f32 + SLOPE as f32);
+                                    * (x * x * (3.0 * CUBIC_COEFFICIENT) as f32
+                                        + LINEAR_COEFFICIENT as f32);
                         }
                     },
                 );
                 Self(Storage::Host(Array::new(values, argument.dims())))
             }
-            (gradient, _) => gradient_by_operations(Self(gradient), argument, gate),
+            (gradient, _) => gradient_unfused(Self(gradient), argument, gate),
         }
     }
 
@@ -66,17 +67,21 @@ impl Tensor<2> {
     }
 }
 
-fn gate_by_operations(argument: Tensor<2>) -> Tensor<2> {
+fn gate_unfused(argument: Tensor<2>) -> Tensor<2> {
     let square = argument.clone() * argument.clone();
-    (argument * square.mul_scalar(CURVE).add_scalar(SLOPE)).sigmoid()
+    (argument
+        * square
+            .mul_scalar(CUBIC_COEFFICIENT)
+            .add_scalar(LINEAR_COEFFICIENT))
+    .sigmoid()
 }
 
 /// `g = x*s`, `s = sigmoid(w)`: `g' = s + x*s*(1-s)*w'`, `w' = SLOPE + 3*CURVE*x^2`.
-fn gradient_by_operations(gradient: Tensor<2>, argument: Tensor<2>, gate: Tensor<2>) -> Tensor<2> {
+fn gradient_unfused(gradient: Tensor<2>, argument: Tensor<2>, gate: Tensor<2>) -> Tensor<2> {
     let result = argument.clone() * gate.clone();
     let slope = (argument.clone() * argument)
-        .mul_scalar(3.0 * CURVE)
-        .add_scalar(SLOPE);
+        .mul_scalar(3.0 * CUBIC_COEFFICIENT)
+        .add_scalar(LINEAR_COEFFICIENT);
     let one_minus_gate = gate.clone().mul_scalar(-1.0).add_scalar(1.0);
     gradient * (gate + result * one_minus_gate * slope)
 }
@@ -104,16 +109,13 @@ mod tests {
             argument.clone().gelu_gate(),
             argument.clone().add_scalar(0.3),
         );
-        assert_eq!(
-            bits(gate.clone()),
-            bits(gate_by_operations(argument.clone()))
-        );
+        assert_eq!(bits(gate.clone()), bits(gate_unfused(argument.clone())));
         let actual = gradient
             .clone()
             .gelu_gradient(argument.clone(), gate.clone());
         assert_eq!(
             bits(actual),
-            bits(gradient_by_operations(gradient, argument, gate))
+            bits(gradient_unfused(gradient, argument, gate))
         );
     }
 }

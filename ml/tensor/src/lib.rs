@@ -8,8 +8,8 @@
 //!    GPU feature is enabled.
 //!
 //! The host backend consists of `layout` and `array` (storage), `elementwise`, `reduce` (sums and
-//! softmax), `product` (matrix products), `conv` and `maps` (image layers), `rows` (indexing),
-//! `kv_cache` (attention for text generation), `recorded` (the gradient of each layer), `tape` (the
+//! softmax), `product` (matrix products), `conv` and `feature_maps` (image layers), `rows` (indexing),
+//! `kv_cache` (attention for text generation), `traced` (the gradient of each layer), `tape` (the
 //! autodiff tape) and `threads` (multithreading).
 //!
 //! Guarantees:
@@ -23,21 +23,21 @@ mod conv;
 mod device;
 mod elementwise;
 mod exponential;
+mod feature_maps;
 mod gelu;
 mod kv_cache;
 mod layout;
-mod maps;
 mod product;
-mod recorded;
 mod reduce;
 mod rows;
 mod tape;
 mod tensor;
 mod threads;
+mod traced;
 mod var;
 
 pub use array::vectorized;
-pub use device::{Device, Unreadable};
+pub use device::{Device, HostCopyError};
 pub use kv_cache::KvCache;
 pub use tensor::{Indices, Read, Tensor, read_at_once};
 pub use threads::{num_threads, use_threads};
@@ -50,3 +50,7 @@ pub type Places = Indices;
 /// Deprecated name of [`KvCache`].
 #[deprecated(note = "renamed to `KvCache`")]
 pub type Attended = KvCache;
+
+/// Deprecated name of [`HostCopyError`].
+#[deprecated(note = "renamed to `HostCopyError`")]
+pub type Unreadable = HostCopyError;

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::{Add, Div, Mul, Range, Sub};
 
 use crate::array::Array;
-use crate::device::{Device, Unreadable};
+use crate::device::{Device, HostCopyError};
 #[cfg(feature = "cube")]
 use burn::tensor::{FloatDType, IndexingUpdateOp, Int, TensorData, Transaction, activation};
 
@@ -123,11 +123,11 @@ impl<const D: usize> Tensor<D> {
     ///
     /// # Errors
     /// Returns an error if reading from the device fails.
-    pub fn into_vec(self) -> Result<Vec<f32>, Unreadable> {
+    pub fn into_vec(self) -> Result<Vec<f32>, HostCopyError> {
         match self.0 {
             Storage::Host(array) => Ok(array.into_vec()),
             #[cfg(feature = "cube")]
-            Storage::Device(tensor) => tensor.try_into_vec_as().map_err(Unreadable::from_cause),
+            Storage::Device(tensor) => tensor.try_into_vec_as().map_err(HostCopyError::from_cause),
         }
     }
 
@@ -403,7 +403,7 @@ pub type Read = (Vec<Vec<f32>>, Vec<Vec<u32>>);
 ///
 /// # Errors
 /// Returns an error if reading from the device fails.
-pub fn read_at_once(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Read, Unreadable> {
+pub fn read_at_once(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Read, HostCopyError> {
     #[cfg(feature = "cube")]
     if let Some(Storage::Device(_)) = tensors.first().map(|tensor| &tensor.0) {
         return read_from_device(tensors, indices);
@@ -418,7 +418,7 @@ pub fn read_at_once(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Re
 }
 
 #[cfg(feature = "cube")]
-fn read_from_device(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Read, Unreadable> {
+fn read_from_device(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Read, HostCopyError> {
     let num_tensors = tensors.len();
     let mut transaction = Transaction::default();
     for tensor in tensors {
@@ -431,7 +431,9 @@ fn read_from_device(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Re
             transaction = transaction.register(indices);
         }
     }
-    let outputs = transaction.try_execute().map_err(Unreadable::from_cause)?;
+    let outputs = transaction
+        .try_execute()
+        .map_err(HostCopyError::from_cause)?;
     let (tensors, indices) = outputs.split_at(num_tensors);
     let tensors = tensors.iter().cloned().map(TensorData::try_into_vec_as);
     let tensors: Result<_, _> = tensors.collect();
@@ -441,8 +443,8 @@ fn read_from_device(tensors: Vec<Tensor<2>>, indices: Vec<Indices>) -> Result<Re
     });
     let indices: Result<_, burn::tensor::DataError> = indices.collect();
     Ok((
-        tensors.map_err(Unreadable::from_cause)?,
-        indices.map_err(Unreadable::from_cause)?,
+        tensors.map_err(HostCopyError::from_cause)?,
+        indices.map_err(HostCopyError::from_cause)?,
     ))
 }
 

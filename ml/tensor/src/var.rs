@@ -5,10 +5,10 @@ use std::ops::{Add, Mul, Range};
 
 use crate::array::Array;
 use crate::device::Device;
-use crate::maps::Statistics;
-use crate::recorded::TracedArray;
+use crate::feature_maps::Statistics;
 use crate::tape;
 use crate::tensor::{Storage, Tensor};
+use crate::traced::TracedArray;
 #[cfg(feature = "cube")]
 use burn::tensor::{activation, module, ops};
 

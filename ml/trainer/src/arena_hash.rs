@@ -81,13 +81,17 @@ mod tests {
         for len in [
             1, 256, 257, 1024, 1025, 3072, 22_602, 32_768, 100_000, 777_777,
         ] {
-            let arena: Vec<f32> = (0..len).map(|index| index as f32).collect();
+            let flat_params: Vec<f32> = (0..len).map(|index| index as f32).collect();
             let part = |segment| {
-                hash_segment(len, segment, &arena[SegmentLayout::new(len).range(segment)])
+                hash_segment(
+                    len,
+                    segment,
+                    &flat_params[SegmentLayout::new(len).range(segment)],
+                )
             };
             let subtree_hashes: Vec<u8> = segments::all().flat_map(part).collect();
             let mut hashes = subtree_hashes.as_chunks().0.iter().copied();
-            let expected = blake3::hash(bytemuck::cast_slice(&arena));
+            let expected = blake3::hash(bytemuck::cast_slice(&flat_params));
             assert_eq!(
                 join(len, |_| hashes.next()),
                 Some(expected.to_string()),

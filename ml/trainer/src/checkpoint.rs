@@ -28,8 +28,8 @@ mod saved;
 mod tensors;
 
 pub use bytes::Bytes;
-pub use card::Card;
-pub use content::{Content, Files};
+pub use card::ModelCard;
+pub use content::{FileKind, Files};
 pub use description::{Description, describe, newest};
 pub use error::CheckpointError;
 pub use files::{
@@ -38,10 +38,10 @@ pub use files::{
 pub use format::{Meta, encode};
 pub use muster_cluster::state::FileRef;
 pub(crate) use reader::Reader;
-pub use saved::{SavedError, SavedModel, Stored, Which, export};
-pub use tensors::Named;
+pub use saved::{ParameterChoice, SavedError, SavedModel, StoredTensor, export};
+pub use tensors::NamedTensor;
 
-use crate::arena::Layout;
+use crate::flat_params::Layout;
 use crate::snapshot::Progress;
 
 /// Returns the bytes of one tensor in a checkpoint's `params` file.
@@ -53,11 +53,11 @@ pub fn tensor(params: &[u8], name: &str) -> Result<Vec<u8>, CheckpointError> {
 }
 
 /// Reads training state that is stored as a single vector, as in
-/// [`Snapshot::from_arena`](crate::Snapshot::from_arena).
+/// [`Snapshot::from_flat_params`](crate::Snapshot::from_arena).
 ///
 /// # Errors
 /// Returns the same errors as [`Trainer::restore`](crate::Trainer::restore).
-pub fn restore_arena(
+pub fn restore_flat_params(
     files: &Files,
     layout: &Layout,
     identity: &str,

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use crate::arena::{Group, Layout};
+use crate::flat_params::{Group, Layout};
 
 /// The block length, in elements. Changing it changes the results.
 pub const BLOCK: usize = 64 * 1024;

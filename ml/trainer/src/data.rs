@@ -53,14 +53,14 @@ impl Dataset {
 
     /// Returns a table's class names, and the means and standard deviations of its features.
     #[must_use]
-    pub fn facts(&self) -> &TableStats {
+    pub fn table_stats(&self) -> &TableStats {
         self.samples.table_stats()
     }
 
     /// Returns the class names, or their indices if they are unnamed. Empty for token data.
     #[must_use]
     pub fn classes(&self, spec: &DataSpec) -> Vec<String> {
-        match &self.facts().classes[..] {
+        match &self.table_stats().classes[..] {
             [] if !self.is_tokens => (0..spec.num_classes)
                 .map(|class| class.to_string())
                 .collect(),

@@ -23,11 +23,11 @@ use burn::backend::Dispatch;
 use burn::tensor::{Int, Tensor as BurnTensor, TensorData};
 use muster_tensor::{Device, Tensor};
 
-use self::ops::ArenaOps as _;
+use self::ops::FlatOps as _;
 pub(crate) use self::ops::{AdamScalars, Scale, SgdScalars};
-use crate::arena::{Group, Layout};
 use crate::clip::BLOCK;
 use crate::finite::{NonFiniteKind, NotFinite, VectorStats};
+use crate::flat_params::{Group, Layout};
 use crate::rng::RngStream;
 use crate::vector::{DeviceError, to_host};
 
@@ -85,7 +85,7 @@ pub(crate) fn vector_stats(
     groups: &Groups,
     divisor: f32,
 ) -> Result<VectorStats, DeviceError> {
-    let stats = Dispatch::arena_stats(
+    let stats = Dispatch::flat_stats(
         to_burn_tensor(values).into_dispatch(),
         groups.0.clone().into_dispatch(),
         divisor,
@@ -139,10 +139,10 @@ pub fn hash(values: &Tensor<1>) -> Result<::blake3::Hash, DeviceError> {
         // A single chunk is the root of the tree.
         return Ok(::blake3::hash(bytemuck::cast_slice(&to_host(values)?)));
     }
-    let mut nodes = Dispatch::arena_chunks(to_burn_tensor(values).into_dispatch());
+    let mut nodes = Dispatch::flat_chunks(to_burn_tensor(values).into_dispatch());
     let mut num_nodes = num_bytes.div_ceil(blake3::CHUNK_BYTES);
     while num_nodes > MAX_HOST_NODES {
-        nodes = Dispatch::arena_parents(nodes);
+        nodes = Dispatch::flat_parents(nodes);
         num_nodes = num_nodes.div_ceil(2);
     }
     let words = read_words(BurnTensor::from_dispatch(nodes))?;
@@ -186,7 +186,7 @@ pub fn mask(stream: &RngStream, keep_prob: f32, len: usize, device: &Device) -> 
     }
     let (threshold, keep_scale) = stream.threshold(keep_prob);
     let device_tensor: BurnTensor<1> = BurnTensor::empty([1], as_burn_device(device));
-    wrap_output(Dispatch::arena_mask(
+    wrap_output(Dispatch::flat_mask(
         device_tensor.into_dispatch(),
         stream.seed_words(),
         threshold,
@@ -208,7 +208,7 @@ pub(crate) fn sgd(
     scale: Scale,
     scalars: SgdScalars,
 ) -> Tensor<1> {
-    wrap_output(Dispatch::arena_sgd(
+    wrap_output(Dispatch::flat_sgd(
         to_burn_tensor(grad_sums).into_dispatch(),
         groups.0.clone().into_dispatch(),
         to_burn_tensor(parameters).into_dispatch(),
@@ -226,7 +226,7 @@ pub(crate) fn sgd_momentum(
     scale: Scale,
     scalars: SgdScalars,
 ) -> [Tensor<1>; 2] {
-    let (parameters, velocities) = Dispatch::arena_sgd_momentum(
+    let (parameters, velocities) = Dispatch::flat_sgd_momentum(
         to_burn_tensor(grad_sums).into_dispatch(),
         groups.0.clone().into_dispatch(),
         to_burn_tensor(parameters).into_dispatch(),
@@ -246,7 +246,7 @@ pub(crate) fn adam(
     scale: Scale,
     scalars: AdamScalars,
 ) -> [Tensor<1>; 3] {
-    let (parameters, exp_avg, exp_avg_sq) = Dispatch::arena_adam(
+    let (parameters, exp_avg, exp_avg_sq) = Dispatch::flat_adam(
         to_burn_tensor(grad_sums).into_dispatch(),
         groups.0.clone().into_dispatch(),
         to_burn_tensor(parameters).into_dispatch(),

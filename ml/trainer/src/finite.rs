@@ -5,7 +5,7 @@ use std::fmt;
 
 use muster_cluster::ShardId;
 
-use crate::arena::Layout;
+use crate::flat_params::Layout;
 
 /// The number of values that the search checks between early exits.
 const SCAN_BLOCK_LEN: usize = 4096;
@@ -183,7 +183,7 @@ impl fmt::Display for NonFiniteCause {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::arena::Group;
+    use crate::flat_params::Group;
 
     #[test]
     fn first_non_finite_value_is_found_at_any_position() {

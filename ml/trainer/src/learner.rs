@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::job::TableError;
-use muster_tensor::{Device, Tensor, Unreadable};
+use muster_tensor::{Device, HostCopyError, Tensor};
 
-use crate::arena::{Arena, Layout};
-use crate::chain::Chain;
+use crate::flat_params::{FlatParams, Layout};
+use crate::sequential::SequentialModel;
 
 /// A trainable model, computed one logical shard (micro-batch) at a time. This is a rank's only
 /// interface to the model.
@@ -28,7 +28,7 @@ pub trait Learner: Send + Sync {
     }
 
     /// Returns the model as a chain of layer groups, or `None` if it cannot be partitioned.
-    fn chain(&self) -> Option<&dyn Chain> {
+    fn chain(&self) -> Option<&dyn SequentialModel> {
         None
     }
 
@@ -43,7 +43,7 @@ pub trait Learner: Send + Sync {
     /// Returns an error if the samples do not match the model.
     fn contribute(
         &mut self,
-        arena: &Arena,
+        flat_params: &FlatParams,
         batch: &Batch,
         rng: &crate::rng::ShardRng,
         out: &mut [f32],
@@ -55,11 +55,11 @@ pub trait Learner: Send + Sync {
     /// Returns an error if the samples do not match the model or the learner has no device.
     fn contribute_on_device(
         &mut self,
-        arena: &Arena,
+        flat_params: &FlatParams,
         batch: &Batch,
         rng: &crate::rng::ShardRng,
     ) -> Result<(Tensor<1>, Metrics), LearnerError> {
-        let _ = (arena, batch, rng);
+        let _ = (flat_params, batch, rng);
         Err(LearnerError(
             "this model runs on the host, not on a device".to_owned(),
         ))
@@ -70,7 +70,11 @@ pub trait Learner: Send + Sync {
     ///
     /// # Errors
     /// Returns an error if the samples do not match the model.
-    fn evaluate(&mut self, arena: &Arena, batch: &Batch) -> Result<Metrics, LearnerError>;
+    fn evaluate(
+        &mut self,
+        flat_params: &FlatParams,
+        batch: &Batch,
+    ) -> Result<Metrics, LearnerError>;
 }
 
 /// An error for invalid learner input. The message states what was found and what was expected.
@@ -86,8 +90,8 @@ impl LearnerError {
     }
 }
 
-impl From<Unreadable> for LearnerError {
-    fn from(error: Unreadable) -> Self {
+impl From<HostCopyError> for LearnerError {
+    fn from(error: HostCopyError) -> Self {
         Self(error.to_string())
     }
 }

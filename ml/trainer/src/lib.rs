@@ -1,9 +1,9 @@
 //! The training computation of a rank, without networking or job control. Clocks are used only for
 //! timing measurements.
 //!
-//! 1. [`learner`]: the trait that a model implements. [`chain`]: the trait for models that can be
+//! 1. [`learner`]: the trait that a model implements. [`sequential`]: the trait for models that can be
 //!    partitioned.
-//! 2. [`arena`]: all parameters of a model as one flat [`vector`], and the layout that names its
+//! 2. [`flat_params`]: all parameters of a model as one flat [`vector`], and the layout that names its
 //!    tensors.
 //! 3. [`trainer`]: a job's training state and the training step. For a partitioned model,
 //!    [`shard_pass`] runs a shard (micro-batch) through some of the layers. [`sums`] holds a rank's
@@ -28,9 +28,9 @@
 //! - A gradient with NaN or infinite values never changes the parameters or the optimizer state.
 //!   Every rank learns from the metadata which shard produced it (`finite`).
 
-pub mod arena;
 pub mod arena_hash;
 pub mod best;
+#[doc(hidden)]
 pub mod chain;
 pub mod checkpoint;
 pub mod clip;
@@ -39,14 +39,18 @@ pub mod data;
 pub mod device;
 mod early_end;
 pub mod finite;
+pub mod flat_params;
 pub mod learner;
 pub mod metadata;
 pub mod optimizer;
 pub mod optimizers;
 pub mod recipe;
+#[cfg(test)]
+mod released_api;
 pub mod rng;
 pub mod schedule;
 pub mod segments;
+pub mod sequential;
 pub mod shard_pass;
 mod snapshot;
 pub mod sums;
@@ -61,14 +65,26 @@ pub use muster_cluster::{Device, History, JobName, ShardId, Step, tree};
 pub use muster_data::permutation;
 pub use muster_tensor::{num_threads, use_threads};
 
-pub use arena::{Arena, Entry, Group, Layout};
 pub use data::{DataError, Dataset};
 pub use early_end::EarlyEnd;
 pub use finite::{NonFiniteCause, NonFiniteKind, NotFinite};
+pub use flat_params::{Entry, FlatParams, Group, Layout};
 pub use learner::{Batch, Inputs, Learner, LearnerError, Metrics};
 pub use metadata::{MetadataError, ShardMetadata};
 pub use optimizer::Optimizer;
 pub use trace::{DuplicateSample, Replay};
 pub use trainer::{Error, Progress, SectionProfile, Snapshot, StepReport, Trainer};
-pub use training::{Origin, Training};
+pub use training::{ProgramFingerprint, Training};
 pub use vector::{DeviceError, Vector, View};
+
+/// Deprecated name of [`FlatParams`].
+#[deprecated(note = "renamed to `FlatParams`")]
+pub type Arena = FlatParams;
+
+/// The former path of [`flat_params`].
+#[doc(hidden)]
+pub mod arena {
+    #[expect(deprecated, reason = "keeps the former name available")]
+    pub use crate::Arena;
+    pub use crate::flat_params::*;
+}

@@ -20,7 +20,7 @@ use muster_cluster::segments::{NUM_SEGMENTS, optimizer_hash};
 pub(crate) use self::any::AnyOptimizer;
 #[cfg(feature = "cube")]
 pub(crate) use self::on_device::DeviceOptimizer;
-use crate::arena::{Group, Layout};
+use crate::flat_params::{Group, Layout};
 use crate::optimizers::{OptimizerSpec, Rule, Update};
 use crate::segments::{self, SegmentLayout};
 
@@ -147,15 +147,15 @@ impl Optimizer {
     ///
     /// # Panics
     /// Panics if a slice's length differs from the layout's, or if `t` is 0.
-    pub fn step(&mut self, arena: &mut [f32], gradient: &[f32], learning_rate: f64, t: u64) {
+    pub fn step(&mut self, flat_params: &mut [f32], gradient: &[f32], learning_rate: f64, t: u64) {
         assert!(
-            arena.len() == self.layout.len() && gradient.len() == self.layout.len(),
+            flat_params.len() == self.layout.len() && gradient.len() == self.layout.len(),
             "parameters and gradient must have the layout's length"
         );
         let held: Vec<u32> = self.state.segments.keys().copied().collect();
         for segment in held {
             let range = self.segment_layout.range(segment);
-            let (parameters, gradient) = (&mut arena[range.clone()], &gradient[range]);
+            let (parameters, gradient) = (&mut flat_params[range.clone()], &gradient[range]);
             self.step_segment(segment, parameters, gradient, learning_rate, t);
         }
     }

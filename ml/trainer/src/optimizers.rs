@@ -10,21 +10,35 @@ pub mod sgd;
 #[cfg(test)]
 pub(crate) mod testing;
 
-use muster_cluster::job::key::{Decides, Key};
+use muster_cluster::job::key::{Affects, Key};
 use muster_cluster::job::{Alternative, Choice, Section, Table, TableError};
 
-pub use self::rule::{Listed, OptimizerSpec, Rule, Update, weight_decay};
 #[cfg(feature = "cube")]
-pub use self::rule::{Moved, OnDevice};
+pub use self::rule::{DeviceUpdate, UpdatedTensors};
+pub use self::rule::{OptimizerDefinition, OptimizerSpec, Rule, Update, weight_decay};
+
+/// Deprecated name of [`OptimizerDefinition`].
+#[deprecated(note = "renamed to `OptimizerDefinition`")]
+pub type Listed = OptimizerDefinition;
+
+/// Deprecated name of [`DeviceUpdate`].
+#[deprecated(note = "renamed to `DeviceUpdate`")]
+#[cfg(feature = "cube")]
+pub type OnDevice<'a> = DeviceUpdate<'a>;
+
+/// Deprecated name of [`UpdatedTensors`].
+#[deprecated(note = "renamed to `UpdatedTensors`")]
+#[cfg(feature = "cube")]
+pub type Moved = UpdatedTensors;
 
 /// All optimizers that a job file can select, in alphabetical order.
 #[rustfmt::skip] // One entry per line.
-pub const ALL: &[&Listed] = &[
-    &adam::LISTED,
-    &adamw::LISTED,
-    &lion::LISTED,
-    &rmsprop::LISTED,
-    &sgd::LISTED,
+pub const ALL: &[&OptimizerDefinition] = &[
+    &adam::DEFINITION,
+    &adamw::DEFINITION,
+    &lion::DEFINITION,
+    &rmsprop::DEFINITION,
+    &sgd::DEFINITION,
 ];
 
 /// Returns the schema of the `[optimizer]` section of a job file.
@@ -32,8 +46,8 @@ pub const ALL: &[&Listed] = &[
 pub fn section() -> Section {
     use std::ops::Bound::{Excluded, Included};
     let learning_rate = Key::number("learning_rate", Excluded(0.0), Included(1e6), "0.001");
-    let learning_rate = learning_rate.or_example().decides(Decides::Steps);
-    let alternative = |entry: &&'static Listed| Alternative {
+    let learning_rate = learning_rate.default_to_example().affects(Affects::Steps);
+    let alternative = |entry: &&'static OptimizerDefinition| Alternative {
         name: entry.name,
         keys: entry.keys,
     };
@@ -45,7 +59,7 @@ pub fn section() -> Section {
         ],
         choice: Some(Choice {
             key: Key::choice("kind", "optimizer", &[], "\"adamw\"")
-                .or_example()
+                .default_to_example()
                 .about("The optimization algorithm."),
             alternatives: ALL.iter().map(alternative).collect(),
         }),
@@ -58,11 +72,11 @@ pub fn section() -> Section {
 /// Returns an error if this build does not have the optimizer or a hyperparameter is missing.
 pub fn from_table(table: &Table) -> Result<OptimizerSpec, TableError> {
     let kind = table.text("optimizer.kind")?;
-    let listed = ALL.iter().find(|entry| entry.name == kind);
-    let listed = listed
+    let definition = ALL.iter().find(|entry| entry.name == kind);
+    let definition = definition
         .ok_or_else(|| table.unknown("optimizer.kind", "an optimizer supported by this build"))?;
     Ok(OptimizerSpec {
-        rule: (listed.rule)(table)?,
+        rule: (definition.rule)(table)?,
         learning_rate: table.value("optimizer.learning_rate")?,
         weight_decay: table.value("optimizer.weight_decay")?,
     })

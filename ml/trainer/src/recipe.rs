@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_cluster::job::key::{Decides, Key};
+use muster_cluster::job::key::{Affects, Key};
 use muster_cluster::job::spec::{MAX_SHARDS, MAX_STEPS};
 use muster_cluster::job::table::identity;
 use muster_cluster::job::{JobSpec, Resolved, Section, Table, TableError};
@@ -127,35 +127,35 @@ pub fn sections() -> [Section; 4] {
     ]
 }
 
-/// The keys of the `[train]` section. [`Decides`] states what changing a key affects.
+/// The keys of the `[train]` section. [`Affects`] states what changing a key affects.
 const TRAIN_KEYS: [Key; 14] = [
-    Key::whole("seed", 0, MAX_SEED, "0")
-        .or_example()
+    Key::integer("seed", 0, MAX_SEED, "0")
+        .default_to_example()
         .about("Random seed for everything in the job; the same seed gives reproducible results."),
-    Key::whole("global_batch_size", 1, MAX_BATCH, "32")
-        .or_example()
+    Key::integer("global_batch_size", 1, MAX_BATCH, "32")
+        .default_to_example()
         .about("Samples per step, summed over all ranks."),
-    Key::whole("logical_shards", 1, MAX_SHARDS as u64, "4")
-        .or_example()
+    Key::integer("logical_shards", 1, MAX_SHARDS as u64, "4")
+        .default_to_example()
         .about(
             "Micro-batches per step, distributed over the ranks (gradient accumulation if a \
              rank has several). Must divide global_batch_size, affects the results, and limits \
              workers.max.",
         ),
-    Key::whole("epochs", 1, MAX_EPOCHS, "30")
-        .or_nothing()
-        .decides(Decides::Course)
+    Key::integer("epochs", 1, MAX_EPOCHS, "30")
+        .optional()
+        .affects(Affects::StopOrReports)
         .about(
             "Number of passes over the training set. Set either this or steps; default: 200 \
              with patience = 10.",
         ),
-    Key::whole("steps", 1, MAX_STEPS, "600")
-        .or_nothing()
-        .decides(Decides::Course)
+    Key::integer("steps", 1, MAX_STEPS, "600")
+        .optional()
+        .affects(Affects::StopOrReports)
         .about("Number of training steps. Set either this or epochs."),
     Key::positive("clip_norm", "1.0")
-        .or_nothing()
-        .decides(Decides::Steps)
+        .optional()
+        .affects(Affects::Steps)
         .about("Gradient clipping: the maximum global norm of the gradient; default: no clipping."),
     Key::choice(
         "not_finite",
@@ -163,42 +163,42 @@ const TRAIN_KEYS: [Key; 14] = [
         &["skip", "stop"],
         "\"stop\"",
     )
-    .or_example()
-    .decides(Decides::Steps)
-    .later()
+    .default_to_example()
+    .affects(Affects::Steps)
+    .added_later()
     .about(
         "Action when a step's gradient contains NaN or infinity: \"stop\" the job or \
          \"skip\" the step.",
     ),
-    Key::whole("evaluate_every_steps", 1, MAX_STEPS, "100")
-        .or_nothing()
-        .decides(Decides::Course)
+    Key::integer("evaluate_every_steps", 1, MAX_STEPS, "100")
+        .optional()
+        .affects(Affects::StopOrReports)
         .about(
             "Steps between evaluations on the validation set; default: only at the end, or once \
              per epoch if best is set.",
         ),
     Key::choice("best", "metric", &["accuracy", "loss"], "\"loss\"")
-        .or_nothing()
-        .decides(Decides::Course)
+        .optional()
+        .affects(Affects::StopOrReports)
         .about(
             "Keep the parameters with the best value of this validation metric; default: loss \
              if patience is set or the batch or optimizer settings are left at their defaults, \
              otherwise none.",
         ),
-    Key::whole("patience", 1, MAX_STEPS, "10")
-        .or_nothing()
-        .decides(Decides::Course)
+    Key::integer("patience", 1, MAX_STEPS, "10")
+        .optional()
+        .affects(Affects::StopOrReports)
         .about("Early stopping: stop after this many consecutive evaluations without improvement."),
-    Key::whole("audit_every", 1, MAX_STEPS, "100")
-        .or_nothing()
-        .decides(Decides::Nothing)
+    Key::integer("audit_every", 1, MAX_STEPS, "100")
+        .optional()
+        .affects(Affects::Nothing)
         .about(
             "Every this many steps, recompute one shard on another rank and compare the \
              results; default: never.",
         ),
     Key::choice("precision", "precision", &["f32", "bf16"], "\"f32\"")
-        .or_example()
-        .later()
+        .default_to_example()
+        .added_later()
         .about(
             "gpt only: \"f32\", or \"bf16\" for mixed precision (bf16 matrix products and \
              activations, f32 parameters).",
@@ -209,8 +209,8 @@ const TRAIN_KEYS: [Key; 14] = [
         &["canonical", "fast"],
         "\"canonical\"",
     )
-    .or_example()
-    .later()
+    .default_to_example()
+    .added_later()
     .about(
         "Summation order of the gradient all-reduce: \"canonical\" is bitwise identical \
          for any number of ranks; \"fast\" uses NCCL's order on GPUs.",
@@ -221,8 +221,8 @@ const TRAIN_KEYS: [Key; 14] = [
         &["none", "blocks"],
         "\"none\"",
     )
-    .or_example()
-    .decides(Decides::Nothing)
+    .default_to_example()
+    .affects(Affects::Nothing)
     .about(
         "gpt only: \"none\", or \"blocks\" for activation checkpointing, which \
          recomputes each block's activations in the backward pass: about a third more \
@@ -271,7 +271,7 @@ impl Recipe {
     fn digest(&self) -> String {
         let relevant = self.table.iter();
         let relevant =
-            relevant.filter(|(_, entry)| matches!(entry.decides, Decides::State | Decides::Steps));
+            relevant.filter(|(_, entry)| matches!(entry.affects, Affects::State | Affects::Steps));
         let mut keys: BTreeMap<_, _> = relevant
             .map(|(key, entry)| (key, entry.text.as_str()))
             .collect();
@@ -366,15 +366,21 @@ pub fn resolve_stop(resolved: &mut Resolved<'_>) {
             resolved.refuse("train.steps", message);
         }
         (false, false) => {
-            resolved.table.set("train.epochs", 200, Decides::Course);
+            resolved
+                .table
+                .set("train.epochs", 200, Affects::StopOrReports);
             if resolved.table.get("train.patience").is_none() {
-                resolved.table.set("train.patience", 10, Decides::Course);
+                resolved
+                    .table
+                    .set("train.patience", 10, Affects::StopOrReports);
             }
         }
         _ => {}
     }
     if keeps_best {
-        resolved.table.set("train.best", "loss", Decides::Course);
+        resolved
+            .table
+            .set("train.best", "loss", Affects::StopOrReports);
     }
 }
 
@@ -410,11 +416,11 @@ mod tests {
             ("train.reduction", "canonical"),
             ("train.recompute", "none"),
         ] {
-            table.set(key, text, Decides::State);
+            table.set(key, text, Affects::State);
         }
         let train = TrainSpec::from_table(&table).expect("supported values");
         assert_eq!(train.precision, Precision::Bf16);
-        table.set("train.precision", "fp8", Decides::State);
+        table.set("train.precision", "fp8", Affects::State);
         let error = TrainSpec::from_table(&table).expect_err("unsupported value");
         let error = error.to_string();
         assert!(error.contains("\"fp8\" for train.precision"), "{error}");

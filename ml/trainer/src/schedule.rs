@@ -3,7 +3,7 @@
 
 use std::ops::Bound::Included;
 
-use muster_cluster::job::key::{Decides, Key};
+use muster_cluster::job::key::{Affects, Key};
 use muster_cluster::job::spec::{MAX_STEPS, StopSpec};
 use muster_cluster::job::{Alternative, Choice, Resolved, Section, Table, TableError};
 
@@ -32,13 +32,13 @@ pub enum ScheduleKind {
 }
 
 const COSINE_KEYS: [Key; 2] = [
-    Key::whole("decay_steps", 1, MAX_STEPS, "600")
-        .or_nothing()
-        .decides(Decides::Steps)
+    Key::integer("decay_steps", 1, MAX_STEPS, "600")
+        .optional()
+        .affects(Affects::Steps)
         .about("Length of the cosine decay in steps, including warmup; default: the whole job."),
     Key::number("final_factor", Included(0.0), Included(1.0), "0.0")
-        .or_example()
-        .decides(Decides::Steps)
+        .default_to_example()
+        .affects(Affects::Steps)
         .about("Final learning rate, as a fraction of the base learning rate."),
 ];
 
@@ -48,10 +48,10 @@ const WHOLE_JOB: &str = "all of them";
 /// Returns the schema of the `[schedule]` section of a job file.
 #[must_use]
 pub fn section() -> Section {
-    let kind = Key::choice("kind", "schedule", &[], "\"constant\"").or_example();
-    let kind = kind.decides(Decides::Steps);
-    let warmup = Key::whole("warmup_steps", 0, MAX_STEPS, "0").or_example();
-    let warmup = warmup.decides(Decides::Steps);
+    let kind = Key::choice("kind", "schedule", &[], "\"constant\"").default_to_example();
+    let kind = kind.affects(Affects::Steps);
+    let warmup = Key::integer("warmup_steps", 0, MAX_STEPS, "0").default_to_example();
+    let warmup = warmup.affects(Affects::Steps);
     let alternative = |name, keys| Alternative { name, keys };
     Section {
         name: "schedule",
@@ -70,7 +70,7 @@ pub fn section() -> Section {
 pub fn add_implied_keys(table: &mut Table) {
     let key = "schedule.decay_steps";
     if table.get("schedule.kind") == Some("cosine") && table.get(key).is_none() {
-        table.set(key, WHOLE_JOB, Decides::Steps);
+        table.set(key, WHOLE_JOB, Affects::Steps);
     }
 }
 

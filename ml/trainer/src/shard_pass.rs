@@ -16,11 +16,13 @@ use std::ops::Range;
 use muster_cluster::ShardId;
 use muster_tensor::Tensor;
 
-use crate::chain::{Chain, Contributions, ForwardState, Gradients, Parameters, Shard};
 use crate::finite::NotFinite;
 use crate::learner::{Batch, LearnerError, Metrics};
 use crate::metadata::ShardMetadata;
 use crate::rng::ShardRng;
+use crate::sequential::{
+    Contributions, ForwardState, Gradients, Parameters, SequentialModel, Shard,
+};
 
 /// The number of evaluation chunks that a rank processes each time it fetches a section's
 /// parameters from other ranks.
@@ -55,14 +57,14 @@ impl Rows {
 
     /// Returns the number of values that cross the boundary before `section`.
     #[must_use]
-    pub fn len_at(&self, chain: &dyn Chain, section: usize) -> usize {
-        self.num_samples * chain.sections()[section].num_inputs
+    pub fn len_at(&self, model: &dyn SequentialModel, section: usize) -> usize {
+        self.num_samples * model.sections()[section].num_inputs
     }
 
     /// Stores values received from another rank.
-    pub fn receive(&mut self, chain: &dyn Chain, values: Vec<f32>) {
+    pub fn receive(&mut self, model: &dyn SequentialModel, values: Vec<f32>) {
         let shape = [self.num_samples, values.len() / self.num_samples.max(1)];
-        self.values = Some(Tensor::new(values, shape, chain.device()));
+        self.values = Some(Tensor::new(values, shape, model.device()));
     }
 
     /// Removes the values so that they can be sent to another rank. Empty before the first section.
@@ -81,7 +83,7 @@ impl Rows {
 
 /// The in-progress computation of one shard on one rank.
 pub struct ShardPass<'a> {
-    chain: &'a dyn Chain,
+    model: &'a dyn SequentialModel,
     samples: &'a ShardSamples,
     /// The output of the last pass, or the input of the next.
     pub rows: Rows,
@@ -101,13 +103,13 @@ impl std::fmt::Debug for ShardPass<'_> {
 impl<'a> ShardPass<'a> {
     /// Starts the computation of a shard.
     #[must_use]
-    pub fn new(chain: &'a dyn Chain, samples: &'a ShardSamples) -> Self {
+    pub fn new(model: &'a dyn SequentialModel, samples: &'a ShardSamples) -> Self {
         Self {
-            chain,
+            model,
             samples,
             rows: Rows::for_batch(&samples.batch),
             saved_states: Vec::new(),
-            contributions: Contributions::new(chain.layout()),
+            contributions: Contributions::new(model.layout()),
             metrics: Metrics::default(),
             not_finite: None,
         }
@@ -134,14 +136,14 @@ impl<'a> ShardPass<'a> {
             rng: &self.samples.rng,
         };
         let input = self.rows.values.take();
-        if run.end < self.chain.sections().len() {
-            let (output, state) = self.chain.forward(run, parameters, shard, input)?;
+        if run.end < self.model.sections().len() {
+            let (output, state) = self.model.forward(run, parameters, shard, input)?;
             self.rows.values = Some(output);
             self.saved_states.push(state);
             return Ok(());
         }
         let (gradients, metrics) =
-            self.chain
+            self.model
                 .finish(run.start, parameters, shard, input, &mut |_, _| {})?;
         self.store_gradients(gradients);
         self.metrics = metrics()?;
@@ -170,7 +172,7 @@ impl<'a> ShardPass<'a> {
     /// # Errors
     /// Returns an error if the device cannot be read.
     pub fn take(&mut self, index: usize) -> Result<Vec<f32>, LearnerError> {
-        let entry = &self.chain.layout().entries()[index];
+        let entry = &self.model.layout().entries()[index];
         let values = match self.contributions.take(index, entry) {
             Some(values) => values.into_vec()?,
             None => vec![0.0; entry.len()],
@@ -229,25 +231,25 @@ impl EvaluationChunk {
     /// Returns an error if the samples do not match the model.
     pub fn forward(
         &mut self,
-        chain: &dyn Chain,
+        model: &dyn SequentialModel,
         run: Range<usize>,
         parameters: &Parameters,
     ) -> Result<Option<Metrics>, LearnerError> {
         let input = self.rows.values.take();
-        if run.end == chain.sections().len() {
-            return chain
+        if run.end == model.sections().len() {
+            return model
                 .measure(run.start, parameters, &self.batch, input)
                 .map(Some);
         }
-        self.rows.values = Some(chain.infer(run, parameters, &self.batch, input)?);
+        self.rows.values = Some(model.infer(run, parameters, &self.batch, input)?);
         Ok(None)
     }
 }
 
 /// Returns the indices of the entries that a run of sections uses.
 #[must_use]
-pub fn entries(chain: &dyn Chain, run: Range<usize>) -> BTreeSet<usize> {
-    let sections = chain.sections()[run].iter();
+pub fn entries(model: &dyn SequentialModel, run: Range<usize>) -> BTreeSet<usize> {
+    let sections = model.sections()[run].iter();
     sections
         .flat_map(|section| &section.entries)
         .copied()
@@ -256,9 +258,9 @@ pub fn entries(chain: &dyn Chain, run: Range<usize>) -> BTreeSet<usize> {
 
 /// Returns the indices of the entries shared by the first and last sections.
 #[must_use]
-pub fn tied_entries(chain: &dyn Chain) -> BTreeSet<usize> {
-    match chain.sections().len() {
-        len @ 2.. => &entries(chain, 0..1) & &entries(chain, len - 1..len),
+pub fn tied_entries(model: &dyn SequentialModel) -> BTreeSet<usize> {
+    match model.sections().len() {
+        len @ 2.. => &entries(model, 0..1) & &entries(model, len - 1..len),
         _ => BTreeSet::new(),
     }
 }
@@ -269,12 +271,12 @@ pub fn tied_entries(chain: &dyn Chain) -> BTreeSet<usize> {
 /// Panics if an entry has the wrong length.
 #[must_use]
 pub fn parameters(
-    chain: &dyn Chain,
+    model: &dyn SequentialModel,
     values: impl IntoIterator<Item = (usize, Vec<f32>)>,
 ) -> Parameters {
     let entries = values.into_iter().map(|(index, values)| {
         let len = values.len();
-        (index, Tensor::new(values, [len], chain.device()))
+        (index, Tensor::new(values, [len], model.device()))
     });
-    Parameters::new(chain.layout(), entries)
+    Parameters::new(model.layout(), entries)
 }

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use muster_cluster::Step;
 use muster_data::table::TableStats;
 
-use crate::arena::Layout;
 use crate::best::Score;
-use crate::checkpoint::Card;
+use crate::checkpoint::ModelCard;
+use crate::flat_params::Layout;
 use crate::optimizer::State;
 use crate::{segments, trace};
 
@@ -26,7 +26,7 @@ pub struct Snapshot {
     pub(crate) trace: [u8; 32],
     pub(crate) layout: Layout,
     /// The parameters; `None` if only optimizer state was copied.
-    pub(crate) arena: Option<Vec<f32>>,
+    pub(crate) flat_params: Option<Vec<f32>>,
     /// For a partitioned model: the parameters of the copied segments. In that case, `arena_hash`
     /// holds the hash of the whole model's parameters.
     pub(crate) partitioned: BTreeMap<u32, Vec<f32>>,
@@ -34,8 +34,8 @@ pub struct Snapshot {
     pub(crate) optimizer: State,
     /// The class names and the feature means and deviations, needed to preprocess new samples for
     /// the model.
-    pub(crate) facts: TableStats,
-    pub(crate) card: Option<Card>,
+    pub(crate) table_stats: TableStats,
+    pub(crate) card: Option<ModelCard>,
     /// The best evaluation before this step, with its parameters for the copied segments.
     pub(crate) best: Option<(Score, BTreeMap<u32, Vec<f32>>)>,
 }
@@ -44,20 +44,24 @@ impl Snapshot {
     /// Creates a snapshot of state that is stored as a single vector. With `arena = None`, it
     /// records only the position.
     #[must_use]
-    pub fn from_arena(progress: Progress, layout: Layout, arena: Option<Vec<f32>>) -> Self {
+    pub fn from_flat_params(
+        progress: Progress,
+        layout: Layout,
+        flat_params: Option<Vec<f32>>,
+    ) -> Self {
         let segments = segments::all().map(|segment| (segment, Vec::new()));
         Self {
             step: progress.step,
             trace: progress.trace,
             layout,
-            arena,
+            flat_params,
             partitioned: BTreeMap::new(),
             arena_hash: None,
             optimizer: State {
                 vector_names: &[],
                 segments: segments.collect(),
             },
-            facts: TableStats::default(),
+            table_stats: TableStats::default(),
             card: None,
             best: None,
         }
@@ -85,7 +89,7 @@ impl Snapshot {
     /// hash was set.
     #[must_use]
     pub fn arena_hash(&self) -> Option<String> {
-        self.arena
+        self.flat_params
             .as_deref()
             .map(arena_hash)
             .or_else(|| self.arena_hash.clone())

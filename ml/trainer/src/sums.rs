@@ -9,9 +9,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::arena::Layout;
 use crate::clip::{BLOCK, block_squares};
 use crate::finite::{NonFiniteKind, NotFinite, VectorStats};
+use crate::flat_params::Layout;
 use crate::segments::SegmentLayout;
 
 /// Collects the sum over all shards of a step as its parts arrive.
@@ -191,8 +191,8 @@ pub fn add<'a>(left: Cow<'a, [f32]>, right: Cow<'a, [f32]>) -> Cow<'a, [f32]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::arena::Group;
     use crate::clip::global_norm;
+    use crate::flat_params::Group;
 
     #[test]
     fn sum_received_in_parts_has_the_same_norm() {

@@ -31,10 +31,10 @@ pub use self::costs::SectionProfile;
 pub use self::error::{Error, ExtremeInput};
 use self::evaluations::Evaluations;
 use self::parameters::{Storage, init_state};
-use crate::arena::Layout;
-use crate::checkpoint::Card;
+use crate::checkpoint::ModelCard;
 use crate::data::Dataset;
 use crate::finite::{NonFiniteCause, NotFinite, VectorStats};
+use crate::flat_params::Layout;
 use crate::learner::{Batch, Learner, Metrics};
 use crate::metadata::ShardMetadata;
 use crate::optimizer::{AnyOptimizer, Optimizer};
@@ -58,7 +58,7 @@ pub struct Trainer {
     layout: Layout,
     segment_layout: SegmentLayout,
     /// The parameters, as one flat buffer or as slices of it.
-    arena: Storage,
+    flat_params: Storage,
     optimizer: AnyOptimizer,
     order: SampleOrder,
     schedule: ScheduleSpec,
@@ -77,7 +77,7 @@ pub struct Trainer {
     read_time: Duration,
     evaluations: Evaluations,
     /// The model card written to checkpoints.
-    card: Option<Card>,
+    card: Option<ModelCard>,
 }
 
 /// The result of a step.
@@ -132,8 +132,9 @@ impl Trainer {
                 not_finite.describe(&layout)
             )));
         }
-        let (arena, optimizer) = init_state(learner.device(), values, &recipe.optimizer, &layout)?;
-        let state = (Storage::Full(arena), optimizer);
+        let (flat_params, optimizer) =
+            init_state(learner.device(), values, &recipe.optimizer, &layout)?;
+        let state = (Storage::Full(flat_params), optimizer);
         Self::with_state(recipe, learner, dataset, layout, state)
     }
 
@@ -160,7 +161,7 @@ impl Trainer {
         learner: Box<dyn Learner>,
         dataset: Dataset,
         layout: Layout,
-        (arena, optimizer): (Storage, AnyOptimizer),
+        (flat_params, optimizer): (Storage, AnyOptimizer),
     ) -> Result<Self, Error> {
         let train = &recipe.train;
         let num_samples = dataset.train_len();
@@ -185,7 +186,7 @@ impl Trainer {
             )?;
         Ok(Self {
             evaluations: Evaluations::new(train, num_samples),
-            card: Card::new(recipe, &dataset, &layout),
+            card: ModelCard::new(recipe, &dataset, &layout),
             optimizer,
             order: SampleOrder::new(
                 train.seed,
@@ -202,7 +203,7 @@ impl Trainer {
             num_shards: train.logical_shards,
             step: Step(0),
             trace: trace::start(),
-            arena,
+            flat_params,
             learner,
             dataset,
             total_steps,
@@ -222,13 +223,13 @@ impl Trainer {
     /// Whether the state is on a device.
     #[must_use]
     pub fn is_on_device(&self) -> bool {
-        matches!(self.arena, Storage::Full(Vector::Device(_)))
+        matches!(self.flat_params, Storage::Full(Vector::Device(_)))
     }
 
     /// Returns the device that holds the state, or `None` for the host.
     #[must_use]
     pub fn tensor_device(&self) -> Option<muster_tensor::Device> {
-        match &self.arena {
+        match &self.flat_params {
             Storage::Full(Vector::Device(tensor)) => Some(tensor.device()),
             Storage::Full(Vector::Host(_)) | Storage::Partitioned(_) => None,
         }
@@ -258,7 +259,7 @@ impl Trainer {
     }
 
     /// Returns the time spent reading samples since the last call.
-    pub fn take_reading_time(&mut self) -> Duration {
+    pub fn take_data_loading_time(&mut self) -> Duration {
         std::mem::take(&mut self.read_time)
     }
 
@@ -349,7 +350,7 @@ impl Trainer {
     pub fn evaluate_chunk(&mut self, chunk: u32) -> Result<Metrics, Error> {
         let batch = self.chunk(chunk)?;
         self.learner
-            .evaluate(self.arena.full()?, &batch)
+            .evaluate(self.flat_params.full()?, &batch)
             .map_err(|source| Error::Evaluation {
                 step: self.step,
                 chunk,
@@ -372,7 +373,7 @@ impl Trainer {
     /// # Errors
     /// Returns an error if the device cannot be read.
     pub fn arena_hash(&self) -> Result<String, DeviceError> {
-        Ok(self.arena.full()?.hash()?.to_hex().to_string())
+        Ok(self.flat_params.full()?.hash()?.to_hex().to_string())
     }
 
     /// Returns the BLAKE3 hash of the optimizer state in hex, or `None` if this rank holds only

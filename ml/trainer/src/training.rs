@@ -12,11 +12,11 @@ use muster_cluster::partition::Model;
 use muster_cluster::{ShardId, Step};
 
 use crate::best::BestStatus;
-use crate::chain::{Chain, PartHook};
 use crate::checkpoint::{CheckpointError, Files};
 use crate::early_end::EarlyEnd;
 use crate::learner::{Batch, Metrics};
 use crate::metadata::ShardMetadata;
+use crate::sequential::{PartHook, SequentialModel};
 use crate::shard_pass::ShardSamples;
 use crate::sums::SegmentSums;
 use crate::trainer::{Error, Progress, SectionProfile, Snapshot, StepReport, Trainer};
@@ -24,7 +24,7 @@ use crate::vector::{DeviceError, Vector, View};
 
 /// The properties of a program that must match across ranks for bitwise-identical results.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct ProgramFingerprint {
     /// The numerical library, with a sample of its results.
     pub numerics: String,
     /// A description of how many samples the program reads.
@@ -56,7 +56,7 @@ pub trait Training: std::fmt::Debug {
     }
     fn apply(&mut self, reduced: View<'_>, metadata: &[ShardMetadata])
     -> Result<StepReport, Error>;
-    fn take_reading_time(&mut self) -> Duration;
+    fn take_data_loading_time(&mut self) -> Duration;
     fn rows(&self, step: Step, shard: ShardId) -> Vec<u64>;
 
     fn num_eval_chunks(&self) -> u32;
@@ -131,7 +131,7 @@ pub trait Training: std::fmt::Debug {
 
     /// Returns the properties that ranks must share in addition to the build and job; `None` for
     /// built-in models.
-    fn origin(&self) -> Result<Option<Origin>, DeviceError> {
+    fn origin(&self) -> Result<Option<ProgramFingerprint>, DeviceError> {
         Ok(None)
     }
 
@@ -170,7 +170,7 @@ pub trait Training: std::fmt::Debug {
 
     // The remaining methods are for partitioned models.
 
-    fn chain(&self) -> Result<&dyn Chain, Error> {
+    fn chain(&self) -> Result<&dyn SequentialModel, Error> {
         Err(not_partitioned())
     }
     fn sizes(&self) -> Result<Model, Error> {
@@ -244,7 +244,7 @@ impl Training for Trainer {
             fn num_segment_values(segment: u32) -> usize;
             fn num_parameters(segment: u32) -> usize;
             fn parameters(segment: u32) -> Result<Cow<'_, [f32]>, DeviceError>;
-            fn chain() -> Result<&dyn Chain, Error>;
+            fn chain() -> Result<&dyn SequentialModel, Error>;
             fn sizes() -> Result<Model, Error>;
             fn validation_chunk(chunk: u32) -> Result<Batch, Error>;
         }
@@ -252,7 +252,7 @@ impl Training for Trainer {
             fn contribute(shard: ShardId, out: &mut Vector) -> Result<ShardMetadata, Error>;
             fn contribute_with_hook(shard: ShardId, out: &mut Vector, on_gradient: PartHook<'_>) -> Result<ShardMetadata, Error>;
             fn apply(reduced: View<'_>, metadata: &[ShardMetadata]) -> Result<StepReport, Error>;
-            fn take_reading_time() -> Duration;
+            fn take_data_loading_time() -> Duration;
             fn evaluate_chunk(chunk: u32) -> Result<Metrics, Error>;
             fn load_state(progress: Progress, parts: &[Vec<f32>]) -> Result<(), Error>;
             fn restore(files: &Files, identity: &str) -> Result<(), CheckpointError>;

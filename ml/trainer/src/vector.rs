@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use muster_tensor::{Device, Tensor, Unreadable};
+use muster_tensor::{Device, HostCopyError, Tensor};
 
 /// The values of an arena (the flat parameter buffer), or of another vector of the same length.
 #[derive(Clone, Debug)]
@@ -84,8 +84,8 @@ impl From<Vec<f32>> for Vector {
 #[error("{0}")]
 pub struct DeviceError(pub String);
 
-impl From<Unreadable> for DeviceError {
-    fn from(error: Unreadable) -> Self {
+impl From<HostCopyError> for DeviceError {
+    fn from(error: HostCopyError) -> Self {
         Self(error.to_string())
     }
 }

@@ -4,7 +4,7 @@
 
 use muster_cluster::command::Submission;
 use muster_cluster::job::spec::StopSpec;
-use muster_cluster::job::{Decides, Error, JobSpec, Table, Work};
+use muster_cluster::job::{Affects, Error, JobSpec, Table, Work};
 use muster_cluster::state::LedgerEntry;
 
 use super::error::BadMessage;
@@ -36,7 +36,7 @@ pub(super) fn rebuild_job(
         }
     }
     let mut table = Table::default();
-    table.set("draft", &submission.draft, Decides::State);
+    table.set("draft", &submission.draft, Affects::State);
     // Shards are assigned to ranks in order, so the last rank's range ends at the shard count.
     let last_rank = ledger.last().and_then(|world| world.ranks.last());
     let spec = JobSpec {
@@ -58,7 +58,7 @@ pub(super) fn rebuild_job(
 
 #[cfg(test)]
 mod tests {
-    use muster_cluster::command::{Command, RULES, Stamped};
+    use muster_cluster::command::{Command, SUBMISSION_RULES_VERSION, Stamped};
     use muster_cluster::job::spec::WorkersSpec;
     use muster_cluster::state::ClusterState;
     use prost::Message as _;
@@ -83,7 +83,7 @@ mod tests {
             draft: JOB_TEXT.to_owned(),
             owner: "ann".to_owned(),
             fresh: true,
-            rules: RULES,
+            rules: SUBMISSION_RULES_VERSION,
             ..Submission::default()
         }
     }
@@ -165,7 +165,7 @@ mod tests {
         let entry = LogEntry::Command(submit(submission(), Some(spec()))).encode();
         let stripped = Submission {
             fresh: true,
-            rules: RULES,
+            rules: SUBMISSION_RULES_VERSION,
             ..Submission::default()
         };
         let expected = LogEntry::Command(submit(stripped, Some(spec())));

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use muster_cluster::job::spec::{CheckpointSpec, Partition, StopSpec, WorkersSpec};
 use muster_cluster::job::table::Entry;
-use muster_cluster::job::{Decides, JobSpec, Table, Work};
+use muster_cluster::job::{Affects, JobSpec, Table, Work};
 use v1::job::Stop;
 
 use super::error::{BadMessage, invalid};
@@ -87,14 +87,14 @@ pub(super) fn validate(spec: &JobSpec) -> Result<(), BadMessage> {
 #[must_use]
 pub fn table_to_proto(table: &Table) -> v1::Table {
     let entry = |(key, entry): (&str, &Entry)| {
-        let decides = match entry.decides {
-            Decides::State => v1::Decides::State,
-            Decides::Steps => v1::Decides::Steps,
-            Decides::Course => v1::Decides::Course,
-            Decides::Nothing => v1::Decides::Nothing,
+        let affects = match entry.affects {
+            Affects::State => v1::Decides::State,
+            Affects::Steps => v1::Decides::Steps,
+            Affects::StopOrReports => v1::Decides::Course,
+            Affects::Nothing => v1::Decides::Nothing,
         };
         let text = entry.text.clone();
-        let decides = decides.into();
+        let decides = affects.into();
         (key.to_owned(), v1::Entry { text, decides })
     };
     v1::Table {
@@ -106,16 +106,16 @@ pub fn table_to_proto(table: &Table) -> v1::Table {
 #[must_use]
 pub fn table_from_proto(message: v1::Table) -> Table {
     let entry = |(key, entry): (String, v1::Entry)| {
-        // `Decides` describes what changing the key affects. An unknown value decodes as the first
+        // `Affects` describes what changing the key affects. An unknown value decodes as the first
         // variant, `State`.
-        let decides = match entry.decides() {
-            v1::Decides::State => Decides::State,
-            v1::Decides::Steps => Decides::Steps,
-            v1::Decides::Course => Decides::Course,
-            v1::Decides::Nothing => Decides::Nothing,
+        let affects = match entry.decides() {
+            v1::Decides::State => Affects::State,
+            v1::Decides::Steps => Affects::Steps,
+            v1::Decides::Course => Affects::StopOrReports,
+            v1::Decides::Nothing => Affects::Nothing,
         };
         let text = entry.text;
-        (key, Entry { text, decides })
+        (key, Entry { text, affects })
     };
     message.entries.into_iter().map(entry).collect()
 }
@@ -135,7 +135,7 @@ fn workers_to_proto(workers: WorkersSpec) -> v1::WorkersSpec {
         spares,
         redundancy: redundancy.name().to_owned(),
         partition: match partition {
-            Partition::Whole => String::new(),
+            Partition::Unpartitioned => String::new(),
             _ => partition.name().to_owned(),
         },
         stages: partition.stages(),
@@ -149,7 +149,7 @@ pub(super) fn workers_from_proto(
     let workers = message.ok_or(BadMessage::Missing("workers"))?;
     let redundancy = workers.redundancy.parse().ok();
     let partition = match workers.partition.as_str() {
-        "" => Some(Partition::Whole),
+        "" => Some(Partition::Unpartitioned),
         name => name.parse().ok(),
     };
     let device = workers.device.parse().ok();

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use muster_cluster::Device;
 use muster_cluster::answer::Effect;
-use muster_cluster::answered::CachedAnswer;
+use muster_cluster::answer_cache::CachedAnswer;
 use muster_cluster::command::Submission;
 use muster_cluster::ids::{Generation, History, Incarnation, JobName, ProcessId, RequestId, Step};
 use muster_cluster::job::{Error, JobSpec};
-use muster_cluster::state::{Job, LedgerEntry, Phase, Seat, StopWhy};
+use muster_cluster::state::{DeviceLocation, Job, LedgerEntry, Phase, StopReason};
 
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
@@ -96,24 +96,26 @@ pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
     let phase = match &job.phase {
         Phase::Queued => v1::JobPhase::Queued,
         Phase::Running => v1::JobPhase::Running,
-        Phase::Stopping(StopWhy::Interrupted | StopWhy::Signal(_)) => v1::JobPhase::Interrupted,
-        Phase::Stopping(StopWhy::Cancelled) => v1::JobPhase::Cancelled,
+        Phase::Stopping(StopReason::Interrupted | StopReason::Signal(_)) => {
+            v1::JobPhase::Interrupted
+        }
+        Phase::Stopping(StopReason::Cancelled) => v1::JobPhase::Cancelled,
         Phase::Ended(_) => v1::JobPhase::Ended,
     };
     let stop_why = match job.phase {
-        Phase::Stopping(why @ StopWhy::Signal(_)) => why.into(),
+        Phase::Stopping(why @ StopReason::Signal(_)) => why.into(),
         _ => v1::StopWhy::Unspecified,
     };
     let outcome = match &job.phase {
         Phase::Ended(outcome) => Some(finish(name, job.generation, outcome)),
         _ => None,
     };
-    let standby = |(process, seat): (&ProcessId, &Seat)| v1::StartStandby {
+    let standby = |(process, location): (&ProcessId, &DeviceLocation)| v1::StartStandby {
         job: String::new(),
         process: process.0,
-        worker: seat.worker.to_string(),
-        incarnation: seat.incarnation.0,
-        cuda: seat.device.cuda(),
+        worker: location.worker.to_string(),
+        incarnation: location.incarnation.0,
+        cuda: location.device.cuda(),
     };
     let distrusted = job.distrusted.iter();
     let distrusted = distrusted.map(|(worker, reason)| v1::DistrustedView {
@@ -131,7 +133,7 @@ pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
         standbys: job.standbys.iter().map(standby).collect(),
         newest_process: job.newest_process.0,
         distrusted: distrusted.collect(),
-        poison: job.poison.as_ref().map(Into::into),
+        poison: job.suspect_shards.as_ref().map(Into::into),
         abandoned: job.abandoned.map(|generation| generation.0),
         manifests: job.manifests.iter().map(Into::into).collect(),
         ledger: job.ledger.iter().map(world_record_to_proto).collect(),
@@ -141,8 +143,8 @@ pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
         outcome,
         account: None,
         spec: None,
-        aside: job.aside.as_ref().map(Into::into),
-        ran_with: job.ran_with.as_ref().map(table_to_proto),
+        aside: job.previous_checkpoints.as_ref().map(Into::into),
+        ran_with: job.previous_settings.as_ref().map(table_to_proto),
         job_spec: Some(job_to_proto(&job.spec)),
     }
 }
@@ -167,9 +169,9 @@ pub fn job_from_snapshot(
         (Ok(v1::JobPhase::Queued), _) => Phase::Queued,
         (Ok(v1::JobPhase::Running), _) => Phase::Running,
         (Ok(v1::JobPhase::Interrupted), _) => {
-            Phase::Stopping(super::stop_why(message.stop_why).unwrap_or(StopWhy::Interrupted))
+            Phase::Stopping(super::stop_why(message.stop_why).unwrap_or(StopReason::Interrupted))
         }
-        (Ok(v1::JobPhase::Cancelled), _) => Phase::Stopping(StopWhy::Cancelled),
+        (Ok(v1::JobPhase::Cancelled), _) => Phase::Stopping(StopReason::Cancelled),
         (Ok(v1::JobPhase::Ended), Some(finish)) => Phase::Ended(outcome(finish)?),
         (_, _) => {
             return Err(invalid(
@@ -180,12 +182,12 @@ pub fn job_from_snapshot(
     };
     let mut standbys = BTreeMap::new();
     for standby in message.standbys {
-        let seat = Seat {
+        let location = DeviceLocation {
             worker: worker_name(&standby.worker)?,
             incarnation: Incarnation(standby.incarnation),
             device: Device::from_cuda_index(standby.cuda),
         };
-        standbys.insert(ProcessId(standby.process), seat);
+        standbys.insert(ProcessId(standby.process), location);
     }
     let mut distrusted = BTreeMap::new();
     for view in message.distrusted {
@@ -200,11 +202,11 @@ pub fn job_from_snapshot(
         standbys,
         newest_process: ProcessId(message.newest_process),
         distrusted,
-        poison: message.poison.map(TryInto::try_into).transpose()?,
+        suspect_shards: message.poison.map(TryInto::try_into).transpose()?,
         abandoned: message.abandoned.map(Generation),
         manifests: message.manifests.into_iter().map(Into::into).collect(),
-        aside: message.aside.map(Into::into),
-        ran_with: message.ran_with.map(table_from_proto),
+        previous_checkpoints: message.aside.map(Into::into),
+        previous_settings: message.ran_with.map(table_from_proto),
         ledger,
         num_worlds_without_progress: message.num_fruitless_worlds,
         num_submissions: message.num_submissions,
@@ -240,7 +242,10 @@ pub fn answered(stamp_ms: u64, request: RequestId, answer: &CachedAnswer) -> v1:
         Ok(Effect::Queued { job, from }) => Wire::Queued(queued(job, *from)),
         Ok(Effect::AlreadyFinished { job, step }) => Wire::AlreadyFinished(queued(job, *step)),
         Ok(Effect::AlreadyRunning { job }) => Wire::AlreadyRunning(job.to_string()),
-        Ok(Effect::Stopping { job, at_rest: true }) => Wire::AtRest(job.to_string()),
+        Ok(Effect::Stopping {
+            job,
+            is_stopped: true,
+        }) => Wire::AtRest(job.to_string()),
         Ok(Effect::Stopping { job, .. }) => Wire::Stopping(job.to_string()),
         Ok(Effect::Scaled { job, max }) => Wire::Scaled(v1::Scale {
             job: job.to_string(),
@@ -291,11 +296,11 @@ pub fn remembered(message: v1::Answered) -> Result<(u64, RequestId, CachedAnswer
         }),
         Wire::Stopping(job) => Ok(Effect::Stopping {
             job: job_name(&job)?,
-            at_rest: false,
+            is_stopped: false,
         }),
         Wire::AtRest(job) => Ok(Effect::Stopping {
             job: job_name(&job)?,
-            at_rest: true,
+            is_stopped: true,
         }),
         Wire::Scaled(scale) => Ok(Effect::Scaled {
             job: job_name(&scale.job)?,

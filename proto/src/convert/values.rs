@@ -2,7 +2,7 @@
 //! reasons and job outcomes.
 
 use muster_cluster::ids::{Generation, JobName, RankId, Step, WorkerName};
-use muster_cluster::state::{Outcome, OutcomeKind, ProgramFailure, StopSignal, StopWhy};
+use muster_cluster::state::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
 
 use super::error::{BadMessage, invalid};
 use crate::v1;
@@ -42,15 +42,15 @@ pub fn request_id(bytes: &[u8]) -> Result<Option<[u8; 16]>, BadMessage> {
 ///
 /// # Errors
 /// Returns an error if the number is unknown.
-pub fn stop_why(number: i32) -> Result<StopWhy, BadMessage> {
+pub fn stop_why(number: i32) -> Result<StopReason, BadMessage> {
     match v1::StopWhy::try_from(number) {
-        Ok(v1::StopWhy::Interrupted) => Ok(StopWhy::Interrupted),
-        Ok(v1::StopWhy::Cancelled) => Ok(StopWhy::Cancelled),
-        Ok(v1::StopWhy::Sigint) => Ok(StopWhy::Signal(StopSignal::Int)),
-        Ok(v1::StopWhy::Sigterm) => Ok(StopWhy::Signal(StopSignal::Term)),
-        Ok(v1::StopWhy::Sighup) => Ok(StopWhy::Signal(StopSignal::Hup)),
-        Ok(v1::StopWhy::Sigusr1) => Ok(StopWhy::Signal(StopSignal::Usr1)),
-        Ok(v1::StopWhy::Sigusr2) => Ok(StopWhy::Signal(StopSignal::Usr2)),
+        Ok(v1::StopWhy::Interrupted) => Ok(StopReason::Interrupted),
+        Ok(v1::StopWhy::Cancelled) => Ok(StopReason::Cancelled),
+        Ok(v1::StopWhy::Sigint) => Ok(StopReason::Signal(StopSignal::Int)),
+        Ok(v1::StopWhy::Sigterm) => Ok(StopReason::Signal(StopSignal::Term)),
+        Ok(v1::StopWhy::Sighup) => Ok(StopReason::Signal(StopSignal::Hup)),
+        Ok(v1::StopWhy::Sigusr1) => Ok(StopReason::Signal(StopSignal::Usr1)),
+        Ok(v1::StopWhy::Sigusr2) => Ok(StopReason::Signal(StopSignal::Usr2)),
         _ => Err(BadMessage::Invalid {
             field: "stop reason",
             reason: format!("unknown value {number}"),
@@ -58,16 +58,16 @@ pub fn stop_why(number: i32) -> Result<StopWhy, BadMessage> {
     }
 }
 
-impl From<StopWhy> for v1::StopWhy {
-    fn from(why: StopWhy) -> Self {
+impl From<StopReason> for v1::StopWhy {
+    fn from(why: StopReason) -> Self {
         match why {
-            StopWhy::Interrupted => Self::Interrupted,
-            StopWhy::Cancelled => Self::Cancelled,
-            StopWhy::Signal(StopSignal::Int) => Self::Sigint,
-            StopWhy::Signal(StopSignal::Term) => Self::Sigterm,
-            StopWhy::Signal(StopSignal::Hup) => Self::Sighup,
-            StopWhy::Signal(StopSignal::Usr1) => Self::Sigusr1,
-            StopWhy::Signal(StopSignal::Usr2) => Self::Sigusr2,
+            StopReason::Interrupted => Self::Interrupted,
+            StopReason::Cancelled => Self::Cancelled,
+            StopReason::Signal(StopSignal::Int) => Self::Sigint,
+            StopReason::Signal(StopSignal::Term) => Self::Sigterm,
+            StopReason::Signal(StopSignal::Hup) => Self::Sighup,
+            StopReason::Signal(StopSignal::Usr1) => Self::Sigusr1,
+            StopReason::Signal(StopSignal::Usr2) => Self::Sigusr2,
         }
     }
 }

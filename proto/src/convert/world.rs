@@ -4,7 +4,10 @@
 use muster_cluster::Device;
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, RankId, Step};
 use muster_cluster::segments::{Holders, Move};
-use muster_cluster::state::{Finish, Heal, LedgerEntry, Part, Placement, Poison, Seat, World};
+use muster_cluster::state::{
+    CatchUp, DeviceLocation, LedgerEntry, Placement, RankRecovery, RecoveryPlan, SuspectShards,
+    World,
+};
 use muster_cluster::tree::IndexRange;
 use prost::Message as _;
 
@@ -40,8 +43,8 @@ pub fn runs(shards: Vec<v1::Shards>) -> Result<Vec<IndexRange>, BadMessage> {
     shards.into_iter().map(run).collect()
 }
 
-impl From<&Poison> for v1::Poison {
-    fn from(poison: &Poison) -> Self {
+impl From<&SuspectShards> for v1::Poison {
+    fn from(poison: &SuspectShards) -> Self {
         Self {
             step: poison.step.0,
             shards: shards(&poison.shards),
@@ -50,7 +53,7 @@ impl From<&Poison> for v1::Poison {
     }
 }
 
-impl TryFrom<v1::Poison> for Poison {
+impl TryFrom<v1::Poison> for SuspectShards {
     type Error = BadMessage;
 
     fn try_from(message: v1::Poison) -> Result<Self, BadMessage> {
@@ -62,13 +65,13 @@ impl TryFrom<v1::Poison> for Poison {
     }
 }
 
-impl From<&Finish> for v1::FinishStep {
-    fn from(finish: &Finish) -> Self {
-        let part = |part: &Part| {
-            let (heal_from, heal_state) = match &part.heal {
+impl From<&RecoveryPlan> for v1::FinishStep {
+    fn from(finish: &RecoveryPlan) -> Self {
+        let part = |part: &RankRecovery| {
+            let (heal_from, heal_state) = match &part.catch_up {
                 None => (Vec::new(), false),
-                Some(Heal::Reduced { from }) => (vec![from.0], false),
-                Some(Heal::State { from }) => (from.iter().map(|rank| rank.0).collect(), true),
+                Some(CatchUp::Reduced { from }) => (vec![from.0], false),
+                Some(CatchUp::State { from }) => (from.iter().map(|rank| rank.0).collect(), true),
             };
             v1::FinishPart {
                 shards: shards(&part.shards),
@@ -85,16 +88,16 @@ impl From<&Finish> for v1::FinishStep {
     }
 }
 
-impl TryFrom<v1::FinishStep> for Finish {
+impl TryFrom<v1::FinishStep> for RecoveryPlan {
     type Error = BadMessage;
 
     fn try_from(message: v1::FinishStep) -> Result<Self, BadMessage> {
         let part = |part: v1::FinishPart| {
             let from: Vec<RankId> = part.heal_from.into_iter().map(RankId).collect();
-            let heal = match (from.as_slice(), part.heal_state) {
+            let catch_up = match (from.as_slice(), part.heal_state) {
                 ([], false) => None,
-                ([from], false) => Some(Heal::Reduced { from: *from }),
-                ([_, ..], true) => Some(Heal::State { from }),
+                ([from], false) => Some(CatchUp::Reduced { from: *from }),
+                ([_, ..], true) => Some(CatchUp::State { from }),
                 _ => {
                     return Err(BadMessage::Invalid {
                         field: "recovery plan",
@@ -102,9 +105,9 @@ impl TryFrom<v1::FinishStep> for Finish {
                     });
                 }
             };
-            Ok(Part {
+            Ok(RankRecovery {
                 shards: runs(part.shards)?,
-                heal,
+                catch_up,
             })
         };
         Ok(Self {
@@ -198,12 +201,12 @@ impl v1::Observation {
 pub fn placements(ranks: &[Placement]) -> Vec<v1::Placement> {
     let placement = |(rank, placement): (u32, &Placement)| v1::Placement {
         rank,
-        worker: placement.seat.worker.to_string(),
-        incarnation: placement.seat.incarnation.0,
+        worker: placement.location.worker.to_string(),
+        incarnation: placement.location.incarnation.0,
         shards_start: placement.shards.start,
         shards_end: placement.shards.end,
         process: placement.process.0,
-        cuda: placement.seat.device.cuda(),
+        cuda: placement.location.device.cuda(),
     };
     (0..).zip(ranks).map(placement).collect()
 }
@@ -219,7 +222,7 @@ fn placements_from_proto(ranks: Vec<v1::Placement>) -> Result<Vec<Placement>, Ba
         }
         Ok(Placement {
             process: ProcessId(placement.process),
-            seat: Seat {
+            location: DeviceLocation {
                 worker: worker_name(&placement.worker)?,
                 incarnation: Incarnation(placement.incarnation),
                 device: Device::from_cuda_index(placement.cuda),
@@ -258,7 +261,7 @@ impl From<&World> for v1::World {
             generation: world.generation.0,
             first_step: world.first_step.0,
             ranks: placements(&world.ranks),
-            finish: world.finish.as_ref().map(Into::into),
+            finish: world.recovery.as_ref().map(Into::into),
             segments: world.segments.iter().map(Into::into).collect(),
         }
     }
@@ -273,7 +276,7 @@ impl TryFrom<v1::World> for World {
             generation: Generation(message.generation),
             first_step: Step(message.first_step),
             ranks: placements_from_proto(message.ranks)?,
-            finish: message.finish.map(TryInto::try_into).transpose()?,
+            recovery: message.finish.map(TryInto::try_into).transpose()?,
             segments: message.segments.into_iter().map(Into::into).collect(),
         })
     }

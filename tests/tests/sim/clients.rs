@@ -3,7 +3,7 @@
 use muster_cluster::apply::Effect;
 use muster_cluster::command::Command;
 use muster_cluster::ids::{JobName, WorkerName};
-use muster_cluster::state::StopWhy;
+use muster_cluster::state::StopReason;
 use muster_coordinator_core::Reply;
 
 use super::cluster::Sim;
@@ -175,7 +175,7 @@ impl Sim {
     pub(super) fn stop(&mut self) {
         self.enqueue_request(Command::Stop {
             job: job_name(),
-            why: StopWhy::Interrupted,
+            why: StopReason::Interrupted,
         });
     }
 }

@@ -362,7 +362,7 @@ impl Sim {
                     let worker = self.workers.get(&rank.host);
                     rank.key.process == placement.process.0
                         && worker.is_some_and(|worker| {
-                            let incarnation = placement.seat.incarnation.0;
+                            let incarnation = placement.location.incarnation.0;
                             worker.incarnation == rank.worker_incarnation
                                 && worker.incarnation == incarnation
                         })
@@ -457,7 +457,7 @@ impl Sim {
             return;
         };
         let timeout = match self.profile.partition {
-            Partition::Whole => COMPLETION_TIMEOUT,
+            Partition::Unpartitioned => COMPLETION_TIMEOUT,
             _ => PARTITIONED_COMPLETION_TIMEOUT,
         };
         if self.completed_at.is_none() && now > stopped_at + timeout {

@@ -358,7 +358,7 @@ impl CoordinatorProcess {
                 Output::Snapshot(snapshot) => self.write_snapshot(*snapshot, env),
                 Output::Discard { through } => self.writes.push_back(Write::Discard(through)),
                 Output::Restored { mark } => self.on_restored(&mark, env),
-                Output::Leads(is_leader) => self.on_leadership_change(is_leader, env),
+                Output::LeadershipChanged(is_leader) => self.on_leadership_change(is_leader, env),
                 Output::Members(members) => {
                     env.hit_failpoint(Failpoint::Changed, self.node());
                     self.peers.set_members(members);

@@ -136,7 +136,7 @@ impl Profile {
             max: to_u32(rng.between(u64::from(min), 5)),
             spares: to_u32(rng.between(0, 1)),
             redundancy,
-            partition: Partition::Whole,
+            partition: Partition::Unpartitioned,
             stops_early: false,
             first_fault_at: rng.between(first_fault_at.0, first_fault_at.1),
             fault_duration: rng.between(4 * SECOND, 16 * SECOND),

@@ -3,9 +3,9 @@
 
 use std::sync::{Arc, LazyLock};
 
-use muster_cluster::command::{RULES, ResolveJob, Submission};
-use muster_cluster::job::spec::{StopSpec, sections, top};
-use muster_cluster::job::{Decides, Error, JobDraft, JobSpec, Key, Schema, Section};
+use muster_cluster::command::{ResolveJob, SUBMISSION_RULES_VERSION, Submission};
+use muster_cluster::job::spec::{StopSpec, sections, top_level};
+use muster_cluster::job::{Affects, Error, JobDraft, JobSpec, Key, Schema, Section};
 
 /// Padding for the job's resolved settings. It keeps a job's size in the log and in snapshots the
 /// same as at commit 1d10ca6, where most of the recorded seeds were found. The size matters because
@@ -16,14 +16,14 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     let train = Section {
         name: "train",
         keys: vec![
-            Key::whole("logical_shards", 1, 64, "8"),
-            Key::whole("steps", 1, 1000, "70").decides(Decides::Course),
-            Key::whole("patience", 1, 1000, "1").or_nothing(),
+            Key::integer("logical_shards", 1, 64, "8"),
+            Key::integer("steps", 1, 1000, "70").affects(Affects::StopOrReports),
+            Key::integer("patience", 1, 1000, "1").optional(),
         ],
         choice: None,
     };
     Schema {
-        sections: [top(), train].into_iter().chain(sections()).collect(),
+        sections: [top_level(), train].into_iter().chain(sections()).collect(),
     }
 });
 
@@ -32,7 +32,7 @@ pub(crate) fn submission(text: &str) -> Submission {
     Submission {
         draft: text.to_owned(),
         base_dir: "/jobs".into(),
-        rules: RULES,
+        rules: SUBMISSION_RULES_VERSION,
         ..Submission::default()
     }
 }
@@ -51,6 +51,6 @@ fn resolve_spec(submission: &Submission, _known: Option<&JobSpec>) -> Result<Job
         table.value("train.logical_shards").map_err(to_job_error)?,
         StopSpec::from_table(table).map_err(to_job_error)?,
     );
-    table.set("work", "x".repeat(PADDING_BYTES), Decides::Nothing);
+    table.set("work", "x".repeat(PADDING_BYTES), Affects::Nothing);
     JobSpec::new(resolved, num_shards, stop, "simulated".to_owned())
 }

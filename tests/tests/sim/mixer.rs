@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use muster_tensor::{Device, Tensor};
-use muster_trainer::chain::{
-    Activations, Chain, Contribution, ForwardState, GradientHook, Gradients, LateMetrics,
-    Parameters, Section, Shard,
-};
 use muster_trainer::rng::ParamRng;
+use muster_trainer::sequential::{
+    Activations, Contribution, DeferredMetrics, ForwardState, GradientHook, Gradients, Parameters,
+    Section, SequentialModel, Shard,
+};
 use muster_trainer::{Batch, Entry, Group, Layout, LearnerError, Metrics};
 
 use super::rng::mix;
@@ -164,7 +164,7 @@ impl ForwardState for SavedForward<'_> {
     }
 }
 
-impl Chain for Mixer {
+impl SequentialModel for Mixer {
     fn layout(&self) -> &Layout {
         &self.layout
     }
@@ -211,7 +211,7 @@ impl Chain for Mixer {
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
         _: GradientHook<'_>,
-    ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
+    ) -> Result<(Gradients, DeferredMetrics<'a>), LearnerError> {
         let range = first..self.sections.len();
         let inputs = self.forward_hashes(range.clone(), parameters, input_hash(shard, input));
         let last = inputs[inputs.len() - 1];

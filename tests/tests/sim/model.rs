@@ -8,14 +8,14 @@ use std::ops::Range;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use muster_cluster::job::spec::{JobSpec, top};
-use muster_cluster::job::{Decides, JobDraft, Schema};
+use muster_cluster::job::spec::{JobSpec, top_level};
+use muster_cluster::job::{Affects, JobDraft, Schema};
 use muster_cluster::partition::Model;
 use muster_collective::{Accumulator, Pool};
 use muster_trainer::best::BestStatus;
-use muster_trainer::chain::Chain;
 use muster_trainer::checkpoint::{CheckpointError, Files};
 use muster_trainer::recipe::{self, Recipe};
+use muster_trainer::sequential::SequentialModel;
 use muster_trainer::shard_pass::ShardSamples;
 use muster_trainer::sums::SegmentSums;
 use muster_trainer::{
@@ -47,14 +47,14 @@ static JOB: LazyLock<(Recipe, Dataset)> = LazyLock::new(|| {
          evaluate_every_steps = {EVALUATION_INTERVAL}\nclip_norm = 1.0\n\
          [optimizer]\nkind = \"sgd\"\nmomentum = 0.9\nlearning_rate = 0.1\n"
     );
-    let sections = [top()].into_iter().chain(recipe::sections());
+    let sections = [top_level()].into_iter().chain(recipe::sections());
     let schema = Schema {
         sections: sections.collect(),
     };
     let draft = JobDraft::parse(&schema, &text, "job.toml", "rows", &[]).unwrap();
     let mut table = draft.resolve(&schema, folder.path()).finish().unwrap();
     let digest = Dataset::digest_file(&source).unwrap();
-    table.set("data.digest", digest, Decides::State);
+    table.set("data.digest", digest, Affects::State);
     schedule::add_implied_keys(&mut table);
     let recipe = Recipe::read(&table).unwrap();
     let dataset = Dataset::load(&recipe.data).unwrap();
@@ -70,10 +70,10 @@ fn trainer(is_partitioned: bool, stops_early: bool) -> Trainer {
     if stops_early {
         recipe
             .table
-            .set("train.steps", 2 * TOTAL_STEPS, Decides::Course);
+            .set("train.steps", 2 * TOTAL_STEPS, Affects::StopOrReports);
         recipe
             .table
-            .set("train.patience", PATIENCE, Decides::Course);
+            .set("train.patience", PATIENCE, Affects::StopOrReports);
         recipe = Recipe::read(&recipe.table).unwrap();
     }
     let constructor = if is_partitioned {
@@ -292,7 +292,7 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         fn num_segment_values(segment: u32) -> usize;
         fn num_parameters(segment: u32) -> usize;
         fn parameters(segment: u32) -> Result<Cow<'_, [f32]>, DeviceError>;
-        fn chain() -> Result<&dyn Chain, Error>;
+        fn chain() -> Result<&dyn SequentialModel, Error>;
         fn sizes() -> Result<Model, Error>;
         fn validation_chunk(chunk: u32) -> Result<Batch, Error>;
     }
@@ -302,7 +302,7 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
     }
 
     /// Returns zero, because the simulator does not measure real time.
-    fn take_reading_time(&mut self) -> Duration {
+    fn take_data_loading_time(&mut self) -> Duration {
         Duration::ZERO
     }
 

@@ -191,7 +191,7 @@ impl Oracle {
             && last.generation != generation
         {
             self.counts.worlds += 1;
-            self.counts.recoveries += u64::from(world.finish.is_some());
+            self.counts.recoveries += u64::from(world.recovery.is_some());
         }
         let fell_back = history > last.history && job.num_submissions == last.num_submissions;
         let fell_back = fell_back && last.history > 0;

@@ -92,7 +92,7 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
         address,
     };
     let outcome = run_lifecycle(process.clone(), job, &assignment, ready).await;
-    let reason = match process.update(|control| control.conclude(outcome)) {
+    let reason = match process.update(|control| control.resolve_exit(outcome)) {
         ProcessExit::Dismissed => "dismissed".to_owned(),
         ProcessExit::Orphaned => "exit code 1".to_owned(),
         ProcessExit::Fault { message, exit_code } => {

@@ -6,16 +6,15 @@
 //!
 //! 1. [`schedule`]: chunk ownership, the order of transfers and the order of additions. The
 //!    schedule is pure and identical on every rank.
-//! 2. [`bulk`]: the traits for moving data between devices and for computing on them.
-//! 3. [`group`]: a rank's handle. Metadata and failure detection use TCP; vectors use a [`Bulk`].
+//! 2. [`transport`]: the traits for moving data between devices and for computing on them.
+//! 3. [`group`]: a rank's handle. Metadata and failure detection use TCP; vectors use a [`DeviceTransport`].
 //! 4. [`check`]: a self-test that works with any kind of device.
 //!
-//! The production [`Bulk`] uses NCCL (module and feature `nccl`). `host.rs` (feature
+//! The production [`DeviceTransport`] uses NCCL (module and feature `nccl`). `host.rs` (feature
 //! `host-devices`) replaces it when CPUs act as devices. In both cases, the thread in
 //! `communicator_thread.rs` owns the communicator. This crate's tests use the fake in `memory.rs`,
 //! whose devices are host buffers.
 
-pub mod bulk;
 pub mod check;
 #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
 pub(crate) mod communicator_thread;
@@ -25,15 +24,16 @@ pub mod host;
 #[cfg(test)]
 pub mod memory;
 pub mod schedule;
+pub mod transport;
 
 use std::ops::Range;
 
 use muster_cluster::Step;
 use muster_cluster::tree::IndexRange;
 
-pub use bulk::{Bulk, BulkError, Kernels, P2pOp, Ticket, Transfer};
 pub use group::{DeviceGroup, Running};
 pub use schedule::{Add, Mode, Schedule};
+pub use transport::{DeviceTransport, DeviceTransportError, Kernels, P2pOp, Transfer, TransferId};
 
 /// A vector of `f32` in the memory of this rank's device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -167,5 +167,5 @@ pub enum Refusal {
     Silent,
     /// Too many connections had pending handshakes, so the oldest connection was dropped.
     #[error("too many pending handshakes")]
-    Crowded,
+    TooManyPending,
 }

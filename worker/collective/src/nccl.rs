@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 use muster_cluster::RankId;
 
 use crate::device::communicator_thread::{CommunicatorThread, wait_connected};
-use crate::device::{Bulk, BulkError, Ticket, Transfer};
+use crate::device::{DeviceTransport, DeviceTransportError, Transfer, TransferId};
 use crate::error::Error;
 use crate::group::Group;
 use crate::membership::Membership;
@@ -115,9 +115,12 @@ struct Readiness {
 }
 
 impl Readiness {
-    fn probe(membership: &Membership, options: &Options) -> Result<(Library, Self), BulkError> {
+    fn probe(
+        membership: &Membership,
+        options: &Options,
+    ) -> Result<(Library, Self), DeviceTransportError> {
         if let Some(reason) = &options.refusal {
-            return Err(BulkError::new(reason));
+            return Err(DeviceTransportError::new(reason));
         }
         let library = Library::find(options.library.as_deref())?;
         driver::Context::new(options.ordinal)?;
@@ -131,7 +134,7 @@ impl Readiness {
 
     /// Encodes a success as the byte 1, the version and the optional id. Encodes a failure as the
     /// byte 0 and the error message.
-    fn to_bytes(result: &Result<Self, BulkError>) -> Vec<u8> {
+    fn to_bytes(result: &Result<Self, DeviceTransportError>) -> Vec<u8> {
         match result {
             Ok(ready) => {
                 let id = ready.id.iter().flat_map(|id| id.0);
@@ -187,12 +190,16 @@ fn check_readiness(membership: &Membership, replies: &[Vec<u8>]) -> Result<Uniqu
     id.ok_or_else(|| device("rank 0 did not send an NCCL unique id".to_owned()))
 }
 
-impl Bulk for Nccl {
-    fn begin(&mut self, transfer: Transfer) -> Result<Ticket, BulkError> {
-        self.communicator.begin(transfer).map(Ticket)
+impl DeviceTransport for Nccl {
+    fn begin(&mut self, transfer: Transfer) -> Result<TransferId, DeviceTransportError> {
+        self.communicator.begin(transfer).map(TransferId)
     }
 
-    fn wait(&mut self, ticket: Ticket, timeout: Duration) -> Result<bool, BulkError> {
+    fn wait(
+        &mut self,
+        ticket: TransferId,
+        timeout: Duration,
+    ) -> Result<bool, DeviceTransportError> {
         self.communicator.wait(ticket.0, timeout)
     }
 

@@ -34,7 +34,7 @@ use wire::{Hello, Left, Reply, Request, Welcome};
 
 /// A rank's program, together with the job's state.
 #[derive(Debug)]
-pub struct Attached {
+pub struct ProgramTrainer {
     process: Process,
     memory: Memory,
     hello: Hello,
@@ -92,7 +92,7 @@ fn unavailable(reason: impl std::fmt::Display) -> Error {
     Error::Gone(reason.to_string())
 }
 
-impl Attached {
+impl ProgramTrainer {
     /// Starts the program and waits until it has built its model. `binary` is the executable to run
     /// as the keeper, the process that supervises the program.
     ///

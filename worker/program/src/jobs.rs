@@ -1,7 +1,7 @@
 //! Jobs that run a user's program instead of a built-in model: their job file schema, and the
 //! validation that the coordinator uses.
 //!
-//! Each key declares with [`Decides`] what changing it affects. A [`Table`] holds a job's resolved
+//! Each key declares with [`Affects`] what changing it affects. A [`Table`] holds a job's resolved
 //! settings.
 
 use std::collections::BTreeMap;
@@ -10,10 +10,10 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use muster_cluster::command::Submission;
-use muster_cluster::job::spec::{MAX_SHARDS, MAX_STEPS, StopSpec, sections, top};
+use muster_cluster::job::spec::{MAX_SHARDS, MAX_STEPS, StopSpec, sections, top_level};
 use muster_cluster::job::table::identity;
 use muster_cluster::job::{
-    Decides, Error, JobDraft, JobSpec, Key, Kind, Schema, Section, Table, TableError,
+    Affects, Error, JobDraft, JobSpec, Key, Kind, Schema, Section, Table, TableError,
 };
 
 use crate::environment::Framework;
@@ -45,49 +45,49 @@ const DEFAULT_SHUTDOWN_TIMEOUT_S: u64 = 30;
 
 const PROGRAM_KEYS: [Key; 8] = [
     Key::of("command", Kind::Texts, "[\"python\", \"train.py\"]")
-        .decides(Decides::Steps)
+        .affects(Affects::Steps)
         .about(
             "The program that each rank runs, and its arguments. It gets its rank the same way \
              as under torchrun.",
         ),
     Key::of("folder", Kind::Path, "\".\"")
-        .or_nothing()
-        .decides(Decides::Nothing)
+        .optional()
+        .affects(Affects::Nothing)
         .about("The working directory; default: the directory of this file."),
     Key::of("variables", Kind::Texts, "[\"DATA=/data\"]")
-        .or_nothing()
-        .decides(Decides::Steps)
+        .optional()
+        .affects(Affects::Steps)
         .about(
             "Environment variables, in addition to those of the worker that starts the program.",
         ),
     Key::choice("env", "framework", Framework::NAMES, "\"jax\"")
-        .or_nothing()
-        .decides(Decides::Nothing)
+        .optional()
+        .affects(Affects::Nothing)
         .about(
             "The framework whose distributed environment variables are set, in addition to \
              those of torchrun.",
         ),
-    Key::whole("threads", 1, 4096, "1")
-        .or_example()
-        .decides(Decides::Steps)
+    Key::integer("threads", 1, 4096, "1")
+        .default_to_example()
+        .affects(Affects::Steps)
         .about("The value of OMP_NUM_THREADS for each rank."),
-    Key::whole("restarts", 0, 1_000_000, "3")
-        .or_example()
-        .decides(Decides::Nothing)
+    Key::integer("restarts", 0, 1_000_000, "3")
+        .default_to_example()
+        .affects(Affects::Nothing)
         .about(
             "How many times all ranks are restarted after one of them fails; the next failure \
              ends the job.",
         ),
-    Key::whole("shutdown_timeout_s", 0, 86_400, "30")
-        .or_nothing()
-        .decides(Decides::Nothing)
+    Key::integer("shutdown_timeout_s", 0, 86_400, "30")
+        .optional()
+        .affects(Affects::Nothing)
         .about(
             "Seconds that a torchrun script may take to exit after a signal, before it is \
              killed; default: 30.",
         ),
     Key::of("preload", Kind::Texts, "[\"torch\"]")
-        .or_nothing()
-        .decides(Decides::Nothing)
+        .optional()
+        .affects(Affects::Nothing)
         .about(
             "Python modules to import once instead of at every start; default: torch, if \
              the script imports it.",
@@ -96,8 +96,8 @@ const PROGRAM_KEYS: [Key; 8] = [
 
 const SHARDS_PATH: &str = "train.logical_shards";
 
-const SHARDS_KEY: Key = Key::whole("logical_shards", 1, MAX_SHARDS as u64, "8")
-    .or_nothing()
+const SHARDS_KEY: Key = Key::integer("logical_shards", 1, MAX_SHARDS as u64, "8")
+    .optional()
     .about(
         "Number of slices of a step's batch to distribute among ranks, for a program that \
          trains with muster.Run; default: the program manages its own state.",
@@ -109,8 +109,8 @@ const NOT_FINITE_KEY: Key = Key::choice(
     &["skip", "stop"],
     "\"stop\"",
 )
-.or_nothing()
-.decides(Decides::Steps)
+.optional()
+.affects(Affects::Steps)
 .about(
     "Action when a step's gradient contains NaN or infinity: \"stop\" the job or \"skip\" \
          the update; default: the not_finite argument of muster.Run.",
@@ -130,7 +130,7 @@ pub fn schema() -> &'static Schema {
             keys: vec![SHARDS_KEY, NOT_FINITE_KEY],
             choice: None,
         };
-        let program_sections = [top(), program, train].into_iter();
+        let program_sections = [top_level(), program, train].into_iter();
         Schema {
             sections: program_sections.chain(sections()).collect(),
         }
@@ -185,7 +185,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     let mut resolved = draft.resolve(schema(), base_dir);
     let table = &mut resolved.table;
     if table.get("program.folder").is_none() {
-        table.set("program.folder", base_dir.display(), Decides::Nothing);
+        table.set("program.folder", base_dir.display(), Affects::Nothing);
     }
     let number = |table: &Table, key| table.optional::<u32>(key).ok().flatten();
     let num_ranks = number(table, "workers.max").or(number(table, "workers.min"));
@@ -193,11 +193,11 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     let num_shards = number(table, SHARDS_PATH);
     if let Some(threads) = table.remove("program.threads") {
         // The number of threads affects floating-point sums.
-        let decides = match num_shards {
-            Some(_) => Decides::State,
-            None => threads.decides,
+        let affects = match num_shards {
+            Some(_) => Affects::State,
+            None => threads.affects,
         };
-        table.set("program.threads", threads.text, decides);
+        table.set("program.threads", threads.text, affects);
     }
     if resolved.is_valid() {
         let table = resolved.table.clone();
@@ -231,7 +231,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
         }
     }
     let entries = resolved.table.iter();
-    let entries = entries.filter(|(_, entry)| entry.decides != Decides::Nothing);
+    let entries = entries.filter(|(_, entry)| entry.affects != Affects::Nothing);
     let keys: BTreeMap<&str, &str> = entries
         .map(|(key, entry)| (key, entry.text.as_str()))
         .collect();

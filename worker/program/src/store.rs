@@ -49,7 +49,7 @@ const MAX_LIST_LEN: u64 = 128 << 10;
 type ByteString = Vec<u8>;
 
 /// The condition that a client is waiting for.
-enum Awaited {
+enum WaitCondition {
     Keys(Vec<ByteString>),
     Barrier(ByteString),
 }
@@ -57,7 +57,7 @@ enum Awaited {
 /// A client whose request is not answered yet.
 struct Waiter {
     client: u64,
-    awaited: Awaited,
+    awaited: WaitCondition,
     stream: Arc<Mutex<TcpStream>>,
 }
 
@@ -198,7 +198,7 @@ impl Shared {
                 if state.contains_all(&keys) {
                     response.push(0);
                 } else {
-                    state.waiters.push(waiter(Awaited::Keys(keys)));
+                    state.waiters.push(waiter(WaitCondition::Keys(keys)));
                 }
             }
             7 => response.extend((self.lock().values.len() as u64).to_le_bytes()),
@@ -235,7 +235,9 @@ impl Shared {
                 let key = read_string(requests)?;
                 let num_clients = i64::from_le_bytes(read_array(requests)?);
                 let mut state = self.lock();
-                state.waiters.push(waiter(Awaited::Barrier(key.clone())));
+                state
+                    .waiters
+                    .push(waiter(WaitCondition::Barrier(key.clone())));
                 if state.add(&key, 1) >= num_clients {
                     state.release_barrier(&key);
                 }
@@ -347,7 +349,7 @@ impl State {
     fn wake_for_key(&mut self, key: &[u8], limit: usize) {
         let mut waiters = std::mem::take(&mut self.waiters);
         let ready = waiters.extract_if(.., |waiter| {
-            matches!(&waiter.awaited, Awaited::Keys(keys)
+            matches!(&waiter.awaited, WaitCondition::Keys(keys)
                 if keys.iter().any(|awaited| awaited == key) && self.contains_all(keys))
         });
         ready.take(limit).for_each(Waiter::wake);
@@ -355,7 +357,7 @@ impl State {
     }
 
     fn release_barrier(&mut self, key: &[u8]) {
-        let is_at_barrier = |waiter: &mut Waiter| matches!(&waiter.awaited, Awaited::Barrier(awaited) if awaited == key);
+        let is_at_barrier = |waiter: &mut Waiter| matches!(&waiter.awaited, WaitCondition::Barrier(awaited) if awaited == key);
         self.waiters
             .extract_if(.., is_at_barrier)
             .for_each(Waiter::wake);

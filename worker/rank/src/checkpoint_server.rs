@@ -18,7 +18,7 @@ use muster_cluster::error_chain;
 use muster_cluster::ids::Step;
 use muster_program::port::Port;
 use muster_proto::{frame, v1};
-use muster_trainer::checkpoint::{self, Bytes, CheckpointError, Content, File, FileRef};
+use muster_trainer::checkpoint::{self, Bytes, CheckpointError, File, FileKind, FileRef};
 
 use crate::committed;
 
@@ -134,7 +134,7 @@ fn perform(operation: u8, stream: &mut TcpStream, root: &Path) -> Result<Bytes, 
             let (file, mut bytes) = (FileRef::from(file), Vec::new());
             stream.take(file.bytes).read_to_end(&mut bytes)?;
             let (step, received) = (Step(manifest.step), File::from(&bytes[..]));
-            let content = Content::from_file_name(&file.name);
+            let content = FileKind::from_file_name(&file.name);
             let content =
                 content.filter(|content| checkpoint::file_ref(step, *content, &received) == file);
             let content = content.ok_or_else(|| refuse("the file was damaged in transit"))?;
@@ -168,7 +168,7 @@ mod tests {
         client.write(
             folder,
             Step(7),
-            Content::Params,
+            FileKind::Params,
             &File::from(&b"weights"[..]),
         )
     }

@@ -11,7 +11,7 @@ use muster_collective::{Membership, Revoker};
 use muster_proto::v1;
 use muster_rank_engine::process;
 use muster_rank_engine::{Connector, RankError};
-use muster_trainer::Origin;
+use muster_trainer::ProgramFingerprint;
 
 use crate::devices;
 use crate::failpoints;
@@ -36,7 +36,7 @@ pub(crate) struct WorldConnector {
     pub(crate) timeout: Duration,
     pub(crate) device: devices::Connector,
     /// The libraries, data and initial state of the rank's program, if it runs one.
-    pub(crate) origin: Option<Origin>,
+    pub(crate) origin: Option<ProgramFingerprint>,
 }
 
 /// Returns the assigned rank's membership in its world.

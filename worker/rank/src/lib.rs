@@ -18,7 +18,6 @@
 //! - Reports distinguish a lost peer, a corrupt file and a job that cannot continue.
 //! - A file that is merely inaccessible ends the process but does not invalidate the checkpoint.
 
-mod call;
 mod checkpoint_server;
 mod class;
 mod committed;
@@ -32,6 +31,7 @@ mod devices;
 mod failpoints;
 mod fault_injection;
 mod feed;
+mod feed_client;
 mod leave;
 mod lifecycle;
 mod memory;

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use muster_collective::Group;
 use muster_rank_engine::RankError;
-use muster_trainer::Origin;
+use muster_trainer::ProgramFingerprint;
 
 use crate::shared::Shared;
 
 /// Encodes a rank's origin. `has_state` is true if this rank already holds the training state that
 /// the job resumes from.
-fn fingerprint(origin: &Origin, has_state: bool) -> Vec<u8> {
+fn fingerprint(origin: &ProgramFingerprint, has_state: bool) -> Vec<u8> {
     let state = if has_state { &origin.state[..] } else { "" };
-    let Origin {
+    let ProgramFingerprint {
         numerics, samples, ..
     } = origin;
     format!("{}\n{numerics}\n{samples}\n{state}", u8::from(has_state)).into_bytes()
@@ -27,7 +27,7 @@ fn fingerprint(origin: &Origin, has_state: bool) -> Vec<u8> {
 /// closed. The reference is the first rank that holds the state.
 pub(crate) fn compare(
     group: &mut Group,
-    origin: &Origin,
+    origin: &ProgramFingerprint,
     has_state: bool,
     shared: &Shared,
     timeout: Duration,
@@ -55,13 +55,13 @@ fn mismatch(fingerprints: &[Vec<u8>], rank: usize) -> Option<RankError> {
     let [_, numerics, samples, state] = &origins[rank];
     let [_, first_numerics, first_samples, first_state] = &origins[first];
     if numerics != first_numerics {
-        return Some(RankError::Unable(format!(
+        return Some(RankError::HostUnusable(format!(
             "its program uses {numerics}, but that of rank {first} uses {first_numerics}, which \
              gives different results; install the same versions on this machine"
         )));
     }
     if samples != first_samples {
-        return Some(RankError::Unable(format!(
+        return Some(RankError::HostUnusable(format!(
             "its program has {samples}, but that of rank {first} has {first_samples}; \
              provide the same data on this machine"
         )));
@@ -90,7 +90,7 @@ mod tests {
         has_state: bool,
     ) -> Vec<u8> {
         let (numerics, state) = (numerics.to_owned(), state.to_owned());
-        let origin = Origin {
+        let origin = ProgramFingerprint {
             numerics,
             samples: format!("{num_samples} samples"),
             state,
@@ -112,13 +112,13 @@ mod tests {
             .map(|rank| mismatch(&fingerprints, rank))
             .collect();
         assert!(
-            matches!(&mismatch[0], Some(RankError::Unable(reason)) if reason.contains("rank 1 uses torch 2,"))
+            matches!(&mismatch[0], Some(RankError::HostUnusable(reason)) if reason.contains("rank 1 uses torch 2,"))
         );
         assert!(
             matches!(&mismatch[3], Some(RankError::Failed(reason)) if reason.contains("torch.manual_seed"))
         );
         assert!(
-            matches!(&mismatch[5], Some(RankError::Unable(reason)) if reason.contains("has 9 samples"))
+            matches!(&mismatch[5], Some(RankError::HostUnusable(reason)) if reason.contains("has 9 samples"))
         );
         assert!(mismatch[1].is_none() && mismatch[2].is_none() && mismatch[4].is_none());
     }

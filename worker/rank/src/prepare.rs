@@ -8,7 +8,7 @@ use muster_cluster::device::NumericsClass;
 use muster_cluster::job::JobSpec;
 use muster_cluster::job::spec::Partition;
 use muster_cluster::{Device, error_chain};
-use muster_program::attached::Attached;
+use muster_program::attached::ProgramTrainer;
 use muster_program::jobs::ProgramSpec;
 use muster_program::node::Node;
 use muster_proto::{convert, v1};
@@ -106,7 +106,8 @@ pub(crate) fn build_trainer(
         Job::Program(program) => {
             // A standby has generation 0.
             let is_rank_zero = assignment.generation > 0 && assignment.rank == 0;
-            let attached = Attached::start(spec, &program, Path::new(CURRENT_EXE), is_rank_zero);
+            let attached =
+                ProgramTrainer::start(spec, &program, Path::new(CURRENT_EXE), is_rank_zero);
             let attached = attached.map_err(|error| rank_error(&error))?;
             Ok((program_train_spec(spec, &attached), Box::new(attached)))
         }
@@ -122,7 +123,7 @@ pub(crate) fn build_trainer(
 }
 
 /// Returns the training settings that ranks need for a program.
-fn program_train_spec(spec: &JobSpec, program: &Attached) -> TrainSpec {
+fn program_train_spec(spec: &JobSpec, program: &ProgramTrainer) -> TrainSpec {
     TrainSpec {
         seed: 0,
         global_batch_size: program.batch_size(),
@@ -204,7 +205,9 @@ fn classify_read_error(source: &v1::Manifest, error: &CheckpointError) -> RankEr
          readable by this worker, or start over with --fresh"
     );
     match error {
-        CheckpointError::Io { source, .. } if is_persistent(source) => RankError::Unable(message),
+        CheckpointError::Io { source, .. } if is_persistent(source) => {
+            RankError::HostUnusable(message)
+        }
         _ => RankError::Fault(message),
     }
 }

@@ -127,7 +127,7 @@ fn run_rank(
         .spawn(move || receive_orders(&reader_shared, control, &endpoint, folder.as_ref()))?;
     records::start(&shared, records, bulk, daemon.clone())?;
     let result = run_lifecycle(&shared, &assignment, (build, heap), class, host);
-    match shared.update(|control| control.conclude(result)) {
+    match shared.update(|control| control.resolve_exit(result)) {
         ProcessExit::Reported => {
             shared.wait(|control| control.is_dismissed().then_some(()));
             Ok(ProcessExit::Reported)

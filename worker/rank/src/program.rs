@@ -22,7 +22,7 @@ use muster_program::node::Node;
 use muster_program::signals::catch_stop_signals;
 use muster_proto::v1;
 use muster_rank_engine::control::StandbyMessage;
-use muster_rank_engine::machine::Rules;
+use muster_rank_engine::machine::JobSettings;
 use muster_rank_engine::{Control, RankError};
 use v1::rank_report::Report;
 
@@ -31,7 +31,7 @@ use crate::shared::Shared;
 use crate::transport::listen;
 
 /// Placeholder rules: Muster sees no steps, evaluations or checkpoints of such a job.
-const RULES: Rules = Rules {
+const RULES: JobSettings = JobSettings {
     total_steps: 1,
     checkpoint_every: 1,
     checkpoint_keep: 1,
@@ -42,7 +42,7 @@ const RULES: Rules = Rules {
 };
 
 /// A rank and its program, across all worlds.
-struct Runner<'a> {
+struct ProgramRunner<'a> {
     shared: &'a Arc<Shared>,
     spec: JobSpec,
     work: ProgramSpec,
@@ -107,7 +107,7 @@ pub(crate) fn run_lifecycle(
         thread_slot.set(status);
         thread_shared.wake_all();
     });
-    let mut runner = Runner {
+    let mut runner = ProgramRunner {
         shared,
         spec,
         work,
@@ -155,7 +155,7 @@ pub(crate) fn run_lifecycle(
     Ok(())
 }
 
-impl Runner<'_> {
+impl ProgramRunner<'_> {
     /// Waits on standby for the next world. There is no state to replicate, so the process is
     /// always ready to join.
     fn stand_by(&self) -> Result<Option<v1::Assignment>, RankError> {

@@ -17,18 +17,18 @@ use muster_proto::v1;
 use muster_rank_engine::applied_step::AppliedStep;
 use muster_rank_engine::feed::{Feed, FeedRequest};
 use muster_rank_engine::offer::Resources;
-use muster_rank_engine::process::{FaultSite, Lengths, LifecyclePoint};
+use muster_rank_engine::process::{ExpectedLengths, FaultSite, LifecyclePoint};
 use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task, fatal};
 use muster_trainer::Training;
-use muster_trainer::checkpoint::{self, Bytes, CheckpointError, Content, File};
+use muster_trainer::checkpoint::{self, Bytes, CheckpointError, File, FileKind};
 
-use crate::call::FeedClient;
 use crate::checkpoint_server::Client;
 use crate::connect::{WorldConnector, membership, token};
 use crate::devices::PreparedDevice;
 use crate::failpoints;
 use crate::fault_injection::FaultInjector;
 use crate::feed::{FeedIdentity, FeedServer};
+use crate::feed_client::FeedClient;
 use crate::memory;
 use crate::prepare::read;
 use crate::resources::{self, Heap};
@@ -157,7 +157,7 @@ impl Process for RankProcess {
         &self,
         process: ProcessId,
         address: &str,
-        lengths: Lengths,
+        lengths: ExpectedLengths,
     ) -> Result<(), RankError> {
         let (address, identity) = (address.to_owned(), self.0.identity);
         let client = FeedClient::start(process, address, identity, lengths, &self.0.shared);
@@ -195,7 +195,7 @@ impl Process for RankProcess {
         &self,
         folder: &str,
         step: Step,
-        content: Content,
+        content: FileKind,
         file: &File<'_>,
     ) -> Result<FileRef, CheckpointError> {
         let folder = Path::new(folder);
@@ -210,7 +210,7 @@ impl Process for RankProcess {
     }
 
     fn resources(&self) -> Resources {
-        resources::from_free_memory(&(self.0.heap.look)(self.0.is_on_gpu))
+        resources::from_free_memory(&(self.0.heap.free_memory)(self.0.is_on_gpu))
     }
 
     fn release_memory(&self) {

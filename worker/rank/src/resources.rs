@@ -13,7 +13,7 @@ use crate::memory;
 #[derive(Clone, Copy, Debug)]
 pub struct Heap {
     /// Returns the free memory, including that of the GPU if the argument is `true`.
-    pub look: fn(bool) -> FreeMemory,
+    pub free_memory: fn(bool) -> FreeMemory,
     /// Makes the allocator return freed memory to the operating system.
     pub release: fn(),
 }

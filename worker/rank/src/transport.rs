@@ -27,7 +27,7 @@ pub(crate) fn cannot_listen(host: IpAddr, error: &io::Error) -> RankError {
     if error.kind() != io::ErrorKind::AddrNotAvailable {
         return RankError::Fault(format!("ranks cannot listen on {host}: {error}"));
     }
-    RankError::Unable(format!(
+    RankError::HostUnusable(format!(
         "ranks cannot listen on {host}, the address of their worker: {error}; if this machine \
          does not have that address any more, restart the worker"
     ))
@@ -73,7 +73,7 @@ mod tests {
     fn lost_address_excludes_the_machine_without_failing_the_job() {
         let error = io::Error::from(io::ErrorKind::AddrNotAvailable);
         let rank_error = cannot_listen([10, 0, 0, 7].into(), &error);
-        let RankError::Unable(reason) = rank_error else {
+        let RankError::HostUnusable(reason) = rank_error else {
             panic!("{rank_error:?}");
         };
         assert!(

@@ -14,7 +14,7 @@ use muster_program::jobs::ProgramSpec;
 use muster_program::order::{Order, Replay as ProgramReplay};
 use muster_proto::{convert, v1};
 use muster_rank_engine::checkpoint_identity;
-use muster_trainer::checkpoint::{self, Content};
+use muster_trainer::checkpoint::{self, FileKind};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::{Dataset, Replay, Trainer};
 
@@ -32,7 +32,7 @@ pub struct Verified {
     /// The number of epochs in which each sample was read exactly once.
     pub num_whole_epochs: u64,
     /// The number of samples read in the following, incomplete epoch.
-    pub num_of_next_epoch: u64,
+    pub num_partial_epoch_samples: u64,
     /// The steps of the checkpoints that were read back.
     pub checkpoints: Vec<u64>,
 }
@@ -116,7 +116,7 @@ fn verify_program(
             verified.trace = replay.progress().trace();
             verified.num_samples = order.num_samples;
             verified.num_whole_epochs = read / order.num_samples;
-            verified.num_of_next_epoch = read % order.num_samples;
+            verified.num_partial_epoch_samples = read % order.num_samples;
         }
         None if verified.checkpoints.is_empty() => {}
         None => problems.push(
@@ -209,7 +209,7 @@ fn replay_claims(
         trace: replay.trace(),
         num_samples: dataset.train_len(),
         num_whole_epochs: replay.num_whole_epochs(),
-        num_of_next_epoch: replay.num_seen(),
+        num_partial_epoch_samples: replay.num_seen(),
         checkpoints: Vec::new(),
     })
 }
@@ -222,7 +222,7 @@ fn read_files(recorded: &v1::Manifest) -> Result<checkpoint::Files, String> {
     for file in &manifest.files {
         let bytes = checkpoint::read_verified(folder, file)
             .map_err(|error| format!("step {step}: {}", error_chain(&error)))?;
-        let content = Content::from_file_name(&file.name);
+        let content = FileKind::from_file_name(&file.name);
         let content = content
             .ok_or_else(|| format!("step {step}: {:?} is not a checkpoint file", file.name))?;
         files.insert(content.to_string(), bytes.into());
@@ -311,7 +311,10 @@ mod tests {
         assert_eq!(problems, [""; 0]);
         // 30 steps of 64 samples are one epoch of 1438 samples plus 482.
         assert_eq!(
-            (verified.num_whole_epochs, verified.num_of_next_epoch),
+            (
+                verified.num_whole_epochs,
+                verified.num_partial_epoch_samples
+            ),
             (1, 482)
         );
         let tampered = [claim(10, &traces[11]), claim(30, &traces[30])];

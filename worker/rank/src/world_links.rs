@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_cluster::ids::{RankId, ShardId};
 use muster_collective::{Error, Group, Operation};
-use muster_rank_engine::process::{self, StepSum, Summed};
+use muster_rank_engine::process::{self, ReducedStep, StepSum};
 use muster_rank_engine::{PartialSums, ReducedVector};
 
 use crate::devices::{self, Links};
@@ -26,7 +26,7 @@ impl WorldLinks {
     }
 
     /// Runs the all-reduce in host memory.
-    fn reduce_on_host(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
+    fn reduce_on_host(&mut self, sum: StepSum<'_>) -> Result<ReducedStep, Error> {
         let (group, timeout) = self.group();
         let unreadable = |error: &dyn std::error::Error| Error::Invalid {
             detail: error.to_string(),
@@ -71,7 +71,7 @@ impl process::Links for WorldLinks {
         group.all_gather(local, timeout)
     }
 
-    async fn reduce(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
+    async fn reduce(&mut self, sum: StepSum<'_>) -> Result<ReducedStep, Error> {
         if self.links.group().membership().size == 1
             && let Some(total) = sum.held.total_on_device(sum.num_shards)
         {

@@ -6,12 +6,12 @@ use cudarc::driver::sys;
 
 use super::libraries;
 use super::nvml::cuda_version;
-use super::source::{Driver, Gpu, GpuList, Source, SourceError};
+use super::source::{Driver, Gpu, GpuList, GpuSource, SourceError};
 
 /// The CUDA driver library.
 pub(super) struct Cuda;
 
-impl Source for Cuda {
+impl GpuSource for Cuda {
     fn query(&self) -> Result<GpuList, SourceError> {
         libraries::find_driver().map_err(SourceError::NoLibrary)?;
         let to_error = |error: DriverError| SourceError::Failed(error.to_string());

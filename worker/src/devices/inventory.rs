@@ -4,7 +4,7 @@
 #[cfg(feature = "cuda")]
 use super::cuda;
 use super::nvml;
-use super::source::{Driver, Gpu, GpuList, Source as _, SourceError};
+use super::source::{Driver, Gpu, GpuList, GpuSource as _, SourceError};
 use super::visible::{self, DeviceRef, Environment};
 
 /// The GPUs of a machine, and those that this process may use.

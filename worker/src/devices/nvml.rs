@@ -6,7 +6,7 @@ use nvml_wrapper::Device;
 use nvml_wrapper::enum_wrappers::device::{P2pCapabilitiesIndex, P2pStatus, TemperatureSensor};
 use nvml_wrapper::error::NvmlError;
 
-use super::source::{Driver, Gpu, GpuList, Source, SourceError};
+use super::source::{Driver, Gpu, GpuList, GpuSource, SourceError};
 
 /// The library's file names. The driver installs the first; the unversioned name comes only with
 /// development packages.
@@ -15,7 +15,7 @@ const LIBRARY_NAMES: [&str; 2] = ["libnvidia-ml.so.1", "libnvidia-ml.so"];
 /// The NVIDIA management library.
 pub(super) struct Nvml;
 
-impl Source for Nvml {
+impl GpuSource for Nvml {
     fn query(&self) -> Result<GpuList, SourceError> {
         let nvml = open()?;
         let to_error = |error: NvmlError| SourceError::Failed(error.to_string());
@@ -100,14 +100,14 @@ fn mig_instances(device: &Device<'_>) -> Vec<String> {
 }
 
 /// Measures the utilization of a set of GPUs.
-pub(crate) struct GpuMeter {
+pub(crate) struct GpuSampler {
     /// `None` if there are no GPUs or the library is unavailable.
     nvml: Option<nvml_wrapper::Nvml>,
     /// The index and UUID of each GPU.
     gpus: Vec<(u32, String)>,
 }
 
-impl GpuMeter {
+impl GpuSampler {
     pub(crate) fn new(gpus: Vec<(u32, String)>) -> Self {
         let nvml = (!gpus.is_empty()).then(|| open().ok()).flatten();
         Self { nvml, gpus }

@@ -57,7 +57,7 @@ pub enum SourceError {
 }
 
 /// A library that can list GPUs.
-pub trait Source {
+pub trait GpuSource {
     /// Returns all GPUs visible to the source.
     ///
     /// # Errors

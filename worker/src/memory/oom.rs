@@ -152,8 +152,8 @@ pub(super) fn describe(memory: &Memory, resident_bytes: u64) -> OomKill {
                 permanent_failure_reason,
             }
         }
-        Memory { all_bytes, .. } => {
-            let total = all_bytes.unwrap_or_default();
+        Memory { total_bytes, .. } => {
+            let total = total_bytes.unwrap_or_default();
             let reason = format!(
                 "out of memory: killed at {resident} because its machine has only {}",
                 mib(total)

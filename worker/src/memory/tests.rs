@@ -43,7 +43,7 @@ impl FakeMachine {
     /// Returns the total and available memory in MiB, and the path of the limiting group.
     fn memory(&self) -> (u64, u64, String) {
         let Memory {
-            all_bytes,
+            total_bytes,
             available_bytes,
             limit,
         } = Memory::from_proc(&self.proc());
@@ -53,7 +53,7 @@ impl FakeMachine {
             inner.display().to_string()
         });
         (
-            all_bytes.unwrap() / MIB,
+            total_bytes.unwrap() / MIB,
             available_bytes.unwrap() / MIB,
             name.unwrap_or("no limit".to_owned()),
         )
@@ -140,7 +140,7 @@ fn oom_is_attributed_to_a_group_only_if_it_hit_its_limit() {
         counter
             .count()
             .exhausted_memory(before, &machine.proc())
-            .all_bytes
+            .total_bytes
     };
     // The machine ran out of memory, but no group hit its limit.
     machine.write("groups/job/memory.events", "oom 4\noom_kill 4\n");
@@ -154,7 +154,7 @@ fn oom_is_attributed_to_a_group_only_if_it_hit_its_limit() {
 #[test]
 fn oom_kill_description_includes_the_limit() {
     let mut memory = Memory {
-        all_bytes: Some(560 * MIB),
+        total_bytes: Some(560 * MIB),
         available_bytes: None,
         limit: Some(Limit {
             bytes: 560 * MIB,
@@ -186,5 +186,5 @@ fn oom_kill_description_includes_the_limit() {
 fn memory_of_this_process_is_reported() {
     assert!(resident_bytes(std::process::id()).unwrap() > MIB);
     let memory = Memory::of_this_process();
-    assert!(memory.available_bytes.unwrap() <= memory.all_bytes.unwrap());
+    assert!(memory.available_bytes.unwrap() <= memory.total_bytes.unwrap());
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use muster_client::Client;
-use muster_cluster::text::counted;
+use muster_cluster::text::format_count;
 use muster_proto::v1;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -123,7 +123,7 @@ impl Chaos {
                 (_, true) => "cut",
                 _ => "killed",
             };
-            let times = counted(num_faults.into(), "time");
+            let times = format_count(num_faults.into(), "time");
             format!("{seconds:.1} s: stopping because {reason}; {verb} {times}")
         }]);
         match result {
@@ -143,7 +143,7 @@ impl Chaos {
             ),
             _ => ("killing (SIGKILL) processes", names.join(", ")),
         };
-        let times = counted(self.kills.unwrap_or_default().into(), "time");
+        let times = format_count(self.kills.unwrap_or_default().into(), "time");
         let limit = match (self.time_limit(), self.kills) {
             (Some(time_limit), Some(_)) => format!("for {time_limit:?} or {times}"),
             (Some(time_limit), None) => format!("for {time_limit:?}"),

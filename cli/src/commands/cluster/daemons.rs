@@ -9,7 +9,7 @@ use clap::Args;
 use muster_client::local_clusters::announce;
 use muster_cluster::error_chain;
 use muster_cluster::plan::Timeouts;
-use muster_coordinator::{Hook, Users};
+use muster_coordinator::{AllowedUsers, Hook};
 
 use crate::arguments::{
     DEFAULT_PORT, parse_address, parse_member, parse_nonzero, peer_map, state_folder,
@@ -125,7 +125,11 @@ impl Coordinator {
             )));
         }
         let ready_json = self.ready_json;
-        let users = if self.open { Users::All } else { Users::Own };
+        let users = if self.open {
+            AllowedUsers::All
+        } else {
+            AllowedUsers::Own
+        };
         let peers = peer_map(self.peers)?;
         let peer_address = self.id.and_then(|id| peers.get(&id).cloned());
         let stored_address = || muster_coordinator::stored_listen_address(&self.data);
@@ -176,9 +180,9 @@ impl Coordinator {
         };
         let shutdown = signals::shutdown(self.tree)?;
         let result = tokio::select! {
-            result = muster_coordinator::serve_users(users, options, shutdown.asked, on_ready) => result,
+            result = muster_coordinator::serve_users(users, options, shutdown.graceful, on_ready) => result,
             // No data is lost: every acknowledged write is already on disk.
-            () = shutdown.at_once.cancelled() => Ok(()),
+            () = shutdown.immediate.cancelled() => Ok(()),
         };
         drop(announcement);
         result

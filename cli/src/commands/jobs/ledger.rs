@@ -126,7 +126,7 @@ fn to_json(verified: &Verified) -> Value {
         "trace": verified.trace,
         "samples": verified.num_samples,
         "epochs": verified.num_whole_epochs,
-        "of_next_epoch": verified.num_of_next_epoch,
+        "of_next_epoch": verified.num_partial_epoch_samples,
         "checkpoints": verified.checkpoints,
     })
 }
@@ -138,7 +138,7 @@ fn to_text(verified: &Verified) -> String {
             .to_owned();
     }
     let steps: Vec<String> = verified.checkpoints.iter().map(u64::to_string).collect();
-    let rest = match verified.num_of_next_epoch {
+    let rest = match verified.num_partial_epoch_samples {
         0 => String::new(),
         rest => format!(", and {rest} of the next epoch once"),
     };
@@ -201,7 +201,7 @@ mod tests {
             trace: "0123456789abcdef".to_owned(),
             num_samples: 100,
             num_whole_epochs: 25,
-            num_of_next_epoch: 60,
+            num_partial_epoch_samples: 60,
             checkpoints: vec![20, 40],
         };
         let text = to_text(&verified);

@@ -38,7 +38,7 @@ impl Predict {
         let (model, mut out) = (self.model.open()?, ModelOutput::new());
         let form = OutputFormat {
             is_json: self.json,
-            has_all: self.probabilities,
+            has_probabilities: self.probabilities,
             is_for_spreadsheet: self.spreadsheet,
         };
         ignore_broken_pipe(

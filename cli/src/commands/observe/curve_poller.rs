@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use muster_client::Client;
-use muster_client::curves::{Curves, Of};
+use muster_client::curves::{CurveSource, Curves};
 use tokio::task::AbortHandle;
 
 /// The polling interval.
@@ -28,7 +28,7 @@ impl CurvePoller {
         let curves = Arc::<Mutex<Curves>>::default();
         let shared = Arc::clone(&curves);
         let poller = tokio::spawn(async move {
-            let (source, mut latest) = (Of::Job(job), Curves::default());
+            let (source, mut latest) = (CurveSource::Job(job), Curves::default());
             loop {
                 // While there is no leader, keep the last known curves.
                 if latest.update(&client, &source).await.is_ok() {

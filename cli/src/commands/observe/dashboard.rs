@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::{Client, Options};
-use muster_coordinator::Users;
+use muster_coordinator::AllowedUsers;
 use muster_dashboard::{ParsedJob, WriteAccess, metrics};
 use muster_proto::v1::MachineUse;
 use tokio::sync::watch;
@@ -66,7 +66,8 @@ impl DashboardCommand {
             key,
             parse_job: Arc::new(resolve_job),
         };
-        let admits = Arc::new(|stream: &_| muster_coordinator::check_user(Users::Own, stream));
+        let admits =
+            Arc::new(|stream: &_| muster_coordinator::check_user(AllowedUsers::Own, stream));
         let mut signals = Signals::new()?;
         tokio::select! {
             result = muster_dashboard::serve(listener, client, admits, Some(write_access)) => result?,
@@ -96,7 +97,7 @@ fn resolve_job(text: &str) -> Result<ParsedJob, String> {
     let settings = settings.map(|(key, entry)| format!("{key} = {}", entry.text));
     Ok(ParsedJob {
         job: spec.name.to_string(),
-        facts: [workers]
+        summary_lines: [workers]
             .into_iter()
             .chain(request.job.remarks.clone())
             .chain(settings)
@@ -137,7 +138,7 @@ impl Dashboard {
     }
 
     /// Starts serving the dashboard in the background and returns its address.
-    pub(crate) fn serve(self, coordinator: SocketAddr, users: Users) -> Option<SocketAddr> {
+    pub(crate) fn serve(self, coordinator: SocketAddr, users: AllowedUsers) -> Option<SocketAddr> {
         let listener = match self {
             Self::Disabled => return None,
             Self::Bound(listener) => Ok(listener),
@@ -167,7 +168,7 @@ impl Dashboard {
         // The dashboard admits the same users as the coordinator.
         let users = match coordinator.ip().is_loopback() {
             true => users,
-            false => Users::All,
+            false => AllowedUsers::All,
         };
         let mut connect_address = coordinator;
         if connect_address.ip().is_unspecified() {
@@ -207,7 +208,7 @@ pub(crate) async fn serve_metrics(
     // The metric names are fixed and valid, so encoding is not expected to fail.
     let encode_metrics =
         move || metrics::render_worker(&worker, &machine.borrow()).unwrap_or_default();
-    let admits = Arc::new(|stream: &_| muster_coordinator::check_user(Users::All, stream));
+    let admits = Arc::new(|stream: &_| muster_coordinator::check_user(AllowedUsers::All, stream));
     tokio::spawn(async move {
         if let Err(error) = muster_dashboard::serve_metrics(listener, admits, encode_metrics).await
         {

@@ -8,7 +8,7 @@ use clap::builder::PossibleValuesParser;
 use muster_cluster::job::key::Default as KeyDefault;
 use muster_cluster::job::{JobDraft, Override};
 use muster_data::formats::csv::ParserVersion;
-use muster_data::look::{self, Inspection, Role};
+use muster_data::inspection::{self, Inspection, Role};
 use muster_data::{FORMATS, Format};
 use serde_json::json;
 
@@ -39,7 +39,7 @@ impl Data {
     pub(crate) fn run(self) -> Outcome {
         let format = match &self.format {
             Some(name) => name.as_str(),
-            None => look::format_of(&self.file)?.name,
+            None => inspection::format_of(&self.file)?.name,
         };
         let mut set = vec![Override::found("data.format", format)];
         for text in &self.set {
@@ -50,7 +50,7 @@ impl Data {
         hints.parser_version.get_or_insert(ParserVersion::LATEST);
         // --set can override the format.
         let format = hints.format;
-        let report = look::find(&self.file, &hints)?;
+        let report = inspection::find(&self.file, &hints)?;
         let section = section(&self.file, format, &self.set, &report);
         if self.json {
             print_lines([to_json(&report, format, &section).to_string()]);

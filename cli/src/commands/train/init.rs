@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use muster_data::look::format_of;
+use muster_data::inspection::format_of;
 use muster_models::FAMILIES;
 
 use crate::failure::{Failure, Outcome};

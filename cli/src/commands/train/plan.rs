@@ -168,7 +168,7 @@ fn with_partitioning(mut workers: WorkersSpec) -> WorkersSpec {
 /// memory.
 fn can_be_profiled(model: &Model, free_bytes: u64) -> bool {
     model.sections.iter().all(|section| {
-        let activations = section.saved_bytes + section.recorded_bytes + section.temporary_bytes;
+        let activations = section.saved_bytes + section.autograd_bytes + section.temporary_bytes;
         3 * (section.parameter_bytes + model.tied_bytes) + activations < free_bytes / 2
     })
 }

@@ -105,7 +105,7 @@ impl Run {
             framework: self.env,
             visible_ranks: self.ranks,
             local: self.local,
-            words: self.command,
+            command_line: self.command,
         };
         match &torchrun.launchers {
             Launchers::Single => Launch::new(&options, &torchrun, 1)?.run(None).await,

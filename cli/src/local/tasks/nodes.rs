@@ -169,7 +169,7 @@ async fn find_role(options: &NodeOptions, hello: &Hello) -> Result<Role, Failure
         }
         for address in addresses {
             let address = SocketAddr::new(address, options.port);
-            match timeout(CONNECT_TIMEOUT, introduce(address, hello)).await {
+            match timeout(CONNECT_TIMEOUT, send_hello(address, hello)).await {
                 Ok(Ok((connection, Reply::Admitted(index)))) => {
                     return Ok(Role::Follower(connection, index));
                 }
@@ -205,7 +205,7 @@ async fn listen(addresses: &[IpAddr], port: u16) -> io::Result<TcpListener> {
     }
 }
 
-async fn introduce(address: SocketAddr, hello: &Hello) -> io::Result<(Connection, Reply)> {
+async fn send_hello(address: SocketAddr, hello: &Hello) -> io::Result<(Connection, Reply)> {
     let mut connection = Connection::new(TcpStream::connect(address).await?);
     connection.send(hello).await?;
     let reply = connection.receive().await?;

@@ -80,9 +80,9 @@ impl Action {
             2 => Command::Stop {
                 job: name,
                 why: if self.fresh {
-                    StopWhy::Interrupted
+                    StopReason::Interrupted
                 } else {
-                    StopWhy::Cancelled
+                    StopReason::Cancelled
                 },
             },
             3 => Command::RegisterWorker {
@@ -94,7 +94,7 @@ impl Action {
                 job: name,
                 reason: String::new(),
                 predecessor_progressed: self.fresh,
-                poison: None,
+                suspect_shards: None,
             },
             7..=9 => Command::CommitManifest {
                 manifest: manifest(
@@ -133,7 +133,7 @@ impl Action {
                         .map_or(1, |job_state| job_state.newest_process.next().0)
                         .wrapping_add(generation_offset),
                 ),
-                seat: seat("w1"),
+                location: location("w1"),
                 job: name,
             },
             15 => Command::EndStandby {
@@ -231,7 +231,7 @@ proptest! {
             let before = num_worlds(&state);
             let is_recovery = matches!(
                 &stamped.command,
-                Command::StartWorld { world, .. } if world.finish.is_some()
+                Command::StartWorld { world, .. } if world.recovery.is_some()
             );
             let _ = state.apply(stamped);
             // A retry gets the original answer but starts nothing, so count ledger entries instead

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::command::Submission;
-use crate::state::Found;
+use crate::state::FoundCheckpoints;
 
 const LOWER_RATE: &str = "optimizer.learning_rate=0.01";
 
@@ -40,13 +40,13 @@ fn queued(from: u64) -> Answer {
 }
 
 /// Returns self-describing checkpoints of a job with these settings.
-fn found_checkpoints(overrides: &[&str], steps: &[u64]) -> Option<Box<Found>> {
+fn found_checkpoints(overrides: &[&str], steps: &[u64]) -> Option<Box<FoundCheckpoints>> {
     let work = spec("a", overrides).work;
     let manifests = steps.iter().map(|step| Manifest {
         identity: work.identity.clone(),
         ..manifest(History(7), Generation(9), *step)
     });
-    Some(Box::new(Found {
+    Some(Box::new(FoundCheckpoints {
         settings: work.table.settings(),
         manifests: manifests.collect(),
     }))
@@ -102,10 +102,12 @@ fn running_job_accepts_new_settings_only_if_no_process_is_alive() {
     let refusal = submit_as(&mut state, &[LOWER_RATE], |_| {}).unwrap_err();
     let message = "learning_rate changed from 0.1 to 0.01; run `muster cancel a`";
     assert!(refusal.to_string().contains(message), "{refusal}");
-    let unchanged = submit_as(&mut state, &[], |submission| submission.alone = true);
+    let unchanged = submit_as(&mut state, &[], |submission| {
+        submission.has_no_processes = true;
+    });
     assert_eq!(unchanged, Ok(Effect::AlreadyRunning { job: job("a") }));
     let changed = submit_as(&mut state, &[LOWER_RATE], |submission| {
-        submission.alone = true;
+        submission.has_no_processes = true;
     });
     assert_eq!(changed, queued(40));
     let job_state = &state.jobs[&job("a")];
@@ -117,7 +119,7 @@ fn running_job_accepts_new_settings_only_if_no_process_is_alive() {
     // The same holds for folders, which do not affect the results. The number of ranks can change
     // while a job runs.
     start(&mut state, "a", true).unwrap();
-    let mark_alone = |submission: &mut Submission| submission.alone = true;
+    let mark_alone = |submission: &mut Submission| submission.has_no_processes = true;
     let scaled = submit_as(&mut state, &[LOWER_RATE, "workers.max=3"], mark_alone);
     assert_eq!(scaled, Ok(Effect::AlreadyRunning { job: job("a") }));
     let new_folder = [LOWER_RATE, "workers.max=3", "checkpoint.folder=/big"];
@@ -129,7 +131,7 @@ fn running_job_accepts_new_settings_only_if_no_process_is_alive() {
     let fresh_start = |submission: &mut Submission| submission.fresh = true;
     submit_as(&mut state, &[], fresh_start).unwrap_err();
     let fresh_start = submit_as(&mut state, &[], |submission| {
-        (submission.fresh, submission.alone) = (true, true);
+        (submission.fresh, submission.has_no_processes) = (true, true);
     });
     assert_eq!(fresh_start, queued(0));
 }
@@ -177,7 +179,7 @@ fn fresh_start_keeps_old_checkpoints_until_it_commits_a_new_one() {
     );
     let stop = Command::Stop {
         job: job("a"),
-        why: StopWhy::Cancelled,
+        why: StopReason::Cancelled,
     };
     apply(&mut state, stop).unwrap();
     assert_eq!(
@@ -194,7 +196,7 @@ fn fresh_start_keeps_old_checkpoints_until_it_commits_a_new_one() {
     apply(&mut state, finish("a", 4, OutcomeKind::Interrupted)).unwrap();
     let refusal = submit_as(&mut state, &[], |_| {}).unwrap_err();
     assert!(
-        matches!(refusal, Refusal::OtherIdentity { .. }),
+        matches!(refusal, Refusal::IdentityMismatch { .. }),
         "{refusal}"
     );
     assert_eq!(submit_as(&mut state, &seed, |_| {}), queued(5));
@@ -202,7 +204,7 @@ fn fresh_start_keeps_old_checkpoints_until_it_commits_a_new_one() {
 
 #[test]
 fn job_without_known_checkpoints_resumes_from_found_ones() {
-    let submit_found = |overrides: &[&str], found: Option<Box<Found>>, fresh| {
+    let submit_found = |overrides: &[&str], found: Option<Box<FoundCheckpoints>>, fresh| {
         let mut state = ClusterState::default();
         let answer = submit_as(&mut state, overrides, |submission| {
             (submission.found, submission.fresh) = (found, fresh);
@@ -252,7 +254,7 @@ fn job_without_known_checkpoints_resumes_from_found_ones() {
 }
 
 /// Marks a submission as a log entry of the first released build.
-fn use_first_rules(submission: &mut Submission) {
+fn use_legacy_rules(submission: &mut Submission) {
     submission.rules = 0;
 }
 
@@ -261,8 +263,8 @@ fn log_written_under_the_first_rules_replays_to_the_same_state() {
     // The log contains a refused submission, followed by the fresh start that the refusal
     // suggested.
     let mut state = stopped_job(&[], OutcomeKind::Interrupted);
-    let refusal = submit_as(&mut state, &[LOWER_RATE], use_first_rules).unwrap_err();
-    let changed = matches!(refusal, Refusal::OtherIdentity { .. });
+    let refusal = submit_as(&mut state, &[LOWER_RATE], use_legacy_rules).unwrap_err();
+    let changed = matches!(refusal, Refusal::IdentityMismatch { .. });
     assert!(changed, "{refusal}");
     let fresh = submit_as(&mut state, &[LOWER_RATE], |submission| {
         (submission.fresh, submission.rules) = (true, 0);
@@ -277,10 +279,20 @@ fn log_written_under_the_first_rules_replays_to_the_same_state() {
         .map(|submission| (submission.history, submission.step))
         .collect();
     assert_eq!(steps, [(History(2), Step(20))]);
-    assert_eq!((&job_state.aside, &job_state.ran_with), (&None, &None));
+    assert_eq!(
+        (
+            &job_state.previous_checkpoints,
+            &job_state.previous_settings
+        ),
+        (&None, &None)
+    );
 
     // Under those rules, fewer steps are a different stop condition and start another run.
-    let shorter = submit_as(&mut state, &[LOWER_RATE, "train.steps=10"], use_first_rules);
+    let shorter = submit_as(
+        &mut state,
+        &[LOWER_RATE, "train.steps=10"],
+        use_legacy_rules,
+    );
     assert_eq!(shorter, queued(20));
     let job_state = &state.jobs[&job("a")];
     assert_eq!(
@@ -303,8 +315,8 @@ fn resubmission_changes_the_owner_only_if_the_job_is_queued_again() {
         let mut spec = spec("a", &[]);
         owner.clone_into(&mut spec.owner);
         let submission = Submission {
-            alone: true,
-            rules: crate::command::RULES,
+            has_no_processes: true,
+            rules: crate::command::SUBMISSION_RULES_VERSION,
             ..Submission::default()
         };
         let spec = Some(Box::new(spec));

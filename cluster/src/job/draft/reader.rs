@@ -192,7 +192,7 @@ impl DraftReader<'_> {
 
 /// Converts `item` to a value of `kind`. Returns `None` if the types do not match.
 fn read(kind: Kind, item: &Item) -> Option<Value> {
-    let integer = || item.as_integer().map(Value::Whole);
+    let integer = || item.as_integer().map(Value::Integer);
     // An integer is accepted as a number and converted to the nearest f64.
     let number = || {
         let number = item.as_float();
@@ -201,12 +201,12 @@ fn read(kind: Kind, item: &Item) -> Option<Value> {
     };
     let text = || item.as_str().map(|text| Value::Text(text.to_owned()));
     match kind {
-        Kind::Whole { .. } => integer(),
+        Kind::Integer { .. } => integer(),
         Kind::Number { .. } => number(),
         Kind::Text | Kind::Path | Kind::Choice { .. } | Kind::Device => text(),
-        Kind::Wholes { .. } => {
+        Kind::Integers { .. } => {
             let values = item.as_array()?.iter().map(toml_edit::Value::as_integer);
-            values.collect::<Option<Vec<i64>>>().map(Value::Wholes)
+            values.collect::<Option<Vec<i64>>>().map(Value::Integers)
         }
         Kind::Flag => item.as_bool().map(Value::Flag),
         Kind::Texts => read_strings(item).map(Value::Texts),
@@ -235,8 +235,8 @@ fn read_strings(item: &Item) -> Option<Vec<String>> {
 fn wrong_type(path: &str, keys: &[&Key], item: &Item) -> String {
     let mut expected: Vec<&str> = Vec::new();
     for key in keys {
-        if !expected.contains(&key.kind.words()) {
-            expected.push(key.kind.words());
+        if !expected.contains(&key.kind.type_description()) {
+            expected.push(key.kind.type_description());
         }
     }
     let (found, expected) = (describe(item), expected.join(" or "));

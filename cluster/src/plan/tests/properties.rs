@@ -3,7 +3,7 @@
 //! work, and every waiting job has a reason. [`super::ranks`] generates the ranks' reports.
 
 mod devices;
-mod finish;
+mod interrupted_step;
 mod joining;
 
 use std::collections::BTreeSet;
@@ -13,10 +13,14 @@ use proptest::prelude::*;
 use super::ranks::{Ranks, segments_assigned_to};
 use crate::command::{Command, Stamped};
 use crate::ids::{Incarnation, JobName, RankId, WorkerName};
-use crate::plan::{Closed, Closing, Observed, ObservedWorld, Pace, Standby, Timeouts, plan};
-use crate::state::{ClusterState, Finish, Job, OutcomeKind, Phase, Seat, StopWhy, World};
+use crate::plan::{
+    CloseOrder, CloseReport, Observed, ObservedWorld, ProcessTimings, Standby, Timeouts, plan,
+};
+use crate::state::{
+    ClusterState, DeviceLocation, Job, OutcomeKind, Phase, RecoveryPlan, StopReason, World,
+};
 use crate::testing::{gpus, job, manifest, node, outcome, submit, worker};
-use finish::{check_finish, check_segments};
+use interrupted_step::{check_recovery_plan, check_segments};
 
 /// An event: its kind, the index of one of four jobs or workers, and a random number for the
 /// details.
@@ -122,7 +126,7 @@ impl Cluster {
                 self.apply(Command::Scale { job: name, max });
             }
             14 => {
-                let reason = StopWhy::Cancelled;
+                let reason = StopReason::Cancelled;
                 self.apply(Command::Stop {
                     job: name,
                     why: reason,
@@ -164,13 +168,14 @@ impl Cluster {
 
     fn standby_event(&mut self, name: &JobName, job_state: &Job, fails: bool, random: u32) {
         let count = job_state.standbys.len().max(1);
-        let Some((process, seat)) = job_state.standbys.iter().nth(random as usize % count) else {
+        let Some((process, location)) = job_state.standbys.iter().nth(random as usize % count)
+        else {
             return;
         };
         let observations = self.observed.worlds.entry(name.clone()).or_default();
         if fails {
             let cause = "signal 9".to_owned();
-            observations.record_standby_exit(*process, seat, cause, self.now_ms);
+            observations.record_standby_exit(*process, location, cause, self.now_ms);
         } else {
             let is_gone = matches!(observations.standbys.get(process), Some(Standby::Gone(_)));
             if !is_gone {
@@ -192,11 +197,14 @@ impl Cluster {
             26 if random.is_multiple_of(2) => {
                 let processes = world.ranks.iter().map(|rank| rank.process);
                 let us = (0u32..).map(|rank| 100 + (random >> rank) % 400);
-                let pace = |computing_us| Pace {
+                let timing = |computing_us| ProcessTimings {
                     computing_us,
-                    ..Pace::default()
+                    ..ProcessTimings::default()
                 };
-                observations.speed.paces.extend(processes.zip(us.map(pace)));
+                observations
+                    .speed
+                    .timings
+                    .extend(processes.zip(us.map(timing)));
                 observations.speed.num_steps += random % 64;
             }
             22 => observations.broken = random.is_multiple_of(4).then(|| "it is broken".to_owned()),
@@ -265,7 +273,7 @@ impl Cluster {
             }
         }
         for (name, closing) in &decisions.closing {
-            if let (Closing::AfterStep(reason), None) = (closing, decisions.waits.get(name)) {
+            if let (CloseOrder::AfterStep(reason), None) = (closing, decisions.waits.get(name)) {
                 self.check_close_has_effect(name, reason)?;
             }
         }
@@ -277,10 +285,10 @@ impl Cluster {
     }
 
     fn check(&self, command: &Command) -> Result<(), TestCaseError> {
-        if let Command::StartStandby { job, seat, .. } = command {
+        if let Command::StartStandby { job, location, .. } = command {
             let job_state = &self.state.jobs[job];
-            prop_assert!(!job_state.distrusted.contains_key(&seat.worker));
-            self.check_seat(job_state, seat)?;
+            prop_assert!(!job_state.distrusted.contains_key(&location.worker));
+            self.check_location(job_state, location)?;
         }
         let Command::StartWorld { job, world, .. } = command else {
             return Ok(());
@@ -288,10 +296,10 @@ impl Cluster {
         let job_state = &self.state.jobs[job];
         self.check_world(job_state, world)?;
         self.check_kind(job_state, world)?;
-        match &world.finish {
+        match &world.recovery {
             None => self.check_new_world(world),
-            Some(finish) => {
-                self.check_recovery(job_state, &self.observed.worlds[job], world, finish)
+            Some(recovery) => {
+                self.check_recovery(job_state, &self.observed.worlds[job], world, recovery)
             }
         }
     }
@@ -327,12 +335,12 @@ impl Cluster {
             .get_mut(name)
             .expect("the world is observed");
         for rank in (0u32..).map(RankId).take(world.ranks.len()) {
-            let closed = Closed {
+            let closed = CloseReport {
                 why: reason.to_owned(),
                 paused: true,
                 step: Some(world.first_step.next()),
                 kept: segments_assigned_to(world, rank),
-                ..Closed::default()
+                ..CloseReport::default()
             };
             observations.closed.insert(rank, closed);
         }
@@ -359,14 +367,17 @@ impl Cluster {
         let min = match job_state.phase {
             Phase::Stopping(_) => 1,
             _ => {
-                let last = job_state.world.as_ref().filter(|_| world.finish.is_some());
+                let last = job_state
+                    .world
+                    .as_ref()
+                    .filter(|_| world.recovery.is_some());
                 let last = last.map_or(usize::MAX, |last| last.ranks.len());
                 last.min(workers.min as usize)
             }
         };
         // If all ranks must leave, one stays until another rank has its state.
         let mut ranks = world.ranks.iter();
-        let drains = ranks.any(|rank| self.state.draining.contains(&rank.seat.worker));
+        let drains = ranks.any(|rank| self.state.draining.contains(&rank.location.worker));
         let max = workers.max.max(if drains { 2 } else { 1 }) as usize;
         let size = world.ranks.len();
         // Leaving ranks may stay for one more world to hand over segments that only they have.
@@ -382,7 +393,7 @@ impl Cluster {
         for rank in &world.ranks {
             prop_assert_eq!(rank.shards.start, next);
             prop_assert!(rank.shards.num_shards() > 0);
-            prop_assert!(!job_state.distrusted.contains_key(&rank.seat.worker));
+            prop_assert!(!job_state.distrusted.contains_key(&rank.location.worker));
             next = rank.shards.end;
         }
         prop_assert_eq!(next, job_state.spec.num_shards);
@@ -392,11 +403,11 @@ impl Cluster {
 
     fn check_new_world(&self, world: &World) -> Result<(), TestCaseError> {
         for rank in &world.ranks {
-            let Seat {
+            let DeviceLocation {
                 worker,
                 incarnation,
                 device,
-            } = &rank.seat;
+            } = &rank.location;
             let current = self.observed.connected.get(worker);
             prop_assert_eq!(current, Some(incarnation), "{} is not connected", worker);
             prop_assert!(!self.state.draining.contains(worker));
@@ -412,7 +423,7 @@ impl Cluster {
         job_state: &Job,
         observations: &ObservedWorld,
         world: &World,
-        finish: &Finish,
+        recovery: &RecoveryPlan,
     ) -> Result<(), TestCaseError> {
         prop_assert_eq!(world.history, job_state.history);
         let mut reports = Vec::new();
@@ -421,13 +432,13 @@ impl Cluster {
             if report.is_none() {
                 let draining = &self.state.draining;
                 joining::check(draining, job_state, observations, world, rank)?;
-                let current = self.observed.connected.get(&rank.seat.worker);
-                prop_assert_eq!(current, Some(&rank.seat.incarnation));
+                let current = self.observed.connected.get(&rank.location.worker);
+                prop_assert_eq!(current, Some(&rank.location.incarnation));
             }
             reports.push(report.cloned().unwrap_or_default());
         }
-        check_finish(world.first_step, &reports, finish)?;
-        check_segments(world, &reports, finish)
+        check_recovery_plan(world.first_step, &reports, recovery)?;
+        check_segments(world, &reports, recovery)
     }
 }
 
@@ -461,7 +472,7 @@ fn find_report<'a>(
     job_state: &Job,
     observations: &'a ObservedWorld,
     process: crate::ids::ProcessId,
-) -> Option<&'a Closed> {
+) -> Option<&'a CloseReport> {
     let mut ranks = (0u32..).map(RankId).zip(&job_state.world.as_ref()?.ranks);
     let (rank, _) = ranks.find(|(_, placement)| placement.process == process)?;
     let report = observations.closed.get(&rank);

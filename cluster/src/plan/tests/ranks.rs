@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use crate::ids::{JobName, ProcessId, RankId, Step};
-use crate::plan::Closed;
+use crate::plan::CloseReport;
 use crate::state::{Job, World};
 use crate::tree::{self, IndexRange};
 
@@ -35,7 +35,7 @@ impl Ranks {
         let old = self.jobs.entry(name.clone()).or_default();
         let state = |rank: RankId, process| {
             let assigned = segments_assigned_to(world, rank);
-            let Some(finish) = &world.finish else {
+            let Some(recovery) = &world.recovery else {
                 return ProcessState {
                     step: Some(world.first_step),
                     segments: assigned,
@@ -43,7 +43,10 @@ impl Ranks {
                 };
             };
             let mut state: ProcessState = old.get(&process).cloned().unwrap_or_default();
-            let sent = finish.moves.iter().filter(|transfer| transfer.from == rank);
+            let sent = recovery
+                .moves
+                .iter()
+                .filter(|transfer| transfer.from == rank);
             let sent = sent.map(|transfer| IndexRange::new(transfer.segment, transfer.segment + 1));
             let retained = tree::union(&assigned.into_iter().chain(sent).collect::<Vec<_>>());
             state.segments = tree::intersection(&state.segments, &retained);
@@ -82,7 +85,7 @@ impl Ranks {
             };
             return false;
         }
-        let moves = world.finish.iter().flat_map(|finish| &finish.moves);
+        let moves = world.recovery.iter().flat_map(|recovery| &recovery.moves);
         for transfer in moves {
             let process = world.ranks[transfer.to.0 as usize].process;
             let receiver = processes.entry(process).or_default();
@@ -140,11 +143,11 @@ impl Ranks {
     }
 
     /// Returns the report of a rank that closes its world.
-    pub(super) fn close_report(&self, name: &JobName, job: &Job, rank: RankId) -> Closed {
+    pub(super) fn close_report(&self, name: &JobName, job: &Job, rank: RankId) -> CloseReport {
         let world = job.world.as_ref().expect("the job has a world");
         let process = world.ranks[rank.0 as usize].process;
         let state = self.jobs[name][&process].clone();
-        Closed {
+        CloseReport {
             why: "ordered to close".to_owned(),
             paused: false,
             lost: Vec::new(),
@@ -154,7 +157,7 @@ impl Ranks {
             has_reduced: state.has_reduced,
             evaluated: state.evaluated,
             kept: state.segments,
-            is_whole: !state.is_partial,
+            has_current_parameters: !state.is_partial,
         }
     }
 }
@@ -171,8 +174,8 @@ pub(super) fn segments_assigned_to(world: &World, rank: RankId) -> Vec<IndexRang
 
 /// Returns the shards that a rank must contribute to a step.
 fn assigned_shards(world: &World, rank: usize, step: Option<Step>) -> Vec<IndexRange> {
-    match &world.finish {
-        Some(finish) if step == Some(world.first_step) => finish.parts[rank].shards.clone(),
+    match &world.recovery {
+        Some(recovery) if step == Some(world.first_step) => recovery.parts[rank].shards.clone(),
         _ => vec![world.ranks[rank].shards],
     }
 }

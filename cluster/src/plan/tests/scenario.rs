@@ -52,11 +52,13 @@ use std::fmt::Write as _;
 
 use crate::command::{Command, Stamped};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, Step};
-use crate::plan::{Closing, Observed, ObservedWorld, Pace, Plan, Standby, Timeouts, plan};
-use crate::state::{ClusterState, OutcomeKind, Phase, StopWhy, World};
+use crate::plan::{
+    CloseOrder, Observed, ObservedWorld, Plan, ProcessTimings, Standby, Timeouts, plan,
+};
+use crate::state::{ClusterState, OutcomeKind, Phase, StopReason, World};
 use crate::testing::{gpus, job, manifest, node, outcome, submit_with, worker};
 use line::Line;
-use text::{describe, format_gpu, format_poison};
+use text::{describe, format_gpu, format_suspect_shards};
 
 /// Runs a scenario, and returns the same text with the actual results of each block.
 pub(super) fn run_scenario(text: &str) -> String {
@@ -150,7 +152,7 @@ impl Scenario {
             "stop" => self.command(
                 Command::Stop {
                     job: job(name),
-                    why: StopWhy::Cancelled,
+                    why: StopReason::Cancelled,
                 },
                 out,
             ),
@@ -178,19 +180,21 @@ impl Scenario {
                         .collect(),
                 };
                 let standbys = &mut self.observed_world(name).standbys;
-                standbys.insert(line.process(), Standby::Follows { reached });
+                standbys.insert(line.process(), Standby::Following { reached });
             }
             "standby-gone" => {
                 let process = line.process();
-                let seat = self.state.jobs[&job(name)].standbys[&process].clone();
+                let location = self.state.jobs[&job(name)].standbys[&process].clone();
                 let cause = line.words[2..].join(" ");
                 self.observed_world(name)
-                    .record_standby_exit(process, &seat, cause, now_ms);
+                    .record_standby_exit(process, &location, cause, now_ms);
             }
             "unable" => {
                 let host = self.state.nodes[&worker(line.words[1])].host.clone();
                 let reason = line.words[2..].join(" ");
-                self.observed_world(name).unable.insert(host, reason);
+                self.observed_world(name)
+                    .unusable_hosts
+                    .insert(host, reason);
             }
             "broken" => self.observed_world(name).broken = Some(line.reason()),
             "failed" => self.fail(name, &line, out),
@@ -212,7 +216,7 @@ impl Scenario {
                 self.observed_world(name).log_tail += &(line + "\n");
             }
             "abandon" => self.command(Command::AbandonState { job: job(name) }, out),
-            "pace" => self.pace(name, &line),
+            "pace" => self.set_timings(name, &line),
             "drain" | "undrain" => self.command(
                 Command::Drain {
                     worker: worker(name),
@@ -333,18 +337,20 @@ impl Scenario {
         self.observed.worlds.get_mut(&job(name)).unwrap()
     }
 
-    fn pace(&mut self, name: &str, line: &Line<'_>) {
+    fn set_timings(&mut self, name: &str, line: &Line<'_>) {
         let world = self.state.jobs[&job(name)].world.clone().unwrap();
         let speed = &mut self.observed_world(name).speed;
         let numbers = |key| line.find(key).into_iter().flat_map(|list| list.split(','));
         let updates = numbers("updates").chain(std::iter::repeat("0"));
-        let us = numbers("us").zip(updates).map(|(us, update)| Pace {
-            computing_us: us.parse().unwrap(),
-            updating_us: update.parse().unwrap(),
-            ..Pace::default()
-        });
+        let us = numbers("us")
+            .zip(updates)
+            .map(|(us, update)| ProcessTimings {
+                computing_us: us.parse().unwrap(),
+                updating_us: update.parse().unwrap(),
+                ..ProcessTimings::default()
+            });
         let processes = world.ranks.iter().map(|rank| rank.process);
-        speed.paces.extend(processes.zip(us));
+        speed.timings.extend(processes.zip(us));
         speed.num_steps = line.number("steps").unwrap_or(16).try_into().unwrap();
     }
 
@@ -365,7 +371,10 @@ impl Scenario {
                 format!("{job} has already finished at step {step}")
             }
             Ok(Effect::AlreadyRunning { job }) => format!("{job} is already running"),
-            Ok(Effect::Stopping { job, at_rest: true }) => format!("{job} stops immediately"),
+            Ok(Effect::Stopping {
+                job,
+                is_stopped: true,
+            }) => format!("{job} stops immediately"),
             Ok(Effect::Stopping { job, .. }) => format!("{job} stops at the next step boundary"),
             Ok(Effect::ManifestCommitted { job, step }) => {
                 format!("{job} has a checkpoint at step {step}")
@@ -416,8 +425,8 @@ impl Scenario {
     fn print_waits(&mut self, decisions: &Plan, out: &mut String) {
         for (name, closing) in &decisions.closing {
             let (timing, reason) = match closing {
-                Closing::Now(reason) => ("now", reason),
-                Closing::AfterStep(reason) => ("after the step", reason),
+                CloseOrder::Now(reason) => ("now", reason),
+                CloseOrder::AfterStep(reason) => ("after the step", reason),
             };
             // The reason for waiting already starts with the reason for closing.
             let reason = decisions
@@ -449,17 +458,22 @@ impl Scenario {
                 job,
                 world,
                 reason,
-                poison,
+                suspect_shards,
                 ..
             } => {
                 let world_text = describe(world);
-                let poison = poison.as_ref().map(format_poison).unwrap_or_default();
-                writeln!(out, "{job} {world_text}    ({reason}){poison}").unwrap();
+                let suspects = suspect_shards.iter().map(format_suspect_shards);
+                let suspects: String = suspects.collect();
+                writeln!(out, "{job} {world_text}    ({reason}){suspects}").unwrap();
                 self.follow(job, world);
             }
-            Command::StartStandby { job, process, seat } => {
-                let gpu_suffix = format_gpu(seat.device);
-                writeln!(out, "{job} starts {process} on {}{gpu_suffix}", seat.worker).unwrap();
+            Command::StartStandby {
+                job,
+                process,
+                location,
+            } => {
+                let (worker, gpu) = (&location.worker, format_gpu(location.device));
+                writeln!(out, "{job} starts {process} on {worker}{gpu}").unwrap();
             }
             Command::EndStandby {
                 job,

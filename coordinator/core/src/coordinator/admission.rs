@@ -1,6 +1,6 @@
 //! Checks whether a connecting coordinator is a valid member of this Raft group; see ADR 8.
 
-use muster_cluster::command::RULES;
+use muster_cluster::command::SUBMISSION_RULES_VERSION;
 use muster_consensus::ReplicaId;
 use muster_proto::v1;
 
@@ -14,7 +14,7 @@ pub enum AdmissionError {
         "member {from} belongs to cluster {theirs}, but this member belongs to cluster \
          {ours}: their --peers differ, or an address points to another cluster"
     )]
-    OtherCluster {
+    ClusterMismatch {
         /// The ID of the connecting member.
         from: u64,
         /// The shortened ID of the peer's cluster.
@@ -41,7 +41,7 @@ pub enum AdmissionError {
          record of its votes: remove it (`muster coordinator remove {id}`) and add it again \
          under a new ID (`muster coordinator add`)"
     )]
-    OtherDisk {
+    DiskMismatch {
         /// The ID of the member whose disk changed.
         id: u64,
     },
@@ -51,7 +51,7 @@ pub enum AdmissionError {
          different rules: upgrade all members to the newer build; a majority on the same \
          build continues without the others"
     )]
-    OtherRules {
+    RulesMismatch {
         /// The ID of the connecting member.
         from: u64,
     },
@@ -73,7 +73,7 @@ impl Coordinator {
             from: Some(self.options.member()),
             to: to.0,
             to_store_id: store_id.map(Vec::from).unwrap_or_default(),
-            rules: RULES,
+            rules: SUBMISSION_RULES_VERSION,
         }
     }
 
@@ -91,7 +91,7 @@ impl Coordinator {
             ..
         } = &self.options;
         if hello.cluster_id != cluster_id {
-            return Err(AdmissionError::OtherCluster {
+            return Err(AdmissionError::ClusterMismatch {
                 from: from.id,
                 theirs: short_id(&hello.cluster_id),
                 ours: short_id(cluster_id),
@@ -105,11 +105,11 @@ impl Coordinator {
                 id,
             });
         }
-        if hello.rules != RULES {
-            return Err(AdmissionError::OtherRules { from: from.id });
+        if hello.rules != SUBMISSION_RULES_VERSION {
+            return Err(AdmissionError::RulesMismatch { from: from.id });
         }
         if !hello.to_store_id.is_empty() && hello.to_store_id != store_id {
-            return Err(AdmissionError::OtherDisk { id: id.0 });
+            return Err(AdmissionError::DiskMismatch { id: id.0 });
         }
         let member = self.members.get(ReplicaId(from.id));
         // A coordinator that is joining a group does not know any members yet.
@@ -117,7 +117,7 @@ impl Coordinator {
         match member {
             Some(member) => match member.store_id {
                 Some(recorded_id) if from.store_id != recorded_id => {
-                    Err(AdmissionError::OtherDisk { id: from.id })
+                    Err(AdmissionError::DiskMismatch { id: from.id })
                 }
                 _ => Ok(from),
             },

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use muster_cluster::apply::{Answer, Refusal};
-use muster_cluster::command::{Command, Outcome, OutcomeKind, StopWhy};
+use muster_cluster::command::{Command, Outcome, OutcomeKind, StopReason};
 use muster_cluster::ids::{Incarnation, RankId, Step, WorkerName};
 use muster_cluster::plan;
 use muster_cluster::state::{Job, Manifest, Phase, World};
@@ -17,7 +17,7 @@ use muster_proto::v1;
 
 use super::{Coordinator, Now, Output, ProposalKind};
 use crate::links::{Link, Session};
-use crate::ranks::WorldWatch;
+use crate::ranks::WorldTracker;
 
 impl Coordinator {
     /// Proposes the commands that the current state requires. The planner does not run until its
@@ -47,7 +47,7 @@ impl Coordinator {
         let mut deferred = self.jobs_with_pending_events();
         for command in &plan.commands {
             if let Command::Finish { job, .. } | Command::StartWorld { job, .. } = command
-                && !matches!(command, Command::StartWorld { world, .. } if world.finish.is_some())
+                && !matches!(command, Command::StartWorld { world, .. } if world.recovery.is_some())
                 && self.has_pending_observations(job)
             {
                 deferred.insert(job.clone());
@@ -57,10 +57,13 @@ impl Coordinator {
         let names = self.state.open_jobs().map(|(name, _)| name);
         for name in names.filter(|name| !deferred.contains(*name)) {
             // A job without a world is watched only while it waits for more workers to join.
-            let is_waiting_for_workers = plan.waits.get(name).is_some_and(|wait| wait.gathers);
+            let is_waiting_for_workers = plan
+                .waits
+                .get(name)
+                .is_some_and(|wait| wait.waits_for_more_ranks);
             if is_waiting_for_workers || self.worlds.contains_key(name) {
                 let world = self.worlds.entry(name.clone()).or_default();
-                plan.record_in(&mut world.watch, name, now.monotonic_ms);
+                plan.record_in(&mut world.observed, name, now.monotonic_ms);
             }
         }
         self.waits = plan.waits;
@@ -68,7 +71,8 @@ impl Coordinator {
         self.closing.clear();
         for (name, closing) in plan.closing {
             if let Some(world) = self.worlds.get(&name) {
-                self.closing.insert(name, (world.watch.generation, closing));
+                self.closing
+                    .insert(name, (world.observed.generation, closing));
             }
         }
         for command in plan.commands {
@@ -155,7 +159,7 @@ impl Coordinator {
             *since = now.monotonic_ms;
         }
         for world in self.worlds.values_mut() {
-            if let Some(since) = &mut world.watch.closing_since_ms {
+            if let Some(since) = &mut world.observed.closing_since_ms {
                 *since = now.monotonic_ms;
             }
         }
@@ -195,7 +199,7 @@ impl Coordinator {
         self.observed.leaving = leaving.map(|link| link.worker.clone()).collect();
         let open = self.state.open_jobs();
         let watched = open.filter_map(|(job, _)| self.worlds.get_key_value(job));
-        let watched = watched.map(|(job, world)| (job.clone(), world.watch.clone()));
+        let watched = watched.map(|(job, world)| (job.clone(), world.observed.clone()));
         self.observed.worlds = watched.collect();
     }
 
@@ -230,29 +234,30 @@ impl Coordinator {
             let Some(world) = job.world.as_ref() else {
                 continue;
             };
-            let Some(watch) = self
+            let Some(tracker) = self
                 .worlds
                 .get_mut(name)
-                .filter(|watch| watch.watch.generation == job.generation)
+                .filter(|tracker| tracker.observed.generation == job.generation)
             else {
                 continue;
             };
             let committed = job.latest_manifest().map(|manifest| manifest.step);
-            if let Some(manifest) = watch.manifest(job.history, committed) {
+            if let Some(manifest) = tracker.manifest(job.history, committed) {
                 let command = Command::CommitManifest {
                     job: name.clone(),
                     manifest,
                 };
                 proposals.push((ProposalKind::Commit(name.clone()), command));
             }
-            if let Some((history, step, reason)) = &watch.damaged {
+            if let Some((history, step, reason)) = &tracker.damaged {
                 let is_match =
                     |manifest: &Manifest| (manifest.history, manifest.step) == (*history, *step);
                 if !job.manifests.iter().any(is_match) {
-                    watch.watch.broken = Some(format!("the checkpoint at step {step} is damaged"));
+                    tracker.observed.broken =
+                        Some(format!("the checkpoint at step {step} is damaged"));
                 } else if job.manifests.len() == 1 {
                     let message = only_checkpoint_damaged_reason(*step, reason);
-                    watch.failed.get_or_insert(message);
+                    tracker.failed.get_or_insert(message);
                 } else {
                     let command = Command::RejectManifest {
                         job: name.clone(),
@@ -263,16 +268,17 @@ impl Coordinator {
                     proposals.push((ProposalKind::Reject(name.clone()), command));
                 }
             }
-            if !watch.watch.unable.is_empty()
-                && !watch.may_have_state(world)
-                && let Some(reason) = cluster_wide_failure_reason(&watch.watch.unable, &hosts)
+            if !tracker.observed.unusable_hosts.is_empty()
+                && !tracker.may_have_state(world)
+                && let Some(reason) =
+                    cluster_wide_failure_reason(&tracker.observed.unusable_hosts, &hosts)
             {
-                watch.failed.get_or_insert(reason);
+                tracker.failed.get_or_insert(reason);
             }
-            if is_terminating_scripts(job, watch, world, &self.observed.connected) {
+            if is_terminating_scripts(job, tracker, world, &self.observed.connected) {
                 continue;
             }
-            if let Some(outcome) = job_outcome(job, watch, world) {
+            if let Some(outcome) = job_outcome(job, tracker, world) {
                 let command = Command::Finish {
                     job: name.clone(),
                     generation: job.generation,
@@ -330,32 +336,32 @@ fn cluster_wide_failure_reason(
 /// handling their termination signal. Ending the job would kill them.
 fn is_terminating_scripts(
     job: &Job,
-    watch: &WorldWatch,
+    tracker: &WorldTracker,
     world: &World,
     connected: &BTreeMap<WorkerName, Incarnation>,
 ) -> bool {
-    let observed = &watch.watch;
+    let observed = &tracker.observed;
     let mut ranks = (0u32..).map(RankId).zip(&world.ranks);
     job.spec.restarts.is_some()
-        && watch.failed_program.is_some()
-        && world.finish.is_none()
+        && tracker.failed_program.is_some()
+        && world.recovery.is_none()
         && ranks.any(|(rank, placement)| {
-            connected.get(&placement.seat.worker) == Some(&placement.seat.incarnation)
+            connected.get(&placement.location.worker) == Some(&placement.location.incarnation)
                 && !observed.closed.contains_key(&rank)
                 && !observed.gone.contains_key(&rank)
         })
 }
 
 /// Returns the job's outcome according to its ranks' reports, or `None` while it is still running.
-fn job_outcome(job: &Job, watch: &WorldWatch, world: &World) -> Option<Outcome> {
-    let reason = match (&watch.failed, watch.final_report(world.ranks.len())) {
+fn job_outcome(job: &Job, tracker: &WorldTracker, world: &World) -> Option<Outcome> {
+    let reason = match (&tracker.failed, tracker.final_report(world.ranks.len())) {
         (Some(message), _) => message.clone(),
         (None, Some(Err(disagreement))) => disagreement,
         (None, Some(Ok(mut done))) => {
             // Scripts exit independently. The job is complete only if none of them was stopped.
             done.stopped |=
-                job.spec.restarts.is_some() && watch.done.values().any(|done| done.stopped);
-            let outcome = done_outcome(job, done, watch.peak_memory_bytes(world));
+                job.spec.restarts.is_some() && tracker.done.values().any(|done| done.stopped);
+            let outcome = done_outcome(job, done, tracker.peak_memory_bytes(world));
             return Some(outcome);
         }
         (None, None) => {
@@ -364,19 +370,19 @@ fn job_outcome(job: &Job, watch: &WorldWatch, world: &World) -> Option<Outcome> 
             let Phase::Stopping(stop_reason) = job.phase else {
                 return None;
             };
-            return watch.cannot_have_started(world).then(|| {
+            return tracker.cannot_have_started(world).then(|| {
                 let reason = "the job was stopped before all of its ranks were ready";
                 job.outcome_at_checkpoint(stop_reason.into(), reason.to_owned())
             });
         }
     };
-    Some(job.failed(reason, watch.failed_program))
+    Some(job.failed(reason, tracker.failed_program))
 }
 
 fn done_outcome(job: &Job, done: v1::Done, peak_memory_bytes: Vec<u64>) -> Outcome {
     let kind = match (done.stopped, &job.phase) {
         (false, _) => OutcomeKind::Completed,
-        (true, Phase::Stopping(StopWhy::Cancelled)) => OutcomeKind::Cancelled,
+        (true, Phase::Stopping(StopReason::Cancelled)) => OutcomeKind::Cancelled,
         (true, _) => OutcomeKind::Interrupted,
     };
     Outcome {

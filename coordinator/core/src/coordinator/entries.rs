@@ -108,7 +108,7 @@ impl Coordinator {
         if self.is_leader && answer.is_ok() {
             match &command {
                 Some(Command::StartWorld { job, world, .. }) => {
-                    self.watch_next_world(job, last_world.as_ref(), world);
+                    self.track_next_world(job, last_world.as_ref(), world);
                 }
                 Some(Command::EndStandby { job, process, .. }) => {
                     if let Some(world) = self.worlds.get_mut(job) {

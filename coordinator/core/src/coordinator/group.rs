@@ -12,7 +12,7 @@ use muster_proto::{convert, v1};
 
 use super::{Coordinator, Options, Output, PendingReply, ProposalKind, Reply, ReplyTo};
 use crate::members::{Members, is_wildcard_address};
-use crate::ranks::WorldWatch;
+use crate::ranks::WorldTracker;
 use crate::snapshot::Snapshot;
 
 /// The maximum gap between the highest member ID so far and a new one. IDs only increase, so a
@@ -391,14 +391,14 @@ impl Coordinator {
             let (reply_to, reply) = (pending.reply_to(), Reply::NotLeading(leader));
             outputs.push(Output::Reply { reply_to, reply });
         }
-        outputs.push(Output::Leads(is_me));
+        outputs.push(Output::LeadershipChanged(is_me));
         if is_me {
             // A new leader knows nothing about the ranks of running jobs, so start tracking them.
             let running = self.state.open_jobs().filter(|(_, job)| job.has_world());
-            let watch = |(name, job): (&JobName, &Arc<Job>)| {
-                (name.clone(), WorldWatch::new(job.generation))
+            let tracker = |(name, job): (&JobName, &Arc<Job>)| {
+                (name.clone(), WorldTracker::new(job.generation))
             };
-            self.worlds = running.map(watch).collect();
+            self.worlds = running.map(tracker).collect();
         }
     }
 }

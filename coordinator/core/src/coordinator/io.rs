@@ -190,7 +190,7 @@ pub enum Output {
     },
     /// This coordinator gained (`true`) or lost (`false`) leadership. On losing it, close all
     /// worker and client streams.
-    Leads(bool),
+    LeadershipChanged(bool),
     /// The group's members or their addresses changed.
     Members(Members),
     /// This coordinator was removed from the group.

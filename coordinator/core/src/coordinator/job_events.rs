@@ -66,12 +66,16 @@ impl Coordinator {
                 step: step.0,
                 reason: reason.clone(),
             },
-            (Effect::Finished { .. }, _) | (Effect::Stopping { at_rest: true, .. }, _) => {
-                match &job.phase {
-                    Phase::Ended(outcome) => self.finished_event(name, job, outcome),
-                    _ => return,
-                }
-            }
+            (Effect::Finished { .. }, _)
+            | (
+                Effect::Stopping {
+                    is_stopped: true, ..
+                },
+                _,
+            ) => match &job.phase {
+                Phase::Ended(outcome) => self.finished_event(name, job, outcome),
+                _ => return,
+            },
             _ => return,
         };
         let event = |history: History, payload| Event {

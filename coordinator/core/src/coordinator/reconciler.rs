@@ -8,7 +8,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, Step};
-use muster_cluster::plan::Closing;
+use muster_cluster::plan::CloseOrder;
 use muster_cluster::state::{Job, Manifest, Phase, Placement, World};
 use muster_proto::{convert, v1};
 use v1::rank_order::Order;
@@ -16,7 +16,7 @@ use v1::to_worker::Message;
 
 use super::{Coordinator, Output, SendBudget, Session};
 use crate::links::SentOrders;
-use crate::ranks::WorldWatch;
+use crate::ranks::WorldTracker;
 
 impl Coordinator {
     /// Sends every required order that has not been sent yet. Messages that grow with the world
@@ -26,15 +26,15 @@ impl Coordinator {
         send_budget.has_backlog = false;
         for (name, job) in self.state.open_jobs() {
             let Some(world) = &job.world else { continue };
-            let watch = self
+            let tracker = self
                 .worlds
                 .get(name)
-                .filter(|watch| watch.watch.generation == world.generation);
+                .filter(|tracker| tracker.observed.generation == world.generation);
             let reconciler = Reconciler {
                 name,
                 job,
                 world,
-                watch,
+                tracker,
                 peers: OnceCell::new(),
                 assignment: OnceCell::new(),
                 closing: self
@@ -43,21 +43,21 @@ impl Coordinator {
                     .filter(|(generation, _)| *generation == world.generation)
                     .map(|(_, closing)| closing),
                 stuck: self.stuck.get(name).cloned().unwrap_or_default(),
-                gone: watch
-                    .map(|watch| watch.watch.gone.keys().copied().collect())
+                gone: tracker
+                    .map(|tracker| tracker.observed.gone.keys().copied().collect())
                     .unwrap_or_default(),
                 cluster_id: &self.options.cluster_id,
                 checkpoints: &self.options.checkpoints,
-                collective_timeout_ms: self
-                    .timeouts
-                    .collective_timeout_ms(watch.map_or(0, |watch| watch.watch.speed.step_us)),
+                collective_timeout_ms: self.timeouts.collective_timeout_ms(
+                    tracker.map_or(0, |tracker| tracker.observed.speed.step_us),
+                ),
                 detect_ms: self.timeouts.detect_ms,
             };
             for (rank, placement) in (0u32..).zip(&world.ranks) {
-                let seat = &placement.seat;
+                let location = &placement.location;
                 let link = self
                     .links
-                    .get_for_incarnation(&seat.worker, seat.incarnation);
+                    .get_for_incarnation(&location.worker, location.incarnation);
                 if let Some((session, link)) = link {
                     let sent = link.sent_orders(name, placement.process);
                     let mut messages = Vec::new();
@@ -65,13 +65,14 @@ impl Coordinator {
                     send(session, messages, outputs);
                 }
             }
-            for (process, seat) in &job.standbys {
+            for (process, location) in &job.standbys {
                 let link = self
                     .links
-                    .get_for_incarnation(&seat.worker, seat.incarnation);
+                    .get_for_incarnation(&location.worker, location.incarnation);
                 if let Some((session, link)) = link {
                     let sent = link.sent_orders(name, *process);
-                    let follow = watch.and_then(|watch| watch.follow_targets(*process, job, world));
+                    let follow =
+                        tracker.and_then(|tracker| tracker.follow_targets(*process, job, world));
                     let mut messages = Vec::new();
                     reconciler.orders_to_standby(*process, follow, sent, &mut messages);
                     send(session, messages, outputs);
@@ -102,7 +103,7 @@ impl Coordinator {
                 let is_done = self
                     .worlds
                     .get(name)
-                    .is_some_and(|watch| watch.done.contains_key(process));
+                    .is_some_and(|tracker| tracker.done.contains_key(process));
                 if is_done && !finished_keys.contains_key(name) {
                     let archived_job = || {
                         let archived_job = self.archive.get(name, &self.options.resolve_job);
@@ -123,7 +124,7 @@ impl Coordinator {
                 false
             });
         }
-        self.prune_world_watches();
+        self.prune_world_trackers();
     }
 
     /// Returns the manifests of a job's checkpoints. Each includes the job's current checkpoint
@@ -141,7 +142,7 @@ impl Coordinator {
     }
 
     /// Drops the observations of an ended job once no worker needs further orders for that job.
-    fn prune_world_watches(&mut self) {
+    fn prune_world_trackers(&mut self) {
         if self.worlds.len() > self.state.num_open_jobs() {
             let sent = self.links.iter().flat_map(|(_, link)| link.sent.keys());
             let with_orders: BTreeSet<&JobName> = sent.map(|(job, _)| job).collect();
@@ -189,13 +190,13 @@ struct Reconciler<'a> {
     name: &'a JobName,
     job: &'a Job,
     world: &'a World,
-    watch: Option<&'a WorldWatch>,
+    tracker: Option<&'a WorldTracker>,
     /// The ranks' addresses, or `None` until all ranks are listening. Computed on first use.
     peers: OnceCell<Option<v1::Peers>>,
     /// The part of the assignment that all ranks share, and its size in bytes. Computed on first
     /// use.
     assignment: OnceCell<(v1::Assignment, usize)>,
-    closing: Option<&'a Closing>,
+    closing: Option<&'a CloseOrder>,
     /// Unresponsive processes that must be killed.
     stuck: BTreeSet<ProcessId>,
     /// The ranks whose processes have exited.
@@ -234,12 +235,12 @@ impl Reconciler<'_> {
             messages.push(Message::Assignment(v1::Assignment {
                 rank,
                 process,
-                cuda: placement.seat.device.cuda(),
+                cuda: placement.location.device.cuda(),
                 ..assignment.clone()
             }));
         }
         if sent.peers != Some(generation)
-            && let Some(peers) = self.peers.get_or_init(|| self.watch?.peers(self.world))
+            && let Some(peers) = self.peers.get_or_init(|| self.tracker?.peers(self.world))
             && send_budget.try_spend(peers.addresses.len())
         {
             sent.peers = Some(generation);
@@ -252,11 +253,11 @@ impl Reconciler<'_> {
             messages.push(order_message(&key, Order::Stop(v1::StopOrder { why })));
         }
         match self.closing.filter(|_| !self.gone.contains(&RankId(rank))) {
-            Some(Closing::Now(reason)) if is_new(&mut sent.close) => {
+            Some(CloseOrder::Now(reason)) if is_new(&mut sent.close) => {
                 let reason = reason.clone();
                 messages.push(order_message(&key, Order::Close(v1::Close { reason })));
             }
-            Some(Closing::AfterStep(reason)) if is_new(&mut sent.pause) => {
+            Some(CloseOrder::AfterStep(reason)) if is_new(&mut sent.pause) => {
                 let reason = reason.clone();
                 messages.push(order_message(&key, Order::Pause(v1::Pause { reason })));
             }
@@ -297,10 +298,10 @@ impl Reconciler<'_> {
             process: process.0,
         };
         if sent.assigned.replace(Generation(0)).is_none() {
-            let seat = self.job.standbys.get(&process);
+            let location = self.job.standbys.get(&process);
             messages.push(Message::Assignment(v1::Assignment {
                 process: process.0,
-                cuda: seat.and_then(|seat| seat.device.cuda()),
+                cuda: location.and_then(|location| location.device.cuda()),
                 ..self.assignment(false)
             }));
         }
@@ -325,7 +326,7 @@ impl Reconciler<'_> {
         } = self;
         let shard_ranges: Vec<_> = world.ranks.iter().map(|rank| rank.shards).collect();
         let source = job.manifests.iter().find(|manifest| {
-            world.finish.is_none()
+            world.recovery.is_none()
                 && world.first_step != Step(0)
                 && manifest.step == world.first_step
         });
@@ -351,7 +352,7 @@ impl Reconciler<'_> {
             cuda: None,
             layout: convert::layout(if is_rank { &shard_ranges } else { &[] }),
             first_step: world.first_step.0,
-            finish: world.finish.as_ref().filter(|_| is_rank).map(Into::into),
+            finish: world.recovery.as_ref().filter(|_| is_rank).map(Into::into),
             source: source.filter(|_| is_rank),
             committed_step: job.committed_step().0,
             job_spec: Some(convert::job_to_proto(&job.spec)),
@@ -368,9 +369,9 @@ impl Reconciler<'_> {
                 Vec::new()
             },
             suspect: job
-                .poison
+                .suspect_shards
                 .as_ref()
-                .filter(|poison| is_rank && poison.num_worlds > 1)
+                .filter(|suspects| is_rank && suspects.num_worlds > 1)
                 .map(Into::into),
         }
     }

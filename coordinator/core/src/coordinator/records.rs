@@ -95,12 +95,12 @@ impl Coordinator {
     /// Records the ranks of a new world (process group) whose processes are already running. This
     /// happens when the new world reuses processes from the previous one.
     pub(super) fn observe_ranks(&mut self, job: &JobName, world: &World) {
-        let pids = self.worlds.get(job).map(|watch| watch.pids.clone());
+        let pids = self.worlds.get(job).map(|tracker| tracker.pids.clone());
         let pids = pids.unwrap_or_default();
         for (rank, placement) in (0u32..).zip(&world.ranks) {
             if let Some(pid) = pids.get(&placement.process) {
                 let key = rank_key(job, world, rank, placement.process);
-                self.observe_rank(key, placement.seat.worker.to_string(), *pid);
+                self.observe_rank(key, placement.location.worker.to_string(), *pid);
             }
         }
     }
@@ -110,27 +110,28 @@ impl Coordinator {
     /// produces no event.
     pub(super) fn observe_missing_ranks(&mut self, job: &JobName, next: &World) {
         let world = self.state.jobs.get(job).and_then(|job| job.world.clone());
-        let watch = self.worlds.get(job).map(|world| &world.watch);
-        let (Some(previous), Some(watch)) = (world, watch) else {
+        let tracker = self.worlds.get(job).map(|world| &world.observed);
+        let (Some(previous), Some(tracker)) = (world, tracker) else {
             return;
         };
         let progress = self.job_progress(job);
-        if watch.generation != previous.generation || self.jobs_with_pending_events().contains(job)
+        if tracker.generation != previous.generation
+            || self.jobs_with_pending_events().contains(job)
         {
             return;
         }
         let ranks = (0u32..).zip(&previous.ranks);
         let missing = ranks.filter(|(rank, placement)| {
             !next.has(placement.process)
-                && !watch.closed.contains_key(&RankId(*rank))
+                && !tracker.closed.contains_key(&RankId(*rank))
                 && !progress.is_some_and(|progress| progress.has_published_loss(*rank))
         });
         let missing: Vec<_> = missing
             .map(|(rank, placement)| {
-                let reason = watch.gone.get(&RankId(rank)).cloned();
+                let reason = tracker.gone.get(&RankId(rank)).cloned();
                 let reason = reason.unwrap_or_else(|| "it stopped responding".to_owned());
                 let key = rank_key(job, &previous, rank, placement.process);
-                (key, placement.seat.worker.to_string(), reason)
+                (key, placement.location.worker.to_string(), reason)
             })
             .collect();
         for (key, worker, reason) in missing {
@@ -269,7 +270,7 @@ impl Coordinator {
             return;
         };
         if let (Some(key), Some(body)) = (record.key.clone(), &record.record) {
-            self.watch_mut(&job);
+            self.tracker_mut(&job);
             self.observe_record(&job, &key, body);
         }
         if self

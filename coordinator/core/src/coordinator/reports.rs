@@ -6,17 +6,18 @@
 
 use muster_cluster::apply::Refusal;
 use muster_cluster::ids::{Generation, History, JobName, ProcessId, RankId, Step, WorkerName};
-use muster_cluster::plan::Suspect;
+use muster_cluster::plan::SuspectSamples;
 use muster_cluster::state::ProgramFailure;
 use muster_proto::{convert, v1};
 use v1::from_worker::Message as FromWorker;
 use v1::rank_report::Report;
 use v1::to_worker::Message as ToWorker;
 
+use super::process_role::ProcessRole;
 use super::reconciler::terminate_order;
 use super::{Coordinator, Now, Output, Session};
 use crate::links::Link;
-use crate::ranks::WorldWatch;
+use crate::ranks::WorldTracker;
 
 /// The maximum length of a stored exit reason. The reason ends with a line of the rank's log, which
 /// may be long.
@@ -175,14 +176,14 @@ impl Coordinator {
         let Some((job, worker, role)) = self.resolve_role(session, &key) else {
             return;
         };
-        let watch = self.watch_mut(&job);
-        watch.pids.insert(process, running.pid);
+        let tracker = self.tracker_mut(&job);
+        tracker.pids.insert(process, running.pid);
         if !running.address.is_empty() {
             let ready = v1::Ready {
                 address: running.address,
                 feed: running.feed,
             };
-            watch.record_ready(process, ready, role == ProcessRole::Standby);
+            tracker.record_ready(process, ready, role == ProcessRole::Standby);
         }
         if let ProcessRole::Rank(rank) = role {
             let key = v1::RankKey {
@@ -215,20 +216,20 @@ impl Coordinator {
         }
         let process = ProcessId(key.process);
         let is_current = Generation(key.generation) == self.state.jobs[&job].generation;
-        if let Report::Unable(unable) = report {
-            return self.on_host_failure(&job, &worker, role, key, unable.reason, now);
+        if let Report::Unable(unusable_hosts) = report {
+            return self.on_host_failure(&job, &worker, role, key, unusable_hosts.reason, now);
         }
         let workers = match &report {
             Report::Failed(failed) => self.describe_workers(&job, &failed.ranks),
             _ => String::new(),
         };
-        let watch = self.watch_mut(&job);
+        let tracker = self.tracker_mut(&job);
         let rank = match role {
             ProcessRole::Rank(rank) => rank,
             ProcessRole::Standby => {
                 match report {
-                    Report::Ready(ready) => watch.record_ready(process, ready, true),
-                    Report::Following(following) => watch.record_following(process, following),
+                    Report::Ready(ready) => tracker.record_ready(process, ready, true),
+                    Report::Following(following) => tracker.record_following(process, following),
                     Report::Failed(failed) => {
                         self.on_standby_lost(&job, process, failed.message, now);
                     }
@@ -238,44 +239,47 @@ impl Coordinator {
             }
         };
         match report {
-            Report::Ready(ready) => watch.record_ready(process, ready, false),
+            Report::Ready(ready) => tracker.record_ready(process, ready, false),
             // A checkpoint file stays valid even if an earlier world wrote it.
             Report::CheckpointPart(part) => {
-                if let Err(disagreement) = watch.record_part(part) {
-                    watch.failed.get_or_insert(disagreement);
+                if let Err(disagreement) = tracker.record_part(part) {
+                    tracker.failed.get_or_insert(disagreement);
                 }
             }
             // A fatal error fails the job even if an earlier world reported it.
             Report::Failed(failed) => {
-                if watch.failed.is_none() {
-                    watch.failed = Some(format!("rank {rank}: {}{workers}", failed.message));
-                    watch.failed_program = ProgramFailure::new(rank, failed.program_exit_code);
+                if tracker.failed.is_none() {
+                    tracker.failed = Some(format!("rank {rank}: {}{workers}", failed.message));
+                    tracker.failed_program = ProgramFailure::new(rank, failed.program_exit_code);
                 }
             }
             _ if !is_current => self.num_stale_reports += 1,
             Report::SuspectSamples(samples) => {
                 let shards = samples.shards.into_iter();
-                watch.watch.suspect = Some(Suspect {
+                tracker.observed.suspect = Some(SuspectSamples {
                     step: Step(samples.step),
                     rows: shards.map(|shard| (shard.shard, shard.rows)).collect(),
                 });
             }
             Report::Closed(closed) => {
-                if watch.record_closed(rank, closed, now.monotonic_ms).is_err() {
+                if tracker
+                    .record_closed(rank, closed, now.monotonic_ms)
+                    .is_err()
+                {
                     self.num_stale_reports += 1;
                 }
             }
             Report::CheckpointDamaged(damaged) => {
                 let history = History(damaged.history);
-                watch
+                tracker
                     .damaged
                     .get_or_insert((history, Step(damaged.step), damaged.reason));
             }
             Report::Done(done) => {
-                watch.done.insert(process, done);
+                tracker.done.insert(process, done);
             }
             Report::Arranged(arrangement) => {
-                if watch.record_arrangement(&arrangement) {
+                if tracker.record_arrangement(&arrangement) {
                     self.observe_arrangement(key, arrangement);
                 }
             }
@@ -299,14 +303,14 @@ impl Coordinator {
     ) {
         let node = self.state.nodes.get(worker);
         if let Some((host, incarnation)) = node.map(|node| (node.host.clone(), node.incarnation)) {
-            let (process, watch) = (ProcessId(key.process), self.watch_mut(job));
-            let last_failure = watch.watch.failures.get(worker);
+            let (process, tracker) = (ProcessId(key.process), self.tracker_mut(job));
+            let last_failure = tracker.observed.failures.get(worker);
             let last_failure =
                 last_failure.filter(|last_failure| last_failure.incarnation == incarnation);
             let is_standby = role == ProcessRole::Standby;
             let is_repeat = is_standby
                 && last_failure.is_some_and(|last_failure| last_failure.process < process);
-            watch.record_host_failure(&host, reason.clone(), is_repeat);
+            tracker.record_host_failure(&host, reason.clone(), is_repeat);
         }
         match role {
             ProcessRole::Rank(rank) => self.on_rank_lost(job, worker, rank, key, reason),
@@ -320,7 +324,7 @@ impl Coordinator {
         let world = self.state.jobs.get(job).and_then(|job| job.world.as_ref());
         let location = |rank: &u32| {
             let placement = world?.ranks.get(*rank as usize)?;
-            Some(format!("rank {rank} on {}", placement.seat.worker))
+            Some(format!("rank {rank} on {}", placement.location.worker))
         };
         let locations: Vec<String> = ranks.iter().filter_map(location).collect();
         if locations.is_empty() {
@@ -354,17 +358,17 @@ impl Coordinator {
             return self.on_host_failure(&job, &worker, role, key, exited.repeats, now);
         }
         if !exited.log_tail.trim().is_empty() {
-            self.watch_mut(&job).watch.log_tail = exited.log_tail;
+            self.tracker_mut(&job).observed.log_tail = exited.log_tail;
         }
         match role {
             ProcessRole::Rank(rank) => {
                 // Codes up to 128 mean that the rank itself failed, not the user's program.
                 let exit_code = Some(exited.exit_code).filter(|code| *code > 128);
-                let watch = &mut self.watch_mut(&job).watch;
-                if watch.gone.is_empty() {
+                let observed = &mut self.tracker_mut(&job).observed;
+                if observed.gone.is_empty() {
                     // A lost rank is a more likely root cause than the programs that failed after
                     // losing it.
-                    watch.program_failure = ProgramFailure::new(rank, exit_code.unwrap_or(0));
+                    observed.program_failure = ProgramFailure::new(rank, exit_code.unwrap_or(0));
                 }
                 self.on_rank_lost(&job, &worker, rank, key, reason);
             }
@@ -381,10 +385,10 @@ impl Coordinator {
         key: v1::RankKey,
         reason: String,
     ) {
-        let watch = &mut self.watch_mut(job).watch;
+        let observed = &mut self.tracker_mut(job).observed;
         // The gradients that the rank reported holding are lost with it.
-        watch.closed.remove(&rank);
-        let is_new = watch.gone.insert(rank, reason.clone()).is_none();
+        observed.closed.remove(&rank);
+        let is_new = observed.gone.insert(rank, reason.clone()).is_none();
         if is_new && let Some(job) = self.state.jobs.get(job) {
             let key = v1::RankKey {
                 rank: rank.0,
@@ -414,10 +418,13 @@ impl Coordinator {
 
     /// Records that one of a job's standbys is gone.
     fn on_standby_lost(&mut self, job: &JobName, process: ProcessId, reason: String, now: Now) {
-        let seats = self.state.jobs.get(job).map(|job| &job.standbys);
-        if let Some(seat) = seats.and_then(|seats| seats.get(&process)).cloned() {
-            let watch = &mut self.watch_mut(job).watch;
-            watch.record_standby_exit(process, &seat, reason, now.monotonic_ms);
+        let locations = self.state.jobs.get(job).map(|job| &job.standbys);
+        if let Some(location) = locations
+            .and_then(|locations| locations.get(&process))
+            .cloned()
+        {
+            let observed = &mut self.tracker_mut(job).observed;
+            observed.record_standby_exit(process, &location, reason, now.monotonic_ms);
         }
     }
 
@@ -429,85 +436,42 @@ impl Coordinator {
         record: &v1::step_record::Record,
     ) {
         let world = self.state.jobs.get(job).and_then(|job| job.world.as_ref());
-        let (Some(world), Some(WorldWatch { watch, paces, .. })) =
-            (world, self.worlds.get_mut(job))
+        let (
+            Some(world),
+            Some(WorldTracker {
+                observed, timings, ..
+            }),
+        ) = (world, self.worlds.get_mut(job))
         else {
             return;
         };
-        let is_latest_generation = watch.generation.0 == key.generation;
-        watch.progressed |= is_latest_generation;
+        let is_latest_generation = observed.generation.0 == key.generation;
+        observed.progressed |= is_latest_generation;
         if let v1::step_record::Record::Applied(applied) = record {
-            watch.applied = watch.applied.max(Some(Step(applied.step)));
+            observed.applied = observed.applied.max(Some(Step(applied.step)));
             if is_latest_generation {
-                paces.record(world, applied, &mut watch.speed);
+                timings.record(world, applied, &mut observed.speed);
             }
         }
     }
 
-    /// Returns the job, worker and role of the process that a message refers to. Counts a stale
-    /// report and returns `None` if the process is not part of the job, or if the stream belongs to
-    /// another worker.
-    fn resolve_role(
-        &mut self,
-        session: Session,
-        key: &v1::RankKey,
-    ) -> Option<(JobName, WorkerName, ProcessRole)> {
-        let role = self.find_role(session, key);
-        if role.is_none() {
-            self.num_stale_reports += 1;
-        }
-        role
-    }
-
-    fn find_role(
-        &self,
-        session: Session,
-        key: &v1::RankKey,
-    ) -> Option<(JobName, WorkerName, ProcessRole)> {
-        let name = convert::job_name(&key.job).ok()?;
-        let job = self.state.jobs.get(&name)?;
-        let world = job.world.as_ref()?;
-        let link = self.links.get(session)?;
-        let process = ProcessId(key.process);
-        let ranks = (0u32..).map(RankId).zip(&world.ranks);
-        let mut ranks = ranks.filter(|(_, placement)| placement.process == process);
-        let (role, seat) = match (ranks.next(), job.standbys.get(&process)) {
-            (Some((rank, placement)), _) => (ProcessRole::Rank(rank), &placement.seat),
-            (None, Some(seat)) => (ProcessRole::Standby, seat),
-            (None, None) => return None,
-        };
-        let is_from_assigned_worker =
-            seat.worker == link.worker && seat.incarnation == link.node.incarnation;
-        (is_from_assigned_worker && key.history == job.history.0)
-            .then(|| (name, link.worker.clone(), role))
-    }
-
     /// Returns the observations of a job's latest world. A new leader starts with none.
-    pub(super) fn watch_mut(&mut self, job: &JobName) -> &mut WorldWatch {
+    pub(super) fn tracker_mut(&mut self, job: &JobName) -> &mut WorldTracker {
         let generation = self
             .state
             .jobs
             .get(job)
             .map(|job| job.generation)
             .unwrap_or_default();
-        let watch = self
+        let tracker = self
             .worlds
             .entry(job.clone())
-            .or_insert_with(|| WorldWatch::new(generation));
-        if watch.watch.generation != generation {
-            *watch = WorldWatch::new(generation);
+            .or_insert_with(|| WorldTracker::new(generation));
+        if tracker.observed.generation != generation {
+            *tracker = WorldTracker::new(generation);
         }
-        watch
+        tracker
     }
-}
-
-/// The role of a process in its job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ProcessRole {
-    /// A rank of the latest world.
-    Rank(RankId),
-    /// A process waiting to join a world.
-    Standby,
 }
 
 /// Builds the message that closes a worker's stream with a reason.

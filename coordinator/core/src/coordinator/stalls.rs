@@ -30,16 +30,16 @@ impl Coordinator {
         let now_ms = self.now.monotonic_ms;
         let is_script = self.state.jobs[name].spec.restarts.is_some();
         let (step, for_ms, waits) = (busy.step.saturating_add(1), busy.for_ms, busy.waits);
-        let watch = self.watch_mut(name);
-        watch.busy.insert(ProcessId(key.process), (busy, now_ms));
-        if let Some(since) = &mut watch.watch.closing_since_ms {
+        let tracker = self.tracker_mut(name);
+        tracker.busy.insert(ProcessId(key.process), (busy, now_ms));
+        if let Some(since) = &mut tracker.observed.closing_since_ms {
             // This rank is responsive. It reports the close once its script has exited.
             if is_script {
                 *since = now_ms;
             }
             return;
         }
-        let is_due = for_ms >= watch.published_stall_ms.saturating_mul(REPEAT_FACTOR)
+        let is_due = for_ms >= tracker.published_stall_ms.saturating_mul(REPEAT_FACTOR)
             && (!waits || for_ms >= MIN_WAITING_MS);
         if is_script || !is_due {
             return;
@@ -49,7 +49,7 @@ impl Coordinator {
         else {
             return;
         };
-        self.watch_mut(name).published_stall_ms = for_ms;
+        self.tracker_mut(name).published_stall_ms = for_ms;
         self.observations.push(Observed::Stalled(v1::StepStalled {
             key: Some(key),
             time: wall_seconds(self.now),

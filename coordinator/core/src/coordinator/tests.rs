@@ -17,7 +17,7 @@ mod submissions;
 mod worker_names;
 
 use muster_cluster::apply::Effect;
-use muster_cluster::command::StopWhy;
+use muster_cluster::command::StopReason;
 use muster_proto::convert;
 use muster_proto::event::What;
 use v1::from_worker::Message as FromWorker;
@@ -343,8 +343,12 @@ fn orders_over_the_budget_are_sent_on_the_next_tick() {
 #[test]
 fn ranks_that_disagree_on_their_state_fail_the_job() {
     let (mut harness, ranks) = start_running_job();
-    for ((session, key), arena) in ranks.iter().zip(["this", "that"]) {
-        let part = checkpoint_part(1, if key.rank == 0 { "params" } else { "optimizer" }, arena);
+    for ((session, key), params_hash) in ranks.iter().zip(["this", "that"]) {
+        let part = checkpoint_part(
+            1,
+            if key.rank == 0 { "params" } else { "optimizer" },
+            params_hash,
+        );
         harness.report(*session, key, Report::CheckpointPart(part));
     }
     let view = harness.coordinator.job_view(JOB).unwrap();
@@ -358,7 +362,7 @@ fn stopped_job_resumes_when_resubmitted() {
     let (mut harness, ranks) = start_running_job();
     let stop = Command::Stop {
         job: JobName::new(JOB).unwrap(),
-        why: StopWhy::Interrupted,
+        why: StopReason::Interrupted,
     };
     harness.request(2, stop);
     let why = v1::StopWhy::Interrupted.into();
@@ -404,7 +408,7 @@ fn request_retried_before_its_answer_publishes_one_event() {
     let mut harness = Harness::new();
     let stop = Command::Stop {
         job: JobName::new(JOB).unwrap(),
-        why: StopWhy::Cancelled,
+        why: StopReason::Cancelled,
     };
     for (request, command) in [(1, submit()), (2, stop)] {
         let duplicates = [(); 2].map(|()| Input::Request {

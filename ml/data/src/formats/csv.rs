@@ -23,7 +23,7 @@ use self::options::Options;
 use super::{DataHints, Format, KeyError, hint};
 
 pub use self::new_rows::{InferenceRows, Row};
-pub use self::options::{Fill, Label, ParserVersion};
+pub use self::options::{Label, MissingValues, ParserVersion};
 pub use self::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, Preprocessing};
 pub use self::write::count_dropped_rows;
 
@@ -33,18 +33,18 @@ pub static FORMAT: Format = Format {
     about: "a text table with one row per line",
     keys: &KEYS,
     has_tokens: false,
-    fits: inspect::could_be_table,
+    could_match: inspect::could_be_table,
     hints: parse_hints,
-    look: |head, hints| inspect::inspect(head, &table_options(hints)),
+    inspect: |head, hints| inspect::inspect(head, &table_options(hints)),
     write: write::write,
 };
 
 const KEYS: [Key; 8] = [
-    Key::wholes("shape", 3, 1 << 24, "[1, 8, 8]").about(
+    Key::integers("shape", 3, 1 << 24, "[1, 8, 8]").about(
         "The shape of one sample, [channels, height, width] or [features]; default: the \
          file's feature count, arranged as a square for images.",
     ),
-    Key::whole("num_classes", 2, 1 << 16, "10")
+    Key::integer("num_classes", 2, 1 << 16, "10")
         .about("The number of classes; default: the number found in the file."),
     hint(Key::of("label", Kind::TextOrNumber, "\"species\"")).about(
         "The label column: a name, a 1-based number, \"first\" or \"last\"; default: \
@@ -60,7 +60,7 @@ const KEYS: [Key; 8] = [
         "If true, scales every feature to mean 0 and standard deviation 1 over the training \
              samples.",
     ),
-    hint(Key::whole(
+    hint(Key::integer(
         "parser_version",
         1,
         ParserVersion::LATEST as u64,
@@ -71,7 +71,7 @@ const KEYS: [Key; 8] = [
          existing jobs keep their results.",
     ),
     Key::positive("scale", "1.0")
-        .or_example()
+        .default_to_example()
         .about("Features are divided by this value."),
 ];
 
@@ -95,7 +95,7 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
             "last" => Some(Label::Last),
             name => Some(Label::Name(name.to_owned())),
         },
-        Some(Value::Whole(number @ 1..)) => Some(Label::Number(
+        Some(Value::Integer(number @ 1..)) => Some(Label::Number(
             usize::try_from(*number).unwrap_or(usize::MAX),
         )),
         Some(other) => {
@@ -108,10 +108,10 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
         None => None,
     };
     hints.missing = match draft.value("data.missing") {
-        Some(Value::Text(name)) if name == "mean" => Some(Fill::Mean),
-        Some(Value::Text(name)) if name == "drop" => Some(Fill::Drop),
-        Some(Value::Whole(value)) => Some(Fill::Value(*value as f64)),
-        Some(Value::Number(value)) => Some(Fill::Value(*value + 0.0)),
+        Some(Value::Text(name)) if name == "mean" => Some(MissingValues::Mean),
+        Some(Value::Text(name)) if name == "drop" => Some(MissingValues::Drop),
+        Some(Value::Integer(value)) => Some(MissingValues::Value(*value as f64)),
+        Some(Value::Number(value)) => Some(MissingValues::Value(*value + 0.0)),
         Some(other) => {
             let actual = other.describe();
             let expected = "expected \"mean\", a number, or \"drop\" to skip such rows";
@@ -125,8 +125,8 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
     }
     hints.standardize = matches!(draft.value("data.standardize"), Some(Value::Flag(true)));
     hints.parser_version = match draft.value("data.parser_version") {
-        Some(Value::Whole(1)) => Some(ParserVersion::V1),
-        Some(Value::Whole(2)) => Some(ParserVersion::V2),
+        Some(Value::Integer(1)) => Some(ParserVersion::V1),
+        Some(Value::Integer(2)) => Some(ParserVersion::V2),
         _ => None,
     };
     key_errors

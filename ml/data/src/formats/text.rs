@@ -14,8 +14,8 @@ use crate::encoding::{self, TextDecoder, TextError, detect_encoding_lossy};
 use crate::error::{DataError, MapWriteError};
 use crate::file_type::{describe_binary_format, describe_container, describe_idx_file};
 use crate::findings::Inspection;
-use crate::head::Head;
-use crate::humanize::{counted, notes_suffix};
+use crate::head::FileHead;
+use crate::humanize::{format_count, notes_suffix};
 
 /// The registry entry for this format.
 pub static FORMAT: Format = Format {
@@ -23,14 +23,14 @@ pub static FORMAT: Format = Format {
     about: "each byte is a token",
     keys: &KEYS,
     has_tokens: true,
-    fits: |_, encoding| encoding.is_some(),
+    could_match: |_, encoding| encoding.is_some(),
     hints: |_, _| Vec::new(),
-    look: inspect,
+    inspect,
     write,
 };
 
-const KEYS: [Key; 1] = [Key::whole("vocabulary", 256, 1 << 20, "256")
-    .or_example()
+const KEYS: [Key; 1] = [Key::integer("vocabulary", 256, 1 << 20, "256")
+    .default_to_example()
     .about("The vocabulary size; token ids range from 0 to this value minus 1.")];
 
 /// The parse settings of a text file. The default is UTF-8, with the file's bytes as tokens. The
@@ -53,7 +53,7 @@ fn describe_unsupported(head: &[u8]) -> Option<String> {
 }
 
 /// Inspects a text file.
-fn inspect(head: &Head<'_>, _: &DataHints) -> Result<Inspection, DataError> {
+fn inspect(head: &FileHead<'_>, _: &DataHints) -> Result<Inspection, DataError> {
     let path = head.path;
     if let Some(problem) = describe_unsupported(head.bytes) {
         return Err(DataError::unsuitable(path, problem));
@@ -81,7 +81,7 @@ fn inspect(head: &Head<'_>, _: &DataHints) -> Result<Inspection, DataError> {
         num_classes: 256,
         summary: format!(
             "text of {}{}",
-            counted(num_bytes, "byte"),
+            format_count(num_bytes, "byte"),
             notes_suffix(&notes)
         ),
         warnings: invalid_byte.into_iter().collect(),

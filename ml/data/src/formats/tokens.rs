@@ -22,9 +22,9 @@ pub static FORMAT: Format = Format {
     keys: &KEYS,
     has_tokens: true,
     // Any bytes could be token ids.
-    fits: |_, _| true,
+    could_match: |_, _| true,
     hints: parse_hints,
-    look: |head, hints| inspect::inspect(head, hints.token_type, hints.num_classes),
+    inspect: |head, hints| inspect::inspect(head, hints.token_type, hints.num_classes),
     write: write::write,
 };
 
@@ -36,7 +36,7 @@ const TOKEN_TYPE_NAMES: [&str; 4] = [
 ];
 
 const KEYS: [Key; 2] = [
-    Key::whole("vocabulary", 2, 1 << 20, "50257")
+    Key::integer("vocabulary", 2, 1 << 20, "50257")
         .about("The vocabulary size; token ids range from 0 to this value minus 1."),
     hint(Key::choice(
         "token_type",

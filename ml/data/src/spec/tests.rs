@@ -28,7 +28,7 @@ fn resolve(keys: &str, digest: &str) -> Result<Table, Error> {
 fn spec_is_read_for_tables_and_tokens() {
     let mut table = resolve("shape = [1, 8, 8]\nnum_classes = 10\nscale = 16", "")
         .expect("the section is valid");
-    table.set("data.digest", "d1be57", Decides::State);
+    table.set("data.digest", "d1be57", Affects::State);
     let spec = DataSpec {
         source: PathBuf::from("/jobs/a.csv"),
         format: &crate::formats::csv::FORMAT,
@@ -41,19 +41,19 @@ fn spec_is_read_for_tables_and_tokens() {
     };
     assert_eq!(DataSpec::from_table(&table), Ok(spec.clone()));
     assert_eq!(is_tokens(&table), Ok(false));
-    // Keys marked `Decides::State` are hashed into the job's identity (its settings fingerprint).
+    // Keys marked `Affects::State` are hashed into the job's identity (its settings fingerprint).
     // The default format is left out, because stored jobs may predate that key.
     let identity_keys = table
         .iter()
-        .filter(|(_, entry)| entry.decides == Decides::State);
+        .filter(|(_, entry)| entry.affects == Affects::State);
     let identity_keys: Vec<_> = identity_keys.map(|(key, _)| key).collect();
     let keys = ["digest", "holdout", "num_classes", "scale", "shape"];
     assert_eq!(identity_keys, keys.map(|key| format!("data.{key}")));
 
     let mut table =
         resolve("format = \"tokens\"\nvocabulary = 700", "").expect("the section is valid");
-    table.set("data.digest", "d1be57", Decides::State);
-    table.set("data.shape", "[128]", Decides::Nothing);
+    table.set("data.digest", "d1be57", Affects::State);
+    table.set("data.shape", "[128]", Affects::Nothing);
     let tokens = DataSpec {
         format: &crate::formats::tokens::FORMAT,
         shape: vec![128],
@@ -62,7 +62,7 @@ fn spec_is_read_for_tables_and_tokens() {
         ..spec
     };
     assert_eq!(DataSpec::from_table(&table), Ok(tokens));
-    table.set("data.format", "parquet", Decides::State);
+    table.set("data.format", "parquet", Affects::State);
     assert!(DataSpec::from_table(&table).is_err());
 }
 

@@ -7,7 +7,7 @@ use muster_trainer::learner::LearnerError;
 
 use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::family::{self, Computing, ConfigError, SampleShape, Size, Takes};
+use crate::family::{self, ComputeOptions, ConfigError, InputKind, ModelSize, SampleShape};
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{Conv, Linear, Network, flatten, unflatten};
 
@@ -16,11 +16,11 @@ use crate::network::{Conv, Linear, Network, flatten, unflatten};
 pub(crate) struct Family;
 
 const OPTIONS: [Key; 3] = [
-    Key::wholes("channels", MAX_LAYERS, MAX_WIDTH, "[16, 32]")
-        .or_example()
+    Key::integers("channels", MAX_LAYERS, MAX_WIDTH, "[16, 32]")
+        .default_to_example()
         .about("Output channels of each 3x3 convolution; each is followed by 2x2 max-pooling."),
-    Key::whole("hidden", 1, MAX_WIDTH as u64, "64")
-        .or_example()
+    Key::integer("hidden", 1, MAX_WIDTH as u64, "64")
+        .default_to_example()
         .about("Width of the hidden linear layer."),
     DROPOUT,
 ];
@@ -34,11 +34,11 @@ impl family::Family for Family {
         &OPTIONS
     }
 
-    fn takes(&self) -> Takes {
-        Takes::Images
+    fn takes(&self) -> InputKind {
+        InputKind::Images
     }
 
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
         let config = CnnConfig::new(options, samples)?;
         let [channels, height, width] = config.sample;
         let num_poolings = config.channels.len();
@@ -56,7 +56,7 @@ impl family::Family for Family {
             );
             return Err(ConfigError::new("data.shape", message));
         }
-        let mut size = Size::new(samples);
+        let mut size = ModelSize::new(samples);
         let [mut inputs, mut height, mut width] = [channels, height, width].map(|size| size as u64);
         for &outputs in &config.channels {
             let outputs = outputs as u64;
@@ -78,7 +78,7 @@ impl family::Family for Family {
         &self,
         options: &Table,
         samples: &SampleShape,
-        compute: &Computing,
+        compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let network = build_network(&CnnConfig::new(options, samples)?);
         ClassifierLearner::boxed(network, options, samples, compute)
@@ -121,7 +121,7 @@ fn build_network(config: &CnnConfig) -> Network {
             let conv = Conv::new(layout, &name, channels, outputs);
             move |images, pass| conv.forward(images, pass).relu().max_pool()
         });
-        network.makes(2 * outputs * height * width);
+        network.declare_activations(2 * outputs * height * width);
         (channels, height, width) = (outputs, height / 2, width / 2);
     }
     network.section("fc1", [channels, height, width], |layout| {
@@ -132,7 +132,7 @@ fn build_network(config: &CnnConfig) -> Network {
             unflatten(pass.dropout.apply("dropout1", hidden))
         }
     });
-    network.makes(2 * config.hidden);
+    network.declare_activations(2 * config.hidden);
     network.output("fc2", config.hidden, config.classes);
     network
 }

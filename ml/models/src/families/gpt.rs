@@ -32,16 +32,18 @@ mod ops;
 mod stack;
 mod weights;
 
-use muster_trainer::chain::Parameters;
 use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
+use muster_trainer::sequential::Parameters;
 use muster_trainer::{Entry, Learner};
 
 use self::config::GptConfig;
 use self::decoder::GptDecoder;
 use self::learner::GptLearner;
 use crate::dropout::DROPOUT;
-use crate::family::{self, Computing, ConfigError, Decoder, InPytorch, SampleShape, Size, Takes};
+use crate::family::{
+    self, ComputeOptions, ConfigError, Decoder, InputKind, ModelSize, PytorchMapping, SampleShape,
+};
 use crate::limits::MAX_WIDTH;
 
 /// The `gpt` entry in `FAMILIES`.
@@ -54,17 +56,17 @@ const MAX_BLOCKS: u64 = 1024;
 const MAX_CONTEXT: u64 = 1 << 16;
 
 const OPTIONS: [Key; 5] = [
-    Key::whole("layers", 1, MAX_BLOCKS, "12")
-        .or_example()
+    Key::integer("layers", 1, MAX_BLOCKS, "12")
+        .default_to_example()
         .about("Number of transformer blocks."),
-    Key::whole("heads", 1, MAX_BLOCKS, "12")
-        .or_example()
+    Key::integer("heads", 1, MAX_BLOCKS, "12")
+        .default_to_example()
         .about("Number of attention heads per block; must divide width."),
-    Key::whole("width", 1, MAX_WIDTH as u64, "768")
-        .or_example()
+    Key::integer("width", 1, MAX_WIDTH as u64, "768")
+        .default_to_example()
         .about("Embedding dimension (the width of the residual stream)."),
-    Key::whole("context", 1, MAX_CONTEXT, "1024")
-        .or_example()
+    Key::integer("context", 1, MAX_CONTEXT, "1024")
+        .default_to_example()
         .about("Context length: the number of tokens per sample."),
     DROPOUT,
 ];
@@ -78,8 +80,8 @@ impl family::Family for Family {
         &OPTIONS
     }
 
-    fn takes(&self) -> Takes {
-        Takes::Tokens
+    fn takes(&self) -> InputKind {
+        InputKind::Tokens
     }
 
     fn has_precisions(&self) -> bool {
@@ -90,7 +92,7 @@ impl family::Family for Family {
         options.value("model.context").map(Some)
     }
 
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
         let config = GptConfig::new(options, samples)?;
         let GptConfig { heads, width, .. } = config;
         if !width.is_multiple_of(heads) {
@@ -122,24 +124,24 @@ impl family::Family for Family {
         let block_parameters = 12 * width * width + 13 * width;
         // The larger of the attention scores and the MLP's hidden layer. Logits are computed in
         // chunks, so they do not count.
-        let widest = (heads * context * context).max(4 * width * context);
-        Ok(Size {
+        let max_layer_width = (heads * context * context).max(4 * width * context);
+        Ok(ModelSize {
             num_parameters: layers * block_parameters + embedding_parameters + 2 * width,
-            widest,
+            max_layer_width,
         })
     }
 
     /// Uses nanoGPT's parameter names.
-    fn in_pytorch(&self, entry: &Entry) -> InPytorch {
+    fn in_pytorch(&self, entry: &Entry) -> PytorchMapping {
         let block_name = entry
             .name
             .strip_prefix('h')
             .and_then(|name| name.split_once('.'));
         match block_name.and_then(|(index, rest)| Some((index.parse::<usize>().ok()? - 1, rest))) {
-            Some((index, rest)) => InPytorch::named(format!("h.{index}.{rest}"), entry),
-            None => InPytorch {
+            Some((index, rest)) => PytorchMapping::named(format!("h.{index}.{rest}"), entry),
+            None => PytorchMapping {
                 is_transposed: false,
-                ..InPytorch::named(entry.name.clone(), entry)
+                ..PytorchMapping::named(entry.name.clone(), entry)
             },
         }
     }
@@ -160,7 +162,7 @@ impl family::Family for Family {
         &self,
         options: &Table,
         samples: &SampleShape,
-        compute: &Computing,
+        compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let config = GptConfig::new(options, samples)?;
         let dropout = options.value("model.dropout")?;

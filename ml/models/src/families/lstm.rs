@@ -11,10 +11,12 @@ use muster_trainer::{Entry, Layout, Learner};
 
 use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::family::{self, Computing, ConfigError, InPytorch, SampleShape, Size, Takes};
+use crate::family::{
+    self, ComputeOptions, ConfigError, InputKind, ModelSize, PytorchMapping, SampleShape,
+};
 use crate::init;
 use crate::limits::MAX_WIDTH;
-use crate::network::{Linear, Network, Pass, unflatten};
+use crate::network::{ForwardPass, Linear, Network, unflatten};
 
 /// The `lstm` entry in `FAMILIES`.
 #[derive(Debug)]
@@ -22,8 +24,8 @@ pub(crate) struct Family;
 
 const OPTIONS: [Key; 2] = [
     // Each time step computes four gates of this width in one layer.
-    Key::whole("hidden", 1, MAX_WIDTH as u64 / 4, "64")
-        .or_example()
+    Key::integer("hidden", 1, MAX_WIDTH as u64 / 4, "64")
+        .default_to_example()
         .about("Size of the LSTM's hidden state."),
     DROPOUT,
 ];
@@ -37,28 +39,28 @@ impl family::Family for Family {
         &OPTIONS
     }
 
-    fn takes(&self) -> Takes {
-        Takes::Rows
+    fn takes(&self) -> InputKind {
+        InputKind::Rows
     }
 
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
         let [_, features] = sequence_shape(samples).map(|size| size as u64);
         let hidden: u64 = options.value("model.hidden")?;
-        let size = Size::new(samples).with_linear(features, 4 * hidden);
+        let size = ModelSize::new(samples).with_linear(features, 4 * hidden);
         let size = size.with_layer(4 * hidden * hidden, 4 * hidden);
         Ok(size.with_linear(hidden, samples.num_classes as u64))
     }
 
-    fn in_pytorch(&self, entry: &Entry) -> InPytorch {
-        let (name, summand) = match entry.name.as_str() {
+    fn in_pytorch(&self, entry: &Entry) -> PytorchMapping {
+        let (name, added_tensor) = match entry.name.as_str() {
             "input.weight" => ("lstm.weight_ih_l0", None),
             "input.bias" => ("lstm.bias_ih_l0", Some("lstm.bias_hh_l0")),
             "recurrent.weight" => ("lstm.weight_hh_l0", None),
             name => (name, None),
         };
-        InPytorch {
-            summand,
-            ..InPytorch::named(name.to_owned(), entry)
+        PytorchMapping {
+            added_tensor,
+            ..PytorchMapping::named(name.to_owned(), entry)
         }
     }
 
@@ -66,7 +68,7 @@ impl family::Family for Family {
         &self,
         options: &Table,
         samples: &SampleShape,
-        compute: &Computing,
+        compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let hidden = options.value("model.hidden")?;
         let mut network = Network::with_initializer(init::lstm);
@@ -74,7 +76,7 @@ impl family::Family for Family {
             let lstm = Lstm::new(layout, samples, hidden);
             move |samples, pass| unflatten(lstm.forward(samples.value(), pass))
         });
-        network.makes(8 * hidden * sequence_shape(samples)[0]);
+        network.declare_activations(8 * hidden * sequence_shape(samples)[0]);
         network.output("fc", hidden, samples.num_classes);
         ClassifierLearner::boxed(network, options, samples, compute)
     }
@@ -127,7 +129,7 @@ impl Lstm {
     }
 
     /// Returns the hidden state after the last time step.
-    fn forward(&self, samples: Tensor<4>, pass: &Pass<'_>) -> Var<2> {
+    fn forward(&self, samples: Tensor<4>, pass: &ForwardPass<'_>) -> Var<2> {
         let samples = self.to_sequences(samples);
         let [num_samples, steps, features] = samples.dims();
         let hidden = self.hidden;

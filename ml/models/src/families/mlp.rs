@@ -6,7 +6,7 @@ use muster_trainer::learner::LearnerError;
 
 use crate::classifier::ClassifierLearner;
 use crate::dropout::DROPOUT;
-use crate::family::{self, Computing, ConfigError, SampleShape, Size, Takes};
+use crate::family::{self, ComputeOptions, ConfigError, InputKind, ModelSize, SampleShape};
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{Linear, Network, flatten, unflatten};
 
@@ -15,8 +15,8 @@ use crate::network::{Linear, Network, flatten, unflatten};
 pub(crate) struct Family;
 
 const OPTIONS: [Key; 2] = [
-    Key::wholes("hidden", MAX_LAYERS, MAX_WIDTH, "[64]")
-        .or_example()
+    Key::integers("hidden", MAX_LAYERS, MAX_WIDTH, "[64]")
+        .default_to_example()
         .about("Width of each hidden layer."),
     DROPOUT,
 ];
@@ -30,11 +30,11 @@ impl family::Family for Family {
         &OPTIONS
     }
 
-    fn takes(&self) -> Takes {
-        Takes::Rows
+    fn takes(&self) -> InputKind {
+        InputKind::Rows
     }
 
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
         if !matches!(samples.shape[..], [_] | [_, _, _]) {
             let shape = &samples.shape;
             let message = format!(
@@ -43,7 +43,7 @@ impl family::Family for Family {
             );
             return Err(ConfigError::new("data.shape", message));
         }
-        let mut size = Size::new(samples);
+        let mut size = ModelSize::new(samples);
         let mut inputs = samples.num_features() as u64;
         let outputs = hidden_sizes(options)?
             .into_iter()
@@ -59,7 +59,7 @@ impl family::Family for Family {
         &self,
         options: &Table,
         samples: &SampleShape,
-        compute: &Computing,
+        compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let network = build_network(samples, &hidden_sizes(options)?);
         ClassifierLearner::boxed(network, options, samples, compute)
@@ -85,7 +85,7 @@ fn build_network(samples: &SampleShape, hidden: &[usize]) -> Network {
                 unflatten(pass.dropout.apply(&site, hidden))
             }
         });
-        network.makes(2 * outputs);
+        network.declare_activations(2 * outputs);
         inputs = outputs;
     }
     let name = format!("fc{}", hidden.len() + 1);

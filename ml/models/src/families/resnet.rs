@@ -8,10 +8,12 @@ use muster_trainer::learner::LearnerError;
 use muster_trainer::{Entry, Layout, Learner};
 
 use crate::classifier::ClassifierLearner;
-use crate::family::{self, Computing, ConfigError, InPytorch, SampleShape, Size, Takes};
+use crate::family::{
+    self, ComputeOptions, ConfigError, InputKind, ModelSize, PytorchMapping, SampleShape,
+};
 use crate::init;
 use crate::limits::MAX_WIDTH;
-use crate::network::{BatchNorm, Conv, Linear, Network, Pass, Shape, unflatten};
+use crate::network::{BatchNorm, Conv, ForwardPass, Linear, Network, Shape, unflatten};
 
 /// The `resnet` entry in `FAMILIES`.
 #[derive(Debug)]
@@ -19,8 +21,8 @@ pub(crate) struct Family;
 
 const OPTIONS: [Key; 1] = [
     // The last stage has eight times as many channels.
-    Key::whole("width", 1, MAX_WIDTH as u64 / 8, "64")
-        .or_example()
+    Key::integer("width", 1, MAX_WIDTH as u64 / 8, "64")
+        .default_to_example()
         .about("Number of channels in the first stage; each later stage doubles it."),
 ];
 
@@ -33,17 +35,17 @@ impl family::Family for Family {
         &OPTIONS
     }
 
-    fn takes(&self) -> Takes {
-        Takes::Images
+    fn takes(&self) -> InputKind {
+        InputKind::Images
     }
 
-    fn size(&self, options: &Table, samples: &SampleShape) -> Result<Size, ConfigError> {
+    fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
         let [channels, height, image_width] = samples.image("resnet")?.map(|size| size as u64);
         let width: u64 = options.value("model.width")?;
         let conv = |inputs: u64, outputs: u64| 9 * inputs * outputs + 2 * outputs;
         let pixels = height.saturating_mul(image_width);
         let mut size =
-            Size::new(samples).with_layer(conv(channels, width), width.saturating_mul(pixels));
+            ModelSize::new(samples).with_layer(conv(channels, width), width.saturating_mul(pixels));
         let mut inputs = width;
         for outputs in STAGE_MULTIPLIERS.map(|factor| factor as u64 * width) {
             let shortcut = if inputs == outputs {
@@ -61,7 +63,7 @@ impl family::Family for Family {
     }
 
     /// Uses torchvision's parameter names.
-    fn in_pytorch(&self, entry: &Entry) -> InPytorch {
+    fn in_pytorch(&self, entry: &Entry) -> PytorchMapping {
         const RENAMES: [(&str, &str); 7] = [
             ("stage", "layer"),
             ("block1", "0"),
@@ -76,14 +78,14 @@ impl family::Family for Family {
             .fold(entry.name.clone(), |name, (muster_name, pytorch_name)| {
                 name.replace(muster_name, pytorch_name)
             });
-        InPytorch::named(name, entry)
+        PytorchMapping::named(name, entry)
     }
 
     fn build(
         &self,
         options: &Table,
         samples: &SampleShape,
-        compute: &Computing,
+        compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let (sample, width) = (samples.image("resnet")?, options.value("model.width")?);
         let network = build_network(sample, width, samples.num_classes);
@@ -125,7 +127,7 @@ impl ConvNorm {
         }
     }
 
-    fn forward(&self, maps: Var<4>, pass: &mut Pass<'_>) -> Var<4> {
+    fn forward(&self, maps: Var<4>, pass: &mut ForwardPass<'_>) -> Var<4> {
         let maps = self.conv.forward(maps, pass);
         self.norm.forward(maps, pass)
     }
@@ -147,7 +149,7 @@ impl Block {
         }
     }
 
-    fn forward(&self, maps: Var<4>, pass: &mut Pass<'_>) -> Var<4> {
+    fn forward(&self, maps: Var<4>, pass: &mut ForwardPass<'_>) -> Var<4> {
         let residual = self.first.forward(maps.clone(), pass).relu();
         let residual = self.second.forward(residual, pass);
         let maps = match &self.shortcut {
@@ -169,7 +171,7 @@ fn build_network(sample: Shape, width: usize, classes: usize) -> Network {
         move |images, pass| stem.forward(images, pass).relu()
     });
     let mut shape = [width, sample[1], sample[2]];
-    network.makes(2 * shape.iter().product::<usize>());
+    network.declare_activations(2 * shape.iter().product::<usize>());
     for (stage, factor) in (1..).zip(STAGE_MULTIPLIERS) {
         for (block, stride) in [(1, if factor == 1 { 1 } else { 2 }), (2, 1)] {
             let (name, outputs) = (format!("stage{stage}.block{block}"), factor * width);
@@ -179,7 +181,7 @@ fn build_network(sample: Shape, width: usize, classes: usize) -> Network {
             });
             let [_, height, width] = shape;
             shape = [outputs, height.div_ceil(stride), width.div_ceil(stride)];
-            network.makes(4 * shape.iter().product::<usize>());
+            network.declare_activations(4 * shape.iter().product::<usize>());
         }
     }
     network.section("fc", shape, |layout| {

@@ -130,7 +130,7 @@ fn get<'a>(spec: &'a JobSpec, key: &str) -> &'a str {
 fn format_table(spec: &JobSpec) -> String {
     let lines = spec.work.table.iter();
     lines
-        .map(|(key, entry)| format!("{key} = {} ({:?})\n", entry.text, entry.decides))
+        .map(|(key, entry)| format!("{key} = {} ({:?})\n", entry.text, entry.affects))
         .collect()
 }
 

@@ -5,10 +5,10 @@
 use muster_tensor::{Device, Tensor};
 use muster_trainer::job::Table;
 use muster_trainer::rng::{ParamRng, ShardRng};
-use muster_trainer::{Arena, Batch, Inputs};
+use muster_trainer::{Batch, FlatParams, Inputs};
 
 use super::{OperationCheck, catch_panic, relative_error, to_host};
-use crate::{Computing, SampleShape, build_model, options};
+use crate::{ComputeOptions, SampleShape, build_model, options};
 
 /// The tolerance for about a dozen layers, each of which sums in a different order on the device.
 /// That gives a few hundred rounding errors of 6e-8, which normalization over few values amplifies.
@@ -43,7 +43,7 @@ fn compare(test_model: &TestModel, device: &Device) -> Result<f64, String> {
         let learner = build_model(
             &test_model.options,
             &samples,
-            &Computing::on(device.clone()),
+            &ComputeOptions::on(device.clone()),
         );
         learner.map_err(|error| error.to_string())
     };
@@ -52,11 +52,11 @@ fn compare(test_model: &TestModel, device: &Device) -> Result<f64, String> {
     let values = host.init(7);
     let len = values.len();
     let mut expected = vec![0.0; len];
-    let arena = Arena::Host(values.clone());
-    let host_metrics = host.contribute(&arena, &test_model.batch, &rng, &mut expected);
+    let flat_params = FlatParams::Host(values.clone());
+    let host_metrics = host.contribute(&flat_params, &test_model.batch, &rng, &mut expected);
     let host_metrics = host_metrics.map_err(|error| error.to_string())?;
-    let arena = Arena::Device(Tensor::new(values, [len], device));
-    let result = build(device)?.contribute_on_device(&arena, &test_model.batch, &rng);
+    let flat_params = FlatParams::Device(Tensor::new(values, [len], device));
+    let result = build(device)?.contribute_on_device(&flat_params, &test_model.batch, &rng);
     let (gradient, device_metrics) = result.map_err(|error| error.to_string())?;
     let loss = [&host_metrics, &device_metrics].map(|metrics| vec![metrics.sums["loss"] as f32]);
     let loss_error = relative_error(&loss[0], &loss[1])?;

@@ -5,7 +5,7 @@
 pub(crate) mod reference;
 pub(crate) mod training;
 
-use muster_models::{Computing, SampleShape, build_model, options};
+use muster_models::{ComputeOptions, SampleShape, build_model, options};
 use muster_trainer::job::Table;
 use muster_trainer::rng::ParamRng;
 use muster_trainer::{Batch, Inputs, Learner};
@@ -26,7 +26,7 @@ pub(crate) fn resnet(width: u32) -> Table {
 }
 
 pub(crate) fn learner(model: &Table, shape: &[u32], num_classes: u32) -> Box<dyn Learner> {
-    let compute = Computing::on(muster_tensor::Device::Host);
+    let compute = ComputeOptions::on(muster_tensor::Device::Host);
     build_model(model, &samples(shape, num_classes), &compute).expect("a valid model")
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn build_error(family: &str, settings: &[&str], shape: &[u32]) -> Str
         Ok(model) => model,
         Err(error) => return error.to_string(),
     };
-    let compute = Computing::on(muster_tensor::Device::Host);
+    let compute = ComputeOptions::on(muster_tensor::Device::Host);
     let result = build_model(&model, &samples(shape, 10), &compute);
     result.err().expect("the model is rejected").to_string()
 }

@@ -3,18 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use muster_cluster::job::{Decides, Table};
-use muster_data::formats::csv::{Fill, Preprocessing};
+use muster_cluster::job::{Affects, Table};
+use muster_data::formats::csv::{MissingValues, Preprocessing};
 use serde::{Deserialize, Serialize};
 
-use crate::arena::Layout;
 use crate::best::Score;
 use crate::data::Dataset;
+use crate::flat_params::Layout;
 use crate::recipe::Recipe;
 
 /// A model's architecture, inputs and training results.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Card {
+pub struct ModelCard {
     /// The card format version.
     pub version: u32,
     /// The name of the model family.
@@ -41,7 +41,7 @@ pub struct Card {
     pub best: Option<Score>,
 }
 
-impl Card {
+impl ModelCard {
     /// The card's key in the safetensors metadata.
     pub(super) const KEY: &str = "model";
     const VERSION: u32 = 1;
@@ -53,9 +53,9 @@ impl Card {
         let vocabulary = data.format.is_tokens().then_some(data.num_classes);
         // Rows at inference time may have missing values even if the training data had none.
         let fill = table.get("data.missing").and_then(|text| match text {
-            "mean" => Some(Fill::Mean),
-            "drop" => Some(Fill::Drop),
-            number => number.parse().ok().map(Fill::Value),
+            "mean" => Some(MissingValues::Mean),
+            "drop" => Some(MissingValues::Drop),
+            number => number.parse().ok().map(MissingValues::Value),
         });
         let inputs = dataset.samples().preprocessing().cloned();
         Some(Self {
@@ -89,7 +89,7 @@ impl Card {
     pub fn table(&self) -> Table {
         let mut table = Table::default();
         for (key, text) in &self.settings {
-            table.set(key, text, Decides::Nothing);
+            table.set(key, text, Affects::Nothing);
         }
         table
     }

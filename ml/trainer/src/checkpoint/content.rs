@@ -13,29 +13,29 @@ pub type Files = BTreeMap<String, Bytes>;
 
 /// The kind of a checkpoint file. [`Display`](fmt::Display) prints the file's logical name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Content {
+pub enum FileKind {
     /// The arena.
     Params,
     /// The optimizer state.
     Optimizer,
     /// One segment of the optimizer state, by index.
     Segment(u32),
-    /// For a partitioned model: the metadata of [`Content::Params`] without the arena.
+    /// For a partitioned model: the metadata of [`FileKind::Params`] without the arena.
     Head,
     /// For a partitioned model: the parameters and optimizer state of one segment.
     Partitioned(u32),
 }
 
-impl Content {
+impl FileKind {
     /// Lists the files of a checkpoint. If `is_sharded` is set, the optimizer state is sharded
     /// across ranks and each segment has a separate file.
     #[must_use]
     pub fn all(is_sharded: bool) -> Vec<Self> {
-        let mut files = vec![Content::Params];
+        let mut files = vec![FileKind::Params];
         if is_sharded {
-            files.extend((0..NUM_SEGMENTS).map(Content::Segment));
+            files.extend((0..NUM_SEGMENTS).map(FileKind::Segment));
         } else {
-            files.push(Content::Optimizer);
+            files.push(FileKind::Optimizer);
         }
         files
     }
@@ -43,17 +43,17 @@ impl Content {
     /// Lists the files of a partitioned model's checkpoint.
     #[must_use]
     pub fn all_partitioned() -> Vec<Self> {
-        let segments = (0..NUM_SEGMENTS).map(Content::Partitioned);
-        std::iter::once(Content::Head).chain(segments).collect()
+        let segments = (0..NUM_SEGMENTS).map(FileKind::Partitioned);
+        std::iter::once(FileKind::Head).chain(segments).collect()
     }
 
     /// Parses a logical file name.
     #[must_use]
     pub fn from_logical_name(name: &str) -> Option<Self> {
         match name {
-            "params" => Some(Content::Params),
-            "optimizer" => Some(Content::Optimizer),
-            "head" => Some(Content::Head),
+            "params" => Some(FileKind::Params),
+            "optimizer" => Some(FileKind::Optimizer),
+            "head" => Some(FileKind::Head),
             _ => {
                 let (_, number) = name.split_once('.')?;
                 let segment = number
@@ -61,21 +61,21 @@ impl Content {
                     .ok()
                     .filter(|segment| *segment < NUM_SEGMENTS)?;
                 let mut contents =
-                    [Content::Segment(segment), Content::Partitioned(segment)].into_iter();
+                    [FileKind::Segment(segment), FileKind::Partitioned(segment)].into_iter();
                 contents.find(|content| content.to_string() == name)
             }
         }
     }
 }
 
-impl fmt::Display for Content {
+impl fmt::Display for FileKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Content::Params => f.write_str("params"),
-            Content::Optimizer => f.write_str("optimizer"),
-            Content::Segment(segment) => write!(f, "optimizer.{segment:02}"),
-            Content::Head => f.write_str("head"),
-            Content::Partitioned(segment) => write!(f, "segment.{segment:02}"),
+            FileKind::Params => f.write_str("params"),
+            FileKind::Optimizer => f.write_str("optimizer"),
+            FileKind::Segment(segment) => write!(f, "optimizer.{segment:02}"),
+            FileKind::Head => f.write_str("head"),
+            FileKind::Partitioned(segment) => write!(f, "segment.{segment:02}"),
         }
     }
 }

@@ -14,10 +14,10 @@ use std::fs;
 use std::path::Path;
 
 use muster_cluster::Step;
-use muster_cluster::command::Found;
+use muster_cluster::command::FoundCheckpoints;
 use muster_cluster::ids::{Generation, History, JobName};
 use muster_cluster::job::table::Entry;
-use muster_cluster::job::{Decides, Table};
+use muster_cluster::job::{Affects, Table};
 use muster_cluster::state::{FileRef, Manifest};
 use serde::{Deserialize, Serialize};
 
@@ -73,7 +73,7 @@ struct FileJson {
     blake3: String,
 }
 
-/// The job's settings, grouped by what they affect ([`Decides`]).
+/// The job's settings, grouped by what they affect ([`Affects`]).
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct SettingsJson {
     state: BTreeMap<String, String>,
@@ -83,29 +83,29 @@ struct SettingsJson {
 
 impl SettingsJson {
     fn from_table(settings: &Table) -> Self {
-        let group = |decides: Decides| {
+        let group = |affects: Affects| {
             let entries = settings
                 .iter()
-                .filter(|(_, entry)| entry.decides == decides);
+                .filter(|(_, entry)| entry.affects == affects);
             entries
                 .map(|(key, entry)| (key.to_owned(), entry.text.clone()))
                 .collect()
         };
         Self {
-            state: group(Decides::State),
-            steps: group(Decides::Steps),
-            course: group(Decides::Course),
+            state: group(Affects::State),
+            steps: group(Affects::Steps),
+            course: group(Affects::StopOrReports),
         }
     }
 
     fn into_table(self) -> Table {
-        let group = |decides, texts: BTreeMap<String, String>| {
+        let group = |affects, texts: BTreeMap<String, String>| {
             let entries = texts.into_iter();
-            entries.map(move |(key, text)| (key, Entry { text, decides }))
+            entries.map(move |(key, text)| (key, Entry { text, affects }))
         };
-        group(Decides::State, self.state)
-            .chain(group(Decides::Steps, self.steps))
-            .chain(group(Decides::Course, self.course))
+        group(Affects::State, self.state)
+            .chain(group(Affects::Steps, self.steps))
+            .chain(group(Affects::StopOrReports, self.course))
             .collect()
     }
 }
@@ -173,7 +173,7 @@ impl Description {
         !self.manifest.files.is_empty()
             && files.all(|file| {
                 let metadata = fs::metadata(folder.join(&file.name));
-                super::Content::from_file_name(&file.name).is_some()
+                super::FileKind::from_file_name(&file.name).is_some()
                     && metadata
                         .is_ok_and(|metadata| metadata.is_file() && metadata.len() == file.bytes)
             })
@@ -226,7 +226,7 @@ pub fn newest(
     folder: &Path,
     job: Option<&JobName>,
     accept: impl Fn(&Description) -> bool,
-) -> Option<Found> {
+) -> Option<FoundCheckpoints> {
     let prefix = job.map(|job| format!("{job}-")).unwrap_or_default();
     let entries = fs::read_dir(folder).ok()?.flatten();
     let folders = entries.filter(|entry| {
@@ -254,7 +254,7 @@ pub fn newest(
         .collect();
     manifests.sort_by_key(|manifest| manifest.step);
     manifests.push(newest.manifest.clone());
-    Some(Found {
+    Some(FoundCheckpoints {
         settings: newest.settings.clone(),
         manifests,
     })
@@ -262,7 +262,7 @@ pub fn newest(
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Content, publish, remove_retired};
+    use super::super::{FileKind, publish, remove_retired};
     use super::*;
 
     fn job() -> JobName {
@@ -277,8 +277,8 @@ mod tests {
             publish(folder, Step(step), content, &bytes.as_bytes().into()).expect("written")
         };
         let mut settings = Table::default();
-        settings.set("train.seed", history, Decides::State);
-        settings.set("train.epochs", 3, Decides::Course);
+        settings.set("train.seed", history, Affects::State);
+        settings.set("train.epochs", 3, Affects::StopOrReports);
         let description = Description {
             job: job(),
             settings,
@@ -287,7 +287,7 @@ mod tests {
                 generation: Generation(1),
                 step: Step(step),
                 folder: folder.display().to_string(),
-                files: vec![file(Content::Optimizer), file(Content::Params)],
+                files: vec![file(FileKind::Optimizer), file(FileKind::Params)],
                 arena_hash: "a".to_owned(),
                 optimizer_hash: "o".to_owned(),
                 trace: "t".to_owned(),
@@ -300,11 +300,11 @@ mod tests {
         description
     }
 
-    fn newest(folder: &Path, job: &JobName) -> Option<Found> {
+    fn newest(folder: &Path, job: &JobName) -> Option<FoundCheckpoints> {
         super::newest(folder, Some(job), |description| description.job == *job)
     }
 
-    fn steps(found: &Found) -> Vec<u64> {
+    fn steps(found: &FoundCheckpoints) -> Vec<u64> {
         found
             .manifests
             .iter()

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use muster_cluster::Step;
 
 use super::description::{self, Description};
-use super::{Bytes, CheckpointError, Content, FileRef};
+use super::{Bytes, CheckpointError, FileKind, FileRef};
 
 const SUFFIX: &str = ".safetensors";
 const HEX_DIGITS: usize = 16;
@@ -37,7 +37,7 @@ static NEXT_TEMPORARY: AtomicU64 = AtomicU64::new(0);
 pub fn publish(
     folder: &Path,
     step: Step,
-    content: Content,
+    content: FileKind,
     file: &File<'_>,
 ) -> Result<FileRef, CheckpointError> {
     publish_as(folder, &file_ref(step, content, file), file)
@@ -67,7 +67,7 @@ impl<'a> From<&'a [u8]> for File<'a> {
 
 /// Computes the name, size and hash of a file.
 #[must_use]
-pub fn file_ref(step: Step, content: Content, file: &File<'_>) -> FileRef {
+pub fn file_ref(step: Step, content: FileKind, file: &File<'_>) -> FileRef {
     named_file_ref(step, &content.to_string(), SUFFIX, file)
 }
 
@@ -410,7 +410,7 @@ fn stale_descriptions(
     stale
 }
 
-impl Content {
+impl FileKind {
     /// Parses the kind of a published file from its name.
     #[must_use]
     pub fn from_file_name(name: &str) -> Option<Self> {
@@ -423,9 +423,9 @@ fn parse_step(name: &str) -> Option<u64> {
 }
 
 /// Parses the step and file kind from a name produced by [`publish`].
-pub(super) fn parse(name: &str) -> Option<(u64, Content)> {
+pub(super) fn parse(name: &str) -> Option<(u64, FileKind)> {
     let (step, logical) = split_name(name, SUFFIX)?;
-    Some((step, Content::from_logical_name(logical)?))
+    Some((step, FileKind::from_logical_name(logical)?))
 }
 
 /// Parses the step and logical name from a name used with [`publish_as`].

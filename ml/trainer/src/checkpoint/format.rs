@@ -21,7 +21,7 @@
 //!
 //! If the job keeps its best parameters, the object has the key `best`. Those parameters, including
 //! buffers, are stored as an additional vector named `best`. The metadata of `params` and `head`
-//! also contains the model [`Card`].
+//! also contains the model [`ModelCard`].
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -31,9 +31,9 @@ use muster_cluster::ids::{History, JobName};
 use muster_data::table::TableStats;
 use serde::{Deserialize, Serialize};
 
-use super::{Card, Content, File, Named, tensors};
-use crate::arena::{Entry, Group, Layout};
+use super::{File, FileKind, ModelCard, NamedTensor, tensors};
 use crate::best::Score;
+use crate::flat_params::{Entry, Group, Layout};
 use crate::segments::{self, SegmentLayout};
 use crate::snapshot::Snapshot;
 
@@ -73,20 +73,23 @@ pub(super) struct Header {
 /// # Panics
 /// Panics if the snapshot is missing state that the file requires.
 #[must_use]
-pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File<'a> {
+pub fn encode<'a>(snapshot: &'a Snapshot, content: FileKind, meta: &Meta) -> File<'a> {
     let layout = &snapshot.layout;
     let vectors = snapshot.optimizer.vector_names;
-    let mut tensors: Vec<Named<'a>> = match content {
-        Content::Params => {
-            let arena = snapshot.arena.as_ref().expect("the parameters were copied");
+    let mut tensors: Vec<NamedTensor<'a>> = match content {
+        FileKind::Params => {
+            let flat_params = snapshot
+                .flat_params
+                .as_ref()
+                .expect("the parameters were copied");
             let entries = layout.entries().iter();
             let tensor = |entry: &Entry| {
-                let values = Cow::Borrowed(&arena[entry.range()]);
-                Named::new(entry.name.clone(), entry.shape.clone(), values)
+                let values = Cow::Borrowed(&flat_params[entry.range()]);
+                NamedTensor::new(entry.name.clone(), entry.shape.clone(), values)
             };
             entries.map(tensor).collect()
         }
-        Content::Optimizer => {
+        FileKind::Optimizer => {
             let tensors = vectors.iter().enumerate().flat_map(|(index, vector)| {
                 entries_with_state(layout).map(move |entry| {
                     let values = Cow::Owned(gather_entry(
@@ -95,14 +98,14 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
                         index,
                         entry,
                     ));
-                    Named::new(state_name(vector, entry), entry.shape.clone(), values)
+                    NamedTensor::new(state_name(vector, entry), entry.shape.clone(), values)
                 })
             });
             tensors.collect()
         }
-        Content::Segment(segment) => state_tensors(snapshot, segment).collect(),
-        Content::Head => Vec::new(),
-        Content::Partitioned(segment) => {
+        FileKind::Segment(segment) => state_tensors(snapshot, segment).collect(),
+        FileKind::Head => Vec::new(),
+        FileKind::Partitioned(segment) => {
             let range = SegmentLayout::new(layout.len()).range(segment);
             let parameters =
                 split_into_tensors(layout, None, range, &snapshot.partitioned[&segment]);
@@ -119,8 +122,8 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
         step: snapshot.step.0,
         trace: snapshot.trace(),
         data: match content {
-            Content::Params | Content::Head => snapshot.facts.clone(),
-            Content::Optimizer | Content::Segment(_) | Content::Partitioned(_) => {
+            FileKind::Params | FileKind::Head => snapshot.table_stats.clone(),
+            FileKind::Optimizer | FileKind::Segment(_) | FileKind::Partitioned(_) => {
                 TableStats::default()
             }
         },
@@ -128,22 +131,22 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: Content, meta: &Meta) -> File
     let header =
         serde_json::to_string(&header).expect("numbers and strings always serialize to JSON");
     let mut metadata = BTreeMap::from([(METADATA_KEY, header)]);
-    if let (Some(card), Content::Params | Content::Head) = (&snapshot.card, content) {
-        metadata.insert(Card::KEY, card.to_json());
+    if let (Some(card), FileKind::Params | FileKind::Head) = (&snapshot.card, content) {
+        metadata.insert(ModelCard::KEY, card.to_json());
     }
     tensors::file(&metadata, tensors)
 }
 
 /// Returns the tensors of the best parameters, which are stored with the optimizer state.
-fn best_tensors(snapshot: &Snapshot, content: Content) -> Vec<Named<'_>> {
+fn best_tensors(snapshot: &Snapshot, content: FileKind) -> Vec<NamedTensor<'_>> {
     let (layout, Some((_, segments))) = (&snapshot.layout, &snapshot.best) else {
         return Vec::new();
     };
     match content {
-        Content::Params | Content::Head => Vec::new(),
-        Content::Optimizer => {
+        FileKind::Params | FileKind::Head => Vec::new(),
+        FileKind::Optimizer => {
             let tensor = |entry| {
-                Named::new(
+                NamedTensor::new(
                     state_name(BEST_VECTOR, entry),
                     entry.shape.clone(),
                     gather_entry(layout, segments, 0, entry).into(),
@@ -151,7 +154,7 @@ fn best_tensors(snapshot: &Snapshot, content: Content) -> Vec<Named<'_>> {
             };
             layout.entries().iter().map(tensor).collect()
         }
-        Content::Segment(segment) | Content::Partitioned(segment) => split_into_tensors(
+        FileKind::Segment(segment) | FileKind::Partitioned(segment) => split_into_tensors(
             layout,
             Some(BEST_VECTOR),
             SegmentLayout::new(layout.len()).range(segment),
@@ -167,7 +170,7 @@ fn entries_with_state(layout: &Layout) -> impl Iterator<Item = &Entry> {
 }
 
 /// Returns the tensors of one segment of the optimizer state.
-fn state_tensors(snapshot: &Snapshot, segment: u32) -> impl Iterator<Item = Named<'_>> {
+fn state_tensors(snapshot: &Snapshot, segment: u32) -> impl Iterator<Item = NamedTensor<'_>> {
     let (layout, state) = (&snapshot.layout, &snapshot.optimizer);
     let range = SegmentLayout::new(layout.len()).range(segment);
     let parts = state
@@ -185,11 +188,11 @@ fn split_into_tensors<'a>(
     vector: Option<&'a str>,
     range: Range<usize>,
     values: &'a [f32],
-) -> impl Iterator<Item = Named<'a>> {
+) -> impl Iterator<Item = NamedTensor<'a>> {
     let start = range.start;
     tensor_slices(layout, vector, range).map(move |slice| {
         let values = Cow::Borrowed(&values[slice.overlap.start - start..slice.overlap.end - start]);
-        Named::new(slice.name(), slice.shape(), values)
+        NamedTensor::new(slice.name(), slice.shape(), values)
     })
 }
 

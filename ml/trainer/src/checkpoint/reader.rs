@@ -12,8 +12,8 @@ use safetensors::tensor::{SafeTensors, TensorView};
 use serde::Deserialize;
 
 use super::format::{BEST_VECTOR, Header, METADATA_KEY, TensorSlice, VERSION, tensor_slices};
-use super::{CheckpointError, Content, Files};
-use crate::arena::Layout;
+use super::{CheckpointError, FileKind, Files};
+use crate::flat_params::Layout;
 use crate::segments::{self, SegmentLayout};
 use crate::snapshot::Progress;
 
@@ -39,13 +39,13 @@ impl<'a> Reader<'a> {
         layout: &'a Layout,
         identity: &str,
     ) -> Result<Self, CheckpointError> {
-        let is_partitioned = files.contains_key(&Content::Head.to_string());
+        let is_partitioned = files.contains_key(&FileKind::Head.to_string());
         let primary = ParsedFile::from_files(
             files,
             if is_partitioned {
-                Content::Head
+                FileKind::Head
             } else {
-                Content::Params
+                FileKind::Params
             },
         )?;
         primary.check_equal("the identity", identity, &primary.header.identity)?;
@@ -79,7 +79,7 @@ impl<'a> Reader<'a> {
     /// Reads the `requested` range of the arena.
     pub(crate) fn parameters(&self, requested: Range<usize>) -> Result<Vec<f32>, CheckpointError> {
         let (layout, mut values) = (self.layout, vec![0.0; requested.len()]);
-        if self.primary.file == Content::Params {
+        if self.primary.file == FileKind::Params {
             self.primary.read(
                 tensor_slices(layout, None, 0..layout.len()),
                 &requested,
@@ -90,7 +90,7 @@ impl<'a> Reader<'a> {
         for segment in segments::all() {
             let range = SegmentLayout::new(layout.len()).range(segment);
             if !intersect(&range, &requested).is_empty() {
-                self.open(Content::Partitioned(segment))?.read(
+                self.open(FileKind::Partitioned(segment))?.read(
                     tensor_slices(layout, None, range),
                     &requested,
                     &mut values,
@@ -131,9 +131,9 @@ impl<'a> Reader<'a> {
         ]
         .concat();
         let layout = self.layout;
-        let is_single_file = self.files.contains_key(&Content::Optimizer.to_string());
+        let is_single_file = self.files.contains_key(&FileKind::Optimizer.to_string());
         let single_file = is_single_file
-            .then(|| self.open(Content::Optimizer))
+            .then(|| self.open(FileKind::Optimizer))
             .transpose()?;
         if let Some(single_file) = &single_file {
             single_file.check_tensor_count(
@@ -182,8 +182,8 @@ impl<'a> Reader<'a> {
             .count()
         };
         let (content, num_parameters) = match self.primary.file {
-            Content::Head => (Content::Partitioned(segment), count(None)),
-            _ => (Content::Segment(segment), 0),
+            FileKind::Head => (FileKind::Partitioned(segment), count(None)),
+            _ => (FileKind::Segment(segment), 0),
         };
         let file = self.open(content)?;
         file.check_tensor_count(
@@ -196,7 +196,7 @@ impl<'a> Reader<'a> {
         Ok(file)
     }
 
-    fn open(&self, content: Content) -> Result<ParsedFile<'a>, CheckpointError> {
+    fn open(&self, content: FileKind) -> Result<ParsedFile<'a>, CheckpointError> {
         let file = ParsedFile::from_files(self.files, content)?;
         file.check_same_checkpoint(&self.primary.header)?;
         Ok(file)
@@ -209,7 +209,7 @@ fn intersect(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
 
 /// Returns the bytes of one tensor in the `params` file.
 pub(super) fn tensor(params: &[u8], name: &str) -> Result<Vec<u8>, CheckpointError> {
-    let params = ParsedFile::new(Content::Params, params)?;
+    let params = ParsedFile::new(FileKind::Params, params)?;
     let found = params.tensors.get(name);
     let found = found.ok_or_else(|| params.malformed(format!("it has no tensor {name:?}")))?;
     Ok(found.data().to_vec())
@@ -217,13 +217,13 @@ pub(super) fn tensor(params: &[u8], name: &str) -> Result<Vec<u8>, CheckpointErr
 
 /// A file whose structure has been validated. Its tensors are validated on read.
 struct ParsedFile<'a> {
-    file: Content,
+    file: FileKind,
     header: Header,
     tensors: BTreeMap<String, TensorView<'a>>,
 }
 
 impl<'a> ParsedFile<'a> {
-    fn from_files(files: &'a Files, content: Content) -> Result<Self, CheckpointError> {
+    fn from_files(files: &'a Files, content: FileKind) -> Result<Self, CheckpointError> {
         let file = content.to_string();
         Self::new(
             content,
@@ -231,7 +231,7 @@ impl<'a> ParsedFile<'a> {
         )
     }
 
-    fn new(file: Content, bytes: &'a [u8]) -> Result<Self, CheckpointError> {
+    fn new(file: FileKind, bytes: &'a [u8]) -> Result<Self, CheckpointError> {
         let malformed = |reason: String| CheckpointError::Malformed {
             file: file.to_string(),
             reason,

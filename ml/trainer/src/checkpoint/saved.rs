@@ -12,14 +12,16 @@ use muster_cluster::{Step, error_chain};
 use safetensors::tensor::{Dtype, SafeTensors};
 
 use super::format::{BEST_VECTOR, Header, METADATA_KEY};
-use super::{Bytes, Card, CheckpointError, Content, Named, description, files, tensors};
+use super::{
+    Bytes, CheckpointError, FileKind, ModelCard, NamedTensor, description, files, tensors,
+};
 
 /// The metadata key in an exported file for the BLAKE3 hash of its card and tensors.
 const HASH_KEY: &str = "muster.blake3";
 
 /// Selects the parameters to load from a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Which {
+pub enum ParameterChoice {
     /// The parameters of the best evaluation, if the job keeps them.
     Best,
     /// The parameters at the checkpoint's step.
@@ -40,25 +42,25 @@ pub struct SavedModel {
     path: PathBuf,
     /// The model card, which describes the model's architecture and inputs. `None` for files
     /// written by other programs or by older Muster versions.
-    pub card: Option<Card>,
+    pub card: Option<ModelCard>,
     /// The step of the checkpoint, or `None` if the file is not a checkpoint.
     pub step: Option<u64>,
     /// Whether names and shapes follow PyTorch's conventions.
     pub is_pytorch: bool,
     /// The floating-point tensors, by name.
-    pub tensors: BTreeMap<String, Stored>,
+    pub tensors: BTreeMap<String, StoredTensor>,
 }
 
 /// A tensor whose data is stored in one or more files.
 #[derive(Clone, Debug)]
-pub struct Stored {
+pub struct StoredTensor {
     /// The tensor's shape.
     pub shape: Vec<usize>,
     dtype: Dtype,
     parts: Vec<Bytes>,
 }
 
-impl Stored {
+impl StoredTensor {
     /// Returns the values as f32, in row-major order.
     #[must_use]
     pub fn values(&self) -> Vec<f32> {
@@ -93,7 +95,7 @@ impl SavedModel {
     ///
     /// # Errors
     /// Returns an error if no model is found, or if it is truncated or modified.
-    pub fn open(path: &Path, which: Which) -> Result<Self, SavedError> {
+    pub fn open(path: &Path, which: ParameterChoice) -> Result<Self, SavedError> {
         let opened = if path.is_dir() {
             Self::from_folder(path, which)
         } else {
@@ -142,7 +144,7 @@ impl SavedModel {
         let (is_checkpoint, recorded_hash) =
             (metadata.contains_key(METADATA_KEY), metadata.get(HASH_KEY));
         let text = metadata
-            .get(Card::KEY)
+            .get(ModelCard::KEY)
             .filter(|_| is_checkpoint || recorded_hash.is_some());
         let mut model = Self {
             path: path.to_owned(),
@@ -156,8 +158,8 @@ impl SavedModel {
             (Some(recorded_hash), _) => {
                 *recorded_hash == model.hash_with_card(text.map_or("", String::as_str))
             }
-            (None, Some((step, Content::Params))) => {
-                files::file_ref(Step(step), Content::Params, &bytes[..].into()).name == name
+            (None, Some((step, FileKind::Params))) => {
+                files::file_ref(Step(step), FileKind::Params, &bytes[..].into()).name == name
             }
             (None, Some(_)) => {
                 return Err(
@@ -175,7 +177,7 @@ impl SavedModel {
                     .to_owned(),
             );
         }
-        model.card = text.map(|text| Card::from_json(text)).transpose()?;
+        model.card = text.map(|text| ModelCard::from_json(text)).transpose()?;
         model.is_pytorch = model
             .card
             .as_ref()
@@ -183,7 +185,7 @@ impl SavedModel {
         Ok(model)
     }
 
-    fn from_folder(folder: &Path, which: Which) -> Result<Self, String> {
+    fn from_folder(folder: &Path, which: ParameterChoice) -> Result<Self, String> {
         let newest = || {
             let manifests = description::read_all(folder)
                 .into_iter()
@@ -202,28 +204,32 @@ impl SavedModel {
         }
     }
 
-    fn from_checkpoint(folder: &Path, manifest: &Manifest, which: Which) -> Result<Self, String> {
+    fn from_checkpoint(
+        folder: &Path,
+        manifest: &Manifest,
+        which: ParameterChoice,
+    ) -> Result<Self, String> {
         // Files are sorted by name, so the parts of each tensor are read in order.
-        let read = |is_wanted: &dyn Fn(Content) -> bool| -> Result<Vec<ParsedFile>, String> {
+        let read = |is_wanted: &dyn Fn(FileKind) -> bool| -> Result<Vec<ParsedFile>, String> {
             let wanted = manifest
                 .files
                 .iter()
-                .filter(|file| Content::from_file_name(&file.name).is_some_and(is_wanted));
+                .filter(|file| FileKind::from_file_name(&file.name).is_some_and(is_wanted));
             let read = wanted.map(|file| files::read_part(folder, file, &manifest.files));
             read.map(|bytes| parse(&bytes.map_err(|error| error_chain(&error))?))
                 .collect()
         };
-        let is_primary = |content| matches!(content, Content::Params | Content::Head);
+        let is_primary = |content| matches!(content, FileKind::Params | FileKind::Head);
         let (metadata, mut tensors) = read(&is_primary)?.pop().unwrap_or_default();
         let mut card = metadata
-            .get(Card::KEY)
-            .map(|text| Card::from_json(text))
+            .get(ModelCard::KEY)
+            .map(|text| ModelCard::from_json(text))
             .transpose()?;
         if let Some(card) = &mut card {
             let mut prefix = String::new();
             if let Some(best) = card
                 .best
-                .filter(|best| which == Which::Best && best.step != card.step)
+                .filter(|best| which == ParameterChoice::Best && best.step != card.step)
             {
                 (card.step, card.metrics, prefix) =
                     (best.step, Some(best), format!("{BEST_VECTOR}."));
@@ -244,7 +250,7 @@ impl SavedModel {
 }
 
 /// The metadata and tensors of a file.
-type ParsedFile = (HashMap<String, String>, BTreeMap<String, Stored>);
+type ParsedFile = (HashMap<String, String>, BTreeMap<String, StoredTensor>);
 
 fn checkpoint_step(metadata: &HashMap<String, String>) -> Option<u64> {
     let header: Header = serde_json::from_str(metadata.get(METADATA_KEY)?).ok()?;
@@ -280,7 +286,7 @@ fn parse(bytes: &Bytes) -> Result<ParsedFile, String> {
     let tensors = floats.map(|(name, view)| {
         (
             name,
-            Stored {
+            StoredTensor {
                 shape: view.shape().to_vec(),
                 dtype: view.dtype(),
                 parts: vec![bytes.slice_ref(view.data())],
@@ -295,7 +301,11 @@ fn parse(bytes: &Bytes) -> Result<ParsedFile, String> {
 
 /// Reassembles the parameters whose parts are stored in `files` under names that start with
 /// `prefix`.
-fn reassemble(files: Vec<ParsedFile>, prefix: &str, card: &Card) -> BTreeMap<String, Stored> {
+fn reassemble(
+    files: Vec<ParsedFile>,
+    prefix: &str,
+    card: &ModelCard,
+) -> BTreeMap<String, StoredTensor> {
     let mut tensors = BTreeMap::new();
     for (name, part) in files.into_iter().flat_map(|(_, tensors)| tensors) {
         let name = name
@@ -303,7 +313,7 @@ fn reassemble(files: Vec<ParsedFile>, prefix: &str, card: &Card) -> BTreeMap<Str
             .next()
             .and_then(|name| name.strip_prefix(prefix));
         if let Some((name, shape)) = name.and_then(|name| card.parameters.get_key_value(name)) {
-            let empty = Stored {
+            let empty = StoredTensor {
                 shape: shape.clone(),
                 dtype: Dtype::F32,
                 parts: Vec::new(),
@@ -348,8 +358,8 @@ impl ModelHasher {
 /// Returns an error if a file system operation fails. An existing file is left unchanged.
 pub fn export(
     path: &Path,
-    mut card: Card,
-    mut tensors: Vec<Named<'_>>,
+    mut card: ModelCard,
+    mut tensors: Vec<NamedTensor<'_>>,
 ) -> Result<(), CheckpointError> {
     card.settings
         .retain(|key, _| !matches!(key.as_str(), "data.source" | "model.from"));
@@ -366,7 +376,7 @@ pub fn export(
     files::replace(
         path,
         &tensors::file(
-            &[(Card::KEY, card), (HASH_KEY, hasher.hex())].into(),
+            &[(ModelCard::KEY, card), (HASH_KEY, hasher.hex())].into(),
             tensors,
         ),
     )

@@ -10,13 +10,13 @@ use super::File;
 
 /// A named tensor to be written to a file.
 #[derive(Debug)]
-pub struct Named<'a> {
+pub struct NamedTensor<'a> {
     pub(super) name: String,
     pub(super) shape: Vec<usize>,
     pub(super) values: Cow<'a, [f32]>,
 }
 
-impl<'a> Named<'a> {
+impl<'a> NamedTensor<'a> {
     /// Creates a tensor from `values` in row-major order.
     #[must_use]
     pub fn new(name: String, shape: Vec<usize>, values: Cow<'a, [f32]>) -> Self {
@@ -29,7 +29,10 @@ impl<'a> Named<'a> {
 }
 
 /// Encodes a safetensors file, with the tensors sorted by name.
-pub(super) fn file<'a>(metadata: &BTreeMap<&str, String>, mut tensors: Vec<Named<'a>>) -> File<'a> {
+pub(super) fn file<'a>(
+    metadata: &BTreeMap<&str, String>,
+    mut tensors: Vec<NamedTensor<'a>>,
+) -> File<'a> {
     tensors.sort_by(|a, b| a.name.cmp(&b.name));
     let (mut members, mut start) = (vec![format!(r#""__metadata__":{}"#, json!(metadata))], 0);
     for tensor in &tensors {

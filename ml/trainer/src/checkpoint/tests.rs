@@ -16,7 +16,7 @@ use muster_cluster::ids::{History, JobName};
 use muster_data::table::TableStats;
 
 use super::*;
-use crate::arena::{Group, Layout};
+use crate::flat_params::{Group, Layout};
 use crate::optimizer::State;
 use crate::segments::{self, SegmentLayout};
 use crate::snapshot::Snapshot;
@@ -47,10 +47,10 @@ fn snapshot() -> Snapshot {
         step: Step(7),
         // The trace is the running hash of the samples read. Any 32 bytes work here.
         trace: *blake3::hash(b"a trace").as_bytes(),
-        arena: Some(numbers(0.25)),
+        flat_params: Some(numbers(0.25)),
         optimizer: build_state(&layout, numbers),
         layout,
-        facts: TableStats::default(),
+        table_stats: TableStats::default(),
         // No model card, the metadata that describes the model's architecture and inputs.
         card: None,
         best: None,
@@ -92,11 +92,11 @@ fn meta() -> Meta {
     }
 }
 
-fn encode(snapshot: &Snapshot, content: Content, meta: &Meta) -> Vec<u8> {
+fn encode(snapshot: &Snapshot, content: FileKind, meta: &Meta) -> Vec<u8> {
     super::encode(snapshot, content, meta).to_vec()
 }
 
-const FILES: [Content; 2] = [Content::Params, Content::Optimizer];
+const FILES: [FileKind; 2] = [FileKind::Params, FileKind::Optimizer];
 
 fn files() -> [Vec<u8>; 2] {
     FILES.map(|file| encode(&snapshot(), file, &meta()))
@@ -105,7 +105,7 @@ fn files() -> [Vec<u8>; 2] {
 #[derive(Debug)]
 struct RestoredState {
     progress: Progress,
-    arena: Vec<f32>,
+    flat_params: Vec<f32>,
     segments: BTreeMap<u32, Vec<f32>>,
 }
 
@@ -131,7 +131,7 @@ fn assert_matches_snapshot(restored: &RestoredState) {
         (restored.progress.step, restored.progress.trace),
         (expected.step, expected.trace)
     );
-    assert_eq!(Some(&restored.arena), expected.arena.as_ref());
+    assert_eq!(Some(&restored.flat_params), expected.flat_params.as_ref());
     assert_eq!(restored.segments, expected.optimizer.segments);
 }
 
@@ -145,7 +145,7 @@ fn decode_segments(
     let reader = Reader::new(files, layout, IDENTITY)?;
     Ok(RestoredState {
         progress: reader.progress(),
-        arena: reader.parameters(0..layout.len())?,
+        flat_params: reader.parameters(0..layout.len())?,
         segments: reader
             .segments(state.vector_names, &indices)?
             .into_iter()
@@ -193,7 +193,7 @@ fn large_snapshot() -> Snapshot {
             .collect()
     };
     Snapshot {
-        arena: Some(numbers(0.25)),
+        flat_params: Some(numbers(0.25)),
         optimizer: build_state(&layout, numbers),
         layout,
         ..snapshot()
@@ -201,7 +201,7 @@ fn large_snapshot() -> Snapshot {
 }
 
 fn encode_files(snapshot: &Snapshot, is_sharded: bool) -> Files {
-    let files = Content::all(is_sharded).into_iter();
+    let files = FileKind::all(is_sharded).into_iter();
     files
         .map(|content| {
             (
@@ -227,7 +227,7 @@ fn per_segment_files_hold_the_same_state_as_a_single_file() {
         for files in [&per_segment, &single_file] {
             let read = decode_segments(files, &snapshot.layout, &state).expect("complete files");
             assert_eq!(read.segments, state.segments);
-            assert_eq!(Some(&read.arena), snapshot.arena.as_ref());
+            assert_eq!(Some(&read.flat_params), snapshot.flat_params.as_ref());
         }
     }
 }
@@ -235,25 +235,28 @@ fn per_segment_files_hold_the_same_state_as_a_single_file() {
 #[test]
 fn partitioned_checkpoint_round_trips_and_each_segment_is_readable_alone() {
     let mut snapshot = large_snapshot();
-    let (arena, segment_layout) = (
-        snapshot.arena.take().expect("the snapshot has an arena"),
+    let (flat_params, segment_layout) = (
+        snapshot
+            .flat_params
+            .take()
+            .expect("the snapshot has an arena"),
         segments::SegmentLayout::new(snapshot.layout.len()),
     );
     snapshot.partitioned = segments::all()
-        .map(|segment| (segment, arena[segment_layout.range(segment)].to_vec()))
+        .map(|segment| (segment, flat_params[segment_layout.range(segment)].to_vec()))
         .collect();
-    let file = |content: Content| {
+    let file = |content: FileKind| {
         (
             content.to_string(),
             encode(&snapshot, content, &meta()).into(),
         )
     };
-    let mut files: Files = Content::all_partitioned().into_iter().map(file).collect();
+    let mut files: Files = FileKind::all_partitioned().into_iter().map(file).collect();
     let read =
         decode_segments(&files, &snapshot.layout, &snapshot.optimizer).expect("complete files");
     assert_eq!(
-        (&read.arena, &read.segments),
-        (&arena, &snapshot.optimizer.segments)
+        (&read.flat_params, &read.segments),
+        (&flat_params, &snapshot.optimizer.segments)
     );
 
     files.retain(|name, _| ["head", "segment.17"].contains(&name.as_str()));
@@ -289,7 +292,7 @@ fn missing_or_swapped_segment_files_are_named_in_the_error() {
         history: History(9),
         ..meta()
     };
-    let foreign = encode(&snapshot, Content::Segment(30), &other);
+    let foreign = encode(&snapshot, FileKind::Segment(30), &other);
     files.insert("optimizer.30".to_owned(), foreign.into());
     let text = read(&files);
     assert!(
@@ -300,13 +303,13 @@ fn missing_or_swapped_segment_files_are_named_in_the_error() {
 
 #[test]
 fn logical_names_round_trip() {
-    for content in Content::all(true)
+    for content in FileKind::all(true)
         .into_iter()
-        .chain(Content::all(false))
-        .chain(Content::all_partitioned())
+        .chain(FileKind::all(false))
+        .chain(FileKind::all_partitioned())
     {
         assert_eq!(
-            Content::from_logical_name(&content.to_string()),
+            FileKind::from_logical_name(&content.to_string()),
             Some(content)
         );
     }
@@ -318,7 +321,7 @@ fn logical_names_round_trip() {
         "optimizer.+1",
         "",
     ] {
-        assert_eq!(Content::from_logical_name(name), None, "{name}");
+        assert_eq!(FileKind::from_logical_name(name), None, "{name}");
     }
 }
 
@@ -366,19 +369,19 @@ fn mismatched_files_are_named_in_the_error() {
     other_trace.trace[0] ^= 1;
 
     let text = rejection_message(
-        &encode(&snapshot(), Content::Params, &other_identity),
+        &encode(&snapshot(), FileKind::Params, &other_identity),
         &optimizer,
     );
     assert!(
         text.contains("params file") && text.contains("the identity is other"),
         "{text}"
     );
-    let text = rejection_message(&params, &encode(&other_step, Content::Optimizer, &meta()));
+    let text = rejection_message(&params, &encode(&other_step, FileKind::Optimizer, &meta()));
     assert!(
         text.contains("optimizer file") && text.contains("the step is 8, expected 7"),
         "{text}"
     );
-    let text = rejection_message(&params, &encode(&other_trace, Content::Optimizer, &meta()));
+    let text = rejection_message(&params, &encode(&other_trace, FileKind::Optimizer, &meta()));
     assert!(text.contains("the trace is"), "{text}");
     // Swap the two files.
     let text = rejection_message(&optimizer, &params);
@@ -412,16 +415,16 @@ fn wrong_tensor_names_and_shapes_are_rejected() {
 #[test]
 fn classes_means_and_deviations_are_stored_with_the_parameters() {
     let mut tabular = snapshot();
-    tabular.facts = TableStats {
+    tabular.table_stats = TableStats {
         classes: vec!["setosa".to_owned(), "virginica".to_owned()],
         means: vec![5.5],
         deviations: vec![0.25],
     };
     let encode = |content| encode(&tabular, content, &meta());
-    let params = encode(Content::Params);
-    assert_matches_snapshot(&decode(&params, &encode(Content::Optimizer)).expect("readable"));
+    let params = encode(FileKind::Params);
+    assert_matches_snapshot(&decode(&params, &encode(FileKind::Optimizer)).expect("readable"));
     let expected = r#"\"data\":{\"classes\":[\"setosa\",\"virginica\"],\"means\":[5.5],\"deviations\":[0.25]}"#;
     assert!(String::from_utf8_lossy(&params).contains(expected));
     let [_, optimizer] = files();
-    assert_eq!(encode(Content::Optimizer), optimizer);
+    assert_eq!(encode(FileKind::Optimizer), optimizer);
 }

@@ -8,9 +8,9 @@ use muster_tensor::Device;
 
 use super::memory::{Memory, Part, sum, sum_on_host};
 use super::{Groups, hash, mask, vector_stats};
-use crate::arena::{Group, Layout};
 use crate::clip;
 use crate::finite::NotFinite;
+use crate::flat_params::{Group, Layout};
 use crate::optimizer::{DeviceOptimizer, Optimizer};
 use crate::optimizers::{OptimizerSpec, Rule, adam::Moments, adamw::AdamW, sgd::Sgd};
 use crate::rng::ShardRng;

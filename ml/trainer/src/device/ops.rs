@@ -52,9 +52,9 @@ pub(crate) struct AdamScalars {
 
 /// The custom backend operations. Their wrappers in [`super`] document each one.
 #[backend_extension(Cube, Fusion)]
-pub(crate) trait ArenaOps: Backend {
+pub(crate) trait FlatOps: Backend {
     #[fusion(dtype = parameters, shape = parameters)]
-    fn arena_sgd(
+    fn flat_sgd(
         grad_sums: FloatTensor<Self>,
         groups: IntTensor<Self>,
         parameters: FloatTensor<Self>,
@@ -65,7 +65,7 @@ pub(crate) trait ArenaOps: Backend {
     #[fusion(meta = |_grad_sums, _groups, parameters, velocities, _scale, _scalars| {
         (parameters.clone(), velocities.clone())
     })]
-    fn arena_sgd_momentum(
+    fn flat_sgd_momentum(
         grad_sums: FloatTensor<Self>,
         groups: IntTensor<Self>,
         parameters: FloatTensor<Self>,
@@ -77,7 +77,7 @@ pub(crate) trait ArenaOps: Backend {
     #[fusion(meta = |_grad_sums, _groups, parameters, exp_avg, exp_avg_sq, _scale, _scalars| {
         (parameters.clone(), exp_avg.clone(), exp_avg_sq.clone())
     })]
-    fn arena_adam(
+    fn flat_adam(
         grad_sums: FloatTensor<Self>,
         groups: IntTensor<Self>,
         parameters: FloatTensor<Self>,
@@ -90,7 +90,7 @@ pub(crate) trait ArenaOps: Backend {
     #[fusion(meta = |values, _groups, _divisor| {
         TensorSpec::new(Shape::from([num_stats_words(&values.shape)]), DType::I32)
     })]
-    fn arena_stats(
+    fn flat_stats(
         values: FloatTensor<Self>,
         groups: IntTensor<Self>,
         divisor: f32,
@@ -100,7 +100,7 @@ pub(crate) trait ArenaOps: Backend {
     #[fusion(meta = |_device_tensor, _stream, _threshold, _keep_scale, len| {
         TensorSpec::new(Shape::from([*len]), DType::F32)
     })]
-    fn arena_mask(
+    fn flat_mask(
         device_tensor: FloatTensor<Self>,
         stream: [u32; 4],
         threshold: u32,
@@ -109,10 +109,10 @@ pub(crate) trait ArenaOps: Backend {
     ) -> FloatTensor<Self>;
 
     #[fusion(meta = |values| TensorSpec::new(Shape::from([num_chunk_words(&values.shape)]), DType::I32))]
-    fn arena_chunks(values: FloatTensor<Self>) -> IntTensor<Self>;
+    fn flat_chunks(values: FloatTensor<Self>) -> IntTensor<Self>;
 
     #[fusion(meta = |nodes| TensorSpec::new(Shape::from([num_parent_words(&nodes.shape)]), DType::I32))]
-    fn arena_parents(nodes: IntTensor<Self>) -> IntTensor<Self>;
+    fn flat_parents(nodes: IntTensor<Self>) -> IntTensor<Self>;
 }
 
 fn num_stats_words(shape: &Shape) -> usize {
@@ -151,8 +151,8 @@ pub(super) fn launch_size(client: &cubecl::client::Client, len: usize) -> (CubeC
     (calculate_cube_count_elemwise(client, len, dim), dim)
 }
 
-impl ArenaOps for CubeBackend {
-    fn arena_sgd(
+impl FlatOps for CubeBackend {
+    fn flat_sgd(
         grad_sums: CubeTensor,
         groups: CubeTensor,
         parameters: CubeTensor,
@@ -179,7 +179,7 @@ impl ArenaOps for CubeBackend {
         output
     }
 
-    fn arena_sgd_momentum(
+    fn flat_sgd_momentum(
         grad_sums: CubeTensor,
         groups: CubeTensor,
         parameters: CubeTensor,
@@ -211,7 +211,7 @@ impl ArenaOps for CubeBackend {
         output.into()
     }
 
-    fn arena_adam(
+    fn flat_adam(
         grad_sums: CubeTensor,
         groups: CubeTensor,
         parameters: CubeTensor,
@@ -251,7 +251,7 @@ impl ArenaOps for CubeBackend {
         output.into()
     }
 
-    fn arena_stats(values: CubeTensor, groups: CubeTensor, divisor: f32) -> CubeTensor {
+    fn flat_stats(values: CubeTensor, groups: CubeTensor, divisor: f32) -> CubeTensor {
         let [values, groups] = [values, groups].map(into_contiguous);
         let num_blocks = values.meta.num_elements().div_ceil(BLOCK);
         let num_lanes = num_blocks * LANES;
@@ -285,7 +285,7 @@ impl ArenaOps for CubeBackend {
         stats
     }
 
-    fn arena_mask(
+    fn flat_mask(
         device_tensor: CubeTensor,
         [key0, key1, name0, name1]: [u32; 4],
         threshold: u32,
@@ -309,7 +309,7 @@ impl ArenaOps for CubeBackend {
         out
     }
 
-    fn arena_chunks(values: CubeTensor) -> CubeTensor {
+    fn flat_chunks(values: CubeTensor) -> CubeTensor {
         let values = into_contiguous(values);
         let num_chunks = (values.meta.num_elements() * 4).div_ceil(CHUNK_BYTES);
         let cvs = empty_like(&values, num_chunks * CV_WORDS, DType::I32);
@@ -324,7 +324,7 @@ impl ArenaOps for CubeBackend {
         cvs
     }
 
-    fn arena_parents(nodes: CubeTensor) -> CubeTensor {
+    fn flat_parents(nodes: CubeTensor) -> CubeTensor {
         let nodes = into_contiguous(nodes);
         let num_parents = (nodes.meta.num_elements() / CV_WORDS).div_ceil(2);
         let cvs = empty_like(&nodes, num_parents * CV_WORDS, DType::I32);

@@ -11,11 +11,11 @@ use muster_cluster::segments::NUM_SEGMENTS;
 use muster_tensor::{Device, Tensor};
 
 use super::{State, update_elements};
-use crate::arena::Layout;
 use crate::clip;
 use crate::device::{self, Groups, Scale};
 use crate::finite::VectorStats;
-use crate::optimizers::{OnDevice, OptimizerSpec, Rule, Update};
+use crate::flat_params::Layout;
+use crate::optimizers::{DeviceUpdate, OptimizerSpec, Rule, Update};
 use crate::segments::SegmentLayout;
 use crate::vector::{DeviceError, to_device, to_host};
 
@@ -260,7 +260,7 @@ impl DeviceOptimizer {
         update: Update,
     ) -> Result<Tensor<1>, DeviceError> {
         let range = self.elements(&span.segments);
-        let elements = OnDevice {
+        let elements = DeviceUpdate {
             grad_sums: grad_sums.clone(),
             scale,
             parameters: parameters.clone(),

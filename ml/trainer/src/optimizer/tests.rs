@@ -22,15 +22,20 @@ fn segment_boundaries_do_not_affect_results() {
         layout.push("w", [70, 1000], Group::Weight);
         layout.push("running", [500], Group::Buffer);
         layout.push("b", [3000], Group::Bias);
-        let mut arena: Vec<f32> = (0..layout.len())
+        let mut flat_params: Vec<f32> = (0..layout.len())
             .map(|i| value(i + 1000 - num_before))
             .collect();
         let mut optimizer = Optimizer::new(&spec, &layout);
         for t in 1..=3 {
             let gradient = (0..layout.len()).map(|i| value((i + 1000 - num_before) * t as usize));
-            optimizer.step(&mut arena, &gradient.collect::<Vec<_>>(), LEARNING_RATE, t);
+            optimizer.step(
+                &mut flat_params,
+                &gradient.collect::<Vec<_>>(),
+                LEARNING_RATE,
+                t,
+            );
         }
-        arena.split_off(num_before)
+        flat_params.split_off(num_before)
     };
     fn value(i: usize) -> f32 {
         (i * 37 % 1009) as f32 * 0.001 - 0.5
@@ -56,8 +61,8 @@ fn transferred_segment_keeps_its_state() {
     let mut sender = Optimizer::new(&spec, &layout);
     let mut receiver = sender.clone();
     receiver.retain_segments(&BTreeSet::from([3]));
-    let mut arena = vec![0.25; layout.len()];
-    sender.step(&mut arena, &vec![0.5; layout.len()], LEARNING_RATE, 1);
+    let mut flat_params = vec![0.25; layout.len()];
+    sender.step(&mut flat_params, &vec![0.5; layout.len()], LEARNING_RATE, 1);
     assert!(receiver.insert_segments(vec![(7, sender.state().segments[&7].clone())]));
     assert!(
         !receiver.insert_segments(vec![(8, vec![0.0; 5])]),

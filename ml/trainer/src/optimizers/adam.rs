@@ -6,13 +6,13 @@
 use std::ops::Bound::Included;
 use std::sync::Arc;
 
-use muster_cluster::job::key::{Decides, Key};
+use muster_cluster::job::key::{Affects, Key};
 use muster_cluster::job::{Table, TableError};
 
-use super::{Listed, Rule, Update, weight_decay};
+use super::{OptimizerDefinition, Rule, Update, weight_decay};
 
 /// The entry for Adam in [`ALL`](super::ALL).
-pub const LISTED: Listed = Listed {
+pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
     name: "adam",
     keys: &[
         weight_decay("0.0", "Weight decay, added to the gradient (L2 penalty)."),
@@ -24,16 +24,16 @@ pub const LISTED: Listed = Listed {
 };
 
 pub(super) const BETA1: Key = Key::fraction("beta1", "0.9")
-    .or_example()
-    .decides(Decides::Steps)
+    .default_to_example()
+    .affects(Affects::Steps)
     .about("Decay rate of the first moment estimate.");
 pub(super) const BETA2: Key = Key::fraction("beta2", "0.999")
-    .or_example()
-    .decides(Decides::Steps)
+    .default_to_example()
+    .affects(Affects::Steps)
     .about("Decay rate of the second moment estimate.");
 pub(super) const EPSILON: Key = Key::number("epsilon", Included(1e-30), Included(1.0), "1e-8")
-    .or_example()
-    .decides(Decides::Steps)
+    .default_to_example()
+    .affects(Affects::Steps)
     .about("Added to the square root of the second moment for numerical stability.");
 
 /// The Adam update rule.
@@ -91,8 +91,8 @@ impl Rule for Adam {
     fn update_on_device(
         &self,
         update: Update,
-        elements: super::OnDevice<'_>,
-    ) -> Option<super::Moved> {
+        elements: super::DeviceUpdate<'_>,
+    ) -> Option<super::UpdatedTensors> {
         let scalars = Scalars::new(self.0, update);
         Some(scalars.update_on_device(elements, 1.0, update.decay as f32))
     }
@@ -167,10 +167,10 @@ impl Scalars {
     #[cfg(feature = "cube")]
     pub(super) fn update_on_device(
         &self,
-        elements: super::OnDevice<'_>,
+        elements: super::DeviceUpdate<'_>,
         decay_factor: f32,
         decay: f32,
-    ) -> super::Moved {
+    ) -> super::UpdatedTensors {
         use crate::device::{self, AdamScalars};
         let scalars = AdamScalars {
             step_size: self.step_size,
@@ -182,7 +182,7 @@ impl Scalars {
             bias_correction2_sqrt: self.bias_correction2_sqrt,
             epsilon: self.epsilon,
         };
-        let super::OnDevice {
+        let super::DeviceUpdate {
             grad_sums,
             scale,
             parameters,

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use super::adam::{BETA1, BETA2, EPSILON, Moments, Scalars};
-use super::{Listed, Rule, Update, weight_decay};
+use super::{OptimizerDefinition, Rule, Update, weight_decay};
 
 /// The entry for AdamW in [`ALL`](super::ALL).
-pub const LISTED: Listed = Listed {
+pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
     name: "adamw",
     keys: &[
         weight_decay(
@@ -44,8 +44,8 @@ impl Rule for AdamW {
     fn update_on_device(
         &self,
         update: Update,
-        elements: super::OnDevice<'_>,
-    ) -> Option<super::Moved> {
+        elements: super::DeviceUpdate<'_>,
+    ) -> Option<super::UpdatedTensors> {
         let scalars = Scalars::new(self.0, update);
         Some(scalars.update_on_device(elements, decay_factor(update), 0.0))
     }

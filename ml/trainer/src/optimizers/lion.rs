@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use muster_cluster::job::key::{Decides, Key};
+use muster_cluster::job::key::{Affects, Key};
 
-use super::{Listed, Rule, Update, weight_decay};
+use super::{OptimizerDefinition, Rule, Update, weight_decay};
 
 /// The entry for Lion in [`ALL`](super::ALL).
-pub const LISTED: Listed = Listed {
+pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
     name: "lion",
     keys: &[
         weight_decay(
@@ -18,12 +18,12 @@ pub const LISTED: Listed = Listed {
             "Decoupled weight decay, applied separately from the gradient.",
         ),
         Key::fraction("beta1", "0.9")
-            .or_example()
-            .decides(Decides::Steps)
+            .default_to_example()
+            .affects(Affects::Steps)
             .about("Weight of the gradient's moving average in the update direction."),
         Key::fraction("beta2", "0.99")
-            .or_example()
-            .decides(Decides::Steps)
+            .default_to_example()
+            .affects(Affects::Steps)
             .about("Decay rate of the gradient's moving average."),
     ],
     rule: |table| {

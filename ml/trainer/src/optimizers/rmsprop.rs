@@ -6,27 +6,27 @@
 use std::ops::Bound::Included;
 use std::sync::Arc;
 
-use muster_cluster::job::key::{Decides, Key};
+use muster_cluster::job::key::{Affects, Key};
 
-use super::{Listed, Rule, Update, weight_decay};
+use super::{OptimizerDefinition, Rule, Update, weight_decay};
 
 /// The entry for RMSprop in [`ALL`](super::ALL).
-pub const LISTED: Listed = Listed {
+pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
     name: "rmsprop",
     keys: &[
         weight_decay("0.0", "Weight decay, added to the gradient (L2 penalty)."),
         Key::fraction("alpha", "0.99")
-            .or_example()
-            .decides(Decides::Steps)
+            .default_to_example()
+            .affects(Affects::Steps)
             .about("Decay rate of the moving average of squared gradients."),
         Key::number("epsilon", Included(1e-30), Included(1.0), "1e-8")
-            .or_example()
-            .decides(Decides::Steps)
+            .default_to_example()
+            .affects(Affects::Steps)
             .about("Added to the root mean square of the gradient for numerical stability."),
         // With momentum 0 there is no momentum buffer, so a job cannot resume across that change.
         Key::fraction("momentum", "0.0")
-            .or_example()
-            .decides(Decides::Steps)
+            .default_to_example()
+            .affects(Affects::Steps)
             .incompatible_at("0.0")
             .about("Momentum factor: the fraction of the previous update that is carried over."),
     ],

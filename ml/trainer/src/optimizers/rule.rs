@@ -1,10 +1,10 @@
 //! The interface that every optimizer implements: its update [`Rule`] and its job file entry
-//! ([`Listed`]).
+//! ([`OptimizerDefinition`]).
 
 use std::fmt;
 use std::sync::Arc;
 
-use muster_cluster::job::key::{Decides, Key};
+use muster_cluster::job::key::{Affects, Key};
 use muster_cluster::job::{Table, TableError};
 
 #[cfg(feature = "cube")]
@@ -12,7 +12,7 @@ use crate::device::{Groups, Scale};
 
 /// An optimizer's name, job file keys and constructor.
 #[derive(Debug)]
-pub struct Listed {
+pub struct OptimizerDefinition {
     /// The value of `optimizer.kind` that selects this optimizer.
     pub name: &'static str,
     /// The optimizer's keys in the `[optimizer]` section.
@@ -63,7 +63,11 @@ pub trait Rule: fmt::Debug + Send + Sync {
     /// Applies one update in device memory with a dedicated kernel. Returns `None` if the rule has
     /// no kernel, in which case the update runs on the host.
     #[cfg(feature = "cube")]
-    fn update_on_device(&self, _update: Update, _elements: OnDevice<'_>) -> Option<Moved> {
+    fn update_on_device(
+        &self,
+        _update: Update,
+        _elements: DeviceUpdate<'_>,
+    ) -> Option<UpdatedTensors> {
         None
     }
 }
@@ -71,7 +75,7 @@ pub trait Rule: fmt::Debug + Send + Sync {
 /// The inputs of a device update, covering elements of any parameter group.
 #[cfg(feature = "cube")]
 #[derive(Debug)]
-pub struct OnDevice<'a> {
+pub struct DeviceUpdate<'a> {
     /// The sum of the per-shard gradients. `scale` converts it to the clipped mean.
     pub(crate) grad_sums: muster_tensor::Tensor<1>,
     pub(crate) scale: Scale,
@@ -84,7 +88,7 @@ pub struct OnDevice<'a> {
 
 /// The updated parameters and state vectors.
 #[cfg(feature = "cube")]
-pub type Moved = (muster_tensor::Tensor<1>, Vec<muster_tensor::Tensor<1>>);
+pub type UpdatedTensors = (muster_tensor::Tensor<1>, Vec<muster_tensor::Tensor<1>>);
 
 /// Builds the `weight_decay` key. Each optimizer declares it separately because the defaults
 /// differ.
@@ -92,7 +96,7 @@ pub type Moved = (muster_tensor::Tensor<1>, Vec<muster_tensor::Tensor<1>>);
 pub const fn weight_decay(default: &'static str, about: &'static str) -> Key {
     use std::ops::Bound::Included;
     Key::number("weight_decay", Included(0.0), Included(1e6), default)
-        .or_example()
-        .decides(Decides::Steps)
+        .default_to_example()
+        .affects(Affects::Steps)
         .about(about)
 }

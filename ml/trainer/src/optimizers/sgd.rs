@@ -5,19 +5,19 @@
 
 use std::sync::Arc;
 
-use muster_cluster::job::key::{Decides, Key};
+use muster_cluster::job::key::{Affects, Key};
 
-use super::{Listed, Rule, Update, weight_decay};
+use super::{OptimizerDefinition, Rule, Update, weight_decay};
 
 /// The entry for SGD in [`ALL`](super::ALL).
-pub const LISTED: Listed = Listed {
+pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
     name: "sgd",
     keys: &[
         weight_decay("0.0", "Weight decay, added to the gradient (L2 penalty)."),
         // With momentum 0 there is no momentum buffer, so a job cannot resume across that change.
         Key::fraction("momentum", "0.0")
-            .or_example()
-            .decides(Decides::Steps)
+            .default_to_example()
+            .affects(Affects::Steps)
             .incompatible_at("0.0")
             .about("Momentum factor: the fraction of the previous update that is carried over."),
     ],
@@ -73,8 +73,8 @@ impl Rule for Sgd {
     fn update_on_device(
         &self,
         update: Update,
-        elements: super::OnDevice<'_>,
-    ) -> Option<super::Moved> {
+        elements: super::DeviceUpdate<'_>,
+    ) -> Option<super::UpdatedTensors> {
         use crate::device::{self, SgdScalars};
         let scalars = self.scalars(update);
         let scalars = SgdScalars {
@@ -82,7 +82,7 @@ impl Rule for Sgd {
             weight_decay: scalars.decay,
             momentum: scalars.momentum,
         };
-        let super::OnDevice {
+        let super::DeviceUpdate {
             grad_sums,
             scale,
             parameters,

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::{OptimizerSpec, Rule};
-use crate::arena::{Group, Layout};
+use crate::flat_params::{Group, Layout};
 use crate::optimizer::Optimizer;
 
 const STEPS: u64 = 50;
@@ -49,17 +49,17 @@ pub(super) fn assert_matches_formula(
     };
     let layout = layout();
     let start: Vec<f32> = (0..layout.len()).map(|i| i as f32 * 0.3 - 1.0).collect();
-    let mut arena = start.clone();
+    let mut flat_params = start.clone();
     let mut optimizer = Optimizer::new(&spec, &layout);
     for t in 1..=STEPS {
         let gradient: Vec<f32> = (0..layout.len()).map(|i| gradient(t, i) as f32).collect();
-        optimizer.step(&mut arena, &gradient, LEARNING_RATE, t);
+        optimizer.step(&mut flat_params, &gradient, LEARNING_RATE, t);
     }
     for entry in layout.entries() {
         for i in entry.range() {
             if entry.group == Group::Buffer {
                 let new = gradient(STEPS, i) as f32;
-                assert_eq!(arena[i], new, "a buffer is set to its new value");
+                assert_eq!(flat_params[i], new, "a buffer is set to its new value");
                 continue;
             }
             let is_weight = entry.group == Group::Weight;
@@ -77,10 +77,10 @@ pub(super) fn assert_matches_formula(
                 max_change = max_change.max((next - start).abs());
                 next
             });
-            let error = (f64::from(arena[i]) - expected).abs();
+            let error = (f64::from(flat_params[i]) - expected).abs();
             // Fifty f32 updates of values up to 3, each with a few roundings of relative size
             // 2^-24.
-            let actual = arena[i];
+            let actual = flat_params[i];
             assert!(
                 error < 5e-6,
                 "{rule:?}, element {i}: {actual} instead of {expected}"

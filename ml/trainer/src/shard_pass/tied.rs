@@ -12,8 +12,8 @@
 use muster_tensor::{Device, Indices, Tensor, read_at_once};
 
 use super::ShardPass;
-use crate::chain::Contribution;
 use crate::learner::LearnerError;
+use crate::sequential::Contribution;
 
 impl ShardPass<'_> {
     /// Removes this stage's gradient for the tied weight at `index` and encodes it as a message.
@@ -33,9 +33,9 @@ impl ShardPass<'_> {
     /// # Errors
     /// Returns an error if the message is not valid for this entry.
     pub fn receive_tied(&mut self, index: usize, mut bytes: &[u8]) -> Result<(), LearnerError> {
-        let entry = &self.chain.layout().entries()[index];
+        let entry = &self.model.layout().entries()[index];
         while !bytes.is_empty() {
-            let part = decode(&mut bytes, entry.len(), self.chain.device());
+            let part = decode(&mut bytes, entry.len(), self.model.device());
             let part = part.ok_or_else(|| {
                 LearnerError(format!(
                     "the first stage sent an invalid gradient for {}",

@@ -5,8 +5,8 @@ use std::time::Instant;
 use muster_cluster::ShardId;
 
 use super::{Error, Trainer};
-use crate::chain::{self, PartHook, Shard};
 use crate::rng::ShardRng;
+use crate::sequential::{self, PartHook, Shard};
 use crate::{Batch, ShardMetadata, Vector, trace};
 
 impl Trainer {
@@ -22,7 +22,7 @@ impl Trainer {
     }
 
     /// Like [`Self::contribute`], but passes parts of the gradient to `on_gradient` as soon as they
-    /// are complete. The hook is called only for a [`chain::Chain`] model that runs on the host.
+    /// are complete. The hook is called only for a [`sequential::SequentialModel`] model that runs on the host.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::contribute`].
@@ -36,18 +36,24 @@ impl Trainer {
         if !self.is_on_device() {
             self.check_len(out.len())?;
         }
-        let arena = self.arena.full_mut()?;
+        let flat_params = self.flat_params.full_mut()?;
         let metrics = if let (None, Vector::Host(out)) = (self.learner.device(), &mut *out) {
             let (batch, rng) = (&batch, &rng);
             match self.learner.chain() {
-                Some(chain) => arena.as_tensor(|arena| {
-                    chain::contribute(chain, arena, Shard { batch, rng }, out, on_gradient)
+                Some(model) => flat_params.as_tensor(|flat_params| {
+                    sequential::contribute(
+                        model,
+                        flat_params,
+                        Shard { batch, rng },
+                        out,
+                        on_gradient,
+                    )
                 }),
-                None => self.learner.contribute(arena, batch, rng, out),
+                None => self.learner.contribute(flat_params, batch, rng, out),
             }
         } else {
             let learner = &mut self.learner;
-            let vector = learner.contribute_on_device(arena, &batch, &rng);
+            let vector = learner.contribute_on_device(flat_params, &batch, &rng);
             vector.map(|(vector, metrics)| {
                 *out = Vector::Device(vector);
                 metrics

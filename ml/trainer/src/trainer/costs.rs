@@ -10,10 +10,10 @@ use muster_cluster::ShardId;
 use muster_cluster::partition::{Model, SectionSize, SectionTime, Timings};
 
 use super::{Error, SAMPLES_PER_EVAL_CHUNK, Trainer};
-use crate::arena::{Group, Layout};
-use crate::chain::Chain;
+use crate::flat_params::{Group, Layout};
 use crate::learner::LearnerError;
 use crate::optimizer::Optimizer;
+use crate::sequential::SequentialModel;
 use crate::shard_pass::{self, CHUNKS_AT_ONCE, ShardPass, ShardSamples};
 use crate::sums;
 
@@ -41,7 +41,7 @@ impl Trainer {
     /// # Errors
     /// Returns an error if the model cannot be partitioned.
     pub fn sizes(&self) -> Result<Model, Error> {
-        let chain = self.chain()?;
+        let model = self.chain()?;
         let bytes = |num_values: usize| (num_values * size_of::<f32>()) as u64;
         let entry_bytes = |entries: &BTreeSet<usize>| {
             bytes(
@@ -51,8 +51,8 @@ impl Trainer {
                     .sum(),
             )
         };
-        let tied = shard_pass::tied_entries(chain);
-        let num_uses: usize = chain
+        let tied = shard_pass::tied_entries(model);
+        let num_uses: usize = model
             .sections()
             .iter()
             .map(|section| section.entries.len())
@@ -67,10 +67,10 @@ impl Trainer {
                 .validation_len()
                 .min(num_chunks as u64 * SAMPLES_PER_EVAL_CHUNK) as usize
         };
-        let sections = chain.sections().iter().enumerate().map(|(index, section)| {
-            let mut entries = shard_pass::entries(chain, index..index + 1);
+        let sections = model.sections().iter().enumerate().map(|(index, section)| {
+            let mut entries = shard_pass::entries(model, index..index + 1);
             entries.retain(|entry| index == 0 || !tied.contains(entry));
-            let activations = chain.activations(index, self.samples_per_shard);
+            let activations = model.activations(index, self.samples_per_shard);
             let boundary_values =
                 (validation_chunk(CHUNKS_AT_ONCE) + 2 * validation_chunk(1)) * section.num_inputs;
             SectionSize {
@@ -78,10 +78,10 @@ impl Trainer {
                 parameter_bytes: entry_bytes(&entries),
                 input_bytes: bytes(self.samples_per_shard * section.num_inputs),
                 saved_bytes: bytes(activations.kept),
-                recorded_bytes: bytes(activations.recorded),
+                autograd_bytes: bytes(activations.recorded),
                 temporary_bytes: bytes(activations.passing),
                 evaluation_bytes: bytes(
-                    chain.activations(index, validation_chunk(1)).evaluating + boundary_values,
+                    model.activations(index, validation_chunk(1)).evaluating + boundary_values,
                 ),
             }
         });
@@ -103,21 +103,21 @@ impl Trainer {
     ) -> Result<SectionProfile, Error> {
         let (step, shard) = (self.step, ShardId(0));
         let samples = self.samples(shard)?;
-        let chain = self.chain()?;
+        let model = self.chain()?;
         let (mut kinds, mut sections, mut hasher) =
             (BTreeMap::new(), Vec::new(), blake3::Hasher::new());
-        for (index, section) in chain.sections().iter().enumerate() {
+        for (index, section) in model.sections().iter().enumerate() {
             let shapes: Vec<_> = section
                 .entries
                 .iter()
                 .map(|entry| &self.layout.entries()[*entry].shape)
                 .collect();
-            let num_outputs = chain.sections().get(index + 1).map(|next| next.num_inputs);
+            let num_outputs = model.sections().get(index + 1).map(|next| next.num_inputs);
             let kind = (shapes, section.num_inputs, num_outputs);
             let time =
                 match kinds.get(&kind) {
                     Some(time) => *time,
-                    None => time_section(chain, index, &samples, now, &mut hasher).map_err(
+                    None => time_section(model, index, &samples, now, &mut hasher).map_err(
                         |source| Error::Learner {
                             step,
                             shard,
@@ -158,31 +158,31 @@ impl Trainer {
 }
 
 fn time_section(
-    chain: &dyn Chain,
+    model: &dyn SequentialModel,
     section: usize,
     samples: &ShardSamples,
     now: Clock<'_>,
     hasher: &mut blake3::Hasher,
 ) -> Result<SectionTime, LearnerError> {
-    let (run, is_last) = (section..section + 1, section + 1 == chain.sections().len());
-    let entries = shard_pass::entries(chain, run.clone());
+    let (run, is_last) = (section..section + 1, section + 1 == model.sections().len());
+    let entries = shard_pass::entries(model, run.clone());
     let values = || {
         entries
             .iter()
-            .map(|&entry| (entry, synthetic(chain.layout().entries()[entry].len())))
+            .map(|&entry| (entry, synthetic(model.layout().entries()[entry].len())))
     };
-    let parameters = shard_pass::parameters(chain, values());
+    let parameters = shard_pass::parameters(model, values());
     let mut sums = Vec::new();
     let [mut forward_s, mut backward_s] = [f64::MAX; 2];
     for _ in 0..NUM_RUNS {
         // Only the last run is hashed.
         sums.clear();
         sums.extend(values());
-        let mut shard_pass = ShardPass::new(chain, samples);
+        let mut shard_pass = ShardPass::new(model, samples);
         if section > 0 {
             shard_pass
                 .rows
-                .receive(chain, synthetic(shard_pass.rows.len_at(chain, section)));
+                .receive(model, synthetic(shard_pass.rows.len_at(model, section)));
         }
         let rows = time_fastest(now, &mut forward_s, || {
             shard_pass.forward(run.clone(), &parameters)?;
@@ -190,7 +190,7 @@ fn time_section(
         })?;
         time_fastest(now, &mut backward_s, || {
             if !is_last {
-                shard_pass.rows.receive(chain, rows);
+                shard_pass.rows.receive(model, rows);
                 shard_pass.backward(&parameters);
             }
             for (entry, sum) in &mut sums {
@@ -203,8 +203,8 @@ fn time_section(
     for (_, sum) in &sums {
         hasher.update(bytemuck::cast_slice(sum));
     }
-    let repeats_forward = !is_last && chain.activations(section, 1).recorded > 0;
-    let both_s = if repeats_forward {
+    let repeats_forward = !is_last && model.activations(section, 1).recorded > 0;
+    let forward_backward_s = if repeats_forward {
         backward_s
     } else {
         forward_s + backward_s
@@ -212,7 +212,7 @@ fn time_section(
     Ok(SectionTime {
         forward_s,
         backward_s,
-        both_s,
+        forward_backward_s,
     })
 }
 

@@ -56,7 +56,7 @@ impl Trainer {
         self.evaluations
             .parameters
             .retain(|segment, _| retained.contains(segment));
-        if let Storage::Partitioned(segments) = &mut self.arena {
+        if let Storage::Partitioned(segments) = &mut self.flat_params {
             segments.retain(|segment, _| retained.contains(segment));
         }
     }
@@ -99,8 +99,8 @@ impl Trainer {
     /// # Errors
     /// Returns an error if the device cannot be read or this rank does not hold the parameters.
     pub fn parameters(&self, segment: u32) -> Result<Cow<'_, [f32]>, DeviceError> {
-        match &self.arena {
-            Storage::Full(arena) => arena.part(self.segment_layout.range(segment)),
+        match &self.flat_params {
+            Storage::Full(flat_params) => flat_params.part(self.segment_layout.range(segment)),
             Storage::Partitioned(segments) => match segments.get(&segment) {
                 Some(parameters) => Ok(Cow::Borrowed(parameters)),
                 None => Err(DeviceError(format!(
@@ -121,8 +121,8 @@ impl Trainer {
             range.len(),
             "the values must have the segment's length"
         );
-        match &mut self.arena {
-            Storage::Full(arena) => arena.set_part(range.start, values),
+        match &mut self.flat_params {
+            Storage::Full(flat_params) => flat_params.set_part(range.start, values),
             Storage::Partitioned(segments) => {
                 segments.insert(segment, values.to_vec());
             }

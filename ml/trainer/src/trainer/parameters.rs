@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::Error;
-use crate::arena::{Arena, Layout};
+use crate::flat_params::{FlatParams, Layout};
 #[cfg(feature = "cube")]
 use crate::optimizer::DeviceOptimizer;
 use crate::optimizer::{AnyOptimizer, Optimizer};
@@ -16,7 +16,7 @@ use crate::vector::DeviceError;
 #[derive(Debug)]
 pub(super) enum Storage {
     /// All parameters, on the model's device.
-    Full(Arena),
+    Full(FlatParams),
     /// The parameters of some segments, by segment index.
     Partitioned(BTreeMap<u32, Vec<f32>>),
 }
@@ -26,17 +26,17 @@ impl Storage {
     ///
     /// # Errors
     /// Returns an error if this rank holds only some of them.
-    pub(super) fn full(&self) -> Result<&Arena, DeviceError> {
+    pub(super) fn full(&self) -> Result<&FlatParams, DeviceError> {
         match self {
-            Storage::Full(arena) => Ok(arena),
+            Storage::Full(flat_params) => Ok(flat_params),
             Storage::Partitioned(_) => Err(not_full()),
         }
     }
 
     /// Like [`Self::full`], but mutable.
-    pub(super) fn full_mut(&mut self) -> Result<&mut Arena, DeviceError> {
+    pub(super) fn full_mut(&mut self) -> Result<&mut FlatParams, DeviceError> {
         match self {
-            Storage::Full(arena) => Ok(arena),
+            Storage::Full(flat_params) => Ok(flat_params),
             Storage::Partitioned(_) => Err(not_full()),
         }
     }
@@ -52,16 +52,16 @@ pub(super) fn init_state(
     values: Vec<f32>,
     spec: &OptimizerSpec,
     layout: &Layout,
-) -> Result<(Arena, AnyOptimizer), Error> {
+) -> Result<(FlatParams, AnyOptimizer), Error> {
     let Some(device) = device else {
         let optimizer = AnyOptimizer::Host(Optimizer::new(spec, layout));
-        return Ok((Arena::Host(values), optimizer));
+        return Ok((FlatParams::Host(values), optimizer));
     };
     #[cfg(feature = "cube")]
     {
         let optimizer = AnyOptimizer::Device(DeviceOptimizer::new(spec, layout, &device));
-        let arena = crate::vector::to_device(values, &device);
-        Ok((Arena::Device(arena), optimizer))
+        let flat_params = crate::vector::to_device(values, &device);
+        Ok((FlatParams::Device(flat_params), optimizer))
     }
     #[cfg(not(feature = "cube"))]
     Err(Error::Incompatible(format!(

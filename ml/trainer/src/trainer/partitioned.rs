@@ -6,10 +6,10 @@
 
 use super::parameters::Storage;
 use super::{Error, StepReport, Trainer};
-use crate::chain::Chain;
 use crate::finite::NotFinite;
 use crate::learner::{Batch, Learner};
 use crate::metadata::ShardMetadata;
+use crate::sequential::SequentialModel;
 use crate::shard_pass::ShardSamples;
 use crate::sums::SegmentSums;
 use crate::vector::DeviceError;
@@ -20,8 +20,8 @@ impl Trainer {
     ///
     /// # Errors
     /// Returns an error if the model cannot be partitioned.
-    pub fn chain(&self) -> Result<&dyn Chain, Error> {
-        as_chain(&*self.learner)
+    pub fn chain(&self) -> Result<&dyn SequentialModel, Error> {
+        as_sequential(&*self.learner)
     }
 
     /// Initializes a job that has no checkpoint. Loads the saved model that the job starts from, if
@@ -31,21 +31,24 @@ impl Trainer {
     /// # Errors
     /// Returns [`Error::Incompatible`] if a value is not finite or the saved model cannot be read.
     pub fn begin(&mut self) -> Result<(), Error> {
-        let saved = self.learner.chain().map_or(Ok(None), Chain::saved_values);
+        let saved = self
+            .learner
+            .chain()
+            .map_or(Ok(None), SequentialModel::saved_values);
         let saved = saved.map_err(|error| Error::Incompatible(error.0))?;
-        let segments = match (&mut self.arena, &saved) {
+        let segments = match (&mut self.flat_params, &saved) {
             (Storage::Partitioned(segments), _) => segments,
             (Storage::Full(_), None) => return Ok(()),
-            (Storage::Full(arena), Some(saved)) => {
-                let mut values = arena.host()?.into_owned();
+            (Storage::Full(flat_params), Some(saved)) => {
+                let mut values = flat_params.host()?.into_owned();
                 for entry in self.layout.entries() {
                     saved(entry, &mut values[entry.range()]);
                 }
-                arena.set(values);
+                flat_params.set(values);
                 return Ok(());
             }
         };
-        let chain = as_chain(&*self.learner)?;
+        let model = as_sequential(&*self.learner)?;
         for segment in self.optimizer.segment_indices() {
             let len = self.segment_layout.range(segment).len();
             segments.insert(segment, vec![0.0; len]);
@@ -70,7 +73,7 @@ impl Trainer {
                 continue;
             }
             let mut values = vec![0.0; entry.len()];
-            chain.first_values(entry, self.seed, &mut values);
+            model.first_values(entry, self.seed, &mut values);
             if let Some(saved) = &saved {
                 saved(entry, &mut values);
             }
@@ -136,7 +139,7 @@ impl Trainer {
     }
 }
 
-fn as_chain(learner: &dyn Learner) -> Result<&dyn Chain, Error> {
+fn as_sequential(learner: &dyn Learner) -> Result<&dyn SequentialModel, Error> {
     let message = "this model cannot be partitioned: set workers.partition = \"whole\"";
     let error = || Error::Incompatible(message.to_owned());
     learner.chain().ok_or_else(error)

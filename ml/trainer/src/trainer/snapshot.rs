@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use super::Trainer;
 use super::parameters::Storage;
-use crate::checkpoint::{Card, CheckpointError, Files, Reader};
+use crate::checkpoint::{CheckpointError, Files, ModelCard, Reader};
 use crate::optimizer::State;
 use crate::segments;
 use crate::snapshot::Snapshot;
@@ -39,15 +39,15 @@ impl Trainer {
         held.retain(|segment| requested.contains(segment));
         let (mut segments, mut partitioned) = (BTreeMap::new(), BTreeMap::new());
         for segment in held {
-            if let Storage::Partitioned(_) = self.arena {
+            if let Storage::Partitioned(_) = self.flat_params {
                 partitioned.insert(segment, self.parameters(segment)?.into_owned());
             }
             if let Some(values) = self.optimizer.segment(segment)? {
                 segments.insert(segment, values.into_owned());
             }
         }
-        let arena = match with_parameters {
-            true => Some(self.arena.full()?.host()?),
+        let flat_params = match with_parameters {
+            true => Some(self.flat_params.full()?.host()?),
             false => None,
         };
         let best = self
@@ -58,7 +58,7 @@ impl Trainer {
         let best = best.map(|(segment, values)| (*segment, values.clone()));
         Ok(Snapshot {
             best: self.evaluations.best.map(|score| (score, best.collect())),
-            card: self.card.clone().map(|card| Card {
+            card: self.card.clone().map(|card| ModelCard {
                 step: self.step.0,
                 metrics: self.score(),
                 best: self.best_status().best,
@@ -67,14 +67,14 @@ impl Trainer {
             step: self.step,
             trace: self.trace,
             layout: self.layout.clone(),
-            arena: arena.map(Cow::into_owned),
+            flat_params: flat_params.map(Cow::into_owned),
             partitioned,
             arena_hash: None,
             optimizer: State {
                 vector_names: self.optimizer.vector_names(),
                 segments,
             },
-            facts: self.dataset.facts().clone(),
+            table_stats: self.dataset.table_stats().clone(),
         })
     }
 
@@ -95,11 +95,11 @@ impl Trainer {
             true => reader.best(vectors, &held)?,
             false => Vec::new(),
         };
-        let state = match &mut self.arena {
-            Storage::Full(arena) => {
+        let state = match &mut self.flat_params {
+            Storage::Full(flat_params) => {
                 let parameters = reader.parameters(0..self.layout.len())?;
                 let state = reader.segments(vectors, &held)?;
-                arena.set(parameters);
+                flat_params.set(parameters);
                 state
             }
             Storage::Partitioned(segments) => {

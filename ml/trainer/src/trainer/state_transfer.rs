@@ -29,8 +29,8 @@ impl Trainer {
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        let (arena, len) = (self.arena.full()?, self.layout.len());
-        let values = arena.part(range.start.min(len)..range.end.min(len))?;
+        let (flat_params, len) = (self.flat_params.full()?, self.layout.len());
+        let values = flat_params.part(range.start.min(len)..range.end.min(len))?;
         let mut values = values.into_owned();
         let mut start = len;
         for segment in self.optimizer.segment_indices() {
@@ -62,8 +62,8 @@ impl Trainer {
         }
         let parts = || parts.iter().map(|part| &part[..]);
         let mut start = self.layout.len();
-        let arena = self.arena.full_mut()?;
-        arena.set(slice_concatenated(parts(), 0..start));
+        let flat_params = self.flat_params.full_mut()?;
+        flat_params.set(slice_concatenated(parts(), 0..start));
         let segments = self.optimizer.segment_indices().into_iter().map(|segment| {
             let end = start + self.num_segment_values(segment);
             let values = slice_concatenated(parts(), start..end);

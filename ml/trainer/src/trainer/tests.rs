@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use muster_cluster::ids::{History, JobName};
-use muster_cluster::job::spec::top;
-use muster_cluster::job::{Decides, JobDraft, Schema};
+use muster_cluster::job::spec::top_level;
+use muster_cluster::job::{Affects, JobDraft, Schema};
 use muster_cluster::tree::{self, IndexRange};
 
 use super::*;
-use crate::arena::{Arena, Group};
-use crate::checkpoint::{self, Content, Meta};
+use crate::checkpoint::{self, FileKind, Meta};
+use crate::flat_params::{FlatParams, Group};
 use crate::learner::LearnerError;
 use crate::rng::ShardRng;
 use crate::vector::Vector;
@@ -43,20 +43,20 @@ impl Learner for Regression {
 
     fn contribute(
         &mut self,
-        arena: &Arena,
+        flat_params: &FlatParams,
         batch: &Batch,
         _rng: &ShardRng,
         out: &mut [f32],
     ) -> Result<Metrics, LearnerError> {
-        let Arena::Host(arena) = arena else {
+        let FlatParams::Host(flat_params) = flat_params else {
             return Err(LearnerError("expected an arena on the host".to_owned()));
         };
         let (n, count) = (self.num_features, batch.labels.len() as f32);
         out.fill(0.0);
         let mut loss = 0.0_f64;
         for (features, &label) in batch.inputs.features().chunks_exact(n).zip(&batch.labels) {
-            let products = features.iter().zip(&arena[..n]).map(|(x, w)| x * w);
-            let error = products.fold(arena[n], |sum, product| sum + product) - label as f32;
+            let products = features.iter().zip(&flat_params[..n]).map(|(x, w)| x * w);
+            let error = products.fold(flat_params[n], |sum, product| sum + product) - label as f32;
             for (out, x) in out.iter_mut().zip(features) {
                 *out += 2.0 * error * x / count;
             }
@@ -71,9 +71,13 @@ impl Learner for Regression {
         })
     }
 
-    fn evaluate(&mut self, arena: &Arena, batch: &Batch) -> Result<Metrics, LearnerError> {
+    fn evaluate(
+        &mut self,
+        flat_params: &FlatParams,
+        batch: &Batch,
+    ) -> Result<Metrics, LearnerError> {
         let mut gradient = vec![0.0; self.num_features + 2];
-        self.contribute(arena, batch, &ShardRng::new(0, 0, 0), &mut gradient)
+        self.contribute(flat_params, batch, &ShardRng::new(0, 0, 0), &mut gradient)
     }
 }
 
@@ -94,14 +98,14 @@ pub(crate) fn job(folder: &Path, optimizer: &str) -> Recipe {
          [schedule]\nkind = \"cosine\"\nwarmup_steps = 3\nfinal_factor = 0.1\n\
          [optimizer]\nlearning_rate = 0.05\n{optimizer}"
     );
-    let sections = [top()].into_iter().chain(crate::recipe::sections());
+    let sections = [top_level()].into_iter().chain(crate::recipe::sections());
     let schema = Schema {
         sections: sections.collect(),
     };
     let draft = JobDraft::parse(&schema, &text, "job.toml", "rows", &[]).expect("a draft");
     let mut table = draft.resolve(&schema, folder).finish().expect("a job");
     let digest = Dataset::digest_file(&source).expect("a readable file");
-    table.set("data.digest", digest, Decides::State);
+    table.set("data.digest", digest, Affects::State);
     schedule::add_implied_keys(&mut table);
     Recipe::read(&table).expect("a complete table")
 }
@@ -166,7 +170,7 @@ fn files(trainer: &Trainer, is_sharded: bool) -> checkpoint::Files {
         let snapshot = trainer.snapshot().expect("readable");
         checkpoint::encode(&snapshot, content, &meta).to_vec()
     };
-    let files = Content::all(is_sharded).into_iter();
+    let files = FileKind::all(is_sharded).into_iter();
     files
         .map(|content| (content.to_string(), encode(content).into()))
         .collect()
@@ -418,7 +422,7 @@ fn buffers_become_the_mean_over_shards_regardless_of_clipping() {
     trainer.apply(&sum, &metadata).expect("a complete step");
     assert_eq!(
         trainer
-            .arena
+            .flat_params
             .full()
             .expect("not partitioned")
             .host()

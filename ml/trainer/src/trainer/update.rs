@@ -54,8 +54,8 @@ impl Trainer {
         let num_shards = self.num_shards as f32;
         let factor = self.clip_norm.and_then(|max| clip::factor(norm, max));
         let t = self.step.next().0;
-        match (self.arena.full_mut()?, &mut self.optimizer) {
-            (Vector::Host(arena), AnyOptimizer::Host(optimizer)) => {
+        match (self.flat_params.full_mut()?, &mut self.optimizer) {
+            (Vector::Host(flat_params), AnyOptimizer::Host(optimizer)) => {
                 let reduced = reduced.host()?;
                 let mut gradient = Vec::new();
                 let held: Vec<u32> = optimizer.state().segments.keys().copied().collect();
@@ -66,21 +66,23 @@ impl Trainer {
                     if let Some(factor) = factor {
                         clip::scale(&self.layout, &mut gradient, range.clone(), factor);
                     }
-                    let parameters = &mut arena[range];
+                    let parameters = &mut flat_params[range];
                     optimizer.step_segment(segment, parameters, &gradient, learning_rate, t);
                 }
             }
             #[cfg(feature = "cube")]
-            (Vector::Device(arena), AnyOptimizer::Device(optimizer)) => {
+            (Vector::Device(flat_params), AnyOptimizer::Device(optimizer)) => {
                 let uploaded;
                 let grad_sums = match reduced {
                     View::Device(grad_sums) => grad_sums,
                     View::Host(grad_sums) => {
-                        uploaded = crate::vector::to_device(grad_sums.to_vec(), &arena.device());
+                        uploaded =
+                            crate::vector::to_device(grad_sums.to_vec(), &flat_params.device());
                         &uploaded
                     }
                 };
-                *arena = optimizer.step(arena, grad_sums, num_shards, factor, learning_rate, t)?;
+                *flat_params =
+                    optimizer.step(flat_params, grad_sums, num_shards, factor, learning_rate, t)?;
             }
             _ => unreachable!("the arena and the optimizer are in the same memory"),
         }
@@ -98,7 +100,7 @@ impl Trainer {
         let factor = self.clip_norm.and_then(|max| clip::factor(norm, max));
         let t = self.step.next().0;
         let (Storage::Partitioned(segments), AnyOptimizer::Host(optimizer)) =
-            (&mut self.arena, &mut self.optimizer)
+            (&mut self.flat_params, &mut self.optimizer)
         else {
             unreachable!("per-segment sums are used only with a partitioned model")
         };

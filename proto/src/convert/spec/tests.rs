@@ -8,10 +8,10 @@ use super::*;
 /// Returns a job with every field populated.
 pub(in crate::convert) fn spec() -> JobSpec {
     let mut table = Table::default();
-    table.set("model.layers", 2, Decides::State);
-    table.set("optimizer.learning_rate", 0.1, Decides::Steps);
-    table.set("train.steps", 1000, Decides::Course);
-    table.set("data.source", "/data/digits.csv", Decides::Nothing);
+    table.set("model.layers", 2, Affects::State);
+    table.set("optimizer.learning_rate", 0.1, Affects::Steps);
+    table.set("train.steps", 1000, Affects::StopOrReports);
+    table.set("data.source", "/data/digits.csv", Affects::Nothing);
     JobSpec {
         name: JobName::new("a").unwrap(),
         owner: "ann".to_owned(),

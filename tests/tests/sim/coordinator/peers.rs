@@ -311,11 +311,11 @@ impl CoordinatorProcess {
             }
             Err(error) => {
                 let is_final = match &error {
-                    AdmissionError::OtherDisk { id: rejected_id }
+                    AdmissionError::DiskMismatch { id: rejected_id }
                     | AdmissionError::NotAMember(rejected_id) => *rejected_id == id,
-                    AdmissionError::OtherCluster { .. }
+                    AdmissionError::ClusterMismatch { .. }
                     | AdmissionError::WrongRecipient { .. }
-                    | AdmissionError::OtherRules { .. } => false,
+                    | AdmissionError::RulesMismatch { .. } => false,
                 };
                 let reason = error.to_string();
                 self.reply(from, hello, Payload::Refused { reason, is_final }, env);

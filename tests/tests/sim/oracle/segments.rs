@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::ids::{Generation, ProcessId, RankId};
 use muster_cluster::segments::{Holders, NUM_SEGMENTS};
-use muster_cluster::state::{Heal, World};
+use muster_cluster::state::{CatchUp, World};
 
 /// A world and the progress of its ranks.
 #[derive(Debug)]
@@ -61,20 +61,21 @@ impl Segments {
     pub(crate) fn record_world(&mut self, old: Option<&World>, world: &World) -> Option<String> {
         let violation = old.and_then(|old| self.check_fallback(old));
         let size = world.ranks.len();
-        let parts = world.finish.iter().flat_map(|finish| &finish.parts);
+        let parts = world.recovery.iter().flat_map(|finish| &finish.parts);
         let initial_segments = world.ranks.iter().zip(parts).map(|(rank, part)| {
             let reported = self.reported.get(&rank.process);
-            let reported = reported.filter(|_| !matches!(part.heal, Some(Heal::State { .. })));
+            let reported =
+                reported.filter(|_| !matches!(part.catch_up, Some(CatchUp::State { .. })));
             reported.cloned().unwrap_or_default()
         });
         let mut initial_segments: Vec<BTreeSet<u32>> = initial_segments.collect();
-        if world.finish.is_none() {
+        if world.recovery.is_none() {
             let ranks = (0u32..).map(RankId).take(size);
             initial_segments = ranks
                 .map(|rank| assigned_segments(&world.segments, rank))
                 .collect();
         }
-        let moves = world.finish.iter().flat_map(|finish| &finish.moves);
+        let moves = world.recovery.iter().flat_map(|finish| &finish.moves);
         let copied: BTreeSet<u32> = moves.map(|transfer| transfer.segment).collect();
         self.num_moves += copied.len() as u64;
         let record = WorldRecord {
@@ -94,7 +95,7 @@ impl Segments {
     /// holder only after all ranks have completed the world's first step.
     fn check_fallback(&self, old: &World) -> Option<String> {
         let record = self.worlds.get(&old.generation)?;
-        if old.finish.is_none() && record.stepped.is_empty() {
+        if old.recovery.is_none() && record.stepped.is_empty() {
             // The world started from a checkpoint and ran no step, so the next world starts from
             // the same checkpoint.
             return None;

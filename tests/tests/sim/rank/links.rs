@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use muster_cluster::ids::RankId;
 use muster_collective::{Error, Operation};
-use muster_rank_engine::process::{Links, StepSum, Summed};
+use muster_rank_engine::process::{Links, ReducedStep, StepSum};
 use muster_rank_engine::{PartialSums, ReducedVector};
 
 use super::super::group::Group;
@@ -109,7 +109,7 @@ impl Links for SimLinks {
         Ok(gathered.all_metadata)
     }
 
-    async fn reduce(&mut self, sum: StepSum<'_>) -> Result<Summed, Error> {
+    async fn reduce(&mut self, sum: StepSum<'_>) -> Result<ReducedStep, Error> {
         let PartialSums::Host(held) = sum.held else {
             unreachable!("the simulated model always runs on the host")
         };

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use muster_cluster::segments::to_ranges;
-use muster_rank_engine::segments::{Action, Notice};
+use muster_rank_engine::segments::{Action, SegmentChange};
 
 use super::super::env::PlantedBug;
 
@@ -15,7 +15,7 @@ fn is_copy(action: &Action) -> bool {
 fn is_release(action: &Action) -> bool {
     matches!(
         action,
-        Action::Notify(Notice::Retained(_)) | Action::Free { .. }
+        Action::Notify(SegmentChange::Retained(_)) | Action::Free { .. }
     )
 }
 
@@ -28,22 +28,22 @@ pub(super) fn apply_bug(bug: PlantedBug, assigned: &BTreeSet<u32>, actions: &mut
                 return;
             };
             let position = last + 1 + usize::from(matches!(actions[last], Action::Receive { .. }));
-            let notice = Notice::Retained(to_ranges(assigned.iter().copied()));
-            let all_but = assigned.clone();
-            let early_release = [Action::Notify(notice), Action::Free { all_but }];
+            let notice = SegmentChange::Retained(to_ranges(assigned.iter().copied()));
+            let except = assigned.clone();
+            let early_release = [Action::Notify(notice), Action::Free { except }];
             actions.splice(position..position, early_release);
         }
         PlantedBug::FreeWithoutNotice => {
-            actions.retain(|action| !matches!(action, Action::Notify(Notice::Retained(_))));
+            actions.retain(|action| !matches!(action, Action::Notify(SegmentChange::Retained(_))));
         }
         PlantedBug::NeverReleaseSegments => actions.retain(|action| !is_release(action)),
         PlantedBug::NotifyBeforeReceiving | PlantedBug::NotifyBeforeGathering => {
             for index in 1..actions.len() {
                 let should_swap = match (&actions[index - 1], &actions[index]) {
-                    (Action::Receive { .. }, Action::Notify(Notice::Holding(_))) => {
+                    (Action::Receive { .. }, Action::Notify(SegmentChange::Holding(_))) => {
                         bug == PlantedBug::NotifyBeforeReceiving
                     }
-                    (Action::Gather { .. }, Action::Notify(Notice::Gathered)) => {
+                    (Action::Gather { .. }, Action::Notify(SegmentChange::Gathered)) => {
                         bug == PlantedBug::NotifyBeforeGathering
                     }
                     _ => false,

@@ -14,10 +14,10 @@ use muster_proto::v1;
 use muster_rank_engine::applied_step::AppliedStep;
 use muster_rank_engine::feed::{Feed, FeedRequest};
 use muster_rank_engine::offer::{Memory, Resources};
-use muster_rank_engine::process::{FaultSite, Lengths, LifecyclePoint};
+use muster_rank_engine::process::{ExpectedLengths, FaultSite, LifecyclePoint};
 use muster_rank_engine::segments::SegmentPlan;
 use muster_rank_engine::{Control, OutgoingPart, Process, RankError, Task};
-use muster_trainer::checkpoint::{Bytes, CheckpointError, Content, File, file_ref};
+use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind, file_ref};
 use muster_trainer::{Training, Vector};
 
 use super::super::env::{Failpoint, PlantedBug};
@@ -164,7 +164,7 @@ impl Process for RankProcess {
         &self,
         process: ProcessId,
         address: &str,
-        _lengths: Lengths,
+        _lengths: ExpectedLengths,
     ) -> Result<(), RankError> {
         self.request(Request::Follow(process, address.to_owned()));
         Ok(())
@@ -204,7 +204,7 @@ impl Process for RankProcess {
         &self,
         folder: &str,
         step: Step,
-        content: Content,
+        content: FileKind,
         file: &File<'_>,
     ) -> Result<FileRef, CheckpointError> {
         let shared = self.shared();

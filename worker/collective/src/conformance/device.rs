@@ -4,11 +4,11 @@
 mod failures;
 
 use super::*;
-use crate::device::memory::{self, Device, Fabric, MemoryBulk};
+use crate::device::memory::{self, Device, Fabric, InMemoryTransport};
 use crate::device::schedule::BLOCK_ELEMENTS;
 use crate::device::{
-    Bulk, BulkError, DeviceGroup, DeviceOperation, DeviceSubtree, Kernels, Mode, Region, Schedule,
-    Ticket, Transfer,
+    DeviceGroup, DeviceOperation, DeviceSubtree, DeviceTransport, DeviceTransportError, Kernels,
+    Mode, Region, Schedule, Transfer, TransferId,
 };
 
 pub(super) use failures::*;
@@ -19,7 +19,7 @@ const MULTI_BUCKET_LEN: usize = 5 * BLOCK_ELEMENTS + 4321;
 /// A rank with a device, before its communicator is combined with its group.
 struct TestRank {
     group: Group,
-    bulk: MemoryBulk,
+    transport: InMemoryTransport,
     device: Device,
     fabric: Fabric,
 }
@@ -30,11 +30,11 @@ impl TestRank {
     }
 
     fn join(self) -> (DeviceGroup, Device, Fabric) {
-        let bulk: Option<Box<dyn Bulk>> = match self.group.membership().size {
+        let transport: Option<Box<dyn DeviceTransport>> = match self.group.membership().size {
             1 => None,
-            _ => Some(Box::new(self.bulk)),
+            _ => Some(Box::new(self.transport)),
         };
-        let group = DeviceGroup::new(self.group, bulk).expect("the group has a communicator");
+        let group = DeviceGroup::new(self.group, transport).expect("the group has a communicator");
         (group, self.device, self.fabric)
     }
 }
@@ -42,12 +42,15 @@ impl TestRank {
 /// Creates the ranks of a world, one per device.
 fn test_ranks(driver: Driver, generation: Generation, devices: &[Device]) -> Vec<TestRank> {
     let size = u32::try_from(devices.len()).expect("the world size fits in a u32");
-    let (fabric, bulks) = memory::bulks(devices);
-    let parts = driver(size, generation).into_iter().zip(bulks).zip(devices);
+    let (fabric, transports) = memory::transports(devices);
+    let parts = driver(size, generation)
+        .into_iter()
+        .zip(transports)
+        .zip(devices);
     parts
-        .map(|((group, bulk), device)| TestRank {
+        .map(|((group, transport), device)| TestRank {
             group,
-            bulk,
+            transport,
             device: device.clone(),
             fabric: fabric.clone(),
         })

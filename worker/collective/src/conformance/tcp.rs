@@ -231,7 +231,7 @@ fn many_idle_connections_do_not_block_ranks() {
         "took {:?}",
         start.elapsed()
     );
-    assert!(groups[1].counters().refused[&Refusal::Crowded] >= 134);
+    assert!(groups[1].counters().refused[&Refusal::TooManyPending] >= 134);
     drop(idle_streams);
 }
 

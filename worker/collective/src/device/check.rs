@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use muster_cluster::tree::{self, IndexRange};
 use muster_cluster::{Generation, History, RankId, Step};
 
-use super::bulk::{Bulk, BulkError, Kernels};
 use super::schedule::Schedule;
+use super::transport::{DeviceTransport, DeviceTransportError, Kernels};
 use super::{DeviceGroup, DeviceOperation, DeviceSubtree, Mode, Region};
 use crate::error::Error;
 use crate::group::{Group, Revoker};
@@ -33,19 +33,19 @@ pub trait TestDevice {
     ///
     /// # Errors
     /// Returns an error if the device is out of memory.
-    fn alloc(&mut self, num_elements: usize) -> Result<Region, BulkError>;
+    fn alloc(&mut self, num_elements: usize) -> Result<Region, DeviceTransportError>;
 
     /// Copies `values` into a region of the same length.
     ///
     /// # Errors
     /// Returns an error if the copy fails.
-    fn write(&mut self, region: Region, values: &[f32]) -> Result<(), BulkError>;
+    fn write(&mut self, region: Region, values: &[f32]) -> Result<(), DeviceTransportError>;
 
     /// Waits for all device work to finish, and returns the contents of `region`.
     ///
     /// # Errors
     /// Returns an error if the copy fails.
-    fn read(&mut self, region: Region) -> Result<Vec<f32>, BulkError>;
+    fn read(&mut self, region: Region) -> Result<Vec<f32>, DeviceTransportError>;
 
     /// Returns the kernels that compute sums on the device.
     fn kernels(&mut self) -> &mut dyn Kernels;
@@ -58,7 +58,7 @@ pub trait TestDevice {
         &mut self,
         group: &mut Group,
         timeout: Duration,
-    ) -> Result<Option<Box<dyn Bulk>>, Error>;
+    ) -> Result<Option<Box<dyn DeviceTransport>>, Error>;
 
     /// Returns a short description of the library and device for the report.
     fn name(&self) -> String;
@@ -123,7 +123,7 @@ pub enum CheckError {
         action: String,
         /// The device error.
         #[source]
-        source: BulkError,
+        source: DeviceTransportError,
     },
     /// A result is wrong.
     #[error("{detail}")]
@@ -138,7 +138,7 @@ fn group_error(action: impl Into<String>) -> impl FnOnce(Error) -> CheckError {
     move |source| CheckError::Failed { action, source }
 }
 
-fn device_error(action: impl Into<String>) -> impl FnOnce(BulkError) -> CheckError {
+fn device_error(action: impl Into<String>) -> impl FnOnce(DeviceTransportError) -> CheckError {
     let action = action.into();
     move |source| CheckError::Device { action, source }
 }
@@ -277,10 +277,10 @@ fn connect(
     );
     let mut group = group.map_err(group_error("connect to the other ranks over TCP"))?;
     let start = Instant::now();
-    let bulk = device.connect(&mut group, timeout);
-    let bulk = bulk.map_err(group_error("connect the ranks' devices"))?;
+    let transport = device.connect(&mut group, timeout);
+    let transport = transport.map_err(group_error("connect the ranks' devices"))?;
     let connect_time = start.elapsed();
-    let group = DeviceGroup::new(group, bulk);
+    let group = DeviceGroup::new(group, transport);
     Ok((
         group.map_err(group_error("create the device group"))?,
         connect_time,

@@ -20,20 +20,20 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use super::{BulkError, Transfer};
+use super::{DeviceTransportError, Transfer};
 
 pub(crate) use connecting::wait_connected;
 
 /// A communicator and its stream, driven by the communicator thread.
 pub(crate) trait TransferEngine {
     /// Returns whether all ranks are connected.
-    fn is_connected(&mut self) -> Result<bool, BulkError>;
+    fn is_connected(&mut self) -> Result<bool, DeviceTransportError>;
 
     /// Queues or executes a transfer. Returns early once `stop` is set.
-    fn begin(&mut self, transfer: &Transfer, stop: &StopFlag) -> Result<(), BulkError>;
+    fn begin(&mut self, transfer: &Transfer, stop: &StopFlag) -> Result<(), DeviceTransportError>;
 
     /// Returns the number of completed transfers.
-    fn num_completed(&mut self) -> Result<u64, BulkError>;
+    fn num_completed(&mut self) -> Result<u64, DeviceTransportError>;
 
     /// Aborts the communicator, even if it is blocked. Returns `true` once nothing accesses the
     /// regions, or `false` if that takes too long.
@@ -90,7 +90,7 @@ impl PollBackoff {
 enum Phase {
     Starting,
     Ready,
-    Failed(BulkError),
+    Failed(DeviceTransportError),
     /// The communicator has shut down, and nothing accesses the regions of its transfers.
     Stopped,
     /// The library did not shut down and may still access the regions.
@@ -150,8 +150,8 @@ pub(crate) struct CommunicatorThread {
 impl CommunicatorThread {
     /// Spawns the thread, which creates its engine by calling `create_engine`.
     pub(crate) fn start<E: TransferEngine>(
-        create_engine: impl FnOnce(&StopFlag) -> Result<E, BulkError> + Send + 'static,
-    ) -> Result<Self, BulkError> {
+        create_engine: impl FnOnce(&StopFlag) -> Result<E, DeviceTransportError> + Send + 'static,
+    ) -> Result<Self, DeviceTransportError> {
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
                 phase: Phase::Starting,
@@ -166,7 +166,9 @@ impl CommunicatorThread {
         let thread = thread::Builder::new()
             .name("communicator".to_owned())
             .spawn(move || run(&thread_shared, create_engine))
-            .map_err(|error| BulkError::new(format!("could not start a thread: {error}")))?;
+            .map_err(|error| {
+                DeviceTransportError::new(format!("could not start a thread: {error}"))
+            })?;
         Ok(Self {
             shared,
             num_started: 0,
@@ -175,7 +177,7 @@ impl CommunicatorThread {
     }
 
     /// Waits up to `timeout` for all ranks to connect, and returns whether they have.
-    pub(crate) fn wait_ready(&self, timeout: Duration) -> Result<bool, BulkError> {
+    pub(crate) fn wait_ready(&self, timeout: Duration) -> Result<bool, DeviceTransportError> {
         let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
         loop {
@@ -193,7 +195,7 @@ impl CommunicatorThread {
     }
 
     /// Submits a transfer and returns its sequence number.
-    pub(crate) fn begin(&mut self, transfer: Transfer) -> Result<u64, BulkError> {
+    pub(crate) fn begin(&mut self, transfer: Transfer) -> Result<u64, DeviceTransportError> {
         let mut state = self.shared.lock();
         match &state.phase {
             Phase::Starting | Phase::Ready if state.close_deadline.is_none() => {}
@@ -207,7 +209,11 @@ impl CommunicatorThread {
     }
 
     /// Waits up to `timeout` for a transfer, and returns whether it has completed.
-    pub(crate) fn wait(&self, sequence: u64, timeout: Duration) -> Result<bool, BulkError> {
+    pub(crate) fn wait(
+        &self,
+        sequence: u64,
+        timeout: Duration,
+    ) -> Result<bool, DeviceTransportError> {
         let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
         loop {
@@ -297,17 +303,17 @@ impl fmt::Debug for CommunicatorThread {
 }
 
 /// Returns the error for a call made in a phase that accepts no calls.
-fn phase_error(phase: &Phase) -> BulkError {
+fn phase_error(phase: &Phase) -> DeviceTransportError {
     match phase {
         Phase::Failed(error) => error.clone(),
-        _ => BulkError::new("the communicator was shut down"),
+        _ => DeviceTransportError::new("the communicator was shut down"),
     }
 }
 
 /// Runs the thread's main function.
 fn run<E: TransferEngine>(
     shared: &Shared,
-    create_engine: impl FnOnce(&StopFlag) -> Result<E, BulkError>,
+    create_engine: impl FnOnce(&StopFlag) -> Result<E, DeviceTransportError>,
 ) {
     // The guard keeps other threads from waiting for this one after a panic.
     let _guard = PanicGuard(shared);
@@ -360,7 +366,10 @@ fn await_stop(shared: &Shared) {
 
 /// Connects, then executes transfers until a shutdown is requested. Returns the deadline of a clean
 /// shutdown, or `None` for an abort.
-fn serve<E: TransferEngine>(shared: &Shared, engine: &mut E) -> Result<Option<Instant>, BulkError> {
+fn serve<E: TransferEngine>(
+    shared: &Shared,
+    engine: &mut E,
+) -> Result<Option<Instant>, DeviceTransportError> {
     let mut backoff = PollBackoff::default();
     while !engine.is_connected()? {
         if shared.stop.is_set() {

@@ -2,7 +2,7 @@
 //! job's current process group).
 //!
 //! Per-rank metadata, agreement and failure detection use the TCP [`Group`]. Only vectors use the
-//! [`Bulk`]. The group is watched during transfers: a lost rank or a revocation aborts the
+//! [`DeviceTransport`]. The group is watched during transfers: a lost rank or a revocation aborts the
 //! communicator, so an operation fails within milliseconds even if a device is blocked.
 //!
 //! ```text
@@ -20,7 +20,7 @@ mod running;
 
 use std::time::{Duration, Instant};
 
-use super::{Bulk, BulkError, DeviceOperation, Kernels, Ticket};
+use super::{DeviceOperation, DeviceTransport, DeviceTransportError, Kernels, TransferId};
 use crate::error::Error;
 use crate::group::Group;
 use crate::membership::Membership;
@@ -45,11 +45,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// As with a [`Group`], all ranks must call the same operations in the same order. After a failure,
 /// every later operation returns the same error; continuing requires a new generation and a new
-/// communicator. A single-rank world needs no [`Bulk`].
+/// communicator. A single-rank world needs no [`DeviceTransport`].
 #[derive(Debug)]
 pub struct DeviceGroup {
     group: Group,
-    bulk: Option<Box<dyn Bulk>>,
+    transport: Option<Box<dyn DeviceTransport>>,
     /// Whether the communicator still needs to be shut down.
     is_open: bool,
 }
@@ -58,27 +58,27 @@ impl DeviceGroup {
     /// Combines a connected group with a communicator for the same ranks.
     ///
     /// # Errors
-    /// Returns [`Error::Invalid`] if the world has several ranks but `bulk` is `None`.
-    pub fn new(group: Group, bulk: Option<Box<dyn Bulk>>) -> Result<Self, Error> {
+    /// Returns [`Error::Invalid`] if the world has several ranks but `transport` is `None`.
+    pub fn new(group: Group, transport: Option<Box<dyn DeviceTransport>>) -> Result<Self, Error> {
         let size = group.membership().size;
-        if size > 1 && bulk.is_none() {
+        if size > 1 && transport.is_none() {
             let detail = format!("a world of {size} ranks needs a device communicator");
             return Err(Error::Invalid { detail });
         }
         Ok(Self {
             group,
-            is_open: bulk.is_some(),
-            bulk,
+            is_open: transport.is_some(),
+            transport,
         })
     }
 
     /// Like [`Self::new`], for a world that has a communicator.
     #[must_use]
-    pub fn with_bulk(group: Group, bulk: Box<dyn Bulk>) -> Self {
+    pub fn with_transport(group: Group, transport: Box<dyn DeviceTransport>) -> Self {
         Self {
             group,
             is_open: true,
-            bulk: Some(bulk),
+            transport: Some(transport),
         }
     }
 
@@ -149,7 +149,7 @@ impl DeviceGroup {
     /// Waits for a transfer to complete, while watching the group for failures.
     fn wait_for_transfer(
         &mut self,
-        ticket: Ticket,
+        ticket: TransferId,
         deadline: Option<Instant>,
     ) -> Result<(), Error> {
         loop {
@@ -157,10 +157,10 @@ impl DeviceGroup {
             let poll_timeout = deadline.map_or(POLL_INTERVAL, |deadline| {
                 deadline.saturating_duration_since(now).min(POLL_INTERVAL)
             });
-            let Some(bulk) = &mut self.bulk else {
+            let Some(transport) = &mut self.transport else {
                 return Ok(());
             };
-            match bulk.wait(ticket, poll_timeout) {
+            match transport.wait(ticket, poll_timeout) {
                 Ok(true) => return Ok(()),
                 Ok(false) => self.group.watch(Duration::ZERO)?,
                 Err(failure) => return Err(self.diagnose(&failure, deadline)),
@@ -173,7 +173,7 @@ impl DeviceGroup {
         }
     }
 
-    fn diagnose(&mut self, failure: &BulkError, deadline: Option<Instant>) -> Error {
+    fn diagnose(&mut self, failure: &DeviceTransportError, deadline: Option<Instant>) -> Error {
         diagnose(&mut self.group, failure, deadline)
     }
 
@@ -193,8 +193,8 @@ impl DeviceGroup {
 
     /// Aborts the communicator, and returns whether its regions were released.
     fn abort(&mut self) -> bool {
-        match &mut self.bulk {
-            Some(bulk) if std::mem::take(&mut self.is_open) => bulk.abort(ABORT_TIMEOUT),
+        match &mut self.transport {
+            Some(transport) if std::mem::take(&mut self.is_open) => transport.abort(ABORT_TIMEOUT),
             _ => true,
         }
     }
@@ -210,13 +210,13 @@ impl DeviceGroup {
 impl Drop for DeviceGroup {
     fn drop(&mut self) {
         // If an operation failed, the communicator was already aborted.
-        if let Some(bulk) = &mut self.bulk
+        if let Some(transport) = &mut self.transport
             && std::mem::take(&mut self.is_open)
         {
             if self.group.check_usable().is_ok() {
-                bulk.close(CLOSE_TIMEOUT);
+                transport.close(CLOSE_TIMEOUT);
             } else {
-                bulk.abort(ABORT_TIMEOUT);
+                transport.abort(ABORT_TIMEOUT);
             }
         }
     }
@@ -224,7 +224,11 @@ impl Drop for DeviceGroup {
 
 /// Determines why a transfer failed. Returns the lost rank or revocation if the group reports one,
 /// and a device error otherwise.
-pub(crate) fn diagnose(group: &mut Group, failure: &BulkError, deadline: Option<Instant>) -> Error {
+pub(crate) fn diagnose(
+    group: &mut Group,
+    failure: &DeviceTransportError,
+    deadline: Option<Instant>,
+) -> Error {
     let timeout = deadline.map_or(DIAGNOSIS_TIMEOUT, |deadline| {
         let remaining = deadline.saturating_duration_since(Instant::now());
         remaining.min(DIAGNOSIS_TIMEOUT)

@@ -2,7 +2,7 @@
 //! group.
 //!
 //! A tensor library that treats the CPU as a device has addresses, queues and streams, as on a GPU.
-//! With this [`Bulk`], such ranks exercise the GPU code paths on any machine. It is meant for tests
+//! With this [`DeviceTransport`], such ranks exercise the GPU code paths on any machine. It is meant for tests
 //! and runs at socket speed. Vectors are sent in pieces. Each rank sends one piece to every
 //! receiver before it waits for incoming pieces, so ranks cannot deadlock on each other's full
 //! queues.
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use muster_cluster::RankId;
 
 use super::communicator_thread::{CommunicatorThread, StopFlag, TransferEngine, wait_connected};
-use super::{Bulk, BulkError, P2pOp, Region, Ticket, Transfer};
+use super::{DeviceTransport, DeviceTransportError, P2pOp, Region, Transfer, TransferId};
 use crate::error::Error;
 use crate::group::{Group, Revoker};
 use crate::membership::Membership;
@@ -42,9 +42,9 @@ pub struct Options {
     pub opts_out: bool,
 }
 
-/// One rank's [`Bulk`] over host memory.
+/// One rank's [`DeviceTransport`] over host memory.
 #[derive(Debug)]
-pub struct HostBulk {
+pub struct HostTransport {
     communicator: CommunicatorThread,
     revoker: Revoker,
 }
@@ -67,7 +67,7 @@ pub unsafe fn connect(
     group: &mut Group,
     options: &Options,
     timeout: Duration,
-) -> Result<Option<HostBulk>, Error> {
+) -> Result<Option<HostTransport>, Error> {
     let membership = group.membership();
     if membership.size == 1 {
         return Ok(None);
@@ -107,7 +107,7 @@ pub unsafe fn connect(
             &thread_revoker,
             timeout,
         );
-        let group = group.map_err(|error| BulkError::new(error.to_string()))?;
+        let group = group.map_err(|error| DeviceTransportError::new(error.to_string()))?;
         Ok(SocketEngine {
             group,
             num_completed: 0,
@@ -119,18 +119,22 @@ pub unsafe fn connect(
         })
     })?;
     let communicator = wait_connected(group, communicator, || revoker.revoke(), deadline)?;
-    Ok(Some(HostBulk {
+    Ok(Some(HostTransport {
         communicator,
         revoker,
     }))
 }
 
-impl Bulk for HostBulk {
-    fn begin(&mut self, transfer: Transfer) -> Result<Ticket, BulkError> {
-        self.communicator.begin(transfer).map(Ticket)
+impl DeviceTransport for HostTransport {
+    fn begin(&mut self, transfer: Transfer) -> Result<TransferId, DeviceTransportError> {
+        self.communicator.begin(transfer).map(TransferId)
     }
 
-    fn wait(&mut self, ticket: Ticket, timeout: Duration) -> Result<bool, BulkError> {
+    fn wait(
+        &mut self,
+        ticket: TransferId,
+        timeout: Duration,
+    ) -> Result<bool, DeviceTransportError> {
         self.communicator.wait(ticket.0, timeout)
     }
 
@@ -151,19 +155,19 @@ struct SocketEngine {
 }
 
 impl TransferEngine for SocketEngine {
-    fn is_connected(&mut self) -> Result<bool, BulkError> {
+    fn is_connected(&mut self) -> Result<bool, DeviceTransportError> {
         Ok(true)
     }
 
-    fn begin(&mut self, transfer: &Transfer, _: &StopFlag) -> Result<(), BulkError> {
+    fn begin(&mut self, transfer: &Transfer, _: &StopFlag) -> Result<(), DeviceTransportError> {
         // A stop request always comes with a revocation, which interrupts every wait.
         let result = self.execute(transfer);
-        result.map_err(|error| BulkError::new(error.to_string()))?;
+        result.map_err(|error| DeviceTransportError::new(error.to_string()))?;
         self.num_completed += 1;
         Ok(())
     }
 
-    fn num_completed(&mut self) -> Result<u64, BulkError> {
+    fn num_completed(&mut self) -> Result<u64, DeviceTransportError> {
         Ok(self.num_completed)
     }
 

@@ -1,5 +1,5 @@
 //! Fake devices backed by host buffers, for testing code that works on device memory. Ranks are
-//! threads, and their [`Bulk`]s copy between the buffers.
+//! threads, and their [`DeviceTransport`]s copy between the buffers.
 //!
 //! A [`Device`] allocates addresses like a driver and rejects all other addresses. Tests inject
 //! faults into the [`Fabric`] that connects the devices. As with real devices, a failed or slow
@@ -15,8 +15,8 @@ use std::time::Duration;
 use muster_cluster::RankId;
 
 use super::Region;
-use super::bulk::{Bulk, BulkError, Kernels, Ticket, Transfer};
 use super::schedule::Add;
+use super::transport::{DeviceTransport, DeviceTransportError, Kernels, Transfer, TransferId};
 
 pub use fabric::Fabric;
 
@@ -67,10 +67,10 @@ impl Device {
     ///
     /// # Errors
     /// Returns an error if the region does not belong to this device or has a different length.
-    pub fn write(&self, region: Region, values: &[f32]) -> Result<(), BulkError> {
+    pub fn write(&self, region: Region, values: &[f32]) -> Result<(), DeviceTransportError> {
         if region.num_elements != values.len() {
             let (len, capacity) = (values.len(), region.num_elements);
-            return Err(BulkError::new(format!(
+            return Err(DeviceTransportError::new(format!(
                 "cannot write {len} values to a region of {capacity} elements"
             )));
         }
@@ -83,7 +83,7 @@ impl Device {
     ///
     /// # Errors
     /// Returns an error if the region does not belong to this device.
-    pub fn read(&self, region: Region) -> Result<Vec<f32>, BulkError> {
+    pub fn read(&self, region: Region) -> Result<Vec<f32>, DeviceTransportError> {
         Ok(self.lock().slice(region)?.to_vec())
     }
 
@@ -93,13 +93,15 @@ impl Device {
 }
 
 impl Memory {
-    fn slice(&mut self, region: Region) -> Result<&mut [f32], BulkError> {
+    fn slice(&mut self, region: Region) -> Result<&mut [f32], DeviceTransportError> {
         let before = self.buffers.range_mut(..=region.address).next_back();
         let found = before.and_then(|(address, buffer)| {
             let start = usize::try_from(region.address - address).ok()? / size_of::<f32>();
             buffer.get_mut(start..start.checked_add(region.num_elements)?)
         });
-        found.ok_or_else(|| BulkError::new(format!("{region:?} does not belong to this device")))
+        found.ok_or_else(|| {
+            DeviceTransportError::new(format!("{region:?} does not belong to this device"))
+        })
     }
 }
 
@@ -142,35 +144,39 @@ impl Kernels for Device {
     }
 }
 
-/// One rank's [`Bulk`] over a [`Fabric`].
+/// One rank's [`DeviceTransport`] over a [`Fabric`].
 #[derive(Debug)]
-pub struct MemoryBulk {
+pub struct InMemoryTransport {
     fabric: Fabric,
     rank: RankId,
     num_started: u64,
 }
 
-/// Creates a fabric that connects `devices`, given in rank order, and a [`Bulk`] for each rank.
+/// Creates a fabric that connects `devices`, given in rank order, and a [`DeviceTransport`] for each rank.
 #[must_use]
-pub fn bulks(devices: &[Device]) -> (Fabric, Vec<MemoryBulk>) {
+pub fn transports(devices: &[Device]) -> (Fabric, Vec<InMemoryTransport>) {
     let fabric = Fabric::new(devices);
-    let bulk = |(rank, _): (u32, &Device)| MemoryBulk {
+    let transport = |(rank, _): (u32, &Device)| InMemoryTransport {
         fabric: fabric.clone(),
         rank: RankId(rank),
         num_started: 0,
     };
-    let bulks = (0..).zip(devices).map(bulk).collect();
-    (fabric, bulks)
+    let transports = (0..).zip(devices).map(transport).collect();
+    (fabric, transports)
 }
 
-impl Bulk for MemoryBulk {
-    fn begin(&mut self, transfer: Transfer) -> Result<Ticket, BulkError> {
+impl DeviceTransport for InMemoryTransport {
+    fn begin(&mut self, transfer: Transfer) -> Result<TransferId, DeviceTransportError> {
         self.fabric.begin(self.rank, transfer)?;
         self.num_started += 1;
-        Ok(Ticket(self.num_started))
+        Ok(TransferId(self.num_started))
     }
 
-    fn wait(&mut self, ticket: Ticket, timeout: Duration) -> Result<bool, BulkError> {
+    fn wait(
+        &mut self,
+        ticket: TransferId,
+        timeout: Duration,
+    ) -> Result<bool, DeviceTransportError> {
         self.fabric.wait(self.rank, ticket.0, timeout)
     }
 

@@ -16,7 +16,7 @@ use muster_cluster::RankId;
 
 use super::{Adder, Library, Options};
 use crate::device::check::{self, CheckError, CheckOptions, Report, TestDevice};
-use crate::device::{Bulk, BulkError, DeviceGroup, Kernels, Region};
+use crate::device::{DeviceGroup, DeviceTransport, DeviceTransportError, Kernels, Region};
 use crate::error::Error;
 use crate::group::Group;
 use crate::membership::Membership;
@@ -66,15 +66,15 @@ struct CudaDevice {
 }
 
 impl TestDevice for CudaDevice {
-    fn alloc(&mut self, num_elements: usize) -> Result<Region, BulkError> {
+    fn alloc(&mut self, num_elements: usize) -> Result<Region, DeviceTransportError> {
         self.adder.memory().alloc(num_elements)
     }
 
-    fn write(&mut self, region: Region, values: &[f32]) -> Result<(), BulkError> {
+    fn write(&mut self, region: Region, values: &[f32]) -> Result<(), DeviceTransportError> {
         self.adder.memory().write(region, values)
     }
 
-    fn read(&mut self, region: Region) -> Result<Vec<f32>, BulkError> {
+    fn read(&mut self, region: Region) -> Result<Vec<f32>, DeviceTransportError> {
         self.adder.memory().read(region)
     }
 
@@ -86,9 +86,9 @@ impl TestDevice for CudaDevice {
         &mut self,
         group: &mut Group,
         timeout: Duration,
-    ) -> Result<Option<Box<dyn Bulk>>, Error> {
+    ) -> Result<Option<Box<dyn DeviceTransport>>, Error> {
         let nccl = super::connect(group, &self.device, timeout)?;
-        Ok(nccl.map(|nccl| Box::new(nccl) as Box<dyn Bulk>))
+        Ok(nccl.map(|nccl| Box::new(nccl) as Box<dyn DeviceTransport>))
     }
 
     fn name(&self) -> String {

@@ -10,7 +10,7 @@ use std::ffi::{c_int, c_void};
 use muster_cluster::RankId;
 
 use super::library::{Config, Library, RawCommunicator, RawStream, UniqueId};
-use crate::device::{BulkError, P2pOp, Region, Transfer};
+use crate::device::{DeviceTransportError, P2pOp, Region, Transfer};
 
 /// `ncclFloat32`.
 const FLOAT32: c_int = 7;
@@ -38,10 +38,10 @@ impl Communicator {
         id: UniqueId,
         rank: RankId,
         size: u32,
-    ) -> Result<Self, BulkError> {
+    ) -> Result<Self, DeviceTransportError> {
         let to_c_int = |number: u32| {
             c_int::try_from(number)
-                .map_err(|_| BulkError::new("the world size exceeds NCCL's limit"))
+                .map_err(|_| DeviceTransportError::new("the world size exceeds NCCL's limit"))
         };
         let (size, nccl_rank) = (to_c_int(size)?, to_c_int(rank.0)?);
         let mut communicator = Self {
@@ -63,13 +63,13 @@ impl Communicator {
         communicator.check("ncclCommInitRankConfig", code)?;
         if communicator.raw.is_null() {
             let detail = "ncclCommInitRankConfig returned no communicator";
-            return Err(BulkError::new(detail));
+            return Err(DeviceTransportError::new(detail));
         }
         Ok(communicator)
     }
 
     /// Returns whether all calls so far have finished.
-    pub(super) fn is_settled(&self) -> Result<bool, BulkError> {
+    pub(super) fn is_settled(&self) -> Result<bool, DeviceTransportError> {
         let mut state = SUCCESS;
         // SAFETY: the communicator is live, and the output pointer is valid.
         let code = unsafe { (self.library.functions.get_async_error)(self.raw, &raw mut state) };
@@ -86,7 +86,7 @@ impl Communicator {
         transfer: &Transfer,
         stream: RawStream,
         size: usize,
-    ) -> Result<(), BulkError> {
+    ) -> Result<(), DeviceTransportError> {
         let functions = &self.library.functions;
         match transfer {
             Transfer::Exchange(ops) => {
@@ -135,10 +135,10 @@ impl Communicator {
         }
     }
 
-    fn enqueue_op(&self, op: &P2pOp, stream: RawStream) -> Result<(), BulkError> {
+    fn enqueue_op(&self, op: &P2pOp, stream: RawStream) -> Result<(), DeviceTransportError> {
         let peer = |rank: &RankId| {
             c_int::try_from(rank.0)
-                .map_err(|_| BulkError::new(format!("rank {rank} is out of range")))
+                .map_err(|_| DeviceTransportError::new(format!("rank {rank} is out of range")))
         };
         match op {
             P2pOp::Send { to, values } => {
@@ -165,14 +165,14 @@ impl Communicator {
 
     /// Starts a clean shutdown, which settles once every rank has started it and all transfers are
     /// complete.
-    pub(super) fn finalize(&self) -> Result<(), BulkError> {
+    pub(super) fn finalize(&self) -> Result<(), DeviceTransportError> {
         // SAFETY: the communicator is live.
         let code = unsafe { (self.library.functions.finalize)(self.raw) };
         self.check("ncclCommFinalize", code)
     }
 
     /// Frees a communicator whose clean shutdown has settled.
-    pub(super) fn destroy(mut self) -> Result<(), BulkError> {
+    pub(super) fn destroy(mut self) -> Result<(), DeviceTransportError> {
         let raw = std::mem::replace(&mut self.raw, std::ptr::null_mut());
         // SAFETY: the communicator is live, and is not used after this call.
         let code = unsafe { (self.library.functions.destroy)(raw) };
@@ -180,11 +180,11 @@ impl Communicator {
     }
 
     /// Aborts and frees the communicator, even if it is blocked.
-    pub(super) fn abort(mut self) -> Result<(), BulkError> {
+    pub(super) fn abort(mut self) -> Result<(), DeviceTransportError> {
         self.abort_in_place()
     }
 
-    fn abort_in_place(&mut self) -> Result<(), BulkError> {
+    fn abort_in_place(&mut self) -> Result<(), DeviceTransportError> {
         let raw = std::mem::replace(&mut self.raw, std::ptr::null_mut());
         if raw.is_null() {
             return Ok(());
@@ -194,7 +194,7 @@ impl Communicator {
         self.check("ncclCommAbort", code)
     }
 
-    fn check(&self, call: &str, code: c_int) -> Result<(), BulkError> {
+    fn check(&self, call: &str, code: c_int) -> Result<(), DeviceTransportError> {
         match code {
             SUCCESS | IN_PROGRESS => Ok(()),
             code => Err(self.library.failure(call, code, self.raw)),
@@ -222,7 +222,12 @@ fn address(region: Region) -> usize {
 }
 
 /// Checks that `total` is `size` times as long as `part`.
-fn check_lengths(part: Region, total: Region, size: usize, detail: &str) -> Result<(), BulkError> {
+fn check_lengths(
+    part: Region,
+    total: Region,
+    size: usize,
+    detail: &str,
+) -> Result<(), DeviceTransportError> {
     let (part, total) = (part.num_elements, total.num_elements);
     if part.checked_mul(size) == Some(total) {
         return Ok(());
@@ -231,5 +236,5 @@ fn check_lengths(part: Region, total: Region, size: usize, detail: &str) -> Resu
         "length mismatch in {detail} among {size} ranks: {total} elements in total, but {part} \
          per rank"
     );
-    Err(BulkError::new(detail))
+    Err(DeviceTransportError::new(detail))
 }

@@ -12,16 +12,16 @@ use cudarc::driver::result::{DriverError, ctx, device, event, primary_ctx, strea
 use cudarc::driver::sys;
 
 use super::library::RawStream;
-use crate::device::BulkError;
+use crate::device::DeviceTransportError;
 
 /// Loads and initializes the CUDA driver.
 ///
 /// # Errors
 /// Returns an error if the driver is missing or finds no device.
-pub(super) fn init() -> Result<(), BulkError> {
+pub(super) fn init() -> Result<(), DeviceTransportError> {
     // SAFETY: the function only tries to open the library by its names.
     if !unsafe { sys::is_culib_present() } {
-        return Err(BulkError::new(
+        return Err(DeviceTransportError::new(
             "the CUDA driver was not found: searched for libcuda.so and libcuda.so.1 in the \
              dynamic loader's search path; install the GPU driver or, in a container, pass \
              it through from the host",
@@ -34,8 +34,8 @@ pub(super) fn init() -> Result<(), BulkError> {
 }
 
 /// Returns a function that converts a driver error into a message saying that `action` failed.
-pub(super) fn driver_error(action: &str) -> impl Fn(DriverError) -> BulkError {
-    move |error| BulkError::new(format!("could not {action}: {error}"))
+pub(super) fn driver_error(action: &str) -> impl Fn(DriverError) -> DeviceTransportError {
+    move |error| DeviceTransportError::new(format!("could not {action}: {error}"))
 }
 
 /// A reference to a device's primary context. Creating it makes the context current on this thread.
@@ -46,12 +46,12 @@ pub(super) struct Context {
 }
 
 impl Context {
-    pub(super) fn new(ordinal: u32) -> Result<Self, BulkError> {
+    pub(super) fn new(ordinal: u32) -> Result<Self, DeviceTransportError> {
         init()?;
         let count = device::get_count().map_err(driver_error("count the devices"))?;
         let index = c_int::try_from(ordinal).ok().filter(|index| *index < count);
         let index = index.ok_or_else(|| {
-            BulkError::new(format!(
+            DeviceTransportError::new(format!(
                 "device {ordinal} does not exist: the CUDA device count is {count}"
             ))
         })?;
@@ -65,7 +65,7 @@ impl Context {
     }
 
     /// Makes this context current for all later calls on this thread.
-    pub(super) fn make_current(&self) -> Result<(), BulkError> {
+    pub(super) fn make_current(&self) -> Result<(), DeviceTransportError> {
         // SAFETY: the context is retained.
         let result = unsafe { ctx::set_current(self.raw) };
         result.map_err(driver_error("make the device's context current"))
@@ -94,7 +94,7 @@ pub(super) struct Stream {
 impl Stream {
     /// Creates a high-priority stream. Transfers get priority because all ranks wait for them, and
     /// they need only a few of the device's multiprocessors.
-    pub(super) fn new() -> Result<Self, BulkError> {
+    pub(super) fn new() -> Result<Self, DeviceTransportError> {
         let (_, greatest) =
             stream::get_priority_range().map_err(driver_error("query stream priorities"))?;
         let raw = stream::create_with_priority(StreamKind::NonBlocking, greatest);
@@ -111,7 +111,7 @@ impl Stream {
     }
 
     /// Makes all work that is queued after this call wait for `event`.
-    pub(super) fn wait_for(&self, event: &Event) -> Result<(), BulkError> {
+    pub(super) fn wait_for(&self, event: &Event) -> Result<(), DeviceTransportError> {
         let flags = sys::CUevent_wait_flags::CU_EVENT_WAIT_DEFAULT;
         // SAFETY: the stream and the event are live and belong to the same context.
         let result = unsafe { stream::wait_event(self.raw, event.raw, flags) };
@@ -141,7 +141,7 @@ pub(super) struct Event {
 }
 
 impl Event {
-    pub(super) fn new() -> Result<Self, BulkError> {
+    pub(super) fn new() -> Result<Self, DeviceTransportError> {
         let raw = event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING);
         let raw = raw.map_err(driver_error("create an event"))?;
         Ok(Self { raw })
@@ -152,14 +152,14 @@ impl Event {
     }
 
     /// Records the event after all work that is queued on `stream`.
-    pub(super) fn record(&self, stream: &Stream) -> Result<(), BulkError> {
+    pub(super) fn record(&self, stream: &Stream) -> Result<(), DeviceTransportError> {
         // SAFETY: the stream and the event are live and belong to the same context.
         let result = unsafe { event::record(self.raw, stream.raw) };
         result.map_err(driver_error("record an event"))
     }
 
     /// Returns whether all work before the event has completed.
-    pub(super) fn is_complete(&self) -> Result<bool, BulkError> {
+    pub(super) fn is_complete(&self) -> Result<bool, DeviceTransportError> {
         // SAFETY: the event is live.
         match unsafe { event::query(self.raw) } {
             Ok(()) => Ok(true),

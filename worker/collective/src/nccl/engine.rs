@@ -10,7 +10,7 @@ use super::driver::{Context, Event, Stream};
 use super::library::{Library, UniqueId};
 use super::ordering::{self, Ordering};
 use crate::device::communicator_thread::{PollBackoff, StopFlag, TransferEngine};
-use crate::device::{BulkError, Transfer};
+use crate::device::{DeviceTransportError, Transfer};
 
 /// The time that a stream may take to become idle after an abort. Collective kernels check the
 /// abort flag continuously, and only the tail of a transfer is queued after them.
@@ -38,7 +38,7 @@ impl NcclEngine {
         rank: RankId,
         size: u32,
         ordinal: u32,
-    ) -> Result<Self, BulkError> {
+    ) -> Result<Self, DeviceTransportError> {
         let context = Context::new(ordinal)?;
         let stream = Stream::new()?;
         let ordering = ordering::for_context(&context)?;
@@ -55,7 +55,7 @@ impl NcclEngine {
     }
 
     /// Counts the transfers whose events have completed, and keeps those events for reuse.
-    fn reap_completed(&mut self) -> Result<(), BulkError> {
+    fn reap_completed(&mut self) -> Result<(), DeviceTransportError> {
         while let Some(event) = self.in_flight.pop_front() {
             if !event.is_complete()? {
                 self.in_flight.push_front(event);
@@ -71,8 +71,8 @@ impl NcclEngine {
     fn poll(
         &mut self,
         stop: &StopFlag,
-        mut is_done: impl FnMut(&mut Self) -> Result<bool, BulkError>,
-    ) -> Result<bool, BulkError> {
+        mut is_done: impl FnMut(&mut Self) -> Result<bool, DeviceTransportError>,
+    ) -> Result<bool, DeviceTransportError> {
         let mut backoff = PollBackoff::default();
         while !is_done(self)? {
             if stop.is_set() {
@@ -85,11 +85,11 @@ impl NcclEngine {
 }
 
 impl TransferEngine for NcclEngine {
-    fn is_connected(&mut self) -> Result<bool, BulkError> {
+    fn is_connected(&mut self) -> Result<bool, DeviceTransportError> {
         self.communicator.is_settled()
     }
 
-    fn begin(&mut self, transfer: &Transfer, stop: &StopFlag) -> Result<(), BulkError> {
+    fn begin(&mut self, transfer: &Transfer, stop: &StopFlag) -> Result<(), DeviceTransportError> {
         if self.ordering.needs_idle() {
             let is_idle = self.poll(stop, |engine| {
                 engine.communicator.is_settled()?;
@@ -113,7 +113,7 @@ impl TransferEngine for NcclEngine {
         Ok(())
     }
 
-    fn num_completed(&mut self) -> Result<u64, BulkError> {
+    fn num_completed(&mut self) -> Result<u64, DeviceTransportError> {
         self.communicator.is_settled()?;
         self.reap_completed()?;
         Ok(self.num_completed)

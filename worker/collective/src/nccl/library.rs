@@ -16,7 +16,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use crate::device::BulkError;
+use crate::device::DeviceTransportError;
 
 /// The environment variable that overrides the search with a library file or its directory.
 pub const LIBRARY_ENV_VAR: &str = "MUSTER_NCCL_LIB";
@@ -147,7 +147,7 @@ impl Library {
     /// # Errors
     /// Returns an error that lists the searched locations if nothing is found, or that explains why
     /// the library is unusable.
-    pub fn find(path: Option<&Path>) -> Result<Self, BulkError> {
+    pub fn find(path: Option<&Path>) -> Result<Self, DeviceTransportError> {
         let env_var = std::env::var_os(LIBRARY_ENV_VAR).filter(|value| !value.is_empty());
         let path = path.map(Path::to_owned).or(env_var.map(PathBuf::from));
         let search = match path {
@@ -174,7 +174,7 @@ impl Library {
     ///
     /// # Errors
     /// Returns an error if the NCCL call fails.
-    pub(super) fn unique_id(&self) -> Result<UniqueId, BulkError> {
+    pub(super) fn unique_id(&self) -> Result<UniqueId, DeviceTransportError> {
         let mut id = UniqueId([0; 128]);
         // SAFETY: the function writes one id, and the output pointer is valid.
         let code = unsafe { (self.functions.get_unique_id)(&raw mut id) };
@@ -190,7 +190,7 @@ impl Library {
         call: &str,
         code: c_int,
         communicator: RawCommunicator,
-    ) -> BulkError {
+    ) -> DeviceTransportError {
         // SAFETY: the function accepts any code and returns a static string.
         let text = unsafe { (self.functions.get_error_string)(code) };
         // SAFETY: the communicator is live or null, and the function accepts both.
@@ -202,7 +202,7 @@ impl Library {
         if let Some(last) = c_string(last).filter(|last| !last.is_empty()) {
             detail += &format!(" (last error: {last})");
         }
-        BulkError::new(format!("{detail}; {DEBUG_HINT}"))
+        DeviceTransportError::new(format!("{detail}; {DEBUG_HINT}"))
     }
 }
 
@@ -289,7 +289,7 @@ impl Search {
     }
 
     /// Opens the first library that can be loaded.
-    pub(super) fn open(&self) -> Result<Library, BulkError> {
+    pub(super) fn open(&self) -> Result<Library, DeviceTransportError> {
         static OPENED: Mutex<Vec<(OsString, Library)>> = Mutex::new(Vec::new());
         let mut opened = OPENED.lock().unwrap_or_else(PoisonError::into_inner);
         let mut searched = Vec::new();
@@ -320,7 +320,7 @@ impl Search {
                 }
             }
         }
-        Err(BulkError::new(format!(
+        Err(DeviceTransportError::new(format!(
             "NCCL was not found; searched: {}; {}",
             searched.join(", "),
             self.hint
@@ -341,14 +341,14 @@ fn python_dirs(root: &Path) -> Vec<PathBuf> {
 }
 
 /// Resolves all functions and checks the library version.
-fn load(file: libloading::Library, location: &str) -> Result<Library, BulkError> {
+fn load(file: libloading::Library, location: &str) -> Result<Library, DeviceTransportError> {
     macro_rules! function {
         ($name:literal) => {{
             // SAFETY: the field's type matches the signature in NCCL's header, and the library is
             // never unloaded.
             let symbol = unsafe { file.get(concat!($name, "\0").as_bytes()) };
             let symbol = symbol.map_err(|_| {
-                BulkError::new(format!(
+                DeviceTransportError::new(format!(
                     "{location} has no function {}: expected NCCL 2.18 or newer",
                     $name
                 ))
@@ -380,7 +380,7 @@ fn load(file: libloading::Library, location: &str) -> Result<Library, BulkError>
     // SAFETY: the function writes one integer, and the output pointer is valid.
     let code = unsafe { (functions.get_version)(&raw mut version) };
     if code != 0 || version < MIN_VERSION {
-        return Err(BulkError::new(format!(
+        return Err(DeviceTransportError::new(format!(
             "{location} is NCCL {version} (code {code}): expected 2.18 ({MIN_VERSION}) or newer"
         )));
     }

@@ -10,7 +10,7 @@ use cudarc::driver::result;
 use cudarc::driver::sys;
 
 use super::driver::{Context, Stream, driver_error};
-use crate::device::{Add, BulkError, Kernels, Region};
+use crate::device::{Add, DeviceTransportError, Kernels, Region};
 
 /// The kernel's PTX source, which the driver compiles at load time.
 const PTX: &str = include_str!("add.ptx");
@@ -28,7 +28,7 @@ impl Memory {
     ///
     /// # Errors
     /// Returns an error if the driver or the device is missing.
-    pub fn new(ordinal: u32) -> Result<Self, BulkError> {
+    pub fn new(ordinal: u32) -> Result<Self, DeviceTransportError> {
         Ok(Self {
             allocated: Vec::new(),
             context: Context::new(ordinal)?,
@@ -39,13 +39,14 @@ impl Memory {
     ///
     /// # Errors
     /// Returns an error if the device is out of memory.
-    pub fn alloc(&mut self, num_elements: usize) -> Result<Region, BulkError> {
+    pub fn alloc(&mut self, num_elements: usize) -> Result<Region, DeviceTransportError> {
         if num_elements == 0 {
             return Ok(Region::default());
         }
         self.context.make_current()?;
         let num_bytes = num_elements.checked_mul(size_of::<f32>());
-        let num_bytes = num_bytes.ok_or_else(|| BulkError::new("the allocation size overflows"))?;
+        let num_bytes =
+            num_bytes.ok_or_else(|| DeviceTransportError::new("the allocation size overflows"))?;
         // SAFETY: the context is current, and `drop` frees the memory exactly once.
         let address = unsafe { result::malloc_sync(num_bytes) };
         let address = address.map_err(driver_error(&format!(
@@ -62,10 +63,10 @@ impl Memory {
     ///
     /// # Errors
     /// Returns an error if the lengths differ or the copy fails.
-    pub fn write(&self, region: Region, values: &[f32]) -> Result<(), BulkError> {
+    pub fn write(&self, region: Region, values: &[f32]) -> Result<(), DeviceTransportError> {
         if values.len() != region.num_elements {
             let (len, capacity) = (values.len(), region.num_elements);
-            return Err(BulkError::new(format!(
+            return Err(DeviceTransportError::new(format!(
                 "cannot write {len} values to a region of {capacity} elements"
             )));
         }
@@ -83,7 +84,7 @@ impl Memory {
     ///
     /// # Errors
     /// Returns an error if a driver call fails.
-    pub fn read(&self, region: Region) -> Result<Vec<f32>, BulkError> {
+    pub fn read(&self, region: Region) -> Result<Vec<f32>, DeviceTransportError> {
         let mut values = vec![0.0; region.num_elements];
         if values.is_empty() {
             return Ok(values);
@@ -130,15 +131,16 @@ impl Adder {
     ///
     /// # Errors
     /// Returns an error if the device does not exist or cannot run the kernel.
-    pub fn new(ordinal: u32) -> Result<Self, BulkError> {
+    pub fn new(ordinal: u32) -> Result<Self, DeviceTransportError> {
         let memory = Memory::new(ordinal)?;
         let text = CString::new(PTX)
-            .map_err(|_| BulkError::new("the kernel source contains a NUL byte"))?;
+            .map_err(|_| DeviceTransportError::new("the kernel source contains a NUL byte"))?;
         // SAFETY: the source is NUL-terminated, and the context is current.
         let module = unsafe { result::module::load_data(text.as_ptr().cast()) };
         let module = module.map_err(driver_error("compile a kernel for the device"))?;
         let name = CString::from_vec_with_nul(KERNEL.to_vec());
-        let name = name.map_err(|_| BulkError::new("the kernel name is not NUL-terminated"))?;
+        let name =
+            name.map_err(|_| DeviceTransportError::new("the kernel name is not NUL-terminated"))?;
         // SAFETY: the module is loaded.
         let kernel = unsafe { result::module::get_function(module, name) };
         let kernel = kernel.map_err(driver_error("find a kernel"))?;
@@ -156,17 +158,20 @@ impl Adder {
         &mut self.memory
     }
 
-    fn add(&self, left: Region, right: Region, sum: Region) -> Result<(), BulkError> {
+    fn add(&self, left: Region, right: Region, sum: Region) -> Result<(), DeviceTransportError> {
         if left.num_elements != sum.num_elements || right.num_elements != sum.num_elements {
-            return Err(BulkError::new("cannot add vectors of different lengths"));
+            return Err(DeviceTransportError::new(
+                "cannot add vectors of different lengths",
+            ));
         }
         if sum.num_elements == 0 {
             return Ok(());
         }
         let num_blocks = sum.num_elements.div_ceil(THREADS_PER_BLOCK as usize);
         let num_blocks = c_uint::try_from(num_blocks);
-        let num_blocks = num_blocks
-            .map_err(|_| BulkError::new("the vector is too long for one kernel launch"))?;
+        let num_blocks = num_blocks.map_err(|_| {
+            DeviceTransportError::new("the vector is too long for one kernel launch")
+        })?;
         let mut arguments = [
             left.address,
             right.address,
@@ -192,7 +197,7 @@ impl Adder {
     }
 
     /// Returns an uninitialized buffer for an intermediate sum.
-    fn buffer(&mut self, num_elements: usize) -> Result<Region, BulkError> {
+    fn buffer(&mut self, num_elements: usize) -> Result<Region, DeviceTransportError> {
         let fits = |buffer: &Region| buffer.num_elements >= num_elements;
         match self.spare.iter().position(fits) {
             Some(index) => Ok(self.spare.swap_remove(index)),
@@ -205,7 +210,7 @@ impl Adder {
         parts: &[Region],
         adds: &[Add],
         output: Region,
-    ) -> Result<(), BulkError> {
+    ) -> Result<(), DeviceTransportError> {
         self.memory.context.make_current()?;
         // Each entry is an input part, or an intermediate sum together with its buffer.
         let mut values: Vec<(Region, Option<Region>)> =

@@ -17,7 +17,7 @@ use cudarc::driver::result::ctx;
 use cudarc::driver::sys;
 
 use super::driver::{Context, Event, Stream, driver_error};
-use crate::device::BulkError;
+use crate::device::DeviceTransportError;
 
 /// A method for ordering a stream after the work of a context.
 pub(super) trait Ordering {
@@ -27,11 +27,11 @@ pub(super) trait Ordering {
     fn needs_idle(&self) -> bool;
 
     /// Makes all future work on `stream` wait for all work submitted to the context so far.
-    fn order(&self, stream: &Stream) -> Result<(), BulkError>;
+    fn order(&self, stream: &Stream) -> Result<(), DeviceTransportError>;
 }
 
 /// Returns the best method that the driver supports. `context` must be current on this thread.
-pub(super) fn for_context(context: &Context) -> Result<Box<dyn Ordering>, BulkError> {
+pub(super) fn for_context(context: &Context) -> Result<Box<dyn Ordering>, DeviceTransportError> {
     match ContextEvents::find(context)? {
         Some(events) => Ok(Box::new(events)),
         None => Ok(Box::new(HostWait)),
@@ -51,7 +51,7 @@ struct ContextEvents {
 
 impl ContextEvents {
     /// Returns `None` if the driver does not provide or support context events.
-    fn find(context: &Context) -> Result<Option<Self>, BulkError> {
+    fn find(context: &Context) -> Result<Option<Self>, DeviceTransportError> {
         // SAFETY: the driver was initialized, so its library is loaded and stays loaded.
         let driver = unsafe { sys::culib() };
         // SAFETY: the type matches the signature in the driver's header.
@@ -68,11 +68,11 @@ impl ContextEvents {
         Ok(events.record().is_ok().then_some(events))
     }
 
-    fn record(&self) -> Result<(), BulkError> {
+    fn record(&self) -> Result<(), DeviceTransportError> {
         // SAFETY: the context is retained, and the event was created in it.
         match unsafe { (self.record)(self.context, self.event.raw()) } {
             0 => Ok(()),
-            code => Err(BulkError::new(format!(
+            code => Err(DeviceTransportError::new(format!(
                 "cuCtxRecordEvent failed with code {code}; check whether a CUDA graph is \
                  being captured on this device"
             ))),
@@ -85,7 +85,7 @@ impl Ordering for ContextEvents {
         false
     }
 
-    fn order(&self, stream: &Stream) -> Result<(), BulkError> {
+    fn order(&self, stream: &Stream) -> Result<(), DeviceTransportError> {
         self.record()?;
         stream.wait_for(&self.event)
     }
@@ -99,7 +99,7 @@ impl Ordering for HostWait {
         true
     }
 
-    fn order(&self, _: &Stream) -> Result<(), BulkError> {
+    fn order(&self, _: &Stream) -> Result<(), DeviceTransportError> {
         ctx::synchronize().map_err(driver_error("synchronize with the device"))
     }
 }

@@ -189,7 +189,7 @@ fn readiness_messages_are_decoded_or_rejected() {
     let id = UniqueId([7; 128]);
     let agreed = check_readiness(&world, &[ready(22805, Some(id)), ready(22805, None)]);
     assert_eq!(agreed.expect("the ranks agree").0, id.0);
-    let missing = Readiness::to_bytes(&Err(BulkError::new("no driver")));
+    let missing = Readiness::to_bytes(&Err(DeviceTransportError::new("no driver")));
     let refusals: [(Vec<u8>, Vec<u8>, &str); 6] = [
         (
             missing.clone(),

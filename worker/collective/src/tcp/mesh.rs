@@ -272,7 +272,7 @@ impl Connector<'_> {
             });
             if incoming.len() > self.membership.len() + MAX_EXTRA_INCOMING {
                 incoming.pop_front();
-                counters.record_refusal(Refusal::Crowded);
+                counters.record_refusal(Refusal::TooManyPending);
             }
         }
     }

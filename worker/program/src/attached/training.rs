@@ -6,20 +6,20 @@ use std::ops::Range;
 use std::time::Duration;
 
 use muster_trainer::best::BestStatus;
-use muster_trainer::checkpoint::{self, CheckpointError, Content, Files, restore_arena};
+use muster_trainer::checkpoint::{self, CheckpointError, FileKind, Files, restore_flat_params};
 use muster_trainer::{
-    DeviceError, EarlyEnd, Error, Metrics, Origin, Progress, ShardId, ShardMetadata, Snapshot,
-    Step, StepReport, Training, Vector, View, clip,
+    DeviceError, EarlyEnd, Error, Metrics, ProgramFingerprint, Progress, ShardId, ShardMetadata,
+    Snapshot, Step, StepReport, Training, Vector, View, clip,
 };
 
 use super::wire::{Left, Reply};
-use super::{Attached, CallError, Position, extra, unavailable};
+use super::{CallError, Position, ProgramTrainer, extra, unavailable};
 use crate::order::{Order, TRAILER_BYTES};
 
 /// The maximum number of samples that an error lists.
 const MAX_LISTED_SAMPLES: usize = 16;
 
-impl Attached {
+impl ProgramTrainer {
     /// Writes the mean of the contributions to shared memory. Returns the gradient norm.
     fn write_mean(&self, sums: &[f32]) -> f64 {
         // The block is small enough to still be in the CPU cache when it is read again.
@@ -63,7 +63,7 @@ impl Attached {
         files: &Files,
         identity: &str,
     ) -> Result<(Progress, [Vec<f32>; 2]), CheckpointError> {
-        let file = Content::Params.to_string();
+        let file = FileKind::Params.to_string();
         let params = files
             .get(&file)
             .ok_or(CheckpointError::Missing { file: file.clone() })?;
@@ -72,7 +72,7 @@ impl Attached {
         if let Some((_, shape)) = stored.tensors.last_mut() {
             *shape = vec![stored_len];
         }
-        let (progress, mut values) = restore_arena(files, &stored.layout(), identity)?;
+        let (progress, mut values) = restore_flat_params(files, &stored.layout(), identity)?;
         let mut objects = values.split_off(values.len().saturating_sub(stored_len));
         let len = self.layout.len().saturating_sub(values.len());
         if len != stored_len {
@@ -87,7 +87,7 @@ impl Attached {
     }
 }
 
-impl Training for Attached {
+impl Training for ProgramTrainer {
     fn step(&self) -> Step {
         self.progress.step
     }
@@ -182,7 +182,7 @@ impl Training for Attached {
         })
     }
 
-    fn take_reading_time(&mut self) -> Duration {
+    fn take_data_loading_time(&mut self) -> Duration {
         Duration::ZERO
     }
 
@@ -316,7 +316,7 @@ impl Training for Attached {
         _wanted: &BTreeSet<u32>,
     ) -> Result<Snapshot, DeviceError> {
         let values = with_parameters.then(|| self.values(0..self.num_state_values()));
-        Ok(Snapshot::from_arena(
+        Ok(Snapshot::from_flat_params(
             self.progress,
             self.layout.clone(),
             values.transpose()?,
@@ -338,7 +338,7 @@ impl Training for Attached {
         self.is_rank_zero = rank == 0;
     }
 
-    fn origin(&self) -> Result<Option<Origin>, DeviceError> {
+    fn origin(&self) -> Result<Option<ProgramFingerprint>, DeviceError> {
         let state = match self.progress.step {
             Step(0) => {
                 let state = self.values(0..self.num_state_values())?;
@@ -346,7 +346,7 @@ impl Training for Attached {
             }
             _ => String::new(),
         };
-        Ok(Some(Origin {
+        Ok(Some(ProgramFingerprint {
             numerics: self.hello.numerics.clone(),
             samples: self.hello.samples(),
             state,

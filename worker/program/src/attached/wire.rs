@@ -23,7 +23,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
-use muster_trainer::arena::{Group, Layout};
+use muster_trainer::flat_params::{Group, Layout};
 use muster_trainer::{Metrics, NonFiniteCause, ShardId, ShardMetadata};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

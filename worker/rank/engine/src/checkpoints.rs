@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use muster_cluster::error_chain;
 use muster_proto::v1;
-use muster_trainer::checkpoint::{self, CheckpointError, Content};
+use muster_trainer::checkpoint::{self, CheckpointError, FileKind};
 use muster_trainer::{DeviceError, Snapshot};
 use v1::rank_report::Report;
 
@@ -72,7 +72,7 @@ impl<P: Process> Work<P> {
     pub(crate) async fn write(
         &self,
         snapshot: impl FnOnce() -> Result<Snapshot, DeviceError>,
-        files: Vec<Content>,
+        files: Vec<FileKind>,
         purpose: Purpose,
     ) -> Result<(), RankError> {
         self.process.reach(LifecyclePoint::Snapshot).await;
@@ -102,7 +102,7 @@ impl<P: Process> Work<P> {
         }
         self.machine(RankMachine::begin_save);
         let snapshot = || self.trainer.snapshot();
-        let files = Content::all(false);
+        let files = FileKind::all(false);
         if self
             .write(snapshot, files, Purpose::BeforeExit)
             .await

@@ -411,7 +411,7 @@ impl<L> Control<L> {
 
     /// Converts the result of the rank's lifecycle into a [`ProcessExit`], and queues a report if
     /// one is needed.
-    pub fn conclude(&mut self, result: Result<(), RankError>) -> ProcessExit {
+    pub fn resolve_exit(&mut self, result: Result<(), RankError>) -> ProcessExit {
         let report = match result {
             Ok(()) => return ProcessExit::Dismissed,
             Err(RankError::Closed) => return ProcessExit::Orphaned,
@@ -429,7 +429,7 @@ impl<L> Control<L> {
                     false => self.fail_job(message, Vec::new(), exit_code),
                 };
             }
-            Err(RankError::Unable(reason)) => {
+            Err(RankError::HostUnusable(reason)) => {
                 tracing::error!(reason, "this machine cannot run a rank of the job");
                 Report::Unable(v1::Unable { reason })
             }

@@ -20,7 +20,7 @@ pub enum RankError {
     /// This process cannot continue, but a replacement might, possibly on another machine.
     Fault(String),
     /// No process on this machine can run the job until the user fixes the problem.
-    Unable(String),
+    HostUnusable(String),
     /// The job cannot continue on any machine.
     Failed(String),
     /// The user's program failed. If a signal terminated it, only this process is lost; otherwise

@@ -14,7 +14,7 @@ use crate::control::{Control, Event, ReceivedPart, StandbyMessage};
 use crate::error::{RankError, fatal, rank_error};
 use crate::follower::{Follower, Input, Output};
 use crate::machine::RankMachine;
-use crate::process::{Lengths, LifecyclePoint, Process, wait_for};
+use crate::process::{ExpectedLengths, LifecyclePoint, Process, wait_for};
 use crate::work::Work;
 use crate::world::StepTimes;
 
@@ -187,7 +187,7 @@ impl<P: Process> FollowerTask<'_, P> {
         let Some(address) = self.addresses.get(&process) else {
             return Ok(());
         };
-        let lengths = Lengths {
+        let lengths = ExpectedLengths {
             num_elements: self.work.trainer.num_elements(),
             num_state_values: self.work.trainer.num_state_values(),
         };

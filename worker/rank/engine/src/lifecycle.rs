@@ -9,7 +9,7 @@ use muster_cluster::segments;
 use muster_collective::Pool;
 use muster_proto::v1;
 use muster_trainer::Training;
-use muster_trainer::checkpoint::{Content, Meta};
+use muster_trainer::checkpoint::{FileKind, Meta};
 use muster_trainer::recipe::TrainSpec;
 use v1::rank_report::Report;
 
@@ -17,7 +17,7 @@ use crate::control::IdleAction;
 use crate::error::RankError;
 use crate::follow::follow;
 use crate::held::PartialSums;
-use crate::machine::{RankMachine, Rules};
+use crate::machine::{JobSettings, RankMachine};
 use crate::process::task::{Destination, Purpose};
 use crate::process::{LifecyclePoint, Process, Task, wait_for};
 use crate::restore::restore;
@@ -89,12 +89,12 @@ async fn prepare<P: Process>(
     let is_sharded = spec.workers.redundancy.is_sharded();
     let is_partitioned = spec.workers.partition.is_partitioned();
     let files = if is_partitioned {
-        Content::all_partitioned()
+        FileKind::all_partitioned()
     } else {
-        Content::all(is_sharded)
+        FileKind::all(is_sharded)
     };
     let has_state = restore(&process, assignment, &spec.workers, &mut *trainer).await?;
-    let rules = Rules {
+    let rules = JobSettings {
         total_steps: trainer.total_steps(),
         checkpoint_every: spec.checkpoint.every_steps,
         checkpoint_keep: spec.checkpoint.keep,
@@ -178,7 +178,7 @@ async fn wait_for_next_world<P: Process>(
                 );
                 work.machine(RankMachine::begin_save);
                 let snapshot = || work.trainer.snapshot();
-                let files = Content::all(false);
+                let files = FileKind::all(false);
                 match work.write(snapshot, files, Purpose::BeforeExit).await {
                     // This error belongs to an earlier attempt that has only just failed, so try
                     // again.

@@ -37,14 +37,14 @@ pub use closing::Cause;
 use holdings::Holdings;
 pub use leaving::LeaveOutcome;
 use leaving::SaveState;
-pub use plan::{RankPlan, Rules};
+pub use plan::{JobSettings, RankPlan};
 pub use records::RecordPosition;
 use records::Records;
 use snapshots::Snapshots;
 
 /// The next action of a rank at a step boundary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum NextAction {
     /// Run one more step.
     Step,
     /// Evaluate the validation set together with the other ranks.
@@ -86,7 +86,7 @@ enum Phase {
 /// The state machine of one rank.
 #[derive(Debug)]
 pub struct RankMachine {
-    rules: Rules,
+    rules: JobSettings,
     plan: RankPlan,
     phase: Phase,
     holdings: Holdings,
@@ -119,7 +119,7 @@ impl RankMachine {
     #[must_use]
     pub fn new(generation: u64) -> Self {
         Self {
-            rules: Rules {
+            rules: JobSettings {
                 total_steps: 0,
                 checkpoint_every: 1,
                 checkpoint_keep: 1,
@@ -148,7 +148,7 @@ impl RankMachine {
 
     /// Records that the process has loaded its job. `state` is the step of the restored checkpoint,
     /// 0 for initial values, or `None` if the process has no state.
-    pub fn on_prepared(&mut self, rules: Rules, state: Option<u64>) {
+    pub fn on_prepared(&mut self, rules: JobSettings, state: Option<u64>) {
         self.rules = rules;
         if let Some(step) = state {
             self.restored_step = Some(step);
@@ -317,27 +317,27 @@ impl RankMachine {
     /// Returns the next action at this step boundary. The result stays the same until the caller
     /// records the action as done.
     #[must_use]
-    pub fn next(&self) -> Next {
+    pub fn next(&self) -> NextAction {
         let step = self.step();
         let is_last = step >= self.rules.total_steps;
         let is_due = |every: u64| step > 0 && step.is_multiple_of(every.max(1));
         let wants_evaluation = is_last
             || (self.restored_step != Some(step) && self.rules.evaluate_every.is_some_and(is_due));
         if wants_evaluation && !self.holdings.is_evaluated {
-            return Next::Evaluate;
+            return NextAction::Evaluate;
         }
         let is_ending =
             is_last || self.is_stopping || self.leave_outcome == LeaveOutcome::Suspended;
         if self.snapshots.is_due(step, is_ending, &self.rules) {
             return match self.snapshots.is_full(&self.rules) && !is_ending {
-                true => Next::SkipCheckpoint,
-                false => Next::Checkpoint { is_last: is_ending },
+                true => NextAction::SkipCheckpoint,
+                false => NextAction::Checkpoint { is_last: is_ending },
             };
         }
         if is_ending {
-            Next::End { stopped: !is_last }
+            NextAction::End { stopped: !is_last }
         } else {
-            Next::Step
+            NextAction::Step
         }
     }
 

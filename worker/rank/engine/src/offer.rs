@@ -160,7 +160,7 @@ pub(crate) fn encode_timings(timings: &Timings) -> Vec<u64> {
     let sections = timings
         .sections
         .iter()
-        .flat_map(|time| [time.forward_s, time.backward_s, time.both_s]);
+        .flat_map(|time| [time.forward_s, time.backward_s, time.forward_backward_s]);
     sections
         .chain([timings.update_s, timings.copy_s])
         .map(f64::to_bits)
@@ -176,10 +176,10 @@ pub(crate) fn decode_timings(words: &[u64], num_sections: usize) -> Option<Timin
         sections.len() == num_sections && times.iter().all(|time| time.is_normal() && *time > 0.0);
     let sections = sections
         .iter()
-        .map(|&[forward_s, backward_s, both_s]| SectionTime {
+        .map(|&[forward_s, backward_s, forward_backward_s]| SectionTime {
             forward_s,
             backward_s,
-            both_s,
+            forward_backward_s,
         });
     is_valid.then(|| Timings {
         sections: sections.collect(),

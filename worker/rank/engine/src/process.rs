@@ -15,7 +15,7 @@ use muster_cluster::state::FileRef;
 use muster_cluster::tree::IndexRange;
 use muster_collective::{Error, Pool};
 use muster_proto::v1;
-use muster_trainer::checkpoint::{Bytes, CheckpointError, Content, File};
+use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind};
 use muster_trainer::sums::SegmentSums;
 use muster_trainer::{Training, Vector};
 
@@ -91,7 +91,7 @@ pub trait Process: Clone {
         &self,
         process: ProcessId,
         address: &str,
-        lengths: Lengths,
+        lengths: ExpectedLengths,
     ) -> Result<(), RankError>;
 
     /// Sends a request to a followed process.
@@ -119,7 +119,7 @@ pub trait Process: Clone {
         &self,
         folder: &str,
         step: Step,
-        content: Content,
+        content: FileKind,
         file: &File<'_>,
     ) -> impl Future<Output = Result<FileRef, CheckpointError>>;
 
@@ -189,7 +189,7 @@ pub trait Links: fmt::Debug {
     fn all_gather(&mut self, local: Vec<u8>) -> impl Future<Output = Result<Vec<Vec<u8>>, Error>>;
 
     /// All-reduces the gradients of a step. Returns the sum, and the step metadata indexed by rank.
-    fn reduce(&mut self, sum: StepSum<'_>) -> impl Future<Output = Result<Summed, Error>>;
+    fn reduce(&mut self, sum: StepSum<'_>) -> impl Future<Output = Result<ReducedStep, Error>>;
 
     /// Starts the next [`Self::reduce`] early if that is worthwhile. `sum` does not yet include the
     /// metadata or the gradient of the shard `last`.
@@ -206,7 +206,7 @@ pub trait Links: fmt::Debug {
 }
 
 /// The sum over all shards of a step, and each rank's step metadata.
-pub type Summed = (ReducedVector, Vec<Vec<u8>>);
+pub type ReducedStep = (ReducedVector, Vec<Vec<u8>>);
 
 /// One rank's input to the all-reduce of a step.
 #[derive(Debug)]
@@ -229,7 +229,7 @@ pub struct StepSum<'a> {
 
 /// The expected lengths of the vectors received from a followed process.
 #[derive(Clone, Copy, Debug)]
-pub struct Lengths {
+pub struct ExpectedLengths {
     /// The length of a step's reduced vector.
     pub num_elements: usize,
     /// The length of a complete state.
@@ -278,9 +278,9 @@ pub enum LifecyclePoint {
     /// Before copying the state for a checkpoint.
     Snapshot,
     /// Before writing a file of a step's checkpoint.
-    Write(Step, Content),
+    Write(Step, FileKind),
     /// After writing that file.
-    Written(Step, Content),
+    Written(Step, FileKind),
     /// Before sending or receiving a slice of the optimizer state.
     Move,
     /// Before gathering parameters.

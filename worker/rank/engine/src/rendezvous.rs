@@ -21,7 +21,7 @@
 mod exchange;
 
 use muster_cluster::ids::RankId;
-use muster_cluster::state::{Finish, Heal};
+use muster_cluster::state::{CatchUp, RecoveryPlan};
 use muster_proto::{convert, v1};
 
 use crate::control::RendezvousResult;
@@ -39,7 +39,7 @@ impl<P: Process> Work<P> {
         connector: P::Connector,
     ) -> Result<Rendezvous<P>, RankError> {
         let local_rank = RankId(assignment.rank);
-        let finish = assignment.finish.clone().map(Finish::try_from);
+        let finish = assignment.finish.clone().map(RecoveryPlan::try_from);
         let finish = finish.transpose().map_err(|error| fatal(&error))?;
         let step = assignment.first_step;
         let last = self.last.clone().filter(|last| last.step + 1 == step);
@@ -76,9 +76,9 @@ impl<P: Process> Work<P> {
         };
         let parts = finish.map(|finish| finish.parts).unwrap_or_default();
         for (rank, part) in (0u32..).map(RankId).zip(parts) {
-            match &part.heal {
-                heal if rank == local_rank => rendezvous.need = heal.clone(),
-                Some(Heal::Reduced { from }) if *from == local_rank => {
+            match &part.catch_up {
+                catch_up if rank == local_rank => rendezvous.need = catch_up.clone(),
+                Some(CatchUp::Reduced { from }) if *from == local_rank => {
                     let last = rendezvous.last.clone().ok_or_else(|| {
                         RankError::Failed(format!(
                             "rank {rank} needs the reduced vector of the step before step \
@@ -88,7 +88,7 @@ impl<P: Process> Work<P> {
                     let transfer = OutgoingTransfer::Reduced(last);
                     rendezvous.outgoing.push((rank, transfer));
                 }
-                Some(Heal::State { from }) => {
+                Some(CatchUp::State { from }) => {
                     if let Some(index) = from.iter().position(|from| *from == local_rank) {
                         let count = from.len();
                         let transfer = OutgoingTransfer::OnRequest { index, count };
@@ -107,8 +107,8 @@ impl<P: Process> Rendezvous<P> {
     pub(crate) fn needs_transfer(&self) -> bool {
         match self.need {
             None => false,
-            Some(Heal::Reduced { .. }) => true,
-            Some(Heal::State { .. }) => self.request != TransferRequest::Nothing,
+            Some(CatchUp::Reduced { .. }) => true,
+            Some(CatchUp::State { .. }) => self.request != TransferRequest::Nothing,
         }
     }
 

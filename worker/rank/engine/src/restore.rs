@@ -9,7 +9,7 @@ use muster_cluster::segments::NUM_SEGMENTS;
 use muster_cluster::state::FileRef;
 use muster_proto::v1;
 use muster_trainer::Training;
-use muster_trainer::checkpoint::Content;
+use muster_trainer::checkpoint::FileKind;
 
 use crate::error::{RankError, fatal};
 use crate::process::{LifecyclePoint, Process};
@@ -44,10 +44,10 @@ pub(crate) async fn restore<P: Process>(
         let mut files = BTreeMap::new();
         for file in source.files.iter().cloned().map(FileRef::from) {
             let is_held = |segment| trainer.held_segments().contains(&segment);
-            let content = Content::from_file_name(&file.name).filter(|content| match content {
-                Content::Segment(segment) => is_held(*segment),
-                Content::Partitioned(segment) => !is_partitioned || is_held(*segment),
-                Content::Params | Content::Optimizer | Content::Head => true,
+            let content = FileKind::from_file_name(&file.name).filter(|content| match content {
+                FileKind::Segment(segment) => is_held(*segment),
+                FileKind::Partitioned(segment) => !is_partitioned || is_held(*segment),
+                FileKind::Params | FileKind::Optimizer | FileKind::Head => true,
             });
             if let Some(content) = content {
                 let bytes = process.read(source, &file).await?;

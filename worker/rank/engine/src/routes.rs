@@ -18,9 +18,9 @@ use muster_cluster::ids::RankId;
 use muster_cluster::partition::Arrangement;
 use muster_cluster::segments::Holders;
 use muster_cluster::tree::{self, IndexRange};
-use muster_trainer::chain::Chain;
 use muster_trainer::clip::BLOCK;
 use muster_trainer::segments::{self, SegmentLayout};
+use muster_trainer::sequential::SequentialModel;
 use muster_trainer::shard_pass;
 
 /// The approximate number of elements that a reducer receives per round (8 MiB).
@@ -51,11 +51,14 @@ pub(crate) struct Routes {
 
 /// Returns the entries summed by the stage that runs `sections` (groups of layers). Tied entries
 /// belong to the last stage.
-pub(crate) fn summed_entries(chain: &dyn Chain, sections: &Range<usize>) -> BTreeSet<usize> {
-    let entries = shard_pass::entries(chain, sections.clone());
-    match sections.end == chain.sections().len() {
+pub(crate) fn summed_entries(
+    model: &dyn SequentialModel,
+    sections: &Range<usize>,
+) -> BTreeSet<usize> {
+    let entries = shard_pass::entries(model, sections.clone());
+    match sections.end == model.sections().len() {
         true => entries,
-        false => &entries - &shard_pass::tied_entries(chain),
+        false => &entries - &shard_pass::tied_entries(model),
     }
 }
 
@@ -63,17 +66,17 @@ impl Routes {
     /// Plans the routes. `held_segments` lists each rank's segments, including those that it has
     /// yet to release.
     pub(crate) fn new(
-        chain: &dyn Chain,
+        model: &dyn SequentialModel,
         arrangement: &Arrangement,
         num_shards: u32,
         holders: &[Holders],
         held_segments: &[&BTreeSet<u32>],
     ) -> Self {
-        let (layout, ranks) = (chain.layout(), || (0u32..).map(RankId));
+        let (layout, ranks) = (model.layout(), || (0u32..).map(RankId));
         let mut leaves = vec![Vec::new(); layout.entries().len()];
         for (rank, workload) in ranks().zip(&arrangement.workloads) {
             let subtrees = tree::subtrees(num_shards, workload.shards);
-            for entry in summed_entries(chain, &workload.sections) {
+            for entry in summed_entries(model, &workload.sections) {
                 leaves[entry].extend(subtrees.iter().map(|run| (*run, rank)));
             }
         }

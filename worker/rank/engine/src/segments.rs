@@ -30,13 +30,13 @@ pub struct BadSegments;
 /// One action in a rank's ordered plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Notify the state machine through [`Notice::update`]. If it refuses, the world is closed and
+    /// Notify the state machine through [`SegmentChange::update`]. If it refuses, the world is closed and
     /// the remaining actions are skipped.
-    Notify(Notice),
+    Notify(SegmentChange),
     /// Free all segments except the listed ones.
     Free {
         /// The segments to keep, if this rank holds them.
-        all_but: BTreeSet<u32>,
+        except: BTreeSet<u32>,
     },
     /// Send a segment's optimizer values and parameters.
     Send {
@@ -64,7 +64,7 @@ pub enum Action {
 
 /// A change to a rank's segments that its state machine records and reports to the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Notice {
+pub enum SegmentChange {
     /// The rank keeps only these segments and is about to free the others.
     Retained(Vec<IndexRange>),
     /// The rank holds these segments at its step.
@@ -73,7 +73,7 @@ pub enum Notice {
     Gathered,
 }
 
-impl Notice {
+impl SegmentChange {
     /// Applies the notice. Returns `false` if the world is closed, in which case the rank must keep
     /// the segments that it has reported.
     #[must_use]
@@ -215,7 +215,7 @@ impl SegmentPlan {
         // Every holder of a copied segment keeps it until the receiver has it too.
         let mut retained = self.assigned_segments();
         retained.extend(self.moves.iter().map(|item| item.segment));
-        let mut actions = release_all_but(&retained, local);
+        let mut actions = release_except(&retained, local);
         let mut local: BTreeSet<u32> = local.intersection(&retained).copied().collect();
         for item in &self.moves {
             let (segment, from, to) = (item.segment, item.from, item.to);
@@ -225,7 +225,7 @@ impl SegmentPlan {
                 local.insert(segment);
                 actions.push(Action::Receive { segment, from });
                 let retained = segments::to_ranges(local.iter().copied());
-                actions.push(Action::Notify(Notice::Holding(retained)));
+                actions.push(Action::Notify(SegmentChange::Holding(retained)));
             }
         }
         if self.gather {
@@ -245,7 +245,7 @@ impl SegmentPlan {
         // When the gather or barrier completes, all ranks have applied the step. A rank applies the
         // step only after its copies are done, so every copied segment has arrived.
         if !self.moves.is_empty() {
-            actions.extend(release_all_but(&self.assigned_segments(), local));
+            actions.extend(release_except(&self.assigned_segments(), local));
         }
         actions
     }
@@ -256,22 +256,25 @@ impl SegmentPlan {
         for (segment, holders) in (0u32..).zip(&self.holders) {
             senders[holders.owner.0 as usize].push(segment);
         }
-        vec![Action::Gather { senders }, Action::Notify(Notice::Gathered)]
+        vec![
+            Action::Gather { senders },
+            Action::Notify(SegmentChange::Gathered),
+        ]
     }
 }
 
 /// Releases the segments in `local` that are not in `retained`. The state machine is notified
 /// before they are freed. If the world has already closed, the segments are kept, because the
 /// coordinator may use them for recovery.
-fn release_all_but(retained: &BTreeSet<u32>, local: &BTreeSet<u32>) -> Vec<Action> {
+fn release_except(retained: &BTreeSet<u32>, local: &BTreeSet<u32>) -> Vec<Action> {
     if local.is_subset(retained) {
         return Vec::new();
     }
     let remaining = segments::to_ranges(local.intersection(retained).copied());
-    let all_but = retained.clone();
+    let except = retained.clone();
     vec![
-        Action::Notify(Notice::Retained(remaining)),
-        Action::Free { all_but },
+        Action::Notify(SegmentChange::Retained(remaining)),
+        Action::Free { except },
     ]
 }
 

@@ -16,7 +16,7 @@ use muster_trainer::{ShardMetadata, Training};
 use crate::applied_step::AppliedStep;
 use crate::audit::Hash;
 use crate::held::PartialSums;
-use crate::machine::Rules;
+use crate::machine::JobSettings;
 use crate::process::Process;
 use crate::process::task::Destination;
 
@@ -26,7 +26,7 @@ pub(crate) struct Work<P: Process> {
     pub(crate) spec: JobSpec,
     pub(crate) train: TrainSpec,
     pub(crate) trainer: Box<dyn Training>,
-    pub(crate) rules: Rules,
+    pub(crate) rules: JobSettings,
     /// The destination of checkpoints.
     pub(crate) checkpoints: Arc<Destination>,
     pub(crate) pool: Pool,

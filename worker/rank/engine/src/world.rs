@@ -28,7 +28,7 @@ use crate::control::{ActivityKind, Control, Received, RendezvousEvent};
 use crate::error::{RankError, fatal, rank_error};
 use crate::feed::Feed;
 use crate::held::ReducedVector;
-use crate::machine::{LeaveOutcome, Next, RankMachine};
+use crate::machine::{LeaveOutcome, NextAction, RankMachine};
 use crate::metadata::StepMetadata;
 use crate::process::{
     Connector as _, FaultSite, LifecyclePoint, Links as _, Process, StepSum, Task, wait_for,
@@ -99,7 +99,7 @@ impl<P: Process> Work<P> {
         // A program cannot evaluate or finish once it has begun the next step.
         let is_step_next = !self.trainer.can_end_early()
             || self.trainer.requested_end().is_none()
-                && self.machine(|machine| machine.next()) == Next::Step;
+                && self.machine(|machine| machine.next()) == NextAction::Step;
         let may_compute = !rendezvous.needs_transfer() && !lacks_parameters && is_step_next;
         self.process
             .update(|control| control.begin_rendezvous(assignment.generation));
@@ -148,7 +148,7 @@ impl<P: Process> Work<P> {
                 Ok(control.machine().next())
             });
             match next? {
-                Next::Step => {
+                NextAction::Step => {
                     let is_outdated = |agreed: &AgreedArrangement| {
                         agreed.is_temporary && self.trainer.step().0 > start_step
                     };
@@ -158,12 +158,14 @@ impl<P: Process> Work<P> {
                     self.step(links, world).await?;
                     self.agree_on_early_end(links).await?;
                 }
-                Next::Evaluate => {
+                NextAction::Evaluate => {
                     self.evaluate(links, world).await?;
                     self.agree_on_early_end(links).await?;
                 }
-                Next::Checkpoint { is_last } => self.checkpoint(links, world, is_last).await?,
-                Next::SkipCheckpoint => {
+                NextAction::Checkpoint { is_last } => {
+                    self.checkpoint(links, world, is_last).await?;
+                }
+                NextAction::SkipCheckpoint => {
                     tracing::warn!(
                         step = self.trainer.step().0,
                         "skipped a checkpoint: too many are waiting for the coordinator to \
@@ -171,10 +173,10 @@ impl<P: Process> Work<P> {
                     );
                     self.machine(RankMachine::on_checkpoint_skipped);
                 }
-                Next::End { .. } if self.machine(|machine| machine.is_suspended()) => {
+                NextAction::End { .. } if self.machine(|machine| machine.is_suspended()) => {
                     return wait_for(&self.process, |control| control.poll_closed()).await;
                 }
-                Next::End { stopped } => {
+                NextAction::End { stopped } => {
                     // The code after a program's loop may take any time.
                     self.begin(ActivityKind::Idle);
                     self.trainer

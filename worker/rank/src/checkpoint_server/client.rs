@@ -7,7 +7,7 @@ use std::path::Path;
 use muster_cluster::ids::Step;
 use muster_proto::{frame, v1};
 use muster_rank_engine::RankError;
-use muster_trainer::checkpoint::{self, Bytes, CheckpointError, Content, File, FileRef};
+use muster_trainer::checkpoint::{self, Bytes, CheckpointError, File, FileKind, FileRef};
 
 use super::{
     CHECKPOINT_SERVER_ENV_VAR, CONNECT_TIMEOUT, CORRUPT, DESCRIBE, DISK_FULL, IO_TIMEOUT, OK, READ,
@@ -49,7 +49,7 @@ impl Client {
         &self,
         folder: &Path,
         step: Step,
-        content: Content,
+        content: FileKind,
         file: &File<'_>,
     ) -> Result<FileRef, CheckpointError> {
         let written = checkpoint::file_ref(step, content, file);

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_collective::device::{Bulk, DeviceGroup};
+use muster_collective::device::{DeviceGroup, DeviceTransport};
 use muster_collective::tcp::Token;
 use muster_collective::{Error, Group};
 use muster_trainer::recipe::Reduction;
@@ -25,7 +25,7 @@ pub(crate) enum Links {
 /// Connects a rank's device to the other devices in its group. Returns `None` in a single-rank
 /// world.
 pub(super) type Connect =
-    dyn Fn(&mut Group, Duration) -> Result<Option<Box<dyn Bulk>>, Error> + Send;
+    dyn Fn(&mut Group, Duration) -> Result<Option<Box<dyn DeviceTransport>>, Error> + Send;
 
 /// Chooses the device transport: NCCL for a GPU, or sockets for a CPU that a test build treats as a
 /// device. Returns `None` if vectors go through the host.
@@ -51,8 +51,8 @@ pub(super) fn between_devices(
                     .map(|reason| format!("it failed on this rank earlier: {reason}")),
             };
             Some(Box::new(move |group: &mut Group, timeout| {
-                let bulk = nccl::connect(group, &options, timeout)?;
-                Ok(bulk.map(|bulk| Box::new(bulk) as Box<dyn Bulk>))
+                let transport = nccl::connect(group, &options, timeout)?;
+                Ok(transport.map(|transport| Box::new(transport) as Box<dyn DeviceTransport>))
             }))
         }
         #[cfg(feature = "cube-cpu")]
@@ -69,8 +69,8 @@ pub(super) fn between_devices(
                 // SAFETY: an operation's regions point into tensors in this process's memory, which
                 // `devices::reduce` keeps alive and does not touch until the operation has
                 // finished.
-                let bulk = unsafe { sockets::connect(group, &options, timeout) }?;
-                Ok(bulk.map(|bulk| Box::new(bulk) as Box<dyn Bulk>))
+                let transport = unsafe { sockets::connect(group, &options, timeout) }?;
+                Ok(transport.map(|transport| Box::new(transport) as Box<dyn DeviceTransport>))
             }))
         }
         #[allow(
@@ -95,12 +95,15 @@ impl Links {
             return Links::Host(group);
         };
         match connect(&mut group, timeout.min(CONNECT_TIMEOUT)) {
-            Ok(Some(bulk)) => {
+            Ok(Some(transport)) => {
                 tracing::info!(
                     generation = group.membership().generation.0,
                     "vectors go from device to device"
                 );
-                Links::Devices(Box::new(DeviceGroup::with_bulk(group, bulk)), reduction)
+                Links::Devices(
+                    Box::new(DeviceGroup::with_transport(group, transport)),
+                    reduction,
+                )
             }
             Ok(None) => Links::Host(group),
             Err(error) => {

@@ -10,7 +10,7 @@ use muster_collective::tcp::Token;
 use muster_collective::{Error, Group};
 use muster_proto::v1;
 use muster_rank_engine::RankError;
-use muster_rank_engine::process::{StepSum, Summed};
+use muster_rank_engine::process::{ReducedStep, StepSum};
 use muster_trainer::Training;
 
 use crate::prepare::{Build, Job};
@@ -70,6 +70,10 @@ impl Links {
 }
 
 /// Returns `None`, so that the reduction runs on the host.
-pub(crate) fn reduce(_: &mut Links, _: &StepSum<'_>, _: Duration) -> Result<Option<Summed>, Error> {
+pub(crate) fn reduce(
+    _: &mut Links,
+    _: &StepSum<'_>,
+    _: Duration,
+) -> Result<Option<ReducedStep>, Error> {
     Ok(None)
 }

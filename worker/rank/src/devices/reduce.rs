@@ -8,7 +8,7 @@ use muster_collective::Error as CollectiveError;
 use muster_collective::device::{
     Add, DeviceOperation, DeviceSubtree, Kernels, Mode, Region, Schedule,
 };
-use muster_rank_engine::process::{StepSum, Summed};
+use muster_rank_engine::process::{ReducedStep, StepSum};
 use muster_rank_engine::{PartialSums, ReducedVector};
 use muster_trainer::device::memory::{self, Memory, Part};
 use muster_trainer::recipe::Reduction;
@@ -26,7 +26,7 @@ pub(crate) fn reduce(
     links: &mut Links,
     sum: &StepSum<'_>,
     timeout: Duration,
-) -> Result<Option<Summed>, CollectiveError> {
+) -> Result<Option<ReducedStep>, CollectiveError> {
     let Links::Devices(devices, reduction) = links else {
         return Ok(None);
     };

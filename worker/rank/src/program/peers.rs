@@ -11,7 +11,7 @@ use muster_program::node::{LOCAL_RANK_MACRO, SHARDS_FILE_ENV_VAR};
 use muster_proto::v1;
 use muster_rank_engine::RankError;
 
-use super::Runner;
+use super::ProgramRunner;
 
 /// One rank's part of the exchange.
 pub(super) struct PeerInfo {
@@ -21,7 +21,7 @@ pub(super) struct PeerInfo {
     pub(super) free_address: SocketAddr,
     /// The number of the rank's launcher, if each node has its own.
     pub(super) node: Option<u32>,
-    /// The rank's [`Runner::num_failures`].
+    /// The rank's [`ProgramRunner::num_failures`].
     pub(super) num_failures: Option<u64>,
     /// The rank's GPU, as named in `CUDA_VISIBLE_DEVICES`.
     pub(super) gpu: String,
@@ -57,7 +57,7 @@ pub(super) fn error_file() -> PathBuf {
     std::env::temp_dir().join(format!("muster-error-{}.json", std::process::id()))
 }
 
-impl Runner<'_> {
+impl ProgramRunner<'_> {
     /// Builds the launch settings of this rank's program from the [`PeerInfo`] of all ranks, and
     /// opens its log files.
     pub(super) fn launch_in_world(

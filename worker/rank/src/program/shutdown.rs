@@ -9,7 +9,7 @@ use muster_rank_engine::RankError;
 use rustix::process::Signal;
 use v1::rank_report::Report;
 
-use super::{Runner, keeper_lost};
+use super::{ProgramRunner, keeper_lost};
 
 /// The time that a killed process may take to exit. It is long because the process may be blocked
 /// on a disk or a device.
@@ -61,7 +61,7 @@ impl Shutdown {
     }
 }
 
-impl Runner<'_> {
+impl ProgramRunner<'_> {
     /// Terminates the running script, and kills it if it outlasts its grace periods.
     pub(super) fn terminate(
         &mut self,

@@ -26,7 +26,7 @@ use v1::rank_report::Report;
 
 use super::peers::{PeerInfo, error_file};
 use super::shutdown::Shutdown;
-use super::{Runner, keeper_lost};
+use super::{ProgramRunner, keeper_lost};
 use crate::connect::{membership, parse, token};
 use crate::shared::Shared;
 use crate::transport::cannot_listen;
@@ -34,7 +34,7 @@ use crate::transport::cannot_listen;
 /// The interval for checking whether the programs have started their rendezvous.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Runner<'_> {
+impl ProgramRunner<'_> {
     /// Runs the program in a world until the job ends. Returns [`RankError::Closed`] if another
     /// world will follow.
     pub(super) fn run(&mut self, assignment: &v1::Assignment) -> Result<(), RankError> {
@@ -165,7 +165,7 @@ impl Runner<'_> {
                     let log = hidden_errors.or_else(|| log_since(log_start).ok());
                     let reason = describe(&exit_reason, &log.unwrap_or_default());
                     match exit_reason {
-                        ExitReason::NotStarted(_) => return Err(RankError::Unable(reason)),
+                        ExitReason::NotStarted(_) => return Err(RankError::HostUnusable(reason)),
                         // The program failed before it contacted its peers, so a restart would fail
                         // again.
                         ExitReason::Code(_)

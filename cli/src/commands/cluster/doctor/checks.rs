@@ -81,7 +81,7 @@ fn check_system(system: &System) -> Vec<Finding> {
 fn check_memory(memory: &Memory) -> Finding {
     /// Below this, the smallest example job and its daemons start to swap.
     const MIN_AVAILABLE_BYTES: u64 = GIB;
-    let (Some(total), Some(available)) = (memory.all_bytes, memory.available_bytes) else {
+    let (Some(total), Some(available)) = (memory.total_bytes, memory.available_bytes) else {
         return warn("memory", "/proc/meminfo is unavailable", "mount /proc");
     };
     let mut summary = format!(

@@ -23,7 +23,7 @@ fn cpu_machine() -> MachineInfo {
             num_cores: 16,
             features: vec!["avx2", "fma", "avx512f"],
             memory: Memory {
-                all_bytes: Some(64 << 30),
+                total_bytes: Some(64 << 30),
                 available_bytes: Some(60 << 30),
                 limit: None,
             },

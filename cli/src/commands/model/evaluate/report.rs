@@ -1,7 +1,7 @@
 //! Formats an evaluation as text or JSON.
 
-use muster_inference::Card;
-use muster_inference::evaluate::{ClassMetrics, Evaluation, Mistake};
+use muster_inference::ModelCard;
+use muster_inference::evaluate::{ClassMetrics, Evaluation, Misclassification};
 use serde_json::{Value, json};
 
 use crate::render::output::escape_control_chars;
@@ -15,7 +15,7 @@ fn percent(fraction: f64) -> String {
     format!("{:.2} %", 100.0 * fraction)
 }
 
-pub(super) fn text(card: &Card, evaluation: &Evaluation, is_held_out: bool) -> String {
+pub(super) fn text(card: &ModelCard, evaluation: &Evaluation, is_held_out: bool) -> String {
     let sample_count = format!(
         "{}{}",
         evaluation.num_samples,
@@ -60,7 +60,7 @@ pub(super) fn text(card: &Card, evaluation: &Evaluation, is_held_out: bool) -> S
         table(&["CLASS", "ROWS", "PRECISION", "RECALL", "F1"], &classes),
         confusion(&names, evaluation),
     ];
-    let mistake_row = |mistake: &Mistake| {
+    let mistake_row = |mistake: &Misclassification| {
         let [class, predicted] =
             [mistake.class, mistake.predicted].map(|class| names[class].clone());
         vec![
@@ -120,7 +120,7 @@ fn confusion(names: &[String], evaluation: &Evaluation) -> String {
     )
 }
 
-pub(super) fn json(card: &Card, evaluation: &Evaluation) -> Value {
+pub(super) fn json(card: &ModelCard, evaluation: &Evaluation) -> Value {
     let names = &card.classes;
     let mut report = json!({ "step": card.step, "samples": evaluation.num_samples, "loss": evaluation.loss(), "accuracy": evaluation.accuracy() });
     if card.vocabulary.is_some() {
@@ -133,7 +133,7 @@ pub(super) fn json(card: &Card, evaluation: &Evaluation) -> Value {
             "precision": metrics.precision, "recall": metrics.recall, "f1": metrics.f1,
         })
     };
-    let mistake_json = |mistake: &Mistake| {
+    let mistake_json = |mistake: &Misclassification| {
         json!({
             "row": mistake.row, "class": names[mistake.class], "predicted": names[mistake.predicted],
             "probability": mistake.probability, "loss": mistake.loss,

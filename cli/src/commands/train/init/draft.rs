@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use muster_data::formats::csv::{Fill, Label, ParserVersion};
-use muster_data::look::{self, Inspection, Role};
+use muster_data::formats::csv::{Label, MissingValues, ParserVersion};
+use muster_data::inspection::{self, Inspection, Role};
 use muster_data::{DataHints, Format, quoted_list};
 use muster_job::image_shape;
 
@@ -52,7 +52,7 @@ fn with_comment(reason: &str, lines: &str) -> String {
 
 impl DraftOptions<'_> {
     pub(super) fn for_tokens(&self, format: &'static Format) -> Result<String, Failure> {
-        let report = look::find(self.data, &DataHints::for_format(format))?;
+        let report = inspection::find(self.data, &DataHints::for_format(format))?;
         let (family, context) = (
             self.family.unwrap_or("gpt"),
             (report.count / 64).clamp(1, 64),
@@ -83,12 +83,12 @@ impl DraftOptions<'_> {
         });
         let mut hints = DataHints {
             label,
-            missing: Some(Fill::Mean),
+            missing: Some(MissingValues::Mean),
             parser_version: Some(ParserVersion::LATEST),
             ..DataHints::for_format(format)
         };
         let inspect = |hints: &DataHints| {
-            look::find(self.data, hints).map_err(|error| {
+            inspection::find(self.data, hints).map_err(|error| {
                 let concerns_label = error.concerns_label();
                 let mut failure = Failure::from(error);
                 if concerns_label {
@@ -112,7 +112,7 @@ impl DraftOptions<'_> {
             .position(|column| column.role == Role::Label);
         hints.label = label_index.map(|index| Label::Number(index + 1));
         if label_index.is_some_and(|index| report.columns[index].missing > 0) {
-            hints.missing = Some(Fill::Drop);
+            hints.missing = Some(MissingValues::Drop);
             report = inspect(&hints)?;
         }
         if !report.unsuitable_columns.is_empty() {

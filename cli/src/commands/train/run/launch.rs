@@ -37,7 +37,7 @@ pub(super) struct JobOptions {
     pub(super) visible_ranks: Vec<u32>,
     pub(super) local: LocalOptions,
     /// The program and its arguments, as typed.
-    pub(super) words: Vec<String>,
+    pub(super) command_line: Vec<String>,
 }
 
 /// A validated command line.
@@ -59,7 +59,7 @@ impl<'a> Launch<'a> {
         num_tasks: u32,
     ) -> Result<Self, Failure> {
         let folder = std::env::current_dir()?;
-        let command = resolve_command(&options.words, torchrun.kind, &folder)?;
+        let command = resolve_command(&options.command_line, torchrun.kind, &folder)?;
         let request = options.nproc.or(torchrun.nproc_per_node);
         let ranks = request.unwrap_or(NumRanks::Number(1)).resolve()?;
         let ranks = match options.nproc {
@@ -245,7 +245,7 @@ impl<'a> Launch<'a> {
             return Ok(name.clone());
         }
         let folder = &self.node.folder;
-        let preferred = derive_job_name(&self.options.words, self.torchrun.kind);
+        let preferred = derive_job_name(&self.options.command_line, self.torchrun.kind);
         let folder_name = folder.file_name().unwrap_or_default().to_string_lossy();
         let fallback = sanitize_name(&format!("{preferred}-{folder_name}"));
         let runs_dir = self.options.local.runs_dir(has_managed_state)?;

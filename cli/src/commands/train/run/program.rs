@@ -18,11 +18,11 @@ pub(super) enum ProgramKind {
 
 /// Returns the command to execute, after checking that its program exists.
 pub(super) fn resolve_command(
-    words: &[String],
+    command_line: &[String],
     kind: ProgramKind,
     folder: &Path,
 ) -> Result<Vec<String>, Failure> {
-    let program = words[0].as_str();
+    let program = command_line[0].as_str();
     let file = folder.join(program);
     let is_script = Path::new(program)
         .extension()
@@ -44,7 +44,7 @@ pub(super) fn resolve_command(
             )));
         }
     };
-    Ok([&prefix, words].concat())
+    Ok([&prefix, command_line].concat())
 }
 
 /// Whether a file is an executable that starts with `#!`.

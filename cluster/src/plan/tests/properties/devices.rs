@@ -10,7 +10,7 @@ use crate::command::Command;
 use crate::device::{Device, DeviceSpec};
 use crate::ids::{Incarnation, RankId, WorkerName};
 use crate::plan::ObservedWorld;
-use crate::state::{Job, Seat, World};
+use crate::state::{DeviceLocation, Job, World};
 
 impl Cluster {
     /// Checks the devices after a decision that assigned some.
@@ -51,11 +51,11 @@ impl Cluster {
     /// requested kind.
     pub(super) fn check_kind(&self, job_state: &Job, world: &World) -> Result<(), TestCaseError> {
         let is_gpu = |device: Device| device.cuda().is_some();
-        let first = world.ranks[0].seat.device;
+        let first = world.ranks[0].location.device;
         for rank in &world.ranks {
-            let device = rank.seat.device;
+            let device = rank.location.device;
             prop_assert_eq!(is_gpu(device), is_gpu(first));
-            if world.finish.is_some() {
+            if world.recovery.is_some() {
                 continue;
             }
             let fits = match job_state.spec.workers.device {
@@ -70,13 +70,17 @@ impl Cluster {
     }
 
     /// Checks that a standby is in the same numerics class as the job's ranks.
-    pub(super) fn check_seat(&self, job_state: &Job, seat: &Seat) -> Result<(), TestCaseError> {
-        let node = &self.state.nodes[&seat.worker];
+    pub(super) fn check_location(
+        &self,
+        job_state: &Job,
+        location: &DeviceLocation,
+    ) -> Result<(), TestCaseError> {
+        let node = &self.state.nodes[&location.worker];
         let class = job_state
             .ledger
             .last()
             .and_then(|entry| entry.class.as_ref());
-        prop_assert_eq!(node.class_on(seat.device), class);
+        prop_assert_eq!(node.class_on(location.device), class);
         Ok(())
     }
 }
@@ -95,10 +99,10 @@ fn live_devices(
     };
     let ranks = (0u32..).zip(job.world.iter().flat_map(|world| &world.ranks));
     let ranks = ranks.filter(|(rank, _)| !is_gone(*rank));
-    let ranks = ranks.map(|(_, rank)| &rank.seat);
-    let seats = ranks.chain(job.standbys.values());
-    seats
-        .filter(|seat| (&seat.worker, seat.incarnation) == (worker, current))
-        .map(|seat| seat.device)
+    let ranks = ranks.map(|(_, rank)| &rank.location);
+    let locations = ranks.chain(job.standbys.values());
+    locations
+        .filter(|location| (&location.worker, location.incarnation) == (worker, current))
+        .map(|location| location.device)
         .collect()
 }

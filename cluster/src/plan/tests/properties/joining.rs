@@ -15,7 +15,7 @@ pub(super) fn random_standby(random: u32, job_state: &Job) -> Standby {
     }
     let processes = (1..=job_state.newest_process.0).map(ProcessId);
     let reached = processes.filter(|other| random >> (other.0 % 16) & 0x300 != 0);
-    Standby::Follows {
+    Standby::Following {
         reached: reached.collect(),
     }
 }
@@ -30,17 +30,17 @@ pub(super) fn check(
     rank: &Placement,
 ) -> Result<(), TestCaseError> {
     let standby = observations.standbys.get(&rank.process);
-    let is_waiting = matches!(standby, Some(Standby::Ready | Standby::Follows { .. }));
+    let is_waiting = matches!(standby, Some(Standby::Ready | Standby::Following { .. }));
     prop_assert!(is_waiting, "{standby:?}");
     if !job_state.spec.standbys_follow() {
         return Ok(());
     }
     let reaches = |placement: &Placement, other: &Placement| {
         let standby = observations.standbys.get(&placement.process);
-        matches!(standby, Some(Standby::Follows { reached }) if reached.contains(&other.process))
+        matches!(standby, Some(Standby::Following { reached }) if reached.contains(&other.process))
     };
     let drains = |placement: &&Placement| {
-        let worker = &placement.seat.worker;
+        let worker = &placement.location.worker;
         draining.contains(worker) || job_state.distrusted.contains_key(worker)
     };
     let mut staying = world.ranks.iter().filter(|placement| !drains(placement));

@@ -1,7 +1,7 @@
 //! Parses one line of a scenario into words, numbers and a rank's report.
 
 use crate::ids::{ProcessId, RankId, Step};
-use crate::plan::Closed;
+use crate::plan::CloseReport;
 use crate::tree::IndexRange;
 
 /// The words of a line after the first: plain words and `key=value` pairs.
@@ -47,7 +47,7 @@ impl<'a> Line<'a> {
     }
 
     /// Parses the report of a rank that closed its world. Flags are not part of the reason.
-    pub(super) fn closed(&self) -> Closed {
+    pub(super) fn closed(&self) -> CloseReport {
         const FLAGS: [&str; 4] = ["reduced", "evaluated", "paused", "partial"];
         let numbers = |key| self.find(key).into_iter().flat_map(|list| list.split(','));
         let ranges = |key| {
@@ -63,7 +63,7 @@ impl<'a> Line<'a> {
         };
         let plain = self.words[1..].iter();
         let plain = plain.filter(|word| !word.contains('=') && !FLAGS.contains(word));
-        Closed {
+        CloseReport {
             why: plain.copied().collect::<Vec<_>>().join(" "),
             paused: self.has("paused"),
             lost: numbers("lost")
@@ -77,7 +77,7 @@ impl<'a> Line<'a> {
             has_reduced: self.has("reduced"),
             evaluated: self.has("evaluated"),
             kept: ranges("keeps"),
-            is_whole: !self.has("partial"),
+            has_current_parameters: !self.has("partial"),
         }
     }
 

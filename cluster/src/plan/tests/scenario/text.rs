@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::device::Device;
 use crate::ids::RankId;
 use crate::segments::Holders;
-use crate::state::{Finish, Heal, Part, Poison, World};
+use crate::state::{CatchUp, RankRecovery, RecoveryPlan, SuspectShards, World};
 
 pub(super) fn describe(world: &World) -> String {
     let World {
@@ -13,29 +13,32 @@ pub(super) fn describe(world: &World) -> String {
         generation,
         first_step,
         ranks,
-        finish,
+        recovery,
         segments,
     } = world;
-    let parts = finish.iter().flat_map(|finish| &finish.parts);
+    let parts = recovery.iter().flat_map(|recovery| &recovery.parts);
     let mut parts = parts.map(part);
     let ranks = ranks.iter().map(|rank| {
         let part = parts.next().unwrap_or_default();
-        let gpu_suffix = format_gpu(rank.seat.device);
-        format!("  {}{gpu_suffix} {}{part}", rank.seat.worker, rank.shards)
+        let gpu_suffix = format_gpu(rank.location.device);
+        format!(
+            "  {}{gpu_suffix} {}{part}",
+            rank.location.worker, rank.shards
+        )
     });
     let holders = match segments.as_slice() {
         [] => String::new(),
         segments => format!(
             "  {}",
-            format_segments(ranks.len(), segments, finish.as_ref())
+            format_segments(ranks.len(), segments, recovery.as_ref())
         ),
     };
-    let verb = match finish {
+    let verb = match recovery {
         None => "from",
-        Some(Finish {
+        Some(RecoveryPlan {
             evaluated: false, ..
         }) => "resumes at",
-        Some(Finish {
+        Some(RecoveryPlan {
             evaluated: true, ..
         }) => "resumes, evaluated, at",
     };
@@ -44,7 +47,7 @@ pub(super) fn describe(world: &World) -> String {
 }
 
 /// Formats the number of segments that each rank holds as owner and as shadow, and the transfers.
-fn format_segments(size: usize, segments: &[Holders], finish: Option<&Finish>) -> String {
+fn format_segments(size: usize, segments: &[Holders], recovery: Option<&RecoveryPlan>) -> String {
     let count = |rank: usize| {
         let is_owner = |holders: &&Holders| holders.owner.0 as usize == rank;
         let is_shadow = |holders: &&Holders| {
@@ -58,13 +61,13 @@ fn format_segments(size: usize, segments: &[Holders], finish: Option<&Finish>) -
     let counts: Vec<String> = (0..size).map(count).collect();
     let mut text = format!("keep {}", counts.join(","));
     let mut pairs: BTreeMap<(RankId, RankId), u32> = BTreeMap::new();
-    for transfer in finish.iter().flat_map(|finish| &finish.moves) {
+    for transfer in recovery.iter().flat_map(|recovery| &recovery.moves) {
         *pairs.entry((transfer.from, transfer.to)).or_default() += 1;
     }
     for ((from, to), number) in pairs {
         text += &format!(", {number} from {from} to {to}");
     }
-    if finish.is_some_and(|finish| finish.gather) {
+    if recovery.is_some_and(|recovery| recovery.gather) {
         text += ", gather";
     }
     text
@@ -78,26 +81,26 @@ pub(super) fn format_gpu(device: Device) -> String {
     }
 }
 
-fn part(part: &Part) -> String {
+fn part(part: &RankRecovery) -> String {
     let contribution = match part.shards.as_slice() {
         [] => " contributes nothing".to_owned(),
         shards => format!(" contributes {}", list(shards)),
     };
-    let transfer = match &part.heal {
+    let transfer = match &part.catch_up {
         None => String::new(),
-        Some(Heal::Reduced { from }) => format!(" gets the reduced gradient from {from}"),
-        Some(Heal::State { from }) => format!(" gets the state from {}", list(from)),
+        Some(CatchUp::Reduced { from }) => format!(" gets the reduced gradient from {from}"),
+        Some(CatchUp::State { from }) => format!(" gets the state from {}", list(from)),
     };
     contribution + &transfer
 }
 
 /// Formats the suspected shards, once they have broken at least two worlds.
-pub(super) fn format_poison(poison: &Poison) -> String {
-    let Poison {
+pub(super) fn format_suspect_shards(suspect_shards: &SuspectShards) -> String {
+    let SuspectShards {
         step,
         shards,
         num_worlds,
-    } = poison;
+    } = suspect_shards;
     match num_worlds {
         1 => String::new(),
         _ => format!(

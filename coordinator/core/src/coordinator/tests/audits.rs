@@ -63,7 +63,7 @@ fn faulty_worker_is_reported_once_and_stays_excluded_after_a_restart() {
     );
     assert_eq!(harness.event_kinds().iter().filter(is_distrust).count(), 1);
     // A new submission trusts all workers again.
-    let reason = StopWhy::Cancelled;
+    let reason = StopReason::Cancelled;
     let job = muster_cluster::ids::JobName::new(JOB).unwrap();
     harness.request(2, Command::Stop { job, why: reason });
     let a = harness.hello("a", 2, Vec::new());

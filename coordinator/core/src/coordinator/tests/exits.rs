@@ -59,8 +59,8 @@ fn close_reason_names_the_rank_unless_it_paused() {
             paused,
             ..v1::Closed::default()
         };
-        let mut world = WorldWatch::new(Generation(1));
+        let mut world = WorldTracker::new(Generation(1));
         world.record_closed(rank, closed, 0).unwrap();
-        assert_eq!(world.watch.closed[&rank].why, expected);
+        assert_eq!(world.observed.closed[&rank].why, expected);
     }
 }

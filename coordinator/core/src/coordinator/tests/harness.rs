@@ -4,11 +4,11 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use muster_cluster::command::{RULES, Submission};
+use muster_cluster::command::{SUBMISSION_RULES_VERSION, Submission};
 use muster_cluster::job::spec::{
     CheckpointSpec, DeviceSpec, Partition, Redundancy, StopSpec, WorkersSpec,
 };
-use muster_cluster::job::{Decides, Error, JobSpec, Table, Work};
+use muster_cluster::job::{Affects, Error, JobSpec, Table, Work};
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_consensus::{Entry, HardState};
 use muster_proto::event::Event;
@@ -128,7 +128,7 @@ impl Harness {
                     Output::ToWorker { session, message } => self.sent.push((session, message)),
                     Output::Event { event, .. } => self.events.push(event),
                     Output::Ack(ack) => self.acks.push(ack),
-                    Output::Leads(_) | Output::Members(_) => {}
+                    Output::LeadershipChanged(_) | Output::Members(_) => {}
                     Output::Send { .. }
                     | Output::SendSnapshot { .. }
                     | Output::Snapshot(_)
@@ -324,7 +324,7 @@ pub(super) fn fake_feed_address(process: u64) -> String {
     format!("127.0.0.1:{}", 5000 + process)
 }
 
-pub(super) fn checkpoint_part(step: u64, file: &str, arena: &str) -> v1::CheckpointPart {
+pub(super) fn checkpoint_part(step: u64, file: &str, params_hash: &str) -> v1::CheckpointPart {
     let digests = (0..NUM_SEGMENTS).map(|segment| (segment, vec![7; 32]));
     v1::CheckpointPart {
         step,
@@ -335,7 +335,7 @@ pub(super) fn checkpoint_part(step: u64, file: &str, arena: &str) -> v1::Checkpo
         }),
         num_files: 2,
         folder: "/checkpoints/job".to_owned(),
-        arena_hash: arena.to_owned(),
+        arena_hash: params_hash.to_owned(),
         segment_digests: digests.collect(),
         ..v1::CheckpointPart::default()
     }
@@ -370,7 +370,7 @@ device = "cpu"
         draft: draft.to_owned(),
         base_dir: PathBuf::from("/jobs"),
         data_digest: "d1be57".to_owned(),
-        rules: RULES,
+        rules: SUBMISSION_RULES_VERSION,
         ..Submission::default()
     }
 }
@@ -389,7 +389,7 @@ pub(super) fn resolve_job(
     let mut table = Table::default();
     let existing = existing.and_then(|existing| existing.work.table.get("data.reading"));
     if let Some(reading) = existing {
-        table.set("data.reading", reading, Decides::State);
+        table.set("data.reading", reading, Affects::State);
     }
     let mut section = String::new();
     for line in submission.draft.lines() {
@@ -397,7 +397,7 @@ pub(super) fn resolve_job(
             section = name.replace(']', ".");
         } else if let Some((key, value)) = line.split_once(" = ") {
             let value = value.trim_matches('"');
-            table.set(&format!("{section}{key}"), value, Decides::State);
+            table.set(&format!("{section}{key}"), value, Affects::State);
         }
     }
     let mut take = |key: &str| {
@@ -410,7 +410,7 @@ pub(super) fn resolve_job(
         max: take("workers.max").parse().unwrap_or(4),
         spares: 0,
         redundancy: Redundancy::Full,
-        partition: Partition::Whole,
+        partition: Partition::Unpartitioned,
         device: take("workers.device").parse().unwrap_or(DeviceSpec::Cpu),
     };
     let checkpoint = CheckpointSpec {

@@ -66,7 +66,7 @@ fn job_stops_immediately_if_its_ranks_are_not_ready() {
     harness.report_ready(a, &rank_a);
     let stop = Command::Stop {
         job: JobName::new(JOB).unwrap(),
-        why: StopWhy::Cancelled,
+        why: StopReason::Cancelled,
     };
     harness.request(2, stop);
     assert_eq!(

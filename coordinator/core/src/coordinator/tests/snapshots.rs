@@ -23,7 +23,7 @@ fn populated_cluster() -> Harness {
     harness.request(7, drain);
     let unknown = Command::Stop {
         job: JobName::new("nobody").unwrap(),
-        why: StopWhy::Cancelled,
+        why: StopReason::Cancelled,
     };
     harness.request(8, unknown);
     harness.request(9, submit_as("over"));
@@ -43,7 +43,7 @@ fn submit_as(name: &str) -> Command {
 fn cancel(job: &str) -> Command {
     Command::Stop {
         job: JobName::new(job).unwrap(),
-        why: StopWhy::Cancelled,
+        why: StopReason::Cancelled,
     }
 }
 

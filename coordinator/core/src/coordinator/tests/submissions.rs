@@ -10,7 +10,7 @@ fn name() -> JobName {
 }
 
 fn cancel() -> Command {
-    let reason = StopWhy::Cancelled;
+    let reason = StopReason::Cancelled;
     Command::Stop {
         job: name(),
         why: reason,
@@ -130,7 +130,7 @@ fn entry_without_a_spec_produces_the_same_state() {
     };
     let unknown = Command::Stop {
         job: JobName::new("unknown").unwrap(),
-        why: StopWhy::Cancelled,
+        why: StopReason::Cancelled,
     };
     for last in [unknown, cancel()] {
         let before = state_after(submit(), last.clone());

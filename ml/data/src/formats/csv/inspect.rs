@@ -15,12 +15,12 @@ use std::path::Path;
 
 use encoding_rs::Encoding;
 
-use self::columns::{MAX_CLASSES, Profile, Table};
+use self::columns::{ColumnProfile, MAX_CLASSES, Table};
 use self::dialect::{Dialect, MAX_COLUMNS};
 use self::label::{Candidates, Classes};
 use self::problems::{feature_count_problem, feature_problem, label_problem, width_problem};
 use super::cell::parse_any_number;
-use super::options::{Fill, Options, ParserVersion};
+use super::options::{MissingValues, Options, ParserVersion};
 use super::records::MAX_FIELDS;
 use super::settings::{MAX_SETTINGS_BYTES, ParseSettings, Separator};
 use super::write::count_classes;
@@ -28,8 +28,8 @@ use crate::conversion::Conversion;
 use crate::encoding::detect_encoding;
 use crate::error::DataError;
 use crate::findings::{Column, Inspection, Role};
-use crate::head::Head;
-use crate::humanize::{counted, format_rounded, grouped, notes_suffix, printable};
+use crate::head::FileHead;
+use crate::humanize::{format_count, format_integer, format_rounded, notes_suffix, printable};
 
 /// Whether a file could be a table.
 pub(super) fn could_be_table(path: &Path, encoding: Option<&'static Encoding>) -> bool {
@@ -44,7 +44,7 @@ pub(super) fn could_be_table(path: &Path, encoding: Option<&'static Encoding>) -
 }
 
 /// Inspects a table.
-pub(super) fn inspect(head: &Head<'_>, options: &Options<'_>) -> Result<Inspection, DataError> {
+pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Inspection, DataError> {
     let path = head.path;
     if let Some(problem) = unsupported::describe_file_type(head.bytes) {
         return Err(DataError::unsuitable(path, problem));
@@ -97,7 +97,7 @@ pub(super) fn inspect(head: &Head<'_>, options: &Options<'_>) -> Result<Inspecti
     if table.num_empty_rows > 0 {
         ignored_notes.push(format!(
             "ignoring {}",
-            counted(table.num_empty_rows, "empty row")
+            format_count(table.num_empty_rows, "empty row")
         ));
     }
     let used_columns: Vec<usize> = [label]
@@ -157,7 +157,7 @@ pub(super) fn inspect(head: &Head<'_>, options: &Options<'_>) -> Result<Inspecti
         problem.get_or_insert((0, message.to_owned()));
     }
     let mut num_samples = table.rows;
-    if settings.missing == Some(Fill::Drop) && problem.is_none() {
+    if settings.missing == Some(MissingValues::Drop) && problem.is_none() {
         num_samples = recount_classes(path, &settings, num_features, &mut classes)?;
         if num_samples == 0 {
             let message = "every row has a missing value; set data.missing = \"mean\", or exclude \
@@ -227,7 +227,7 @@ fn unsuitable_columns(
     label: usize,
 ) -> Vec<usize> {
     let fill_options = Options {
-        missing: Some(Fill::Mean),
+        missing: Some(MissingValues::Mean),
         ..Options::default()
     };
     let is_unsuitable = |index: &usize| {
@@ -365,7 +365,7 @@ fn categories_by_column(table: &Table, features: &[usize]) -> BTreeMap<usize, Ve
     let categorical = features
         .iter()
         .filter(|index| table.columns[**index].num_texts > 0);
-    let sorted_categories = |column: &Profile| {
+    let sorted_categories = |column: &ColumnProfile| {
         column
             .values_in_order()
             .iter()
@@ -429,16 +429,16 @@ fn format_summary(
     const MAX_LISTED: usize = 6;
     let listed = classes.counts.iter().take(MAX_LISTED);
     let mut listed: Vec<String> = listed
-        .map(|(name, rows)| format!("{}: {}", printable(name), grouped(*rows)))
+        .map(|(name, rows)| format!("{}: {}", printable(name), format_integer(*rows)))
         .collect();
     if classes.counts.len() > MAX_LISTED {
         listed.push("...".to_owned());
     }
     format!(
         "{}, {}, {} in {} ({}){}",
-        counted(num_samples, "row"),
-        counted(num_features as u64, "feature"),
-        counted(u64::from(classes.count), "class"),
+        format_count(num_samples, "row"),
+        format_count(num_features as u64, "feature"),
+        format_count(u64::from(classes.count), "class"),
         dialect.column_name(label),
         listed.join(", "),
         notes_suffix(notes)

@@ -10,12 +10,12 @@ use self::positions::{OpenTable, Positions};
 use super::cell::{Cell, may_be_thousands, parse_cell, parse_number};
 use super::decimals::DecimalSigns;
 use super::names::NameIndex;
-use super::options::Fill;
+use super::options::MissingValues;
 use super::preprocessing::Preprocessing;
 use super::records::{Record, Records};
 use super::settings::Separator;
 use crate::error::{DataError, quoted, quoted_list};
-use crate::humanize::counted;
+use crate::humanize::format_count;
 use crate::table::preprocess_feature;
 
 /// A reader that converts table rows to model inputs.
@@ -206,7 +206,7 @@ impl<'a> InferenceRows<'a> {
         let (record, preprocessing, width) =
             (&self.record, self.preprocessing, self.positions.width);
         if record.len() != width {
-            let num_fields = counted(record.len() as u64, "field");
+            let num_fields = format_count(record.len() as u64, "field");
             return Err(format!(
                 "{num_fields}, expected {width} as in the other rows; fix the row"
             ));
@@ -250,10 +250,12 @@ impl<'a> InferenceRows<'a> {
                 continue;
             }
             let fill_value = match preprocessing.missing {
-                Some(Fill::Drop) => return Ok(Row::Dropped),
-                Some(Fill::Value(value)) if is_number => column.feature(value, preprocessing.scale),
-                Some(Fill::Value(_)) => 0.0,
-                Some(Fill::Mean) if !preprocessing.means.is_empty() => f32::NAN,
+                Some(MissingValues::Drop) => return Ok(Row::Dropped),
+                Some(MissingValues::Value(value)) if is_number => {
+                    column.feature(value, preprocessing.scale)
+                }
+                Some(MissingValues::Value(_)) => 0.0,
+                Some(MissingValues::Mean) if !preprocessing.means.is_empty() => f32::NAN,
                 _ => {
                     return Err(format!(
                         "{} is missing, but the model was trained without missing values; \

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub(super) struct Options<'a> {
     pub(super) label: Option<&'a Label>,
     pub(super) columns: &'a [String],
-    pub(super) missing: Option<Fill>,
+    pub(super) missing: Option<MissingValues>,
     pub(super) standardize: bool,
     pub(super) version: ParserVersion,
     pub(super) num_features: Option<usize>,
@@ -48,7 +48,7 @@ pub enum Label {
 /// The handling of missing values.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Fill {
+pub enum MissingValues {
     /// Uses the feature's mean over the training set.
     Mean,
     /// Uses this constant.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cell::{fold_case, parse_number};
 use super::names::NameIndex;
-use super::options::Fill;
+use super::options::MissingValues;
 use super::settings::{MAX_SETTINGS_BYTES, ParseSettings};
 use crate::error::{DataError, quoted, quoted_list};
 use crate::findings::{Inspection, Role};
@@ -29,7 +29,7 @@ pub struct Preprocessing {
     /// The divisor applied to numbers.
     pub scale: f64,
     /// The handling of missing values.
-    pub missing: Option<Fill>,
+    pub missing: Option<MissingValues>,
     /// The mean of each feature. Empty if no means were needed.
     pub means: Vec<f64>,
     /// The standard deviation of each feature. Empty if features are not standardized, in which

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::options::Fill;
+use super::options::MissingValues;
 
 /// The maximum length of `data.reading` in bytes. This is half of the 1 MiB limit on a job file,
 /// because escaping can double the length.
@@ -51,7 +51,7 @@ pub(super) struct ParseSettings {
     pub(super) classes: Vec<String>,
     /// The handling of missing values, if the table has any.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) missing: Option<Fill>,
+    pub(super) missing: Option<MissingValues>,
     /// Whether each feature is scaled to mean 0 and standard deviation 1 over the training set.
     #[serde(skip_serializing_if = "is_false")]
     pub(super) standardize: bool,

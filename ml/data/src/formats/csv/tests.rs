@@ -10,7 +10,7 @@ mod versions;
 
 use super::settings::ParseSettings;
 use super::*;
-use crate::look::Inspection;
+use crate::inspection::Inspection;
 use crate::testing::inspect_bytes;
 
 /// Returns a table with two features and three classes numbered from 0.
@@ -328,7 +328,11 @@ fn missing_values_are_filled_or_reported_with_their_line() {
         problem.starts_with("rows.csv:1: field 1 is \"?\"; fill it in, or set data.missing"),
         "{problem}"
     );
-    for fill in [Fill::Mean, Fill::Drop, Fill::Value(0.0)] {
+    for fill in [
+        MissingValues::Mean,
+        MissingValues::Drop,
+        MissingValues::Value(0.0),
+    ] {
         let fill_hints = DataHints {
             missing: Some(fill),
             ..hints()

@@ -10,7 +10,7 @@ use std::path::Path;
 use super::cell::{Cell, parse_cell};
 use super::inspect::dialect;
 use super::names::NameIndex;
-use super::options::Fill;
+use super::options::MissingValues;
 use super::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, Preprocessing};
 use super::records::{MAX_FIELDS, Record, Records};
 use super::settings::{ParseSettings, Separator};
@@ -63,7 +63,7 @@ pub(super) fn write(
         .absent_classes(&holdout, conversion.num_classes)
         .map_err(write_error)?;
     let mut preprocessing = reader.into_preprocessing();
-    if settings.missing == Some(Fill::Mean) || settings.standardize {
+    if settings.missing == Some(MissingValues::Mean) || settings.standardize {
         (preprocessing.means, preprocessing.deviations) = match settings.statistics.clone() {
             Some(saved) => saved,
             None => {
@@ -127,7 +127,7 @@ fn with_column_names(
 pub fn count_dropped_rows(path: &Path, reading: &str, num_samples: u64) -> Result<u64, DataError> {
     let settings: ParseSettings = crate::settings::deserialize(reading)
         .map_err(|problem| DataError::unsuitable(path, problem))?;
-    if settings.missing != Some(Fill::Drop) {
+    if settings.missing != Some(MissingValues::Drop) {
         return Ok(0);
     }
     let (mut records, mut record) = (open_records(path, &settings)?, Record::default());
@@ -286,9 +286,9 @@ impl<'a> RowReader<'a> {
                     let value = match parse_cell(text, *decimal_comma) {
                         Cell::Number(value) => value,
                         Cell::Missing => match missing {
-                            Some(Fill::Drop) => return Ok(false),
-                            Some(Fill::Value(value)) => *value,
-                            Some(Fill::Mean) => {
+                            Some(MissingValues::Drop) => return Ok(false),
+                            Some(MissingValues::Value(value)) => *value,
+                            Some(MissingValues::Mean) => {
                                 self.row.push(f32::NAN);
                                 continue;
                             }
@@ -307,7 +307,7 @@ impl<'a> RowReader<'a> {
                     let parsed = parse_cell(text, *decimal_comma);
                     let position = match (categories.find(text), parsed, missing) {
                         (Some(position), ..) => Some(position as usize),
-                        (None, Cell::Missing, Some(Fill::Drop)) => return Ok(false),
+                        (None, Cell::Missing, Some(MissingValues::Drop)) => return Ok(false),
                         (None, Cell::Missing, Some(_)) => None,
                         (None, Cell::Missing, None) => {
                             return Err(missing_value_problem(field, text));
@@ -321,7 +321,7 @@ impl<'a> RowReader<'a> {
                         }
                     };
                     let fill_value = match (position, missing) {
-                        (None, Some(Fill::Mean)) => f32::NAN,
+                        (None, Some(MissingValues::Mean)) => f32::NAN,
                         _ => 0.0,
                     };
                     let start = self.row.len();
@@ -348,7 +348,7 @@ impl<'a> RowReader<'a> {
         let parsed = parse_cell(text, self.settings.decimal_comma);
         if parsed == Cell::Missing {
             return match self.settings.missing {
-                Some(Fill::Drop) => Ok(None),
+                Some(MissingValues::Drop) => Ok(None),
                 _ => Err(missing_label_problem(text)),
             };
         }

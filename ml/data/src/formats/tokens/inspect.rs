@@ -8,8 +8,8 @@ use crate::decompress::{self, read_up_to};
 use crate::error::DataError;
 use crate::file_type::{describe_binary_format, describe_container};
 use crate::findings::Inspection;
-use crate::head::Head;
-use crate::humanize::{counted, grouped, notes_suffix};
+use crate::head::FileHead;
+use crate::humanize::{format_count, format_integer, notes_suffix};
 
 /// Describes an unsupported file type from the file's first bytes. Returns `None` if the file could
 /// contain token ids.
@@ -41,7 +41,7 @@ struct IdStats {
 
 /// Inspects a token file.
 pub(super) fn inspect(
-    head: &Head<'_>,
+    head: &FileHead<'_>,
     token_type: Option<TokenType>,
     vocabulary: Option<u32>,
 ) -> Result<Inspection, DataError> {
@@ -77,8 +77,8 @@ pub(super) fn inspect(
         warnings.push(format!(
             "data.vocabulary is {}, but the largest token is {}; check that the vocabulary \
              matches this file",
-            grouped(vocabulary.unsigned_abs()),
-            grouped(stats.max.unsigned_abs())
+            format_integer(vocabulary.unsigned_abs()),
+            format_integer(stats.max.unsigned_abs())
         ));
     }
     Ok(Inspection {
@@ -86,9 +86,9 @@ pub(super) fn inspect(
         num_classes: u32::try_from(stats.max + 1).unwrap_or(u32::MAX),
         summary: format!(
             "{} as {}, up to {}{}",
-            counted(stats.count, "token"),
+            format_count(stats.count, "token"),
             token_type.name(),
-            grouped(stats.max.max(0).unsigned_abs()),
+            format_integer(stats.max.max(0).unsigned_abs()),
             notes_suffix(&notes)
         ),
         warnings,

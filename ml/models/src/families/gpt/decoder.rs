@@ -2,8 +2,8 @@
 
 use muster_tensor::{Device, Indices, KvCache, Tensor};
 use muster_trainer::LearnerError;
-use muster_trainer::chain::Parameters;
 use muster_trainer::recipe::Precision;
+use muster_trainer::sequential::Parameters;
 
 use super::block::Block;
 use super::config::GptConfig;

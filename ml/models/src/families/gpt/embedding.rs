@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use muster_tensor::{Indices, Tensor};
-use muster_trainer::chain::Contribution;
+use muster_trainer::sequential::Contribution;
 
 use super::ops::apply_mask;
 use super::weights::{Embeddings, WPE, WTE};

@@ -5,12 +5,12 @@
 use std::ops::Range;
 
 use muster_tensor::{Device, Tensor};
-use muster_trainer::chain::{
-    Activations, Chain, Contribution, ForwardState, GradientHook, Gradients, LateMetrics,
-    Parameters, Section, Shard,
-};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::Recompute;
+use muster_trainer::sequential::{
+    Activations, Contribution, DeferredMetrics, ForwardState, GradientHook, Gradients, Parameters,
+    Section, SequentialModel, Shard,
+};
 use muster_trainer::{Batch, Entry, Inputs, Layout, Metrics};
 
 use super::attention::Attention;
@@ -21,7 +21,7 @@ use super::ops::MixedPrecision;
 use super::stack::{SavedActivations, Stack};
 use super::weights::{self, Embeddings, Output, WPE, WTE};
 use crate::dropout::Dropout;
-use crate::family::Computing;
+use crate::family::ComputeOptions;
 
 /// The number of token windows evaluated at once. This bounds memory use regardless of the size of
 /// the evaluation batch.
@@ -41,7 +41,7 @@ pub(super) struct GptLearner {
 }
 
 impl GptLearner {
-    pub(super) fn new(config: GptConfig, dropout: f64, compute: &Computing) -> GptLearner {
+    pub(super) fn new(config: GptConfig, dropout: f64, compute: &ComputeOptions) -> GptLearner {
         let precision = MixedPrecision::new(compute.precision);
         let device = compute.device.clone();
         GptLearner {
@@ -218,7 +218,7 @@ impl ForwardState for BackwardState<'_> {
     }
 }
 
-impl Chain for GptLearner {
+impl SequentialModel for GptLearner {
     fn layout(&self) -> &Layout {
         &self.layout
     }
@@ -302,7 +302,7 @@ impl Chain for GptLearner {
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
         on_gradient: GradientHook<'_>,
-    ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
+    ) -> Result<(Gradients, DeferredMetrics<'a>), LearnerError> {
         let tokens = self.validate_batch(shard.batch)?;
         if tokens.is_empty() {
             return Err(LearnerError::no_samples());

@@ -3,8 +3,8 @@
 //! activation checkpointing, which decides what stays in memory between the two passes.
 
 use muster_tensor::{Indices, Tensor};
-use muster_trainer::chain::{Contribution, GradientHook, Gradients};
 use muster_trainer::recipe::Recompute;
+use muster_trainer::sequential::{Contribution, GradientHook, Gradients};
 
 use super::attention::Attention;
 use super::block::{Block, SavedBlock};
@@ -139,9 +139,9 @@ fn block_name(index: usize) -> String {
 #[cfg(test)]
 mod tests {
     use muster_tensor::Device;
-    use muster_trainer::chain::Parameters;
     use muster_trainer::recipe::Precision;
     use muster_trainer::rng::ShardRng;
+    use muster_trainer::sequential::Parameters;
 
     use super::super::config::GptConfig;
     use super::super::ops::MixedPrecision;

@@ -5,8 +5,8 @@
 use std::ops::Range;
 
 use muster_tensor::Tensor;
-use muster_trainer::chain::Parameters;
 use muster_trainer::rng::ParamRng;
+use muster_trainer::sequential::Parameters;
 use muster_trainer::{Entry, Group, Layout};
 
 use super::block::Block;

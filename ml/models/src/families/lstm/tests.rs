@@ -2,9 +2,9 @@
 //! tensors.
 
 use muster_trainer::rng::ShardRng;
-use muster_trainer::{Arena, Batch, Inputs};
+use muster_trainer::{Batch, FlatParams, Inputs};
 
-use crate::families::{Computing, SampleShape, options};
+use crate::families::{ComputeOptions, SampleShape, options};
 use crate::{build_model, tensors};
 
 const HIDDEN: usize = 3;
@@ -14,11 +14,11 @@ fn sigmoid(x: f64) -> f64 {
     1.0 / (1.0 + (-x).exp())
 }
 
-/// Returns the mean cross-entropy of labelled samples of shape `[steps, features]`. `arena` is the
+/// Returns the mean cross-entropy of labelled samples of shape `[steps, features]`. `flat_params` is the
 /// flat parameter buffer.
-fn loss(arena: &[f64], samples: &[(Vec<Vec<f64>>, usize)]) -> f64 {
+fn loss(flat_params: &[f64], samples: &[(Vec<Vec<f64>>, usize)]) -> f64 {
     let features = samples[0].0[0].len();
-    let (input, rest) = arena.split_at(features * 4 * HIDDEN);
+    let (input, rest) = flat_params.split_at(features * 4 * HIDDEN);
     let (bias, rest) = rest.split_at(4 * HIDDEN);
     let (recurrent, rest) = rest.split_at(HIDDEN * 4 * HIDDEN);
     let (fc, fc_bias) = rest.split_at(HIDDEN * CLASSES);
@@ -61,7 +61,7 @@ fn assert_matches_reference(shape: &[usize], split_steps: impl Fn(&[f32]) -> Vec
         .collect();
     let labels = vec![0, 1, 1, 0];
     let model = options("lstm", &["hidden=3"]).unwrap();
-    let compute = Computing::on(tensors(muster_trainer::Device::Cpu).unwrap());
+    let compute = ComputeOptions::on(tensors(muster_trainer::Device::Cpu).unwrap());
     let mut learner = build_model(&model, &samples, &compute).unwrap();
     let values = learner.init(5);
     let mut gradient = vec![0.0; values.len()];
@@ -70,8 +70,8 @@ fn assert_matches_reference(shape: &[usize], split_steps: impl Fn(&[f32]) -> Vec
         inputs: Inputs::Features(features.clone()),
         labels: labels.clone(),
     };
-    let arena = Arena::Host(values.clone());
-    let metrics = learner.contribute(&arena, &batch, &ShardRng::new(1, 2, 3), &mut gradient);
+    let flat_params = FlatParams::Host(values.clone());
+    let metrics = learner.contribute(&flat_params, &batch, &ShardRng::new(1, 2, 3), &mut gradient);
     let metrics = metrics.unwrap();
 
     let samples = features.chunks(len).zip(&labels);

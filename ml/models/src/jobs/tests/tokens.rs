@@ -3,7 +3,7 @@
 
 use expect_test::expect;
 
-use muster_trainer::job::{Decides, JobSpec};
+use muster_trainer::job::{Affects, JobSpec};
 use muster_trainer::recipe::{Precision, Recipe, Recompute};
 
 use super::{JOB, MINIMAL_JOB, get, normalize, resolve, resolve_with};
@@ -28,12 +28,12 @@ learning_rate = 0.001
 "#;
 
 /// Formats the keys that affect a job's results, excluding the optimizer and schedule. Such keys
-/// are marked `Decides::State` or `Decides::Steps`.
+/// are marked `Affects::State` or `Affects::Steps`.
 fn identity_keys(spec: &JobSpec) -> String {
     let entries = spec.work.table.iter();
     let relevant = entries.filter(|(key, entry)| {
         let is_other = key.starts_with("optim") || key.starts_with("sched");
-        !is_other && matches!(entry.decides, Decides::State | Decides::Steps)
+        !is_other && matches!(entry.affects, Affects::State | Affects::Steps)
     });
     relevant
         .map(|(key, entry)| format!("{key} = {}\n", entry.text))

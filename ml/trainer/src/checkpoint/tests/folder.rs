@@ -8,7 +8,7 @@ fn published_file_round_trips_and_leaves_no_temporary_file() {
     let subfolder = folder.path().join("job/checkpoints");
     let [params, _] = files();
     let file =
-        publish(&subfolder, Step(7), Content::Params, &params[..].into()).expect("published");
+        publish(&subfolder, Step(7), FileKind::Params, &params[..].into()).expect("published");
     let hash = blake3::hash(&params).to_hex();
     assert_eq!(
         file.name,
@@ -20,7 +20,7 @@ fn published_file_round_trips_and_leaves_no_temporary_file() {
     );
     assert_eq!(read_verified(&subfolder, &file).expect("intact"), params);
     assert_eq!(
-        publish(&subfolder, Step(7), Content::Params, &params[..].into())
+        publish(&subfolder, Step(7), FileKind::Params, &params[..].into())
             .expect("publishing is idempotent"),
         file
     );
@@ -42,11 +42,11 @@ fn publishing_never_replaces_an_existing_file() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let [params, _] = files();
     let file =
-        publish(folder.path(), Step(7), Content::Params, &params[..].into()).expect("published");
+        publish(folder.path(), Step(7), FileKind::Params, &params[..].into()).expect("published");
     let mut altered = params.clone();
     altered[100] ^= 1;
     fs::write(folder.path().join(&file.name), &altered).expect("writable");
-    let error = publish(folder.path(), Step(7), Content::Params, &params[..].into())
+    let error = publish(folder.path(), Step(7), FileKind::Params, &params[..].into())
         .expect_err("the name is taken");
     assert!(
         matches!(error, CheckpointError::WrongHash { .. }),
@@ -121,7 +121,7 @@ fn errors_for_corrupt_files_give_the_name_and_expected_value() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let [params, _] = files();
     let file =
-        publish(folder.path(), Step(7), Content::Params, &params[..].into()).expect("published");
+        publish(folder.path(), Step(7), FileKind::Params, &params[..].into()).expect("published");
     let path = folder.path().join(&file.name);
     fs::write(&path, &params[..params.len() - 1]).expect("writable");
     let text = read_verified(folder.path(), &file)

@@ -11,15 +11,18 @@ use crate::best::Score;
 #[test]
 fn version_1_golden_segment_files_are_read_and_reproduced() {
     let mut snapshot = large_snapshot();
-    let (arena, segment_layout) = (
-        snapshot.arena.take().expect("the snapshot has an arena"),
+    let (flat_params, segment_layout) = (
+        snapshot
+            .flat_params
+            .take()
+            .expect("the snapshot has an arena"),
         SegmentLayout::new(snapshot.layout.len()),
     );
     // This segment covers the end of a weight and the start of a buffer.
     let segment = segments::all()
         .find(|segment| segment_layout.range(*segment).contains(&50_000))
         .expect("the element is in the arena");
-    let parameters = arena[segment_layout.range(segment)].to_vec();
+    let parameters = flat_params[segment_layout.range(segment)].to_vec();
     let best = [(
         segment,
         parameters.iter().map(|value| -value).collect::<Vec<_>>(),
@@ -32,7 +35,7 @@ fn version_1_golden_segment_files_are_read_and_reproduced() {
     snapshot.partitioned.insert(segment, parameters.clone());
     snapshot.best = Some((score, best.clone().into()));
     let files = Files::from(
-        [Content::Head, Content::Partitioned(segment)].map(|content| {
+        [FileKind::Head, FileKind::Partitioned(segment)].map(|content| {
             let path = format!(
                 "{}/testdata/checkpoint-v1/{content}.safetensors",
                 env!("CARGO_MANIFEST_DIR")

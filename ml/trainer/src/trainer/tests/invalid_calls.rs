@@ -73,7 +73,7 @@ impl Learner for FailingLearner {
 
     fn contribute(
         &mut self,
-        _arena: &Arena,
+        _arena: &FlatParams,
         _batch: &Batch,
         _rng: &ShardRng,
         _out: &mut [f32],
@@ -81,7 +81,7 @@ impl Learner for FailingLearner {
         Err(LearnerError("this learner always fails".to_owned()))
     }
 
-    fn evaluate(&mut self, _arena: &Arena, _batch: &Batch) -> Result<Metrics, LearnerError> {
+    fn evaluate(&mut self, _arena: &FlatParams, _batch: &Batch) -> Result<Metrics, LearnerError> {
         Err(LearnerError("this learner always fails".to_owned()))
     }
 }

@@ -26,12 +26,12 @@ impl Learner for PoisonedLearner {
 
     fn contribute(
         &mut self,
-        arena: &Arena,
+        flat_params: &FlatParams,
         batch: &Batch,
         rng: &ShardRng,
         out: &mut [f32],
     ) -> Result<Metrics, LearnerError> {
-        let metrics = self.inner.contribute(arena, batch, rng, out)?;
+        let metrics = self.inner.contribute(flat_params, batch, rng, out)?;
         let mut samples = batch.inputs.features().chunks_exact(self.sample.len());
         if samples.any(|sample| sample == self.sample) {
             out[1] = self.value;
@@ -39,8 +39,12 @@ impl Learner for PoisonedLearner {
         Ok(metrics)
     }
 
-    fn evaluate(&mut self, arena: &Arena, batch: &Batch) -> Result<Metrics, LearnerError> {
-        self.inner.evaluate(arena, batch)
+    fn evaluate(
+        &mut self,
+        flat_params: &FlatParams,
+        batch: &Batch,
+    ) -> Result<Metrics, LearnerError> {
+        self.inner.evaluate(flat_params, batch)
     }
 }
 
@@ -173,8 +177,8 @@ fn skipped_step_counts_but_leaves_parameters_and_optimizer_unchanged() {
     assert!(matches!(skipped, NonFiniteCause::Contribution { shard: found, .. } if found == shard));
     // The optimizer's update number advances with the step.
     let (sum, metadata) = reduce_sequentially(&mut trainer);
-    let mut arena = trainer
-        .arena
+    let mut flat_params = trainer
+        .flat_params
         .full()
         .expect("not partitioned")
         .host()
@@ -187,15 +191,20 @@ fn skipped_step_counts_but_leaves_parameters_and_optimizer_unchanged() {
     if let Some(factor) = clip::factor(report.grad_norm, 1.0) {
         clip::scale(&trainer.layout, &mut gradient, 0..4, factor);
     }
-    optimizer.step(&mut arena, &gradient, report.learning_rate, bad_step + 2);
+    optimizer.step(
+        &mut flat_params,
+        &gradient,
+        report.learning_rate,
+        bad_step + 2,
+    );
     assert_eq!(
         trainer
-            .arena
+            .flat_params
             .full()
             .expect("not partitioned")
             .host()
             .expect("readable"),
-        arena
+        flat_params
     );
 }
 

@@ -8,8 +8,8 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A fake transfer backend that injects a fault after a given number of transfers.
 #[derive(Debug)]
-struct FaultyBulk {
-    inner: MemoryBulk,
+struct FaultyTransport {
+    inner: InMemoryTransport,
     /// The number of transfers left before the fault.
     num_left: u32,
     fault: Fault,
@@ -23,20 +23,20 @@ enum Fault {
     Fail(&'static str),
 }
 
-impl FaultyBulk {
-    fn inject(&mut self) -> Result<(), BulkError> {
+impl FaultyTransport {
+    fn inject(&mut self) -> Result<(), DeviceTransportError> {
         match &self.fault {
             Fault::Revoke(revoker) => {
                 revoker.revoke();
                 Ok(())
             }
-            Fault::Fail(detail) => Err(BulkError::new(*detail)),
+            Fault::Fail(detail) => Err(DeviceTransportError::new(*detail)),
         }
     }
 }
 
-impl Bulk for FaultyBulk {
-    fn begin(&mut self, transfer: Transfer) -> Result<Ticket, BulkError> {
+impl DeviceTransport for FaultyTransport {
+    fn begin(&mut self, transfer: Transfer) -> Result<TransferId, DeviceTransportError> {
         if self.num_left == 0 {
             self.inject()?;
         }
@@ -44,7 +44,11 @@ impl Bulk for FaultyBulk {
         self.inner.begin(transfer)
     }
 
-    fn wait(&mut self, ticket: Ticket, timeout: Duration) -> Result<bool, BulkError> {
+    fn wait(
+        &mut self,
+        ticket: TransferId,
+        timeout: Duration,
+    ) -> Result<bool, DeviceTransportError> {
         let is_complete = self.inner.wait(ticket, timeout)?;
         if is_complete && self.num_left == 0 {
             self.inject()?;
@@ -63,12 +67,12 @@ impl Bulk for FaultyBulk {
 
 /// Builds the device group of a rank that hits `fault` after `num_left` transfers.
 fn join_faulty(test_rank: TestRank, num_left: u32, fault: Fault) -> (DeviceGroup, Device) {
-    let bulk = FaultyBulk {
-        inner: test_rank.bulk,
+    let transport = FaultyTransport {
+        inner: test_rank.transport,
         num_left,
         fault,
     };
-    let group = DeviceGroup::new(test_rank.group, Some(Box::new(bulk)));
+    let group = DeviceGroup::new(test_rank.group, Some(Box::new(transport)));
     (
         group.expect("the group has a communicator"),
         test_rank.device,

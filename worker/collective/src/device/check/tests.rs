@@ -6,10 +6,10 @@ use std::sync::Mutex;
 use std::thread;
 
 use super::*;
-use crate::device::memory::{self, Device, MemoryBulk};
+use crate::device::memory::{self, Device, InMemoryTransport};
 
 /// The fake transfer backends, indexed by generation and then by rank.
-type Fabrics = [Mutex<Vec<Option<MemoryBulk>>>; 2];
+type Fabrics = [Mutex<Vec<Option<InMemoryTransport>>>; 2];
 
 struct FakeDevice<'a> {
     device: Device,
@@ -40,15 +40,15 @@ impl Kernels for FakeDevice<'_> {
 }
 
 impl TestDevice for FakeDevice<'_> {
-    fn alloc(&mut self, num_elements: usize) -> Result<Region, BulkError> {
+    fn alloc(&mut self, num_elements: usize) -> Result<Region, DeviceTransportError> {
         Ok(self.device.alloc(num_elements))
     }
 
-    fn write(&mut self, region: Region, values: &[f32]) -> Result<(), BulkError> {
+    fn write(&mut self, region: Region, values: &[f32]) -> Result<(), DeviceTransportError> {
         self.device.write(region, values)
     }
 
-    fn read(&mut self, region: Region) -> Result<Vec<f32>, BulkError> {
+    fn read(&mut self, region: Region) -> Result<Vec<f32>, DeviceTransportError> {
         self.device.read(region)
     }
 
@@ -56,15 +56,19 @@ impl TestDevice for FakeDevice<'_> {
         self
     }
 
-    fn connect(&mut self, group: &mut Group, _: Duration) -> Result<Option<Box<dyn Bulk>>, Error> {
+    fn connect(
+        &mut self,
+        group: &mut Group,
+        _: Duration,
+    ) -> Result<Option<Box<dyn DeviceTransport>>, Error> {
         let world = group.membership();
         if world.size == 1 {
             return Ok(None);
         }
         let generation = usize::try_from(world.generation.0).expect("a small number");
         let mut fabric = self.fabrics[generation - 1].lock().expect("no panic");
-        let bulk = fabric[Membership::index(world.rank)].take();
-        Ok(Some(Box::new(bulk.expect("each rank connects once"))))
+        let transport = fabric[Membership::index(world.rank)].take();
+        Ok(Some(Box::new(transport.expect("each rank connects once"))))
     }
 
     fn name(&self) -> String {
@@ -79,8 +83,8 @@ impl TestDevice for FakeDevice<'_> {
 fn check(size: u32, wrong: Option<u32>) -> Vec<Result<Report, CheckError>> {
     let devices: Vec<Device> = (0..size).map(|_| Device::new()).collect();
     let fabric = |devices: &[Device]| {
-        let (_, bulks) = memory::bulks(devices);
-        Mutex::new(bulks.into_iter().map(Some).collect::<Vec<_>>())
+        let (_, transports) = memory::transports(devices);
+        Mutex::new(transports.into_iter().map(Some).collect::<Vec<_>>())
     };
     let fabrics = [fabric(&devices), fabric(&devices[..devices.len() - 1])];
     let options = CheckOptions {

@@ -26,18 +26,18 @@ struct Script {
 struct ScriptedEngine(Arc<Script>);
 
 impl TransferEngine for ScriptedEngine {
-    fn is_connected(&mut self) -> Result<bool, BulkError> {
+    fn is_connected(&mut self) -> Result<bool, DeviceTransportError> {
         Ok(self.0.is_connected.load(Ordering::SeqCst))
     }
 
-    fn begin(&mut self, _: &Transfer, _: &StopFlag) -> Result<(), BulkError> {
+    fn begin(&mut self, _: &Transfer, _: &StopFlag) -> Result<(), DeviceTransportError> {
         self.0.num_started.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 
-    fn num_completed(&mut self) -> Result<u64, BulkError> {
+    fn num_completed(&mut self) -> Result<u64, DeviceTransportError> {
         if self.0.should_fail.load(Ordering::SeqCst) {
-            return Err(BulkError::new("remote process exited"));
+            return Err(DeviceTransportError::new("remote process exited"));
         }
         let limit = self.0.completion_limit.load(Ordering::SeqCst);
         Ok(limit.min(self.0.num_started.load(Ordering::SeqCst)))
@@ -124,14 +124,14 @@ fn failure_is_reported_and_memory_is_released_only_after_abort() {
     let (mut communicator, script) = start_connected();
     script.should_fail.store(true, Ordering::SeqCst);
     assert_eq!(communicator.begin(transfer()), Ok(1));
-    let failure = BulkError::new("remote process exited");
+    let failure = DeviceTransportError::new("remote process exited");
     assert_eq!(communicator.wait(1, TIMEOUT), Err(failure.clone()));
     assert_eq!(communicator.begin(transfer()), Err(failure));
     assert!(!script.was_aborted.load(Ordering::SeqCst));
     assert!(communicator.abort(TIMEOUT));
     assert!(script.was_aborted.load(Ordering::SeqCst));
 
-    let error = BulkError::new("there is no device 7");
+    let error = DeviceTransportError::new("there is no device 7");
     let thread_error = error.clone();
     let communicator = CommunicatorThread::start::<ScriptedEngine>(move |_| Err(thread_error));
     let mut communicator = communicator.expect("a thread");

@@ -12,7 +12,7 @@ use muster_cluster::RankId;
 use super::DeviceGroup;
 use crate::device::schedule::{MAX_IN_FLIGHT, Move, Payload};
 use crate::device::{
-    DeviceOperation, DeviceSubtree, Kernels, Mode, P2pOp, Region, Schedule, Ticket, Transfer,
+    DeviceOperation, DeviceSubtree, Kernels, Mode, P2pOp, Region, Schedule, Transfer, TransferId,
 };
 use crate::error::Error;
 use crate::group::Revoker;
@@ -208,10 +208,10 @@ pub struct Running<'a> {
     plan: Plan,
     deadline: Option<Instant>,
     /// The buckets whose first transfer has started, oldest first.
-    in_flight: VecDeque<(usize, Option<Ticket>)>,
+    in_flight: VecDeque<(usize, Option<TransferId>)>,
     next_bucket: usize,
     /// The most recent gather, which has not been waited for yet.
-    last_gather: Option<Ticket>,
+    last_gather: Option<TransferId>,
     is_finished: bool,
 }
 
@@ -355,13 +355,17 @@ impl<'a> Running<'a> {
         Ok(())
     }
 
-    fn transfer(&mut self, transfer: Transfer, kernels: &mut dyn Kernels) -> Result<Ticket, Error> {
+    fn transfer(
+        &mut self,
+        transfer: Transfer,
+        kernels: &mut dyn Kernels,
+    ) -> Result<TransferId, Error> {
         device_error(kernels.flush())?;
-        let Some(bulk) = &mut self.group.bulk else {
+        let Some(transport) = &mut self.group.transport else {
             let detail = "this world has no device communicator".to_owned();
             return Err(Error::Invalid { detail });
         };
-        let result = bulk.begin(transfer);
+        let result = transport.begin(transfer);
         result.map_err(|failure| self.group.diagnose(&failure, self.deadline))
     }
 

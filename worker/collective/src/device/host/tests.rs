@@ -38,7 +38,7 @@ impl Kernels for Memory {
 }
 
 impl TestDevice for Memory {
-    fn alloc(&mut self, num_elements: usize) -> Result<Region, BulkError> {
+    fn alloc(&mut self, num_elements: usize) -> Result<Region, DeviceTransportError> {
         let mut buffer = vec![f32::NAN; num_elements];
         let address = buffer.as_mut_ptr() as u64;
         self.buffers.push(buffer);
@@ -48,12 +48,12 @@ impl TestDevice for Memory {
         })
     }
 
-    fn write(&mut self, region: Region, values: &[f32]) -> Result<(), BulkError> {
+    fn write(&mut self, region: Region, values: &[f32]) -> Result<(), DeviceTransportError> {
         as_mut_slice(region).copy_from_slice(values);
         Ok(())
     }
 
-    fn read(&mut self, region: Region) -> Result<Vec<f32>, BulkError> {
+    fn read(&mut self, region: Region) -> Result<Vec<f32>, DeviceTransportError> {
         Ok(as_slice(region).to_vec())
     }
 
@@ -65,7 +65,7 @@ impl TestDevice for Memory {
         &mut self,
         group: &mut Group,
         timeout: Duration,
-    ) -> Result<Option<Box<dyn Bulk>>, Error> {
+    ) -> Result<Option<Box<dyn DeviceTransport>>, Error> {
         let options = Options {
             host: LOCALHOST,
             token: Token(*b"vectors of tests"),
@@ -74,8 +74,8 @@ impl TestDevice for Memory {
         };
         // SAFETY: the regions refer to buffers that live as long as `self`, and only one thread
         // uses each at a time.
-        let bulk = unsafe { connect(group, &options, timeout) }?;
-        Ok(bulk.map(|bulk| Box::new(bulk) as Box<dyn Bulk>))
+        let transport = unsafe { connect(group, &options, timeout) }?;
+        Ok(transport.map(|transport| Box::new(transport) as Box<dyn DeviceTransport>))
     }
 
     fn name(&self) -> String {
@@ -111,8 +111,8 @@ fn sums_are_correct_and_a_crash_is_detected() {
     }
 }
 
-/// Calls `drive` with each rank's [`HostBulk`] on a separate thread, in a world of `size` ranks.
-fn with_bulks(size: u32, drive: impl Fn(RankId, &mut HostBulk) + Sync) {
+/// Calls `drive` with each rank's [`HostTransport`] on a separate thread, in a world of `size` ranks.
+fn with_transports(size: u32, drive: impl Fn(RankId, &mut HostTransport) + Sync) {
     let groups = crate::memory::groups(
         muster_cluster::History(1),
         muster_cluster::Generation(1),
@@ -130,10 +130,12 @@ fn with_bulks(size: u32, drive: impl Fn(RankId, &mut HostBulk) + Sync) {
                 };
                 let rank = group.membership().rank;
                 // SAFETY: the buffers outlive the transfers, because the tests wait for them.
-                let bulk = unsafe { connect(&mut group, &options, Duration::from_secs(30)) };
+                let transport = unsafe { connect(&mut group, &options, Duration::from_secs(30)) };
                 drive(
                     rank,
-                    &mut bulk.expect("all ranks connect").expect("several ranks"),
+                    &mut transport
+                        .expect("all ranks connect")
+                        .expect("several ranks"),
                 );
             });
         }
@@ -149,7 +151,7 @@ fn region(values: &mut [f32]) -> Region {
 
 #[test]
 fn reduce_scatter_then_all_gather_yields_the_full_sum() {
-    with_bulks(3, |rank, bulk| {
+    with_transports(3, |rank, transport| {
         let rank_value = rank.0 as f32;
         let mut input: Vec<f32> = (0_u8..6)
             .map(|index| f32::from(index) + 10.0 * rank_value)
@@ -164,8 +166,8 @@ fn reduce_scatter_then_all_gather_yields_the_full_sum() {
             output: region(&mut gathered),
         };
         for transfer in [scatter, gather] {
-            let ticket = bulk.begin(transfer).expect("the ranks are connected");
-            let is_complete = bulk.wait(ticket, Duration::from_secs(30));
+            let ticket = transport.begin(transfer).expect("the ranks are connected");
+            let is_complete = transport.wait(ticket, Duration::from_secs(30));
             assert_eq!(is_complete, Ok(true));
         }
         assert_eq!(gathered, [30.0, 33.0, 36.0, 39.0, 42.0, 45.0]);
@@ -176,7 +178,7 @@ fn reduce_scatter_then_all_gather_yields_the_full_sum() {
 #[test]
 fn abort_releases_the_regions_of_a_blocked_transfer() {
     let barrier = Barrier::new(2);
-    with_bulks(2, |rank, bulk| {
+    with_transports(2, |rank, transport| {
         let mut into = vec![0.0; 8];
         let from = RankId(1 - rank.0);
         // Neither rank sends anything.
@@ -184,12 +186,12 @@ fn abort_releases_the_regions_of_a_blocked_transfer() {
             from,
             into: region(&mut into),
         }];
-        let ticket = bulk.begin(Transfer::Exchange(ops)).expect("connected");
-        assert_eq!(bulk.wait(ticket, Duration::ZERO), Ok(false));
+        let ticket = transport.begin(Transfer::Exchange(ops)).expect("connected");
+        assert_eq!(transport.wait(ticket, Duration::ZERO), Ok(false));
         // An abort also affects the other rank, so both must get here first.
         barrier.wait();
-        assert!(bulk.abort(Duration::from_secs(30)));
-        assert!(bulk.wait(ticket, Duration::ZERO).is_err());
+        assert!(transport.abort(Duration::from_secs(30)));
+        assert!(transport.wait(ticket, Duration::ZERO).is_err());
     });
 }
 

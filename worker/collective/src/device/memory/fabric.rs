@@ -8,7 +8,7 @@ use muster_cluster::RankId;
 
 use super::Device;
 use crate::device::Region;
-use crate::device::bulk::{BulkError, P2pOp, Transfer};
+use crate::device::transport::{DeviceTransportError, P2pOp, Transfer};
 use crate::membership::Membership;
 
 /// The interconnect of one group of fake devices, with methods for fault injection. Clones refer to
@@ -37,7 +37,7 @@ struct Port {
     queue: VecDeque<Pending>,
     num_started: u64,
     num_completed: u64,
-    failure: Option<BulkError>,
+    failure: Option<DeviceTransportError>,
     /// Whether the rank has shut down its communicator.
     is_closed: bool,
     /// Whether a test has blocked all traffic to and from the rank.
@@ -88,7 +88,9 @@ impl Fabric {
 
     /// Makes a rank's communication library fail with the message `detail`.
     pub fn fail(&self, rank: RankId, detail: &str) {
-        self.update_port(rank, |port| port.failure = Some(BulkError::new(detail)));
+        self.update_port(rank, |port| {
+            port.failure = Some(DeviceTransportError::new(detail));
+        });
     }
 
     /// Makes a rank's abort leave its memory in use, as with an unresponsive device.
@@ -104,7 +106,11 @@ impl Fabric {
         port.map_or(0, |port| port.num_started)
     }
 
-    pub(super) fn begin(&self, rank: RankId, transfer: Transfer) -> Result<(), BulkError> {
+    pub(super) fn begin(
+        &self,
+        rank: RankId,
+        transfer: Transfer,
+    ) -> Result<(), DeviceTransportError> {
         let mut state = self.lock();
         let port = &mut state.ports[Membership::index(rank)];
         port.check()?;
@@ -127,7 +133,7 @@ impl Fabric {
         rank: RankId,
         sequence: u64,
         timeout: Duration,
-    ) -> Result<bool, BulkError> {
+    ) -> Result<bool, DeviceTransportError> {
         let deadline = Instant::now() + timeout;
         let mut state = self.lock();
         loop {
@@ -195,10 +201,12 @@ impl Port {
         !self.is_closed && !self.is_held && self.failure.is_none()
     }
 
-    fn check(&self) -> Result<(), BulkError> {
+    fn check(&self) -> Result<(), DeviceTransportError> {
         match &self.failure {
             Some(failure) => Err(failure.clone()),
-            None if self.is_closed => Err(BulkError::new("the communicator was shut down")),
+            None if self.is_closed => {
+                Err(DeviceTransportError::new("the communicator was shut down"))
+            }
             None => Ok(()),
         }
     }
@@ -300,7 +308,7 @@ impl State {
         true
     }
 
-    fn run_collective(&self, transfers: &[Transfer]) -> Result<(), BulkError> {
+    fn run_collective(&self, transfers: &[Transfer]) -> Result<(), DeviceTransportError> {
         let regions = |transfer: &Transfer| match transfer {
             Transfer::AllReduce { input, output } => (0, *input, *output),
             Transfer::ReduceScatter { input, output } => (1, *input, *output),
@@ -313,7 +321,9 @@ impl State {
         for (port, (other, input, _)) in self.ports.iter().zip(&regions) {
             inputs.push(port.device.read(*input)?);
             if *other != kind || inputs[0].len() != input.num_elements {
-                return Err(BulkError::new("the ranks are at different collectives"));
+                return Err(DeviceTransportError::new(
+                    "the ranks are at different collectives",
+                ));
             }
         }
         let result_values = match kind {
@@ -337,8 +347,9 @@ impl State {
             } else {
                 Some(&result_values[..])
             };
-            let part = part
-                .ok_or_else(|| BulkError::new("the outputs together are longer than the input"))?;
+            let part = part.ok_or_else(|| {
+                DeviceTransportError::new("the outputs together are longer than the input")
+            })?;
             port.device.write(*output, part)?;
             start = end;
         }

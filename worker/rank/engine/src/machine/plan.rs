@@ -2,7 +2,7 @@
 
 /// The settings of a job that are the same in all of its worlds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rules {
+pub struct JobSettings {
     /// The total number of steps.
     pub total_steps: u64,
     /// The number of steps between checkpoints; at least 1.
@@ -39,7 +39,7 @@ pub struct RankPlan {
     pub committed: u64,
 }
 
-impl Rules {
+impl JobSettings {
     /// Whether a rank must gather the parameters that other ranks updated after each step.
     pub(super) fn needs_gather(&self) -> bool {
         self.is_sharded && !self.is_partitioned

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use super::{RankPlan, Rules};
+use super::{JobSettings, RankPlan};
 
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
@@ -32,7 +32,7 @@ impl Snapshots {
         self.is_overdue = true;
     }
 
-    pub(super) fn enter(&mut self, plan: &RankPlan, rules: &Rules) {
+    pub(super) fn enter(&mut self, plan: &RankPlan, rules: &JobSettings) {
         let committed = (plan.committed > 0).then_some(plan.committed);
         self.committed = self.committed.max(committed);
         // Being assigned to a new process group proves that the coordinator is reachable.
@@ -46,14 +46,14 @@ impl Snapshots {
     }
 
     /// Whether a checkpoint is due at this step. The last step always needs one.
-    pub(super) fn is_due(&self, step: u64, is_last: bool, rules: &Rules) -> bool {
+    pub(super) fn is_due(&self, step: u64, is_last: bool, rules: &JobSettings) -> bool {
         let is_due = step > 0 && step.is_multiple_of(rules.checkpoint_every.max(1));
         (is_last || self.is_overdue || is_due) && self.last != Some(step)
     }
 
     /// Whether another checkpoint would only fill the disk, since old ones are removed only after a
     /// commit.
-    pub(super) fn is_full(&self, rules: &Rules) -> bool {
+    pub(super) fn is_full(&self, rules: &JobSettings) -> bool {
         self.waiting.len() > rules.checkpoint_keep as usize
     }
 

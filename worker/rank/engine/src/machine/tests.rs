@@ -8,7 +8,7 @@ use super::*;
 use v1::rank_report::Report;
 use v1::step_record::Record;
 
-const RULES: Rules = Rules {
+const RULES: JobSettings = JobSettings {
     total_steps: 5,
     checkpoint_every: 2,
     checkpoint_keep: 1,
@@ -28,8 +28,8 @@ const PLAN: RankPlan = RankPlan {
 };
 
 /// A periodic checkpoint and the final one.
-const PERIODIC: Next = Next::Checkpoint { is_last: false };
-const FINAL: Next = Next::Checkpoint { is_last: true };
+const PERIODIC: NextAction = NextAction::Checkpoint { is_last: false };
+const FINAL: NextAction = NextAction::Checkpoint { is_last: true };
 
 /// Creates a rank in its first world with a state at `step`.
 fn machine_at_step(step: u64) -> RankMachine {
@@ -50,20 +50,20 @@ fn apply_step(machine: &mut RankMachine, stop: bool) {
 }
 
 /// Runs a rank to completion and returns each action with its step.
-fn timeline(mut machine: RankMachine, stop_at: Option<u64>) -> Vec<(u64, Next)> {
+fn timeline(mut machine: RankMachine, stop_at: Option<u64>) -> Vec<(u64, NextAction)> {
     let mut timeline = Vec::new();
     loop {
         let next = machine.next();
         timeline.push((machine.step(), next));
         match next {
-            Next::Step => {
+            NextAction::Step => {
                 let stop = stop_at == Some(machine.step() + 1);
                 apply_step(&mut machine, stop);
             }
-            Next::Evaluate => machine.on_evaluated(BTreeMap::new()),
-            Next::Checkpoint { .. } => machine.on_snapshot_taken(),
-            Next::SkipCheckpoint => machine.on_checkpoint_skipped(),
-            Next::End { .. } => return timeline,
+            NextAction::Evaluate => machine.on_evaluated(BTreeMap::new()),
+            NextAction::Checkpoint { .. } => machine.on_snapshot_taken(),
+            NextAction::SkipCheckpoint => machine.on_checkpoint_skipped(),
+            NextAction::End { .. } => return timeline,
         }
     }
 }
@@ -143,7 +143,7 @@ fn recovery_plan(generation: u64, first_step: u64, committed: u64) -> RankPlan {
 
 #[test]
 fn checkpoints_and_evaluations_run_on_schedule_and_once_at_the_end() {
-    use Next::{End, Evaluate, Step};
+    use NextAction::{End, Evaluate, Step};
     let expected = [
         (0, Step),
         (1, Step),
@@ -164,9 +164,9 @@ fn checkpoints_and_evaluations_run_on_schedule_and_once_at_the_end() {
 fn stopped_rank_ends_after_a_checkpoint() {
     let timeline = timeline(machine_at_step(0), Some(3));
     let expected = [
-        (3, Next::Evaluate),
+        (3, NextAction::Evaluate),
         (3, FINAL),
-        (3, Next::End { stopped: true }),
+        (3, NextAction::End { stopped: true }),
     ];
     assert!(timeline.ends_with(&expected), "{timeline:?}");
 }
@@ -175,23 +175,26 @@ fn stopped_rank_ends_after_a_checkpoint() {
 fn stop_at_the_last_step_counts_as_completion() {
     assert_eq!(
         timeline(machine_at_step(0), Some(5)).last(),
-        Some(&(5, Next::End { stopped: false }))
+        Some(&(5, NextAction::End { stopped: false }))
     );
 }
 
 #[test]
 fn resumed_rank_does_not_rewrite_the_restored_checkpoint() {
     let expected = [
-        (4, Next::Step),
-        (5, Next::Evaluate),
+        (4, NextAction::Step),
+        (5, NextAction::Evaluate),
         (5, FINAL),
-        (5, Next::End { stopped: false }),
+        (5, NextAction::End { stopped: false }),
     ];
     assert_eq!(timeline(machine_at_step(4), None), expected);
     // The world that wrote the final checkpoint was lost before it could report completion.
     assert_eq!(
         timeline(machine_at_step(5), None),
-        [(5, Next::Evaluate), (5, Next::End { stopped: false })]
+        [
+            (5, NextAction::Evaluate),
+            (5, NextAction::End { stopped: false })
+        ]
     );
 }
 
@@ -208,7 +211,7 @@ fn foreign_checkpoint_is_replaced_after_the_first_step() {
     let timeline = timeline(machine, None);
     let written = timeline
         .iter()
-        .filter(|(_, next)| matches!(next, Next::Checkpoint { .. }));
+        .filter(|(_, next)| matches!(next, NextAction::Checkpoint { .. }));
     let written: Vec<u64> = written.map(|(step, _)| *step).collect();
     assert_eq!(written, [3, 4, 5], "4 is due and 5 is the last step");
 }
@@ -293,7 +296,7 @@ fn close_before_entering_a_world_is_reported() {
 #[test]
 fn backlog_skips_all_checkpoints_except_the_final_one() {
     let mut machine = RankMachine::new(1);
-    let rules = Rules {
+    let rules = JobSettings {
         total_steps: 12,
         evaluate_every: None,
         ..RULES
@@ -311,13 +314,13 @@ fn backlog_skips_all_checkpoints_except_the_final_one() {
             apply_step(&mut machine, false);
             loop {
                 match machine.next() {
-                    next @ Next::Checkpoint { .. } => {
+                    next @ NextAction::Checkpoint { .. } => {
                         checkpoints.push((machine.step(), next));
                         machine.on_snapshot_taken();
                     }
-                    Next::SkipCheckpoint => machine.on_checkpoint_skipped(),
-                    Next::Evaluate => machine.on_evaluated(BTreeMap::new()),
-                    Next::Step | Next::End { .. } => break,
+                    NextAction::SkipCheckpoint => machine.on_checkpoint_skipped(),
+                    NextAction::Evaluate => machine.on_evaluated(BTreeMap::new()),
+                    NextAction::Step | NextAction::End { .. } => break,
                 }
             }
         }
@@ -345,7 +348,7 @@ fn new_world_clears_the_checkpoint_backlog() {
         apply_step(&mut machine, false);
         apply_step(&mut machine, false);
     }
-    assert_eq!(machine.next(), Next::SkipCheckpoint);
+    assert_eq!(machine.next(), NextAction::SkipCheckpoint);
     machine.close(1, cause("rank 1 is gone"));
     assert!(machine.enter(recovery_plan(2, 4, 0)));
     assert_eq!(machine.next(), PERIODIC);
@@ -371,7 +374,7 @@ fn stop_is_not_carried_over_to_a_recovered_world() {
     machine.close(1, cause("rank 1 is gone"));
     assert!(machine.enter(recovery_plan(2, 1, 0)));
     // A joining rank does not know about the stop, and all ranks must act alike.
-    assert_eq!(machine.next(), Next::Step);
+    assert_eq!(machine.next(), NextAction::Step);
 }
 
 #[test]
@@ -385,7 +388,7 @@ fn uncommitted_checkpoint_is_written_again() {
     assert!(machine.enter(recovery_plan(2, 3, 0)));
     assert_eq!(
         machine.next(),
-        Next::Evaluate,
+        NextAction::Evaluate,
         "some ranks may not have evaluated"
     );
     machine.on_evaluated(BTreeMap::new());
@@ -395,13 +398,13 @@ fn uncommitted_checkpoint_is_written_again() {
         "the checkpoint of step 2 was lost"
     );
     machine.on_snapshot_taken();
-    assert_eq!(machine.next(), Next::Step);
+    assert_eq!(machine.next(), NextAction::Step);
     machine.close(2, cause("rank 1 is gone"));
     assert!(machine.enter(recovery_plan(3, 3, 2)));
     machine.on_evaluated(BTreeMap::new());
     assert_eq!(
         machine.next(),
-        Next::Step,
+        NextAction::Step,
         "the checkpoint of step 2 is committed"
     );
 }
@@ -450,7 +453,7 @@ fn leaving_ranks_may_exit_once_the_suspended_worlds_checkpoint_is_committed() {
     apply_step(&mut machine, false);
     assert_eq!(machine.next(), FINAL);
     machine.on_snapshot_taken();
-    assert_eq!(machine.next(), Next::End { stopped: true });
+    assert_eq!(machine.next(), NextAction::End { stopped: true });
     assert!(machine.is_suspended() && !machine.may_leave());
     machine.on_committed(1);
     assert!(machine.may_leave());

@@ -5,10 +5,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use muster_cluster::ids::RankId;
-use muster_cluster::state::Heal;
+use muster_cluster::state::CatchUp;
 use muster_proto::v1;
 use muster_trainer::Snapshot;
-use muster_trainer::checkpoint::{Content, Meta};
+use muster_trainer::checkpoint::{FileKind, Meta};
 
 use super::Process;
 use crate::applied_step::AppliedStep;
@@ -41,7 +41,7 @@ pub struct Rendezvous<P: Process> {
     pub(crate) last: Option<Arc<AppliedStep>>,
     /// The records to send to joining ranks.
     pub(crate) records: Vec<v1::StepRecord>,
-    pub(crate) need: Option<Heal>,
+    pub(crate) need: Option<CatchUp>,
     pub(crate) request: TransferRequest,
     pub(crate) num_elements: usize,
     pub(crate) num_state_values: usize,
@@ -80,7 +80,7 @@ pub(crate) enum OutgoingTransfer {
 #[derive(Debug)]
 pub struct CheckpointWrite {
     pub(crate) snapshot: Snapshot,
-    pub(crate) files: Vec<Content>,
+    pub(crate) files: Vec<FileKind>,
     pub(crate) purpose: Purpose,
     pub(crate) destination: Arc<Destination>,
 }

@@ -2,7 +2,7 @@
 //! [`super`] for the message format.
 
 use muster_cluster::ids::RankId;
-use muster_cluster::state::Heal;
+use muster_cluster::state::CatchUp;
 use muster_collective::Error;
 use muster_proto::v1;
 use muster_trainer::Progress;
@@ -31,7 +31,7 @@ impl<P: Process> Exchange<'_, P> {
         &self,
         links: &mut P::Links,
         outgoing: &[(RankId, OutgoingTransfer)],
-        recovery: Option<&Heal>,
+        recovery: Option<&CatchUp>,
         request: TransferRequest,
     ) -> Result<Option<Received>, RankError> {
         for (to, transfer) in outgoing {
@@ -50,12 +50,12 @@ impl<P: Process> Exchange<'_, P> {
         };
         self.process.reach(LifecyclePoint::Receive).await;
         match recovery {
-            Heal::Reduced { from } => {
+            CatchUp::Reduced { from } => {
                 let last = self.receive_reduced_gradient(links, *from).await?;
                 let records = Vec::new();
                 Ok(Some(Received::Reduced { last, records }))
             }
-            Heal::State { from } => self.request_missing(links, from, request).await.map(Some),
+            CatchUp::State { from } => self.request_missing(links, from, request).await.map(Some),
         }
     }
 

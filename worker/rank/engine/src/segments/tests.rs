@@ -2,7 +2,7 @@
 //! state).
 
 use super::*;
-use crate::machine::{Cause, RankPlan, Rules};
+use crate::machine::{Cause, JobSettings, RankPlan};
 
 /// Creates an assignment for three ranks. Rank 0 keeps the first half of the segments and rank 1
 /// the second. Segment 3 moves from rank 2 to 0, and segment 20 from rank 0 to 1.
@@ -45,30 +45,33 @@ fn remaining_notice(runs: &[(u32, u32)]) -> Action {
     let runs = runs
         .iter()
         .map(|(start, end)| IndexRange::new(*start, *end));
-    Action::Notify(Notice::Retained(runs.collect()))
+    Action::Notify(SegmentChange::Retained(runs.collect()))
 }
 
 fn held_notice(runs: &[(u32, u32)]) -> Action {
     let runs = runs
         .iter()
         .map(|(start, end)| IndexRange::new(*start, *end));
-    Action::Notify(Notice::Holding(runs.collect()))
+    Action::Notify(SegmentChange::Holding(runs.collect()))
 }
 
 /// Returns the actions after a step when no segment is released.
 fn gather_actions() -> [Action; 2] {
     let senders = vec![(0..16).collect(), (16..32).collect(), Vec::new()];
-    [Action::Gather { senders }, Action::Notify(Notice::Gathered)]
+    [
+        Action::Gather { senders },
+        Action::Notify(SegmentChange::Gathered),
+    ]
 }
 
 #[test]
 fn copied_segments_are_released_only_after_the_first_step() {
     let local = set((0..16).filter(|segment| *segment != 3).chain([20, 25]));
     let rank = plan(0);
-    let all_but = set((0..16).chain([20]));
+    let except = set((0..16).chain([20]));
     let begin = [
         remaining_notice(&[(0, 3), (4, 16), (20, 21)]),
-        Action::Free { all_but },
+        Action::Free { except },
         Action::Receive {
             segment: 3,
             from: RankId(2),
@@ -82,12 +85,12 @@ fn copied_segments_are_released_only_after_the_first_step() {
     assert_eq!(rank.begin(&local), begin);
     let local = set((0..16).chain([20]));
     let [gather, notify] = gather_actions();
-    let all_but = set(0..16);
+    let except = set(0..16);
     let after_step = [
         gather,
         notify,
         remaining_notice(&[(0, 16)]),
-        Action::Free { all_but },
+        Action::Free { except },
     ];
     assert_eq!(rank.after_step(&local), after_step);
     assert_eq!(
@@ -105,12 +108,12 @@ fn departing_holder_keeps_sent_segments_until_the_first_step() {
     };
     assert_eq!(plan(2).begin(&set([3])), [send]);
     let [gather, notify] = gather_actions();
-    let all_but = BTreeSet::new();
+    let except = BTreeSet::new();
     let after_step = [
         gather,
         notify,
         remaining_notice(&[]),
-        Action::Free { all_but },
+        Action::Free { except },
     ];
     assert_eq!(plan(2).after_step(&set([3])), after_step);
 }
@@ -154,7 +157,7 @@ fn segments_without_a_valid_holder_are_rejected() {
 
 #[test]
 fn no_segment_is_released_in_a_closed_world() {
-    let rules = Rules {
+    let rules = JobSettings {
         total_steps: 5,
         checkpoint_every: 2,
         checkpoint_keep: 1,
@@ -165,15 +168,15 @@ fn no_segment_is_released_in_a_closed_world() {
     };
     let mut machine = RankMachine::new(1);
     machine.on_prepared(rules, Some(0));
-    assert!(Notice::Holding(vec![IndexRange::new(0, 32)]).update(&mut machine));
+    assert!(SegmentChange::Holding(vec![IndexRange::new(0, 32)]).update(&mut machine));
     assert!(machine.enter(RankPlan {
         generation: 1,
         size: 2,
         ..RankPlan::default()
     }));
-    assert!(Notice::Retained(vec![IndexRange::new(0, 16)]).update(&mut machine));
+    assert!(SegmentChange::Retained(vec![IndexRange::new(0, 16)]).update(&mut machine));
     machine.close(1, Cause::default());
-    assert!(!Notice::Retained(vec![IndexRange::new(0, 8)]).update(&mut machine));
+    assert!(!SegmentChange::Retained(vec![IndexRange::new(0, 8)]).update(&mut machine));
 }
 
 #[test]

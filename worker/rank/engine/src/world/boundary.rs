@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use muster_cluster::ids::{RankId, ShardId};
 use muster_proto::v1;
 use muster_trainer::ShardMetadata;
-use muster_trainer::checkpoint::Content;
+use muster_trainer::checkpoint::FileKind;
 use v1::step_record::Record;
 
 use super::assignment::WorldPlan;
@@ -37,7 +37,7 @@ impl<P: Process> Work<P> {
         };
         self.begin(ActivityKind::Checkpointing);
         if !files.is_empty() {
-            let has_params = files.contains(&Content::Params);
+            let has_params = files.contains(&FileKind::Params);
             let snapshot = || match &world.segments {
                 None => self.trainer.snapshot(),
                 Some(plan) => Ok(self
@@ -53,11 +53,12 @@ impl<P: Process> Work<P> {
     }
 
     /// Returns the checkpoint files that this rank writes.
-    fn files(&self, world: &WorldPlan) -> Vec<Content> {
+    fn files(&self, world: &WorldPlan) -> Vec<FileKind> {
         if let Some(plan) = &world.segments {
-            let (common_file, segment_file): (_, fn(u32) -> Content) = match plan.is_partitioned() {
-                true => (Content::Head, Content::Partitioned),
-                false => (Content::Params, Content::Segment),
+            let (common_file, segment_file): (_, fn(u32) -> FileKind) = match plan.is_partitioned()
+            {
+                true => (FileKind::Head, FileKind::Partitioned),
+                false => (FileKind::Params, FileKind::Segment),
             };
             let segments = plan.owned().into_iter().map(segment_file);
             return plan
@@ -67,7 +68,7 @@ impl<P: Process> Work<P> {
                 .chain(segments)
                 .collect();
         }
-        let all_files = Content::all(false);
+        let all_files = FileKind::all(false);
         let files = world.plan.files(self.rules.num_files);
         files
             .filter_map(|file| all_files.get(file as usize).copied())

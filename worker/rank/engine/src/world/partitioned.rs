@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use muster_cluster::ids::{RankId, ShardId};
 use muster_cluster::partition::{FetchStrategy, Workload};
-use muster_trainer::chain::Chain;
+use muster_trainer::sequential::SequentialModel;
 use muster_trainer::shard_pass::{EvaluationChunk, ShardPass};
 use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Error, LearnerError, Metrics, ShardMetadata};
@@ -25,11 +25,11 @@ use crate::process::{LifecyclePoint, Process, wait_for};
 use crate::work::Work;
 
 /// The context in which a rank computes its workload.
-struct FieldRunner<'a, P: Process> {
+struct WorkloadRunner<'a, P: Process> {
     work: &'a Work<P>,
     links: &'a mut P::Links,
     agreed: &'a AgreedArrangement,
-    chain: &'a dyn Chain,
+    model: &'a dyn SequentialModel,
     local_rank: RankId,
     workload: &'a Workload,
     /// The compute time, excluding waits. If waits were included, every rank would look as slow as
@@ -54,10 +54,10 @@ impl<P: Process> Work<P> {
         let samples = samples.map_err(|error| rank_error(&error))?;
         let read_time = self.process.now() - start;
 
-        let mut runner = FieldRunner::new(self, links, agreed)?;
+        let mut runner = WorkloadRunner::new(self, links, agreed)?;
         let shard_passes = samples
             .iter()
-            .map(|samples| ShardPass::new(runner.chain, samples))
+            .map(|samples| ShardPass::new(runner.model, samples))
             .collect();
         let sums = match agreed.arrangement.strategy {
             FetchStrategy::PerSection => runner.sum_sharded(shard_passes).await?,
@@ -67,7 +67,7 @@ impl<P: Process> Work<P> {
                 runner.deliver(&held).await?
             }
         };
-        let FieldRunner {
+        let WorkloadRunner {
             compute_time,
             metadata,
             ..
@@ -89,7 +89,7 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         agreed: &AgreedArrangement,
     ) -> Result<Vec<Metrics>, RankError> {
-        let mut runner = FieldRunner::new(self, links, agreed)?;
+        let mut runner = WorkloadRunner::new(self, links, agreed)?;
         let chunks = agreed.chunks(runner.local_rank, self.trainer.num_eval_chunks());
         match agreed.arrangement.strategy {
             FetchStrategy::PerSection => runner.evaluate_sharded(&chunks).await,
@@ -140,7 +140,7 @@ impl AgreedArrangement {
     }
 }
 
-impl<'a, P: Process> FieldRunner<'a, P> {
+impl<'a, P: Process> WorkloadRunner<'a, P> {
     fn new(
         work: &'a Work<P>,
         links: &'a mut P::Links,
@@ -151,7 +151,7 @@ impl<'a, P: Process> FieldRunner<'a, P> {
             work,
             links,
             agreed,
-            chain: work.trainer.chain().map_err(|error| rank_error(&error))?,
+            model: work.trainer.chain().map_err(|error| rank_error(&error))?,
             local_rank,
             workload: agreed.arrangement.workload(local_rank),
             compute_time: Duration::ZERO,
@@ -161,7 +161,7 @@ impl<'a, P: Process> FieldRunner<'a, P> {
 
     fn empty_sums(&self) -> IncomingSums {
         IncomingSums::new(
-            self.chain.layout(),
+            self.model.layout(),
             self.work.trainer.held_segments(),
             self.work.spec.num_shards,
         )

@@ -46,7 +46,7 @@ impl<P: Process> Work<P> {
                         return Err(RankError::Closed);
                     }
                 }
-                Action::Free { all_but } => self.trainer.retain_segments(&all_but),
+                Action::Free { except } => self.trainer.retain_segments(&except),
                 Action::Send { segment, to } => self.send_segment(links, segment, to).await?,
                 Action::Receive { segment, from } => {
                     self.receive_segment(links, segment, from).await?;

@@ -46,7 +46,7 @@ impl<P: Process> Work<P> {
                 }
                 false => 0,
             },
-            data: micros(self.trainer.take_reading_time()),
+            data: micros(self.trainer.take_data_loading_time()),
             checkpoint: micros(time_spent.snapshot),
             update: micros(time_spent.update),
             straggler: straggler.0.0,

@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use muster_cluster::ids::RankId;
 use muster_collective::Error;
-use muster_trainer::chain::{Chain, Parameters};
 use muster_trainer::segments::SegmentLayout;
+use muster_trainer::sequential::{Parameters, SequentialModel};
 use muster_trainer::{arena_hash, shard_pass};
 
 use crate::control::ActivityKind;
@@ -130,13 +130,13 @@ impl<P: Process> Work<P> {
         &self,
         links: &mut P::Links,
         plan: &SegmentPlan,
-        chain: &dyn Chain,
+        model: &dyn SequentialModel,
         sections_for: impl Fn(RankId) -> Range<usize>,
     ) -> Result<Parameters, RankError> {
         self.process.reach(LifecyclePoint::Gather).await;
         self.begin(ActivityKind::Transferring);
-        let (local_rank, entries) = (plan.rank(), chain.layout().entries());
-        let segment_layout = SegmentLayout::new(chain.layout().len());
+        let (local_rank, entries) = (plan.rank(), model.layout().entries());
+        let segment_layout = SegmentLayout::new(model.layout().len());
         let mut local_parameters = BTreeMap::new();
         for segment in plan.assigned_segments() {
             local_parameters.insert(
@@ -154,7 +154,7 @@ impl<P: Process> Work<P> {
 
         let mut transfers = Transfers::default();
         for to in plan.ranks().filter(|rank| *rank != local_rank) {
-            let needed = shard_pass::entries(chain, sections_for(to)).into_iter();
+            let needed = shard_pass::entries(model, sections_for(to)).into_iter();
             for (segment, part) in
                 needed.flat_map(|entry| segment_layout.parts(entries[entry].range()))
             {
@@ -163,7 +163,7 @@ impl<P: Process> Work<P> {
                 }
             }
         }
-        let needed = shard_pass::entries(chain, sections_for(local_rank)).into_iter();
+        let needed = shard_pass::entries(model, sections_for(local_rank)).into_iter();
         let mut values: Vec<_> = needed
             .map(|entry| (entry, vec![0.0; entries[entry].len()]))
             .collect();
@@ -181,7 +181,7 @@ impl<P: Process> Work<P> {
             }
         }
         self.transfer(links, transfers).await?;
-        Ok(shard_pass::parameters(chain, values))
+        Ok(shard_pass::parameters(model, values))
     }
 
     /// Computes the hash of all parameters. Each rank hashes the slices that it owns.

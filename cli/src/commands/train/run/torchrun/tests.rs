@@ -8,8 +8,9 @@ use crate::commands::{Arguments, Command};
 /// Resolves `VARIABLE=value ... flags ... program ...`, and returns the options and the command.
 fn resolve(line: &str) -> Result<(Torchrun, Vec<String>), String> {
     let is_variable = |word: &&str| word.starts_with("PET_");
-    let (variables, words): (Vec<_>, Vec<_>) = line.split_whitespace().partition(is_variable);
-    let arguments = Arguments::try_parse_from(["muster", "run"].into_iter().chain(words));
+    let (variables, command_line): (Vec<_>, Vec<_>) =
+        line.split_whitespace().partition(is_variable);
+    let arguments = Arguments::try_parse_from(["muster", "run"].into_iter().chain(command_line));
     let Command::Run(mut run) = arguments.map_err(|error| error.to_string())?.command else {
         panic!("expected the run command");
     };
@@ -37,11 +38,11 @@ fn both_spellings_and_variables_mean_the_same() {
         rdzv-backend=static rdzv-endpoint=b:7 rdzv-id=x rdzv-conf=timeout=5 local-addr=c \
         max-restarts=0 shutdown-timeout=9 role=r log-dir=d redirects=0:1 tee=2 local-ranks-filter=0,1";
     let spelled = |spell: &dyn Fn(&str) -> String| {
-        let words = flags.split_whitespace().map(|flag| {
+        let command_line = flags.split_whitespace().map(|flag| {
             let (name, value) = flag.split_once('=').unwrap();
             spell(name) + value
         });
-        options(&words.collect::<Vec<_>>().join(" "))
+        options(&command_line.collect::<Vec<_>>().join(" "))
     };
     let dashes = spelled(&|name| format!("--{name} "));
     assert_eq!(dashes.nproc_per_node, Some(NumRanks::Number(4)));

@@ -26,7 +26,7 @@ pub(super) const MAX_CLASSES: usize = 1 << 16;
 
 /// The profile of a column. The `num_*` fields count rows.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Profile {
+pub(super) struct ColumnProfile {
     pub(super) num_numbers: u64,
     pub(super) num_texts: u64,
     pub(super) num_missing: u64,
@@ -70,7 +70,7 @@ pub(super) struct Table {
     pub(super) rows: u64,
     /// The number of rows that consist only of separators, which `rows` does not include.
     pub(super) num_empty_rows: u64,
-    pub(super) columns: Vec<Profile>,
+    pub(super) columns: Vec<ColumnProfile>,
 }
 
 /// Profiles all rows. Tracks distinct numbers only in columns for which `may_be_label` is true.
@@ -85,12 +85,12 @@ pub(super) fn profile(
     let mut records = write::open_records(path, settings)?;
     let mut record = Record::default();
     let tracked: Vec<bool> = (0..dialect.width).map(may_be_label).collect();
-    let empty_profile = Profile {
+    let empty_profile = ColumnProfile {
         min: f64::INFINITY,
         max: f64::NEG_INFINITY,
         is_integer: true,
         is_row_counter: true,
-        ..Profile::default()
+        ..ColumnProfile::default()
     };
     let mut columns = vec![empty_profile; dialect.width];
     let (mut rows, mut num_empty_rows) = (0, 0);
@@ -157,7 +157,7 @@ impl Table {
     /// Returns the last column that is neither a constant string nor empty, as trailing separators
     /// leave it.
     pub(super) fn last_varying_column(&self) -> usize {
-        let is_varying = |column: &Profile| !column.is_empty() && !column.is_constant_text();
+        let is_varying = |column: &ColumnProfile| !column.is_empty() && !column.is_constant_text();
         self.columns.iter().rposition(is_varying).unwrap_or(0)
     }
 
@@ -180,7 +180,7 @@ impl Table {
     }
 }
 
-impl Profile {
+impl ColumnProfile {
     fn add(
         &mut self,
         row: u64,

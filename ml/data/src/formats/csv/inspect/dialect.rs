@@ -14,7 +14,7 @@ use crate::formats::csv::cell::normalize_nfc;
 use crate::formats::csv::preprocessing::MAX_PREPROCESSED_FEATURES;
 use crate::formats::csv::records::{Record, Records, text_error};
 use crate::formats::csv::settings::Separator;
-use crate::humanize::grouped;
+use crate::humanize::format_integer;
 
 /// Limits on the file prefix used to detect the dialect.
 const MAX_LINES: usize = 1000;
@@ -101,7 +101,7 @@ pub(in crate::formats::csv) fn detect(
         let problem = format!(
             "the row exceeds the limit of {} columns; remove columns, or transpose the table if \
              its columns are the samples",
-            grouped(max_columns as u64)
+            format_integer(max_columns as u64)
         );
         DataError::row(path, line, problem)
     };

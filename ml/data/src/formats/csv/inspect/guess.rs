@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use super::columns::{Profile, Table};
+use super::columns::{ColumnProfile, Table};
 use super::dialect::Dialect;
 use super::label::{Candidates, describe, may_be_label};
 use crate::error::DataError;
 use crate::formats::csv::options::Options;
 use crate::formats::csv::settings::Separator;
-use crate::humanize::counted;
+use crate::humanize::format_count;
 
 /// The maximum number of distinct numbers that look like classes without being indices.
 const MAX_FEW_NUMBERS: usize = 20;
@@ -19,7 +19,7 @@ const MIN_IMAGE_COLUMNS: usize = 64;
 
 /// The kind of values in a column, from most to least likely to be a label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Content {
+pub(super) enum ColumnKind {
     /// A few repeated strings.
     Names,
     /// Two integers that are close together, such as 0 and 1.
@@ -34,8 +34,8 @@ pub(super) enum Content {
     Other,
 }
 
-impl Content {
-    pub(super) fn of(column: &Profile, rows: u64) -> Self {
+impl ColumnKind {
+    pub(super) fn of(column: &ColumnProfile, rows: u64) -> Self {
         let (num_values, range) = (column.values.len(), column.max - column.min);
         if column.num_texts > 0 {
             return match may_be_label(column, rows, &Options::default()) {
@@ -77,11 +77,11 @@ pub(super) fn choose(
     table: &Table,
     candidates: &Candidates,
 ) -> Result<usize, DataError> {
-    let content = |index: usize| Content::of(&table.columns[index], table.rows);
+    let content = |index: usize| ColumnKind::of(&table.columns[index], table.rows);
     let reject = |reason: String| {
         // A few rows say nothing about the contents of a column.
         if table.rows < 4 {
-            let rows = counted(table.rows, "row");
+            let rows = format_count(table.rows, "row");
             let problem = format!("the table has only {rows}; add rows, or set data.label");
             return DataError::label(path, problem);
         }
@@ -105,7 +105,7 @@ pub(super) fn choose(
     if let Some(index) = named.clone().find(has_classes) {
         return Ok(index);
     }
-    if let Some(index) = named.find(|index| content(*index) == Content::Quantity) {
+    if let Some(index) = named.find(|index| content(*index) == ColumnKind::Quantity) {
         return Err(reject_quantity("the likely label", index));
     }
     let mut suggestive = candidates.suggestive.iter().copied();
@@ -114,41 +114,41 @@ pub(super) fn choose(
         return suggestive.ok_or_else(|| reject("no key has a typical label name".to_owned()));
     }
     let last = table.last_varying_column();
-    if content(last) == Content::Names {
+    if content(last) == ColumnKind::Names {
         return Ok(last);
     }
     suggestive
         .or_else(|| choose_by_position(dialect, table, last))
         .ok_or_else(|| match content(last) {
-            Content::Quantity => reject_quantity("the last column", last),
+            ColumnKind::Quantity => reject_quantity("the last column", last),
             _ => reject("neither the last column nor the first one looks like a label".to_owned()),
         })
 }
 
 /// Chooses between the first column and the last one, which holds no class names.
 fn choose_by_position(dialect: &Dialect, table: &Table, last: usize) -> Option<usize> {
-    let content = |index: usize| Content::of(&table.columns[index], table.rows);
+    let content = |index: usize| ColumnKind::of(&table.columns[index], table.rows);
     let num_values = |index: usize| table.columns[index].values.len();
     // A label may follow a column of identifiers.
     let is_id = table.columns[0].has_mostly_unique_values()
         && (table.columns[0].num_texts > 0 || table.columns[0].is_integer);
-    let first = usize::from(is_id && last > 1 && content(1) == Content::Names);
+    let first = usize::from(is_id && last > 1 && content(1) == ColumnKind::Names);
     let is_wide = dialect.width >= MIN_IMAGE_COLUMNS;
     let is_first = match (content(first), content(last)) {
-        (_, Content::Flag) => false,
+        (_, ColumnKind::Flag) => false,
         // Two names in the first column are often a feature, such as sex.
-        (Content::Names, Content::Indices | Content::OtherClasses) => {
+        (ColumnKind::Names, ColumnKind::Indices | ColumnKind::OtherClasses) => {
             first == 0 && num_values(first) > 2
         }
-        (Content::Flag | Content::Indices, Content::Indices) => {
+        (ColumnKind::Flag | ColumnKind::Indices, ColumnKind::Indices) => {
             is_wide && num_values(last) > num_values(first).max(MAX_FEW_NUMBERS)
         }
-        (Content::Flag | Content::Indices, Content::OtherClasses) => is_wide,
-        (_, Content::Indices | Content::OtherClasses) => false,
-        (Content::Names | Content::Flag, _) => true,
+        (ColumnKind::Flag | ColumnKind::Indices, ColumnKind::OtherClasses) => is_wide,
+        (_, ColumnKind::Indices | ColumnKind::OtherClasses) => false,
+        (ColumnKind::Names | ColumnKind::Flag, _) => true,
         // A named count before a quantity, such as rooms before a price, is a regression table.
-        (Content::Indices, Content::Quantity) if is_wide || dialect.names.is_none() => true,
-        (Content::Indices | Content::OtherClasses, Content::Other) => true,
+        (ColumnKind::Indices, ColumnKind::Quantity) if is_wide || dialect.names.is_none() => true,
+        (ColumnKind::Indices | ColumnKind::OtherClasses, ColumnKind::Other) => true,
         _ => return None,
     };
     Some(if is_first { first } else { last })
@@ -178,7 +178,7 @@ pub(super) fn describe_guess(
     let is_regression = label != last
         && dialect.names.is_some()
         && dialect.separator != Separator::JsonLines
-        && Content::of(&table.columns[last], table.rows) == Content::Quantity;
+        && ColumnKind::of(&table.columns[last], table.rows) == ColumnKind::Quantity;
     let caution = match is_regression {
         true => format!(
             "; the last column ({}) is a quantity, and Muster predicts only classes",
@@ -200,10 +200,10 @@ fn list_alternatives(
     num_classes: Option<u32>,
 ) -> Option<String> {
     const MAX_LISTED: usize = 8;
-    let mut columns: Vec<(Content, usize)> = (0..)
+    let mut columns: Vec<(ColumnKind, usize)> = (0..)
         .zip(&table.columns)
         .filter(|(_, column)| num_classes.is_none_or(|count| column.values.len() == count as usize))
-        .map(|(index, column)| (Content::of(column, table.rows), index))
+        .map(|(index, column)| (ColumnKind::of(column, table.rows), index))
         .filter(|(content, index)| content.holds_classes() && Some(*index) != label)
         .collect();
     columns.sort_unstable();

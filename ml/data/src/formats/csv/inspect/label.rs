@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use super::columns::{MAX_CLASSES, Profile, Table};
+use super::columns::{ColumnProfile, MAX_CLASSES, Table};
 use super::dialect::Dialect;
 use super::header::LABEL_NAMES;
 use crate::error::{DataError, quoted};
@@ -221,7 +221,7 @@ pub(super) fn choose(
     })
 }
 
-pub(super) fn describe(column: &Profile) -> String {
+pub(super) fn describe(column: &ColumnProfile) -> String {
     match column.values.len() {
         _ if column.is_empty() => "empty".to_owned(),
         1 => "only one value".to_owned(),
@@ -234,7 +234,7 @@ pub(super) fn describe(column: &Profile) -> String {
 }
 
 /// Whether a column could be the label: it has few distinct values, and most of them repeat.
-pub(super) fn may_be_label(column: &Profile, rows: u64, options: &Options<'_>) -> bool {
+pub(super) fn may_be_label(column: &ColumnProfile, rows: u64, options: &Options<'_>) -> bool {
     let num_values = column.values.len();
     if !(2..=MAX_CLASSES).contains(&num_values) || (column.num_texts == 0 && !column.is_integer) {
         return false;
@@ -250,7 +250,7 @@ pub(super) fn may_be_label(column: &Profile, rows: u64, options: &Options<'_>) -
 }
 
 /// Whether all values are valid 0-based class indices.
-fn has_class_indices(column: &Profile, num_classes: u32) -> bool {
+fn has_class_indices(column: &ColumnProfile, num_classes: u32) -> bool {
     let range = 0.0..f64::from(num_classes);
     column.num_texts == 0
         && column.is_integer
@@ -260,7 +260,7 @@ fn has_class_indices(column: &Profile, num_classes: u32) -> bool {
 
 /// Whether all but a few rows hold a valid class index, or one of `num_classes` names. Such a
 /// column is the label, and the invalid rows are rejected later.
-fn has_few_invalid_rows(column: &Profile, num_classes: u32, rows: u64) -> bool {
+fn has_few_invalid_rows(column: &ColumnProfile, num_classes: u32, rows: u64) -> bool {
     if column.num_texts > 0 && column.num_numbers == 0 {
         let mut sizes: Vec<u64> = column.values.values().map(|value| value.rows).collect();
         sizes.sort_unstable_by_key(|rows| std::cmp::Reverse(*rows));
@@ -288,7 +288,7 @@ pub(super) struct Classes {
 /// Extracts the classes from the label column.
 pub(super) fn extract_classes(
     path: &Path,
-    column: &Profile,
+    column: &ColumnProfile,
     options: &Options<'_>,
 ) -> Result<Classes, DataError> {
     let mut values = column.values_in_order();
@@ -405,7 +405,7 @@ type NamedValue<'a> = (&'a str, super::columns::ValueStats);
 /// Finds a single string among numbers, or a single number among strings, which is a typo or an
 /// undetected header. Returns the value, its line, and a description of the other values.
 fn find_type_outlier<'a>(
-    column: &Profile,
+    column: &ColumnProfile,
     values: &[NamedValue<'a>],
 ) -> Option<(&'a str, u64, &'static str)> {
     let (is_number, others) = match (column.num_numbers, column.num_texts) {

@@ -1,13 +1,13 @@
 //! Checks for tables that are unusable for training, with error messages that suggest a fix.
 
-use super::columns::{MAX_DISTINCT_STRINGS, Profile, Table};
+use super::columns::{ColumnProfile, MAX_DISTINCT_STRINGS, Table};
 use super::dialect::Dialect;
 use super::is_index;
 use crate::error::quoted;
 use crate::formats::csv::cell::parse_number;
-use crate::formats::csv::options::{Fill, Options};
+use crate::formats::csv::options::{MissingValues, Options};
 use crate::formats::csv::write::{missing_label_problem, missing_value_problem};
-use crate::humanize::{counted, grouped};
+use crate::humanize::{format_count, format_integer};
 
 pub(super) fn width_problem(dialect: &Dialect, options: &Options<'_>, actual: usize) -> String {
     match options.num_features {
@@ -18,7 +18,7 @@ pub(super) fn width_problem(dialect: &Dialect, options: &Options<'_>, actual: us
             )
         }
         _ => {
-            let actual = counted(actual as u64, "field");
+            let actual = format_count(actual as u64, "field");
             format!(
                 "{actual}, expected {} as in the other rows; fix the row",
                 dialect.width
@@ -28,13 +28,16 @@ pub(super) fn width_problem(dialect: &Dialect, options: &Options<'_>, actual: us
 }
 
 /// Reports a label that is missing in some rows, with the first such line.
-pub(super) fn label_problem(column: &Profile, options: &Options<'_>) -> Option<(u64, String)> {
+pub(super) fn label_problem(
+    column: &ColumnProfile,
+    options: &Options<'_>,
+) -> Option<(u64, String)> {
     let (line, text) = column.first_missing.as_ref()?;
     let hint = match options.label {
         Some(_) => "",
         None => "; or select the label column with data.label",
     };
-    (options.missing != Some(Fill::Drop))
+    (options.missing != Some(MissingValues::Drop))
         .then(|| (*line, format!("{}{hint}", missing_label_problem(text))))
 }
 
@@ -93,7 +96,7 @@ pub(super) fn feature_problem(
     }
     // Strings that are unique to most rows are identifiers.
     if column.is_free_text() {
-        let count = grouped(num_distinct as u64);
+        let count = format_integer(num_distinct as u64);
         return Some((
             0,
             too_many_values_problem(dialect, table, index, label, &count),

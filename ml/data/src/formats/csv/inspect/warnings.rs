@@ -2,15 +2,15 @@
 
 use std::collections::HashMap;
 
-use super::columns::{Profile, Table};
+use super::columns::{ColumnProfile, Table};
 use super::dialect::Dialect;
-use super::guess::Content;
+use super::guess::ColumnKind;
 use super::label::Classes;
 use crate::error::quoted;
 use crate::formats::csv::cell::fold_case;
 use crate::formats::csv::options::Options;
 use crate::formats::csv::settings::ParseSettings;
-use crate::humanize::{counted, format_rounded, grouped};
+use crate::humanize::{format_count, format_integer, format_rounded};
 
 /// Features whose maximum values differ by more than this factor train at very different rates.
 const MAX_SCALE_RATIO: f64 = 1000.0;
@@ -28,7 +28,7 @@ pub(super) fn dropped_rows(
         let (line, text) = column.first_missing.as_ref()?;
         Some(format!(
             "{} in {} (first {} on line {line})",
-            grouped(column.num_missing),
+            format_integer(column.num_missing),
             dialect.column_name(*index),
             quoted(text)
         ))
@@ -38,8 +38,8 @@ pub(super) fn dropped_rows(
     (num_dropped > 0).then(|| {
         format!(
             "dropped {} of {} because of missing values: {}",
-            grouped(num_dropped),
-            counted(table.rows, "row"),
+            format_integer(num_dropped),
+            format_count(table.rows, "row"),
             listed.join(", ")
         )
     })
@@ -61,15 +61,16 @@ pub(super) fn label(
              data.parser_version = 2 to read it as a header"
         ));
     }
-    let is_quantity = column.num_texts == 0 && Content::of(column, table.rows) == Content::Quantity;
+    let is_quantity =
+        column.num_texts == 0 && ColumnKind::of(column, table.rows) == ColumnKind::Quantity;
     if options.num_classes.is_none()
         && (column.has_mostly_unique_values() || is_quantity && classes.count > 20)
     {
         return Some(format!(
             "the label, {name}, has {} in {}; if it is a quantity, bin its values, because Muster \
              predicts only classes",
-            counted(u64::from(classes.count), "distinct value"),
-            counted(table.rows, "row")
+            format_count(u64::from(classes.count), "distinct value"),
+            format_count(table.rows, "row")
         ));
     }
     let values = column.values_in_order();
@@ -116,7 +117,7 @@ pub(super) fn names(
             return Some(format!(
                 "\"NA\" in {name} ({}) is read as a code like the other values; if it means a \
                  missing value, leave those fields empty",
-                counted(value.rows, "row")
+                format_count(value.rows, "row")
             ));
         }
         let [a, b] = find_lookalikes(column)?.map(quoted);
@@ -130,7 +131,7 @@ pub(super) fn names(
 }
 
 /// Finds two values that differ only in case, a final period or leading zeros.
-fn find_lookalikes(column: &Profile) -> Option<[&str; 2]> {
+fn find_lookalikes(column: &ColumnProfile) -> Option<[&str; 2]> {
     let mut seen = HashMap::new();
     column.values_in_order().into_iter().find_map(|(name, _)| {
         let earlier = seen.insert(fold_case(name.trim_start_matches('0')), name)?;

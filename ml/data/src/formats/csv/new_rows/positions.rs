@@ -14,7 +14,7 @@ use crate::formats::csv::preprocessing::{Field, Preprocessing};
 use crate::formats::csv::records::{Record, Records};
 use crate::formats::csv::settings::{ParseSettings, Separator};
 use crate::formats::csv::write::open_records;
-use crate::humanize::counted;
+use crate::humanize::format_count;
 
 /// The number of leading rows searched for a header.
 const MAX_HEADER_SEARCH_ROWS: usize = 20;
@@ -296,7 +296,7 @@ fn match_by_position(width: usize, model: &Preprocessing) -> Result<Positions, S
         return Err(format!(
             "rows have {}; expected {} as in the training data, or {} without the label: \
              provide the same columns",
-            counted(width as u64, "field"),
+            format_count(width as u64, "field"),
             model.width,
             model.width - 1
         ));

@@ -3,7 +3,7 @@
 use super::*;
 use crate::cache::Cache;
 use crate::formats::csv::{FORMAT, ParserVersion};
-use crate::{DataHints, DataSpec, Samples, digest_file, look};
+use crate::{DataHints, DataSpec, Samples, digest_file, inspection};
 
 const TREES: &str =
     "height,soil,species\n1.5,clay,oak\n,sand,fir\n3.25,,oak\n4,sand,fir\n2,sand,oak\n7,clay,fir\n";
@@ -12,7 +12,7 @@ const TREES: &str =
 /// on those samples.
 fn build_samples(
     text: &str,
-    missing: Fill,
+    missing: MissingValues,
     pretrained: Option<&Samples>,
 ) -> Result<Samples, DataError> {
     let folder = tempfile::tempdir().unwrap();
@@ -24,7 +24,7 @@ fn build_samples(
         parser_version: Some(ParserVersion::LATEST),
         ..DataHints::for_format(&FORMAT)
     };
-    let mut found = look::find(&source, &hints)?;
+    let mut found = inspection::find(&source, &hints)?;
     if let Some(pretrained) = pretrained {
         pretrained.preprocessing().unwrap().align_with_model(
             &pretrained.table_stats().classes,
@@ -70,7 +70,11 @@ fn read_for_inference(trained: &Samples, text: &str) -> Result<(Vec<f32>, Vec<u3
 
 #[test]
 fn rows_match_their_training_samples() {
-    for missing in [Fill::Mean, Fill::Value(7.0), Fill::Drop] {
+    for missing in [
+        MissingValues::Mean,
+        MissingValues::Value(7.0),
+        MissingValues::Drop,
+    ] {
         let trained = build_samples(TREES, missing, None).unwrap();
         assert_eq!(
             read_for_inference(&trained, TREES).unwrap(),
@@ -82,7 +86,7 @@ fn rows_match_their_training_samples() {
 
 #[test]
 fn single_row_is_read_in_any_dialect() {
-    let trained = build_samples(TREES, Fill::Mean, None).unwrap();
+    let trained = build_samples(TREES, MissingValues::Mean, None).unwrap();
     for text in [
         "1.5,clay",
         "1.5,clay,oak\n",
@@ -101,7 +105,7 @@ fn single_row_is_read_in_any_dialect() {
 
 #[test]
 fn invalid_input_is_reported() {
-    let trained = build_samples(TREES, Fill::Mean, None).unwrap();
+    let trained = build_samples(TREES, MissingValues::Mean, None).unwrap();
     for (text, expected) in [
         ("width,soil\n1,clay\n2,sand\n", "is missing \"height\""),
         (
@@ -128,15 +132,15 @@ fn invalid_input_is_reported() {
 
 #[test]
 fn fine_tuning_uses_the_preprocessing_of_the_saved_model() {
-    let trained = build_samples(TREES, Fill::Mean, None).unwrap();
+    let trained = build_samples(TREES, MissingValues::Mean, None).unwrap();
     let other = "height,soil,species\n40.5,sand,fir\n50,clay,oak\n60,sand,oak\n70,clay,fir\n";
-    let fine_tuned = build_samples(other, Fill::Mean, Some(&trained)).unwrap();
+    let fine_tuned = build_samples(other, MissingValues::Mean, Some(&trained)).unwrap();
     assert_eq!(
         all_rows(&fine_tuned),
         read_for_inference(&trained, other).unwrap()
     );
     let swapped = "soil,height,species\nsand,4.5,fir\nclay,5,oak\nsand,6,oak\n";
-    let error_text = build_samples(swapped, Fill::Mean, Some(&trained))
+    let error_text = build_samples(swapped, MissingValues::Mean, Some(&trained))
         .unwrap_err()
         .to_string();
     assert!(
@@ -148,18 +152,23 @@ fn fine_tuning_uses_the_preprocessing_of_the_saved_model() {
 #[test]
 fn other_columns_do_not_get_the_statistics_of_a_saved_model() {
     let (trained, other) = (
-        build_samples(TREES, Fill::Mean, None).unwrap(),
+        build_samples(TREES, MissingValues::Mean, None).unwrap(),
         TREES.replace("height", "age").replace("1.5", "90"),
     );
-    let [fine_tuned, from_scratch] = [Some(&trained), None]
-        .map(|pretrained| all_rows(&build_samples(&other, Fill::Mean, pretrained).unwrap()));
+    let [fine_tuned, from_scratch] = [Some(&trained), None].map(|pretrained| {
+        all_rows(&build_samples(&other, MissingValues::Mean, pretrained).unwrap())
+    });
     assert_eq!(fine_tuned, from_scratch);
 }
 
 #[test]
 fn row_count_is_exact_for_one_column_or_numeric_names() {
-    let single_column =
-        build_samples("age,species\n1,oak\n,fir\n3,oak\n", Fill::Mean, None).unwrap();
+    let single_column = build_samples(
+        "age,species\n1,oak\n,fir\n3,oak\n",
+        MissingValues::Mean,
+        None,
+    )
+    .unwrap();
     assert_eq!(
         read_for_inference(&single_column, "age\n1\n\"\"\n3\n")
             .unwrap()
@@ -167,7 +176,12 @@ fn row_count_is_exact_for_one_column_or_numeric_names() {
         all_rows(&single_column).0
     );
     let rows = "1.5,2.5,3.5,oak\n4.5,1.5,2.5,fir\n".repeat(6);
-    let spectra = build_samples(&format!("400,500,600,species\n{rows}"), Fill::Mean, None).unwrap();
+    let spectra = build_samples(
+        &format!("400,500,600,species\n{rows}"),
+        MissingValues::Mean,
+        None,
+    )
+    .unwrap();
     assert_eq!(
         read_for_inference(&spectra, "600,400,500\n3.5,1.5,2.5\n")
             .unwrap()
@@ -194,7 +208,7 @@ fn row_outcomes(trained: &Samples, text: &str) -> (String, Vec<String>) {
 
 #[test]
 fn every_input_row_has_one_outcome() {
-    let trained = build_samples(TREES, Fill::Mean, None).unwrap();
+    let trained = build_samples(TREES, MissingValues::Mean, None).unwrap();
     for (text, expected, remark) in [
         ("3,\n3,clay\n4,sand\n", "rrr", "missing values filled in: 1"),
         (
@@ -256,13 +270,13 @@ fn every_input_row_has_one_outcome() {
 fn first_row_of_known_categories_is_not_a_header() {
     let rows = "red,large,oak\nblue,small,fir\nred,small,fir\nblue,large,oak\n".repeat(2);
     for header in ["", "colour,size,species\n"] {
-        let trained = build_samples(&format!("{header}{rows}"), Fill::Mean, None).unwrap();
+        let trained = build_samples(&format!("{header}{rows}"), MissingValues::Mean, None).unwrap();
         assert_eq!(
             row_outcomes(&trained, "red,large\nblue,small\n"),
             ("rr".into(), vec![])
         );
     }
-    let unnamed = build_samples(&rows, Fill::Mean, None).unwrap();
+    let unnamed = build_samples(&rows, MissingValues::Mean, None).unwrap();
     let (outcomes, remarks) = row_outcomes(&unnamed, "colour,size\nblue,small\n");
     assert_eq!(outcomes, "r");
     assert!(
@@ -274,7 +288,7 @@ fn first_row_of_known_categories_is_not_a_header() {
 #[test]
 fn possible_thousands_separators_are_rejected_or_reported() {
     let text = "age,income,label\n20,900,no\n30,8000,yes\n40,700,no\n50,9000,yes\n";
-    let trained = build_samples(text, Fill::Mean, None).unwrap();
+    let trained = build_samples(text, MissingValues::Mean, None).unwrap();
     for rows in ["30,5;8.000\n", "30;8.000\n40,5;900\n", "30.5;8,000\n"] {
         let error = read_for_inference(&trained, &format!("age;income\n{rows}")).unwrap_err();
         assert!(error.to_string().contains("use one notation"), "{error}");
@@ -295,7 +309,7 @@ fn possible_thousands_separators_are_rejected_or_reported() {
 #[test]
 fn flags_match_in_any_case() {
     let text = "member,x,label\nTrue,1.5,a\nFalse,2.5,a\nTrue,3.5,b\nFalse,0.5,b\n";
-    let trained = build_samples(text, Fill::Mean, None).unwrap();
+    let trained = build_samples(text, MissingValues::Mean, None).unwrap();
     for text in ["x,member\n1.5,TRUE\n", "{\"x\": 1.5, \"member\": true}\n"] {
         assert_eq!(
             read_for_inference(&trained, text).unwrap().0,
@@ -316,14 +330,14 @@ fn timestamps_give_the_same_features_as_small_numbers() {
         });
         format!("time,label\n,a\n{}", rows.collect::<String>())
     };
-    let [small, large] =
-        [0, 1_700_000_000].map(|start| build_samples(&table(start), Fill::Mean, None).unwrap());
+    let [small, large] = [0, 1_700_000_000]
+        .map(|start| build_samples(&table(start), MissingValues::Mean, None).unwrap());
     for (small, large) in all_rows(&small).0.iter().zip(all_rows(&large).0) {
         // The stored mean is an f64 near 6e8, which is rounded to about 1e-7.
         assert!((small - large).abs() < 1e-6, "{small} != {large}");
     }
     let text = table(1_700_000_000);
     assert_eq!(read_for_inference(&large, &text).unwrap(), all_rows(&large));
-    let fine_tuned = build_samples(&text, Fill::Mean, Some(&large)).unwrap();
+    let fine_tuned = build_samples(&text, MissingValues::Mean, Some(&large)).unwrap();
     assert_eq!(all_rows(&fine_tuned), all_rows(&large));
 }

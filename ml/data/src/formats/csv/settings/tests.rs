@@ -18,7 +18,7 @@ fn default_is_empty_and_other_settings_round_trip() {
         texts: BTreeMap::from([(5, vec!["a".to_owned(), "b \"c\"".to_owned()])]),
         offsets: BTreeMap::from([(1, 1.7e9)]),
         classes: vec!["oak".to_owned(), "é".to_owned()],
-        missing: Some(Fill::Value(0.5)),
+        missing: Some(MissingValues::Value(0.5)),
         standardize: true,
         statistics: None,
     };

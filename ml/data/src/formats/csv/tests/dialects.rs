@@ -221,7 +221,7 @@ fn none_and_minus_are_classes_among_similar_values() {
         "{problem}"
     );
     let drop_hints = DataHints {
-        missing: Some(Fill::Drop),
+        missing: Some(MissingValues::Drop),
         ..hints()
     };
     let found = inspect_bytes("rows.csv", text.as_bytes(), &drop_hints).expect("a table");

@@ -31,7 +31,7 @@ fn timestamps() -> String {
 #[test]
 fn version_1_keeps_the_settings_of_release_2_and_warns() {
     let hints = DataHints {
-        missing: Some(Fill::Drop),
+        missing: Some(MissingValues::Drop),
         standardize: true,
         ..hints()
     };
@@ -163,7 +163,7 @@ fn summary_counts_only_the_rows_that_are_used() {
         _ => format!("{},{row},{}", row % 7, row % 2),
     });
     let hints = DataHints {
-        missing: Some(Fill::Drop),
+        missing: Some(MissingValues::Drop),
         ..latest_hints()
     };
     let found = inspect_with(&text, &hints);

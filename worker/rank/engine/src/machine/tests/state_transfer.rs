@@ -42,7 +42,7 @@ fn records_are_inherited_with_the_state() {
 
 #[test]
 fn sharded_state_is_partial_until_parameters_are_gathered() {
-    let rules = Rules {
+    let rules = JobSettings {
         is_sharded: true,
         is_partitioned: false,
         ..RULES

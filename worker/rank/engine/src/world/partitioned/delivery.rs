@@ -8,7 +8,7 @@ use std::sync::Arc;
 use muster_cluster::tree::{self, IndexRange};
 use muster_trainer::sums::{self, IncomingSums};
 
-use super::FieldRunner;
+use super::WorkloadRunner;
 use super::staged::StageSums;
 use crate::control::ActivityKind;
 use crate::error::RankError;
@@ -27,7 +27,7 @@ impl LocalSums {
 
 type Totals<'a> = Vec<(&'a Piece, Cow<'a, [f32]>)>;
 
-impl<P: Process> FieldRunner<'_, P> {
+impl<P: Process> WorkloadRunner<'_, P> {
     pub(super) async fn deliver(&mut self, held: &StageSums) -> Result<IncomingSums, RankError> {
         let subtrees = held.iter().flat_map(|(entry, sums)| {
             sums.subtrees()

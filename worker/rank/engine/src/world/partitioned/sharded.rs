@@ -10,23 +10,23 @@ use std::collections::BTreeSet;
 
 use muster_cluster::tree;
 use muster_collective::Pool;
-use muster_trainer::chain::Parameters;
+use muster_trainer::sequential::Parameters;
 use muster_trainer::shard_pass::{self, CHUNKS_AT_ONCE, ShardPass};
 use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Metrics, Vector};
 
-use super::FieldRunner;
+use super::WorkloadRunner;
 use crate::control::ActivityKind;
 use crate::error::{RankError, fatal};
 use crate::held::PartialSums;
 use crate::process::{LifecyclePoint, Links as _, Process, StepSum};
 
-impl<P: Process> FieldRunner<'_, P> {
+impl<P: Process> WorkloadRunner<'_, P> {
     pub(super) async fn sum_sharded(
         &mut self,
         mut shard_passes: Vec<ShardPass<'_>>,
     ) -> Result<IncomingSums, RankError> {
-        let (chain, last) = (self.chain, self.workload.sections.end - 1);
+        let (model, last) = (self.model, self.workload.sections.end - 1);
         for shard_pass in &shard_passes {
             self.work
                 .process
@@ -41,14 +41,14 @@ impl<P: Process> FieldRunner<'_, P> {
                 })?;
             }
         }
-        let (mut sums, tied) = (self.empty_sums(), shard_pass::tied_entries(chain));
+        let (mut sums, tied) = (self.empty_sums(), shard_pass::tied_entries(model));
         for section in (0..=last).rev() {
             let parameters = self.gather_section(section).await?;
-            let mut entries = shard_pass::entries(chain, section..section + 1);
+            let mut entries = shard_pass::entries(model, section..section + 1);
             entries.retain(|entry| section == 0 || !tied.contains(entry));
             let len = entries
                 .iter()
-                .map(|entry| chain.layout().entries()[*entry].len())
+                .map(|entry| model.layout().entries()[*entry].len())
                 .sum();
             // Sections differ in length, so vectors are not kept for reuse.
             let mut held = PartialSums::new(
@@ -115,7 +115,7 @@ impl<P: Process> FieldRunner<'_, P> {
         let mut rest = &reduced[..];
         for entry in entries
             .iter()
-            .map(|entry| &self.chain.layout().entries()[*entry])
+            .map(|entry| &self.model.layout().entries()[*entry])
         {
             let values;
             (values, rest) = rest.split_at(entry.len());
@@ -143,7 +143,7 @@ impl<P: Process> FieldRunner<'_, P> {
                 let parameters = self.gather_after_barrier(section).await?;
                 for (chunk, samples) in &mut batch {
                     all_metrics.extend(self.evaluate(*chunk, || {
-                        samples.forward(self.chain, section..section + 1, &parameters)
+                        samples.forward(self.model, section..section + 1, &parameters)
                     })?);
                 }
             }
@@ -153,7 +153,7 @@ impl<P: Process> FieldRunner<'_, P> {
 
     async fn gather_section(&mut self, section: usize) -> Result<Parameters, RankError> {
         self.work
-            .gather_parameters(self.links, &self.agreed.segments, self.chain, |_| {
+            .gather_parameters(self.links, &self.agreed.segments, self.model, |_| {
                 section..section + 1
             })
             .await

@@ -8,10 +8,10 @@ use muster_cluster::ids::{RankId, ShardId};
 use muster_cluster::partition::{self, Op};
 use muster_collective::{Accumulator, Pool};
 use muster_trainer::Metrics;
-use muster_trainer::chain::Parameters;
+use muster_trainer::sequential::Parameters;
 use muster_trainer::shard_pass::{self, Rows, ShardPass};
 
-use super::FieldRunner;
+use super::WorkloadRunner;
 use crate::control::ActivityKind;
 use crate::error::{RankError, fatal};
 use crate::process::{LifecyclePoint, Links as _, Process};
@@ -23,17 +23,17 @@ pub(super) type StageSums = BTreeMap<usize, Accumulator>;
 /// The rank of an adjacent stage, and the index of the section at which the later stage starts.
 type Neighbour = Option<(RankId, usize)>;
 
-impl<P: Process> FieldRunner<'_, P> {
+impl<P: Process> WorkloadRunner<'_, P> {
     /// Runs the forward and backward passes of a step's shards.
     pub(super) async fn run_stage(
         &mut self,
         shard_passes: Vec<ShardPass<'_>>,
         lookahead: u32,
     ) -> Result<StageSums, RankError> {
-        let (process, chain) = (&self.work.process, self.chain);
+        let (process, model) = (&self.work.process, self.model);
         let (ranks, stage) = self.agreed.arrangement.stage_of(self.local_rank);
         let (first, last) = (ranks[0], ranks[ranks.len() - 1]);
-        let mut tied = shard_pass::tied_entries(chain);
+        let mut tied = shard_pass::tied_entries(model);
         tied.retain(|_| first != last && [first, last].contains(&self.local_rank));
         let mut shard_passes: BTreeMap<ShardId, _> = shard_passes
             .into_iter()
@@ -49,7 +49,7 @@ impl<P: Process> FieldRunner<'_, P> {
             lookahead,
             !tied.is_empty(),
         ) {
-            let (Op::Forward(shard) | Op::Backward(shard) | Op::Tie(shard)) = op;
+            let (Op::Forward(shard) | Op::Backward(shard) | Op::AddTiedGradient(shard)) = op;
             let shard_pass = shard_passes
                 .get_mut(&shard)
                 .expect("invariant: the schedule contains only the workload's shards");
@@ -67,7 +67,7 @@ impl<P: Process> FieldRunner<'_, P> {
                     }
                     self.add(shard_pass, &mut sums, |_| true)?;
                 }
-                Op::Tie(_) => {
+                Op::AddTiedGradient(_) => {
                     for entry in &tied {
                         let message = self.receive(first).await?;
                         self.compute(shard, || shard_pass.receive_tied(*entry, &message))?;
@@ -135,11 +135,11 @@ impl<P: Process> FieldRunner<'_, P> {
         let sums = |entry: usize| {
             Accumulator::new(
                 num_shards,
-                self.chain.layout().entries()[entry].len(),
+                self.model.layout().entries()[entry].len(),
                 pool.clone(),
             )
         };
-        summed_entries(self.chain, &self.workload.sections)
+        summed_entries(self.model, &self.workload.sections)
             .into_iter()
             .map(|entry| (entry, sums(entry)))
             .collect()
@@ -178,7 +178,7 @@ impl<P: Process> FieldRunner<'_, P> {
             self.receive_rows(previous, &mut samples.rows).await?;
             let rows = self.evaluate(chunk, || {
                 all_metrics.extend(samples.forward(
-                    self.chain,
+                    self.model,
                     self.workload.sections.clone(),
                     &parameters,
                 )?);
@@ -195,7 +195,7 @@ impl<P: Process> FieldRunner<'_, P> {
     async fn gather_stage(&mut self) -> Result<Parameters, RankError> {
         let sections_for = |rank| self.agreed.arrangement.workload(rank).sections.clone();
         self.work
-            .gather_parameters(self.links, &self.agreed.segments, self.chain, sections_for)
+            .gather_parameters(self.links, &self.agreed.segments, self.model, sections_for)
             .await
     }
 
@@ -220,10 +220,10 @@ impl<P: Process> FieldRunner<'_, P> {
         self.work.begin(ActivityKind::Transferring);
         let values = self
             .links
-            .recv_vector(from, rows.len_at(self.chain, boundary))
+            .recv_vector(from, rows.len_at(self.model, boundary))
             .await;
         rows.receive(
-            self.chain,
+            self.model,
             values.map_err(|error| self.work.close_on_error(&error))?,
         );
         Ok(())

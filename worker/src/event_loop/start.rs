@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use muster_proto::v1;
 use muster_worker_core::agent::{Input, process_key};
 
-use super::{Hub, Process};
+use super::{EventLoop, Process};
 use crate::child;
 use crate::error::Error;
 use crate::probe::{ProbeResult, probe};
@@ -38,7 +38,7 @@ impl ProbeBackoff {
     }
 }
 
-impl Hub {
+impl EventLoop {
     pub(super) fn start_rank(&mut self, key: v1::RankKey, cuda: Option<u32>) {
         if let Some(graceful_shutdown) = &mut self.graceful_shutdown {
             graceful_shutdown.unstarted.push(key);

@@ -5,7 +5,7 @@ use std::error::Error;
 /// Formats an error with its causes, outermost first. Omits a cause whose message is already
 /// included.
 #[must_use]
-pub fn chain(error: &dyn Error) -> String {
+pub fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -35,6 +35,6 @@ mod tests {
                 Some(Box::new(Layer("why", None))),
             ))),
         );
-        assert_eq!(chain(&error), "cannot open a: not found: why");
+        assert_eq!(error_chain(&error), "cannot open a: not found: why");
     }
 }

@@ -5,12 +5,12 @@
 use super::observed_world::ObservedWorld;
 use super::rank_status::{RankStatus, RunningJob};
 use crate::ids::Step;
-use crate::state::{Job, Outcome, Poison, World};
+use crate::state::{Job, Outcome, SuspectShards, World};
 use crate::tree::{self, IndexRange};
 
 /// A job fails after this many consecutive worlds (process groups) have lost a rank on the same
 /// shard of the same step.
-pub const MAX_POISONED_WORLDS: u32 = 5;
+pub const MAX_SUSPECT_WORLDS: u32 = 5;
 
 /// Returns the suspected shards after `world` has lost ranks at `step`, if any. `computed` are the
 /// shards of that step that survivors computed without crashing. Falling back to an earlier step
@@ -21,13 +21,16 @@ pub(super) fn next(
     statuses: &[RankStatus<'_>],
     step: Step,
     computed: &[IndexRange],
-) -> Option<Poison> {
+) -> Option<SuspectShards> {
     let job = running.job;
     if job.spec.restarts.is_some() {
         // These ranks restart a program from the beginning and do not compute individual shards.
         return None;
     }
-    let mut previous = job.poison.clone().filter(|previous| previous.step >= step);
+    let mut previous = job
+        .suspect_shards
+        .clone()
+        .filter(|previous| previous.step >= step);
     if let Some(previous) = previous.as_mut().filter(|previous| previous.step == step) {
         previous.shards = tree::difference(&previous.shards, computed);
     }
@@ -47,7 +50,7 @@ pub(super) fn next(
     // Ranks that fail for unrelated reasons usually have different shards.
     let common = tree::intersection(&previous_shards, &shards);
     let is_repeat = !common.is_empty();
-    Some(Poison {
+    Some(SuspectShards {
         step,
         shards: if is_repeat { common } else { shards },
         num_worlds: if is_repeat {
@@ -63,23 +66,24 @@ pub(super) fn next(
 pub(super) fn failure_outcome(
     job: &Job,
     observed_world: Option<&ObservedWorld>,
-    poison: Option<&Poison>,
+    suspect_shards: Option<&SuspectShards>,
     reason: &str,
 ) -> Option<Outcome> {
-    let poison = poison.filter(|poison| poison.num_worlds >= MAX_POISONED_WORLDS)?;
+    let suspect_shards =
+        suspect_shards.filter(|suspect_shards| suspect_shards.num_worlds >= MAX_SUSPECT_WORLDS)?;
     let name = |range: &IndexRange| match range.num_shards() {
         1 => range.start.to_string(),
         _ => range.to_string(),
     };
-    let shards: Vec<String> = poison.shards.iter().map(name).collect();
-    let samples = observed_world.map(|observations| samples(observations, poison));
+    let shards: Vec<String> = suspect_shards.shards.iter().map(name).collect();
+    let samples = observed_world.map(|observations| samples(observations, suspect_shards));
     let tail = observed_world.map(|observations| log_tail(&observations.log_tail));
     let reason = format!(
         "{} consecutive attempts lost a rank that was assigned shard {} of step {}{}; last \
          failure: {reason}{}",
-        poison.num_worlds,
+        suspect_shards.num_worlds,
         shards.join(", "),
-        poison.step,
+        suspect_shards.step,
         samples.unwrap_or_default(),
         tail.unwrap_or_default(),
     );
@@ -90,12 +94,12 @@ pub(super) fn failure_outcome(
 }
 
 /// Lists the first samples of the suspected shards, in parentheses; empty if they are unknown.
-fn samples(observed_world: &ObservedWorld, poison: &Poison) -> String {
+fn samples(observed_world: &ObservedWorld, suspect_shards: &SuspectShards) -> String {
     let suspect = observed_world.suspect.as_ref();
-    let suspect = suspect.filter(|suspect| suspect.step == poison.step);
+    let suspect = suspect.filter(|suspect| suspect.step == suspect_shards.step);
     let rows = suspect.into_iter().flat_map(|suspect| &suspect.rows);
     let is_suspected = |shard: u32| {
-        let mut ranges = poison.shards.iter();
+        let mut ranges = suspect_shards.shards.iter();
         ranges.any(|range| range.start <= shard && shard < range.end)
     };
     let rows = rows.filter(|(shard, rows)| is_suspected(**shard) && !rows.is_empty());
@@ -134,11 +138,11 @@ fn suspects(
     statuses: &[RankStatus<'_>],
     step: Step,
 ) -> Vec<IndexRange> {
-    let finish = world
-        .finish
+    let recovery = world
+        .recovery
         .as_ref()
         .filter(|_| world.first_step == step)
-        .map(|finish| &finish.parts);
+        .map(|recovery| &recovery.parts);
     let is_lost = |status: &RankStatus<'_>| {
         matches!(status, RankStatus::Gone(_) | RankStatus::Unreachable(_))
     };
@@ -148,7 +152,7 @@ fn suspects(
         if let Some(shards) = workload_shards.get(rank) {
             return vec![*shards];
         }
-        let part = finish.and_then(|parts| parts.get(rank));
+        let part = recovery.and_then(|parts| parts.get(rank));
         part.map_or_else(|| vec![placement.shards], |part| part.shards.clone())
     });
     tree::union(&shards.collect::<Vec<_>>())

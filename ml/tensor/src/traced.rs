@@ -5,8 +5,8 @@
 use std::ops::Range;
 
 use crate::array::Array;
+use crate::feature_maps::Statistics;
 use crate::layout::Dims;
-use crate::maps::Statistics;
 use crate::tape::{Gradients, Node};
 use crate::var::Convolution;
 
@@ -24,7 +24,7 @@ impl From<Array> for TracedArray {
 }
 
 /// Returns the node of the first input that depends on a parameter.
-fn first_recorded(inputs: [&Option<Node>; 3]) -> Option<Node> {
+fn first_traced(inputs: [&Option<Node>; 3]) -> Option<Node> {
     inputs.into_iter().flatten().next().cloned()
 }
 
@@ -101,7 +101,7 @@ impl TracedArray {
     /// Adds elementwise. The shapes must match if either operand is recorded.
     pub(crate) fn add(self, other: Self) -> Self {
         self.check_shape(&other);
-        let first = first_recorded([&self.node, &other.node, &None]);
+        let first = first_traced([&self.node, &other.node, &None]);
         let (left, right) = (self.node, other.node);
         Self::from_inputs(self.array.add(other.array), first, |gradient, gradients| {
             if let Some(left) = left {
@@ -116,7 +116,7 @@ impl TracedArray {
     /// Multiplies elementwise, with the same shape rule as [`Self::add`].
     pub(crate) fn mul(self, other: Self) -> Self {
         self.check_shape(&other);
-        let Some(first) = first_recorded([&self.node, &other.node, &None]) else {
+        let Some(first) = first_traced([&self.node, &other.node, &None]) else {
             return self.array.mul(other.array).into();
         };
         let results = self.array.clone().mul(other.array.clone());
@@ -149,7 +149,7 @@ impl TracedArray {
             }
             None => (product, None),
         };
-        let first = first_recorded([&self.node, &weight.node, &bias_node]);
+        let first = first_traced([&self.node, &weight.node, &bias_node]);
         Self::from_inputs(results, first, |gradient, gradients| {
             if let Some(node) = self.node {
                 let transposed = weight.array.swap_dims(0, 1);
@@ -186,7 +186,7 @@ impl TracedArray {
             }
             None => (maps, None),
         };
-        let first = first_recorded([&self.node, &weight.node, &bias_node]);
+        let first = first_traced([&self.node, &weight.node, &bias_node]);
         Self::from_inputs(results, first, move |gradient, gradients| {
             let (images, kernels) = (self.array.shape(), weight.array.shape());
             if let Some(node) = bias_node {
@@ -233,7 +233,7 @@ impl TracedArray {
 
     /// Applies batch normalization using the statistics of this batch, and also returns them.
     pub(crate) fn batch_norm(self, [weight, bias]: [Self; 2], epsilon: f32) -> (Self, Statistics) {
-        let first = first_recorded([&self.node, &weight.node, &bias.node]);
+        let first = first_traced([&self.node, &weight.node, &bias.node]);
         let statistics = Statistics::from_images(&self.array);
         let nodes = [weight.node, bias.node];
         let (weight, bias) = (weight.array.into_vec(), bias.array.into_vec());

@@ -6,16 +6,16 @@ mod frozen;
 
 use std::path::Path;
 
-use muster_trainer::chain::Chain;
-use muster_trainer::checkpoint::{SavedModel, Which};
+use muster_trainer::checkpoint::{ParameterChoice, SavedModel};
 use muster_trainer::data::quoted_list;
 use muster_trainer::job::{JobSpec, Resolved, Table, TableError};
 use muster_trainer::recipe::Recipe;
+use muster_trainer::sequential::SequentialModel;
 use muster_trainer::{Dataset, Device, Learner, LearnerError, NotFinite};
 
 use self::frozen::FineTuningLearner;
 use crate::families::family_of;
-use crate::family::Takes;
+use crate::family::InputKind;
 use crate::saved::{MatchedTensors, strip_layer_prefix};
 
 /// Rejects invalid combinations of the fine-tuning keys.
@@ -70,33 +70,34 @@ fn pretrained_error(error: impl std::fmt::Display) -> LearnerError {
     LearnerError(format!("model.from: {error}"))
 }
 
-fn as_chain(learner: &dyn Learner) -> &dyn Chain {
+fn as_sequential(learner: &dyn Learner) -> &dyn SequentialModel {
     learner.chain().expect("invariant: every family is a chain")
 }
 
 /// Opens the saved model in `model.from` and matches its tensors to the layout. Returns `None` if
 /// the key is not set.
 fn load_pretrained(
-    chain: &dyn Chain,
+    model: &dyn SequentialModel,
     recipe: &Recipe,
 ) -> Result<Option<MatchedTensors>, LearnerError> {
     let table = &recipe.table;
     let Some(path) = table.get("model.from") else {
         return Ok(None);
     };
-    let saved = SavedModel::open(Path::new(path), Which::Best).map_err(pretrained_error)?;
+    let saved =
+        SavedModel::open(Path::new(path), ParameterChoice::Best).map_err(pretrained_error)?;
     if saved.digest() != table.text("model.from_digest")? {
         return Err(pretrained_error(saved.error(
             "the weights have changed since the job was submitted; restore them, or start \
              over with --fresh",
         )));
     }
-    let (family, layout) = (family_of(table)?, chain.layout());
+    let (family, layout) = (family_of(table)?, model.layout());
     // A language model's output layer is tied to its embedding, so it cannot be reinitialized.
-    let output_layer = chain
+    let output_layer = model
         .sections()
         .last()
-        .filter(|_| family.takes() != Takes::Tokens);
+        .filter(|_| family.takes() != InputKind::Tokens);
     let output_layer = output_layer
         .into_iter()
         .flat_map(|section| &section.entries);
@@ -130,12 +131,12 @@ fn load_pretrained(
 pub fn remarks(spec: &JobSpec) -> Result<Vec<String>, LearnerError> {
     let recipe = Recipe::from_spec(spec)?;
     let learner = crate::build(&recipe, Device::Cpu)?;
-    let chain = as_chain(&*learner);
-    let Some(matched) = load_pretrained(chain, &recipe)? else {
+    let model = as_sequential(&*learner);
+    let Some(matched) = load_pretrained(model, &recipe)? else {
         return Ok(Vec::new());
     };
     let mut reinitialized = Vec::new();
-    for entry in chain.layout().entries() {
+    for entry in model.layout().entries() {
         match matched.values(entry).map(|values| NotFinite::find(&values)) {
             Some(Some(_)) => {
                 return Err(pretrained_error(format!(

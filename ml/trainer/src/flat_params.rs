@@ -7,4 +7,4 @@ pub use self::layout::{Entry, Group, Layout};
 use crate::vector::Vector;
 
 /// The parameters and buffers of a model.
-pub type Arena = Vector;
+pub type FlatParams = Vector;

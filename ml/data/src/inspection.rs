@@ -13,7 +13,7 @@ use crate::decompress::digest_file;
 use crate::encoding::detect_encoding;
 use crate::error::DataError;
 use crate::formats::{DataHints, FORMATS, Format};
-use crate::head::{Head, read_head};
+use crate::head::{FileHead, read_head};
 
 pub use crate::findings::{Column, Inspection, Role};
 
@@ -36,7 +36,7 @@ pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
         Err(error) => return Err(error),
     };
     let mut formats = FORMATS.into_iter();
-    let format = formats.find(|format| (format.fits)(path, encoding));
+    let format = formats.find(|format| (format.could_match)(path, encoding));
     Ok(format.expect("the last format accepts any file"))
 }
 
@@ -44,7 +44,7 @@ pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
 ///
 /// # Errors
 /// Returns an error with the location if the file is invalid or ambiguous.
-pub fn look(path: &Path, digest: &str, hints: &DataHints) -> Result<Inspection, DataError> {
+pub fn inspect_file(path: &Path, digest: &str, hints: &DataHints) -> Result<Inspection, DataError> {
     let cache = Cache::for_user();
     let mut hasher = blake3::Hasher::new_derive_key(CACHE_VERSION);
     let hints_json = serde_json::to_vec(hints).expect("strings and finite numbers serialize");
@@ -83,11 +83,11 @@ pub fn look(path: &Path, digest: &str, hints: &DataHints) -> Result<Inspection, 
 /// is in [`Inspection::unusable_reason`].
 ///
 /// # Errors
-/// See [`look`].
+/// See [`inspection`].
 pub fn find(path: &Path, hints: &DataHints) -> Result<Inspection, DataError> {
     let (bytes, compression) = read_head(path)?;
-    (hints.format.look)(
-        &Head {
+    (hints.format.inspect)(
+        &FileHead {
             path,
             compression,
             bytes: &bytes,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use muster_cluster::ids::{ProcessId, RankId};
-use muster_cluster::plan::{self, Activity, Pace, Speed, Straggler};
+use muster_cluster::plan::{self, Activity, ProcessTimings, Straggler, WorldTimings};
 use muster_cluster::state::World;
 use muster_proto::v1;
 
@@ -52,7 +52,7 @@ struct Durations {
 
 /// The recent step timings of a job's ranks.
 #[derive(Clone, Debug, Default)]
-pub struct Paces {
+pub struct TimingTracker {
     by_process: BTreeMap<ProcessId, Durations>,
     steps: Window,
     /// The total step time since the last check.
@@ -62,9 +62,14 @@ pub struct Paces {
     checks: BTreeMap<ProcessId, VecDeque<Option<Straggler>>>,
 }
 
-impl Paces {
+impl TimingTracker {
     /// Records a step of `world` and updates `speed` with the new medians.
-    pub(crate) fn record(&mut self, world: &World, applied: &v1::StepApplied, speed: &mut Speed) {
+    pub(crate) fn record(
+        &mut self,
+        world: &World,
+        applied: &v1::StepApplied,
+        speed: &mut WorldTimings,
+    ) {
         if applied.paces.len() != world.ranks.len() {
             return;
         }
@@ -72,24 +77,24 @@ impl Paces {
         speed.step_us = self.steps.median();
         speed.num_steps = speed.num_steps.saturating_add(1);
         let ranks = (0u32..).zip(&world.ranks).zip(&applied.paces);
-        for ((rank, placement), pace) in ranks {
+        for ((rank, placement), timing) in ranks {
             let durations = self.by_process.entry(placement.process).or_default();
             // A rank sends 0 for a time that it did not measure.
-            if pace.shard_us > 0 {
-                durations.computing.push(pace.shard_us);
+            if timing.shard_us > 0 {
+                durations.computing.push(timing.shard_us);
             }
-            if pace.update_us > 0 {
-                durations.updating.push(pace.update_us);
+            if timing.update_us > 0 {
+                durations.updating.push(timing.update_us);
             }
             durations
                 .reducing
                 .push(mean_wait_caused_us(rank, &applied.paces));
-            let pace = Pace {
+            let timing = ProcessTimings {
                 computing_us: durations.computing.median(),
                 reducing_us: durations.reducing.median(),
                 updating_us: durations.updating.median(),
             };
-            speed.paces.insert(placement.process, pace);
+            speed.timings.insert(placement.process, timing);
         }
         self.since_check_ms += applied.wall_ms.max(0.0);
         if self.since_check_ms >= CHECK_INTERVAL_MS && self.steps.0.len() == WINDOW_STEPS {
@@ -98,8 +103,8 @@ impl Paces {
         }
     }
 
-    fn check_stragglers(&mut self, world: &World, speed: &Speed) {
-        let slow = plan::slow(world, speed);
+    fn check_stragglers(&mut self, world: &World, speed: &WorldTimings) {
+        let slow = plan::find_stragglers(world, speed);
         for (rank, placement) in (0u32..).map(RankId).zip(&world.ranks) {
             let checks = self.checks.entry(placement.process).or_default();
             checks.push_back(slow.get(&rank).copied());
@@ -111,7 +116,7 @@ impl Paces {
 
     /// Returns the activity in which a process has been slower than the others for a minute, if
     /// any.
-    pub(crate) fn slow(&self, process: ProcessId) -> Option<Straggler> {
+    pub(crate) fn straggler(&self, process: ProcessId) -> Option<Straggler> {
         let checks = self.checks.get(&process)?;
         let activities = [Activity::Computing, Activity::Reducing, Activity::Updating];
         let persistent = activities.into_iter().filter_map(|activity| {
@@ -140,13 +145,13 @@ impl Paces {
 }
 
 /// Returns the mean time that the other ranks waited for this rank during gradient reduction.
-fn mean_wait_caused_us(rank: u32, paces: &[v1::RankPace]) -> u32 {
-    let others = (0u32..).zip(paces).filter(|(other, _)| *other != rank);
+fn mean_wait_caused_us(rank: u32, timings: &[v1::RankPace]) -> u32 {
+    let others = (0u32..).zip(timings).filter(|(other, _)| *other != rank);
     let (mut sum, mut count) = (0u64, 0u64);
-    for (_, pace) in others {
+    for (_, timing) in others {
         count += 1;
-        if pace.awaited == rank {
-            sum += u64::from(pace.awaited_us);
+        if timing.awaited == rank {
+            sum += u64::from(timing.awaited_us);
         }
     }
     let mean = sum.checked_div(count).unwrap_or_default();
@@ -166,7 +171,7 @@ fn ms_to_us(ms: f64) -> u32 {
 mod tests {
     use super::*;
     use muster_cluster::ids::{Generation, History, Incarnation, Step, WorkerName};
-    use muster_cluster::state::{Placement, Seat};
+    use muster_cluster::state::{DeviceLocation, Placement};
     use muster_cluster::tree;
 
     fn world(processes: &[u64]) -> World {
@@ -177,7 +182,7 @@ mod tests {
             .zip(runs)
             .map(|(process, shards)| Placement {
                 process: ProcessId(*process),
-                seat: Seat {
+                location: DeviceLocation {
                     worker: WorkerName::new("w").unwrap(),
                     incarnation: Incarnation(1),
                     device: muster_cluster::Device::Cpu,
@@ -189,7 +194,7 @@ mod tests {
             generation: Generation(1),
             first_step: Step(0),
             ranks: ranks.collect(),
-            finish: None,
+            recovery: None,
             segments: Vec::new(),
         }
     }
@@ -197,7 +202,7 @@ mod tests {
     /// Builds a step from one tuple per rank: microseconds per shard, the rank that it waited for,
     /// and the wait in microseconds.
     fn step(ranks: &[(u32, u32, u32)]) -> v1::StepApplied {
-        let paces = ranks
+        let timings = ranks
             .iter()
             .map(|(shard_us, waited_for, wait_us)| v1::RankPace {
                 shard_us: *shard_us,
@@ -207,85 +212,102 @@ mod tests {
             });
         v1::StepApplied {
             wall_ms: 2.0,
-            paces: paces.collect(),
+            paces: timings.collect(),
             ..v1::StepApplied::default()
         }
     }
 
     #[test]
     fn median_ignores_one_slow_step_but_tracks_a_lasting_change() {
-        let (world, mut paces, mut speed) = (world(&[1, 2, 3]), Paces::default(), Speed::default());
+        let (world, mut timings, mut speed) = (
+            world(&[1, 2, 3]),
+            TimingTracker::default(),
+            WorldTimings::default(),
+        );
         for index in 0..20 {
             let second = if index == 10 { 90_000 } else { 200 };
             let step = step(&[(100, 1, 40), (second, 0, 0), (100, 1, 20)]);
-            paces.record(&world, &step, &mut speed);
+            timings.record(&world, &step, &mut speed);
         }
         assert_eq!((speed.step_us, speed.num_steps), (2_000, 20));
-        let expected = Pace {
+        let expected = ProcessTimings {
             computing_us: 200,
             reducing_us: 30,
             updating_us: 50,
         };
-        assert_eq!(speed.paces[&ProcessId(2)], expected);
-        assert_eq!(speed.paces[&ProcessId(1)].reducing_us, 0);
+        assert_eq!(speed.timings[&ProcessId(2)], expected);
+        assert_eq!(speed.timings[&ProcessId(1)].reducing_us, 0);
         for _ in 0..9 {
-            paces.record(
+            timings.record(
                 &world,
                 &step(&[(100, 0, 0), (900, 0, 0), (100, 0, 0)]),
                 &mut speed,
             );
         }
-        assert_eq!(speed.paces[&ProcessId(2)].computing_us, 900);
+        assert_eq!(speed.timings[&ProcessId(2)].computing_us, 900);
     }
 
     /// Records `seconds` of steps in which the second rank takes `shard_us` per shard.
-    fn record_steps(paces: &mut Paces, speed: &mut Speed, seconds: u32, shard_us: u32) {
+    fn record_steps(
+        timings: &mut TimingTracker,
+        speed: &mut WorldTimings,
+        seconds: u32,
+        shard_us: u32,
+    ) {
         let world = world(&[1, 2, 3]);
         for _ in 0..seconds * 10 {
             let applied = v1::StepApplied {
                 wall_ms: 100.0,
                 ..step(&[(10_000, 1, 40), (shard_us, 0, 0), (10_000, 1, 20)])
             };
-            paces.record(&world, &applied, speed);
+            timings.record(&world, &applied, speed);
         }
     }
 
     #[test]
     fn rank_is_reported_slow_after_a_minute() {
-        let (mut paces, mut speed) = (Paces::default(), Speed::default());
-        record_steps(&mut paces, &mut speed, 60, 10_000);
+        let (mut timings, mut speed) = (TimingTracker::default(), WorldTimings::default());
+        record_steps(&mut timings, &mut speed, 60, 10_000);
         // The second rank's machine is busy for a few seconds.
-        record_steps(&mut paces, &mut speed, 8, 800_000);
-        record_steps(&mut paces, &mut speed, 12, 10_000);
-        assert_eq!(paces.slow(ProcessId(2)), None);
-        record_steps(&mut paces, &mut speed, 45, 30_000);
-        assert_eq!(paces.slow(ProcessId(2)), None, "not slow for long enough");
-        record_steps(&mut paces, &mut speed, 15, 30_000);
+        record_steps(&mut timings, &mut speed, 8, 800_000);
+        record_steps(&mut timings, &mut speed, 12, 10_000);
+        assert_eq!(timings.straggler(ProcessId(2)), None);
+        record_steps(&mut timings, &mut speed, 45, 30_000);
+        assert_eq!(
+            timings.straggler(ProcessId(2)),
+            None,
+            "not slow for long enough"
+        );
+        record_steps(&mut timings, &mut speed, 15, 30_000);
         let slow = Straggler {
             activity: Activity::Computing,
             percent: 300,
         };
-        assert_eq!(paces.slow(ProcessId(2)), Some(slow));
-        assert_eq!(paces.slow(ProcessId(1)), None);
+        assert_eq!(timings.straggler(ProcessId(2)), Some(slow));
+        assert_eq!(timings.straggler(ProcessId(1)), None);
         // The rank stays slow across a world change, until it is as fast as the others.
-        let mut paces = paces.for_next_world(&world(&[1, 2]));
-        assert_eq!(paces.slow(ProcessId(2)), Some(slow));
-        record_steps(&mut paces, &mut speed, 20, 10_000);
-        assert_eq!(paces.slow(ProcessId(2)), None);
+        let mut timings = timings.for_next_world(&world(&[1, 2]));
+        assert_eq!(timings.straggler(ProcessId(2)), Some(slow));
+        record_steps(&mut timings, &mut speed, 20, 10_000);
+        assert_eq!(timings.straggler(ProcessId(2)), None);
     }
 
     #[test]
     fn unmeasured_times_are_ignored() {
-        let (world, mut paces, mut speed) = (world(&[1, 2]), Paces::default(), Speed::default());
-        paces.record(&world, &step(&[(100, 1, 1), (0, 0, 1)]), &mut speed);
-        paces.record(&world, &step(&[(100, 1, 1)]), &mut speed);
+        let (world, mut timings, mut speed) = (
+            world(&[1, 2]),
+            TimingTracker::default(),
+            WorldTimings::default(),
+        );
+        timings.record(&world, &step(&[(100, 1, 1), (0, 0, 1)]), &mut speed);
+        timings.record(&world, &step(&[(100, 1, 1)]), &mut speed);
         assert_eq!(
             speed.num_steps, 1,
             "a record with the wrong world size is ignored"
         );
-        assert_eq!(speed.paces[&ProcessId(2)].computing_us, 0);
-        paces.record(&world, &step(&[(0, 1, 1), (300, 0, 1)]), &mut speed);
-        assert_eq!(speed.paces[&ProcessId(1)].computing_us, 100);
-        assert_eq!(speed.paces[&ProcessId(2)].computing_us, 300);
+        assert_eq!(speed.timings[&ProcessId(2)].computing_us, 0);
+        timings.record(&world, &step(&[(0, 1, 1), (300, 0, 1)]), &mut speed);
+        assert_eq!(speed.timings[&ProcessId(1)].computing_us, 100);
+        assert_eq!(speed.timings[&ProcessId(2)].computing_us, 300);
     }
 }

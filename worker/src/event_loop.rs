@@ -19,9 +19,9 @@ use v1::to_worker::Message as FromCoordinator;
 use crate::child::{self, LaunchOptions, Supervisor};
 use crate::error::Error;
 use crate::host;
-use crate::machine::Meter;
+use crate::machine::UsageReporter;
 use crate::process_handle::ProcessHandle;
-use crate::roster::{Entry, Exit};
+use crate::registry::{Entry, Exit};
 use crate::shutdown::{GracefulShutdown, Shutdown};
 use crate::stacks;
 use crate::task_event::{EventSender, LogSender, TaskEvent};
@@ -74,7 +74,7 @@ impl Process {
 }
 
 /// The state of the hub's task.
-pub(crate) struct Hub {
+pub(crate) struct EventLoop {
     agent: Agent,
     launch: LaunchOptions,
     events: EventSender,
@@ -102,16 +102,16 @@ pub(crate) struct Hub {
     rejection_reason: Option<String>,
     /// Set once the worker is asked to shut down.
     graceful_shutdown: Option<GracefulShutdown>,
-    machine: Meter,
+    machine: UsageReporter,
     /// The OpenTelemetry trace for each job's local ranks.
     traces: BTreeMap<String, Trace>,
 }
 
-impl Hub {
+impl EventLoop {
     pub(crate) fn new(
         worker: v1::RegisterWorker,
         launch: LaunchOptions,
-        machine: Meter,
+        machine: UsageReporter,
         events: EventSender,
     ) -> Self {
         Self {
@@ -196,8 +196,8 @@ impl Hub {
                 break;
             }
             tokio::select! {
-                () = shutdown.at_once.cancelled() => break,
-                () = shutdown.asked.cancelled(), if self.graceful_shutdown.is_none() => self.begin_shutdown(),
+                () = shutdown.immediate.cancelled() => break,
+                () = shutdown.graceful.cancelled(), if self.graceful_shutdown.is_none() => self.begin_shutdown(),
                 () = &mut reconnect_timeout, if !self.ready_to_register.is_cancelled() => {
                     tracing::warn!("some ranks of the previous daemon have not reconnected yet");
                     self.ready_to_register.cancel();
@@ -349,7 +349,7 @@ impl Hub {
                         permanent_failure_reason: exited.repeats.clone(),
                     };
                     self.launch
-                        .roster
+                        .registry
                         .record_exit(&(key.job.clone(), key.process), exit);
                 }
                 self.handle_input(Input::Exited(exited));
@@ -371,7 +371,9 @@ impl Hub {
         for output in outputs {
             self.execute(output);
         }
-        self.launch.roster.retain(|key| self.agent.is_tracking(key));
+        self.launch
+            .registry
+            .retain(|key| self.agent.is_tracking(key));
     }
 
     fn execute(&mut self, output: Output) {
@@ -389,7 +391,7 @@ impl Hub {
                 {
                     // Persist the key before sending. After a rollback, the next daemon must report
                     // this process's exit with the new key, or the exit would go unnoticed.
-                    self.launch.roster.record_assignment(&key);
+                    self.launch.registry.record_assignment(&key);
                     process.key.send_replace(key);
                     // If the rank has exited, a separate event reports that.
                     let _ = control.send(message);

@@ -1,4 +1,4 @@
-//! The interfaces to a device: [`Bulk`] moves vectors between devices, and [`Kernels`] computes on
+//! The interfaces to a device: [`DeviceTransport`] moves vectors between devices, and [`Kernels`] computes on
 //! them.
 
 use std::fmt;
@@ -58,9 +58,9 @@ pub enum Transfer {
     },
 }
 
-/// The sequence number of a transfer on one [`Bulk`]. Transfers complete in this order.
+/// The sequence number of a transfer on one [`DeviceTransport`]. Transfers complete in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(pub u64);
+pub struct TransferId(pub u64);
 
 /// A transfer failure, as described by the communication library.
 ///
@@ -68,12 +68,12 @@ pub struct Ticket(pub u64);
 /// reveal which rank was lost.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
-pub struct BulkError {
+pub struct DeviceTransportError {
     /// A description of the failure and, if possible, how to fix it.
     pub detail: String,
 }
 
-impl BulkError {
+impl DeviceTransportError {
     /// Creates an error with the given message.
     pub fn new(detail: impl Into<String>) -> Self {
         Self {
@@ -86,20 +86,21 @@ impl BulkError {
 ///
 /// Every rank must start the same transfers in the same order. No method blocks for longer than its
 /// timeout.
-pub trait Bulk: fmt::Debug + Send {
+pub trait DeviceTransport: fmt::Debug + Send {
     /// Starts a transfer and returns immediately. The transfer is ordered after earlier transfers
     /// and after all device work submitted to the driver before this call.
     ///
     /// # Errors
     /// Returns an error if the library rejects the transfer or has already failed.
-    fn begin(&mut self, transfer: Transfer) -> Result<Ticket, BulkError>;
+    fn begin(&mut self, transfer: Transfer) -> Result<TransferId, DeviceTransportError>;
 
     /// Waits up to `timeout` for a transfer, and returns whether it has completed. Work submitted
     /// to the driver after completion sees the transfer's writes.
     ///
     /// # Errors
     /// Returns an error if the transfer will never complete.
-    fn wait(&mut self, ticket: Ticket, timeout: Duration) -> Result<bool, BulkError>;
+    fn wait(&mut self, ticket: TransferId, timeout: Duration)
+    -> Result<bool, DeviceTransportError>;
 
     /// Aborts all transfers and the communicator without harming the process, then waits up to
     /// `timeout` until nothing accesses their regions. Returns `false` on timeout, in which case

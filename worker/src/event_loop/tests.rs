@@ -14,7 +14,7 @@ use v1::to_rank::Message as ToRank;
 
 use super::*;
 use crate::probe::{Libraries, ProbeResult};
-use crate::roster::Roster;
+use crate::registry::ProcessRegistry;
 
 /// A generous timeout, because the machine may be busy.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,8 +29,8 @@ fn key(generation: u64, rank: u32) -> v1::RankKey {
     }
 }
 
-fn meter() -> Meter {
-    Meter::start(watch::Sender::default(), PathBuf::new(), Vec::new()).unwrap()
+fn usage_reporter() -> UsageReporter {
+    UsageReporter::start(watch::Sender::default(), PathBuf::new(), Vec::new()).unwrap()
 }
 
 fn assignment(key: &v1::RankKey) -> v1::Assignment {
@@ -135,29 +135,29 @@ fn launch_options(folder: &Path) -> LaunchOptions {
         gpus: Vec::new(),
         shares_gpus: false,
         logs: folder.join("logs"),
-        roster: Arc::new(Roster::load(&folder.join("ranks")).unwrap()),
+        registry: Arc::new(ProcessRegistry::load(&folder.join("ranks")).unwrap()),
         state_folder: folder.to_owned(),
         libraries: Libraries::default(),
     }
 }
 
 /// Returns a hub with no running tasks.
-fn idle_hub(folder: &Path) -> Hub {
+fn idle_event_loop(folder: &Path) -> EventLoop {
     let (events, _) = mpsc::unbounded_channel();
     let worker = v1::RegisterWorker {
         num_devices: 2,
         host: "127.0.0.1".to_owned(),
         ..Default::default()
     };
-    Hub::new(worker, launch_options(folder), meter(), events)
+    EventLoop::new(worker, launch_options(folder), usage_reporter(), events)
 }
 
 /// Returns the registration that the hub sends on new streams.
-fn registration(hub: &mut Hub) -> v1::RegisterWorker {
+fn registration(event_loop: &mut EventLoop) -> v1::RegisterWorker {
     let (control, mut outgoing) = mpsc::unbounded_channel();
     let (records, _) = mpsc::unbounded_channel();
-    hub.handle(TaskEvent::Disconnected);
-    hub.handle(TaskEvent::Connected { control, records });
+    event_loop.handle(TaskEvent::Disconnected);
+    event_loop.handle(TaskEvent::Connected { control, records });
     match outgoing.try_recv() {
         Ok(ToCoordinator::Hello(hello)) => hello.worker.unwrap(),
         other => panic!("{other:?}"),
@@ -167,28 +167,30 @@ fn registration(hub: &mut Hub) -> v1::RegisterWorker {
 #[test]
 fn new_address_is_registered_once_ranks_have_exited() {
     let folder = tempfile::tempdir().unwrap();
-    let mut hub = idle_hub(folder.path());
+    let mut event_loop = idle_event_loop(folder.path());
     // The addresses are reserved for documentation, and no machine has them.
     let address = |last| IpAddr::from([203, 0, 113, last]);
-    hub.handle(TaskEvent::HostAddress(address(3)));
+    event_loop.handle(TaskEvent::HostAddress(address(3)));
     assert_eq!(
-        registration(&mut hub).host,
+        registration(&mut event_loop).host,
         "127.0.0.1",
         "the old address is still local"
     );
-    hub.launch.host = address(2);
-    hub.handle(TaskEvent::HostAddress(address(3)));
-    assert_eq!(registration(&mut hub).host, "203.0.113.3");
+    event_loop.launch.host = address(2);
+    event_loop.handle(TaskEvent::HostAddress(address(3)));
+    assert_eq!(registration(&mut event_loop).host, "203.0.113.3");
 
     let process = Process::new(key(1, 2), String::new());
-    hub.processes.insert(process_key(&key(1, 2)), process);
-    hub.handle(TaskEvent::HostAddress(address(4)));
-    assert_eq!(registration(&mut hub).host, "203.0.113.3");
-    hub.processes.clear();
-    hub.move_to_next_host();
-    assert!(hub.control.is_none(), "the worker registers again");
-    assert_eq!(registration(&mut hub).host, "203.0.113.4");
-    assert_eq!(hub.launch.host, address(4));
+    event_loop
+        .processes
+        .insert(process_key(&key(1, 2)), process);
+    event_loop.handle(TaskEvent::HostAddress(address(4)));
+    assert_eq!(registration(&mut event_loop).host, "203.0.113.3");
+    event_loop.processes.clear();
+    event_loop.move_to_next_host();
+    assert!(event_loop.control.is_none(), "the worker registers again");
+    assert_eq!(registration(&mut event_loop).host, "203.0.113.4");
+    assert_eq!(event_loop.launch.host, address(4));
 }
 
 #[test]
@@ -196,11 +198,13 @@ fn worker_that_cannot_start_ranks_offers_nothing_until_its_ranks_exit() {
     let folder = tempfile::tempdir().unwrap();
     let [library, newer] = ["libc.so.6", "newer"].map(|name| folder.path().join(name));
     std::fs::write(&library, "old").unwrap();
-    let mut hub = idle_hub(folder.path());
-    hub.launch.libraries = Libraries::from_paths(std::iter::once(library.clone()));
+    let mut event_loop = idle_event_loop(folder.path());
+    event_loop.launch.libraries = Libraries::from_paths(std::iter::once(library.clone()));
     let process = Process::new(key(1, 2), String::new());
-    hub.processes.insert(process_key(&key(1, 2)), process);
-    assert_eq!(registration(&mut hub).num_devices, 2);
+    event_loop
+        .processes
+        .insert(process_key(&key(1, 2)), process);
+    assert_eq!(registration(&mut event_loop).num_devices, 2);
 
     std::fs::write(&newer, "newer").unwrap();
     std::fs::rename(&newer, &library).unwrap();
@@ -208,22 +212,22 @@ fn worker_that_cannot_start_ranks_offers_nothing_until_its_ranks_exit() {
         process: 8,
         ..key(1, 0)
     };
-    hub.start_rank(other.clone(), None);
-    assert_eq!(hub.processes.len(), 1, "the rank is not started");
-    assert!(hub.control.is_none(), "the worker registers again");
-    assert_eq!(registration(&mut hub).num_devices, 0);
-    hub.start_rank(other, None);
+    event_loop.start_rank(other.clone(), None);
+    assert_eq!(event_loop.processes.len(), 1, "the rank is not started");
+    assert!(event_loop.control.is_none(), "the worker registers again");
+    assert_eq!(registration(&mut event_loop).num_devices, 0);
+    event_loop.start_rank(other, None);
     assert!(
-        hub.control.is_some(),
+        event_loop.control.is_some(),
         "an unchanged offer is not registered again"
     );
 
-    hub.processes.clear();
-    hub.on_probe_finished(Ok(ProbeResult {
+    event_loop.processes.clear();
+    event_loop.on_probe_finished(Ok(ProbeResult {
         class: v1::NumericsClass::default(),
         libraries: Libraries::from_paths(std::iter::once(library)),
     }));
-    assert_eq!(registration(&mut hub).num_devices, 2);
+    assert_eq!(registration(&mut event_loop).num_devices, 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -239,15 +243,15 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
     tokio::spawn(crate::rank_listener::accept(
         listener,
         events.clone(),
-        shutdown.asked.clone(),
+        shutdown.graceful.clone(),
     ));
-    let hub = Hub::new(
+    let event_loop = EventLoop::new(
         v1::RegisterWorker::default(),
         launch,
-        meter(),
+        usage_reporter(),
         events.clone(),
     );
-    let hub = tokio::spawn(hub.run(receiver, shutdown.clone()));
+    let event_loop = tokio::spawn(event_loop.run(receiver, shutdown.clone()));
     let (control, mut outgoing) = mpsc::unbounded_channel();
     let (records, mut received_records) = mpsc::unbounded_channel();
     let (lines, mut received_lines) = mpsc::channel(9);
@@ -335,8 +339,8 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
     assert_eq!(receive(&mut control), None);
     assert_eq!(receive(&mut bulk), None);
     report(TaskEvent::Disconnected);
-    shutdown.asked.cancel();
-    hub.await.unwrap().unwrap();
+    shutdown.graceful.cancel();
+    event_loop.await.unwrap().unwrap();
     let log = std::fs::read_to_string(folder.join("logs/job/p7.log")).unwrap();
     assert_eq!(log, "waits\nworks\n");
     std::fs::remove_dir_all(&folder).unwrap();

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use muster_cluster::ids::ProcessId;
 use muster_rank_engine::control::{Event, ReceivedPart};
 use muster_rank_engine::feed::FeedRequest;
-use muster_rank_engine::process::Lengths;
+use muster_rank_engine::process::ExpectedLengths;
 use muster_rank_engine::wire::PartHeader;
 
 use crate::feed::FeedIdentity;
@@ -46,7 +46,7 @@ impl FeedClient {
         process: ProcessId,
         address: String,
         identity: FeedIdentity,
-        lengths: Lengths,
+        lengths: ExpectedLengths,
         shared: &Arc<Shared>,
     ) -> io::Result<Arc<Self>> {
         let client = Arc::new(Self {
@@ -86,7 +86,13 @@ impl FeedClient {
     }
 
     /// Connects and reconnects until the client is closed.
-    fn run(&self, address: &str, identity: FeedIdentity, lengths: Lengths, shared: &Shared) {
+    fn run(
+        &self,
+        address: &str,
+        identity: FeedIdentity,
+        lengths: ExpectedLengths,
+        shared: &Shared,
+    ) {
         let mut backoff = INITIAL_BACKOFF;
         loop {
             let start = Instant::now();
@@ -172,7 +178,7 @@ impl FeedClient {
         &self,
         stream: &mut TcpStream,
         follower: ProcessId,
-        lengths: Lengths,
+        lengths: ExpectedLengths,
         shared: &Shared,
         is_caught_up: &mut bool,
     ) -> io::Result<()> {

@@ -35,7 +35,7 @@ impl AnswerCache {
     pub fn answer_to(&self, request: RequestId) -> Option<Answer> {
         let position = self.positions.get(&request_key(request))? - self.num_evicted;
         let (_, _, answer) = self.answers.get(usize::try_from(position).ok()?)?;
-        Some(answer.clone().map_err(Refusal::Earlier))
+        Some(answer.clone().map_err(Refusal::AlreadyRefused))
     }
 
     /// Caches the answer to a log entry with the given timestamp, and evicts expired answers.

@@ -6,24 +6,24 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use crate::ids::{RankId, Step};
-use crate::plan::Closed;
+use crate::plan::CloseReport;
 use crate::segments::Move;
-use crate::state::{Finish, Heal, Part, World};
+use crate::state::{CatchUp, RankRecovery, RecoveryPlan, World};
 use crate::tree::{self, IndexRange};
 
 /// Checks that no shard's gradient is lost or repeated, and that each rank receives its state from
 /// a rank that has it.
-pub(super) fn check_finish(
+pub(super) fn check_recovery_plan(
     step: Step,
-    reports: &[Closed],
-    finish: &Finish,
+    reports: &[CloseReport],
+    recovery: &RecoveryPlan,
 ) -> Result<(), TestCaseError> {
-    let Finish {
+    let RecoveryPlan {
         evaluated, parts, ..
-    } = finish;
+    } = recovery;
     prop_assert_eq!(parts.len(), reports.len());
     prop_assert!(reports[0].step.is_some(), "rank 0 has no state");
-    let is_at_step = |closed: &Closed| closed.step == Some(step);
+    let is_at_step = |closed: &CloseReport| closed.step == Some(step);
     let newest = reports.iter().filter_map(|report| report.step).max();
     prop_assert_eq!(newest, Some(step));
     prop_assert!(!evaluated || reports.iter().all(|report| report.evaluated));
@@ -36,21 +36,21 @@ pub(super) fn check_finish(
     prop_assert_eq!(contributed, (0..8).collect::<Vec<u32>>());
 
     let mut earlier: Vec<IndexRange> = Vec::new();
-    for (report, Part { shards, heal }) in reports.iter().zip(parts) {
+    for (report, RankRecovery { shards, catch_up }) in reports.iter().zip(parts) {
         if is_at_step(report) {
             let reusable = tree::difference(&report.shards, &earlier);
             prop_assert_eq!(tree::intersection(&reusable, shards), reusable);
             earlier.extend(&report.shards);
         }
-        prop_assert_eq!(heal.is_none(), is_at_step(report));
-        match heal {
+        prop_assert_eq!(catch_up.is_none(), is_at_step(report));
+        match catch_up {
             None => {}
-            Some(Heal::Reduced { from }) => {
+            Some(CatchUp::Reduced { from }) => {
                 let source = &reports[from.0 as usize];
                 prop_assert!(is_at_step(source) && source.has_reduced);
                 prop_assert_eq!(report.step.map(Step::next), Some(step));
             }
-            Some(Heal::State { from }) => {
+            Some(CatchUp::State { from }) => {
                 prop_assert!(!from.is_empty());
                 prop_assert!(
                     from.iter()
@@ -67,13 +67,14 @@ pub(super) fn check_finish(
 /// Checks that every holder of a segment either has it or receives it from a rank that does.
 pub(super) fn check_segments(
     world: &World,
-    reports: &[Closed],
-    finish: &Finish,
+    reports: &[CloseReport],
+    recovery: &RecoveryPlan,
 ) -> Result<(), TestCaseError> {
     let has = |rank: RankId, segment: u32| {
         let rank = rank.0 as usize;
         let held = reports[rank].kept.iter();
-        let retains_segments = !matches!(finish.parts[rank].heal, Some(Heal::State { .. }));
+        let retains_segments =
+            !matches!(recovery.parts[rank].catch_up, Some(CatchUp::State { .. }));
         retains_segments
             && held
                 .into_iter()
@@ -82,18 +83,23 @@ pub(super) fn check_segments(
     for (segment, holders) in (0u32..).zip(&world.segments) {
         for rank in std::iter::once(holders.owner).chain(holders.shadow) {
             let is_transfer = |transfer: &&Move| transfer.segment == segment && transfer.to == rank;
-            let num_moves = finish.moves.iter().filter(is_transfer).count();
+            let num_moves = recovery.moves.iter().filter(is_transfer).count();
             prop_assert_eq!(num_moves, usize::from(!has(rank, segment)));
         }
     }
-    for transfer in &finish.moves {
+    for transfer in &recovery.moves {
         prop_assert!(
             has(transfer.from, transfer.segment),
             "{transfer:?} sends a segment that the sender does not have"
         );
     }
-    let is_whole = |(report, part): (&Closed, &Part)| part.heal.is_none() && report.is_whole;
-    let all_are_whole = reports.iter().zip(&finish.parts).all(is_whole);
-    prop_assert!(world.segments.is_empty() || finish.gather || all_are_whole);
+    let has_current_parameters = |(report, part): (&CloseReport, &RankRecovery)| {
+        part.catch_up.is_none() && report.has_current_parameters
+    };
+    let all_are_whole = reports
+        .iter()
+        .zip(&recovery.parts)
+        .all(has_current_parameters);
+    prop_assert!(world.segments.is_empty() || recovery.gather || all_are_whole);
     Ok(())
 }

@@ -124,12 +124,12 @@ impl Entry {
 
 /// The files for all of a worker's processes.
 #[derive(Debug)]
-pub(crate) struct Roster {
+pub(crate) struct ProcessRegistry {
     folder: PathBuf,
     entries: Mutex<BTreeMap<ProcessKey, Entry>>,
 }
 
-impl Roster {
+impl ProcessRegistry {
     /// Reads the files left by an earlier daemon, and removes invalid ones.
     ///
     /// # Errors
@@ -272,20 +272,20 @@ mod tests {
     #[test]
     fn next_daemon_reads_the_roster_of_the_previous_one() {
         let folder = std::env::temp_dir().join(format!("muster-roster-{}", std::process::id()));
-        let roster = Roster::load(&folder).unwrap();
-        roster.add(&key("job", 7), "secret").unwrap();
-        roster.add(&key("job", 8), "other").unwrap();
-        assert!(roster.add(&key("../job", 9), "").is_err());
+        let registry = ProcessRegistry::load(&folder).unwrap();
+        registry.add(&key("job", 7), "secret").unwrap();
+        registry.add(&key("job", 8), "other").unwrap();
+        assert!(registry.add(&key("../job", 9), "").is_err());
         let identity = ProcessIdentity {
             pid: 77,
             start_time: 4711,
         };
-        roster.record_start(&process_key(&key("job", 7)), identity);
+        registry.record_start(&process_key(&key("job", 7)), identity);
         let new_key = v1::RankKey {
             generation: 5,
             ..key("job", 7)
         };
-        roster.record_assignment(&new_key);
+        registry.record_assignment(&new_key);
         let exit = Exit {
             signal: Some(9),
             exit_code: None,
@@ -293,14 +293,14 @@ mod tests {
             log_tail: "a\nb".to_owned(),
             permanent_failure_reason: "raise the limit".to_owned(),
         };
-        roster.record_exit(&process_key(&key("job", 8)), exit.clone());
+        registry.record_exit(&process_key(&key("job", 8)), exit.clone());
         let file = folder.join("job-p7.json");
         let mode = fs::metadata(&file).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "only the owner may read the token");
 
         fs::write(folder.join("torn.json"), "{\"job\":").unwrap();
         fs::write(folder.join("job-p9.new"), "").unwrap();
-        let reloaded = Roster::load(&folder).unwrap();
+        let reloaded = ProcessRegistry::load(&folder).unwrap();
         let running_entry = Entry {
             key: new_key,
             token: "secret".to_owned(),
@@ -316,7 +316,10 @@ mod tests {
         assert_eq!(reloaded.entries(), [running_entry.clone(), exited_entry]);
         assert!(!folder.join("torn.json").exists());
         reloaded.retain(|(_, process)| *process == 7);
-        assert_eq!(Roster::load(&folder).unwrap().entries(), [running_entry]);
+        assert_eq!(
+            ProcessRegistry::load(&folder).unwrap().entries(),
+            [running_entry]
+        );
         fs::remove_dir_all(&folder).unwrap();
     }
 }

@@ -13,7 +13,7 @@ use crate::state::{ClusterState, OutcomeKind, Phase};
 impl ClusterState {
     /// Handles a submission. Refuses any change to the job's identity (the fingerprint of the
     /// settings that affect results).
-    pub(super) fn submit_by_first_rules(&mut self, is_fresh: bool, spec: JobSpec) -> Answer {
+    pub(super) fn submit_by_legacy_rules(&mut self, is_fresh: bool, spec: JobSpec) -> Answer {
         let name = spec.name.clone();
         let Some(job) = self.jobs.get_mut(&name).map(Arc::make_mut) else {
             self.restore_job(name.clone(), new_job(spec, self.stamp_ms));
@@ -30,7 +30,7 @@ impl ClusterState {
         } else {
             if job.spec.work.identity != spec.work.identity {
                 let changes = job.spec.work.table.changed(&spec.work.table);
-                return Err(Refusal::OtherIdentity { job: name, changes });
+                return Err(Refusal::IdentityMismatch { job: name, changes });
             }
             if !job.is_over() {
                 let WorkersSpec {

@@ -8,14 +8,14 @@ use muster_worker_core::agent::Input;
 use tokio::sync::mpsc;
 use v1::from_worker::Message as ToCoordinator;
 
-use super::Hub;
+use super::EventLoop;
 use crate::shutdown::GracefulShutdown;
 use crate::task_event::TaskEvent;
 
 /// The timeout for the coordinator to read a worker's last messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Hub {
+impl EventLoop {
     /// Asks every rank to leave as soon as it can without losing a step.
     pub(super) fn begin_shutdown(&mut self) {
         let num_ranks = self.processes.len();

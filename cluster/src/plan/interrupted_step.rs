@@ -1,10 +1,10 @@
 //! Plans how a world (set of ranks) finishes the step that the previous world started: which shards
 //! each rank contributes, and which state it receives first. `next_world` chooses the ranks.
 
-use super::observed_world::Closed;
+use super::observed_world::CloseReport;
 use crate::ids::{RankId, Step};
 use crate::job::JobSpec;
-use crate::state::{Finish, Heal, Part};
+use crate::state::{CatchUp, RankRecovery, RecoveryPlan};
 use crate::tree::{self, IndexRange};
 
 /// The maximum number of ranks from which a state is fetched concurrently.
@@ -12,28 +12,30 @@ const MAX_SOURCES: usize = 4;
 
 /// Plans the step for a world of `survivors` followed by `num_joining` ranks without a state.
 /// Gradients that were already computed are reused, and the missing shards are spread evenly.
-pub(super) fn plan_finish(
-    survivors: &[&Closed],
+pub(super) fn plan_recovery_step(
+    survivors: &[&CloseReport],
     num_joining: usize,
     step: Step,
     spec: &JobSpec,
-) -> Finish {
+) -> RecoveryPlan {
     let num_shards = spec.num_shards;
     let is_sharded = spec.workers.redundancy.is_sharded();
     let size = survivors.len() + num_joining;
     let mut parts = reuse_computed(survivors, step, num_shards);
-    parts.resize(size, Part::default());
+    parts.resize(size, RankRecovery::default());
     assign_missing(&mut parts, num_shards);
     // With a sharded optimizer state, the transfer holds little more than the step number, so one
     // source suffices.
     let max_sources = if is_sharded { 1 } else { MAX_SOURCES };
     plan_catch_up(&mut parts, survivors, step, max_sources);
-    let is_evaluated = |closed: &&Closed| closed.step == Some(step) && closed.evaluated;
-    Finish {
+    let is_evaluated = |closed: &&CloseReport| closed.step == Some(step) && closed.evaluated;
+    RecoveryPlan {
         evaluated: num_joining == 0 && survivors.iter().all(is_evaluated),
         gather: is_sharded
-            && (parts.iter().any(|part| part.heal.is_some())
-                || survivors.iter().any(|closed| !closed.is_whole)),
+            && (parts.iter().any(|part| part.catch_up.is_some())
+                || survivors
+                    .iter()
+                    .any(|closed| !closed.has_current_parameters)),
         moves: Vec::new(),
         parts,
     }
@@ -41,10 +43,13 @@ pub(super) fn plan_finish(
 
 /// Returns the optimizer state segments that each survivor has at `step`. A rank that lags by one
 /// step counts if another rank can send it the reduced gradient to catch up.
-pub(super) fn usable_segments<'a>(survivors: &[&'a Closed], step: Step) -> Vec<&'a [IndexRange]> {
-    let has_reduced = |closed: &&Closed| closed.step == Some(step) && closed.has_reduced;
+pub(super) fn usable_segments<'a>(
+    survivors: &[&'a CloseReport],
+    step: Step,
+) -> Vec<&'a [IndexRange]> {
+    let has_reduced = |closed: &&CloseReport| closed.step == Some(step) && closed.has_reduced;
     let can_catch_up = survivors.iter().any(has_reduced);
-    let segments = |closed: &&'a Closed| {
+    let segments = |closed: &&'a CloseReport| {
         let lag = closed
             .step
             .and_then(|rank_step| step.0.checked_sub(rank_step.0));
@@ -59,18 +64,25 @@ pub(super) fn usable_segments<'a>(survivors: &[&'a Closed], step: Step) -> Vec<&
 
 /// Assigns each already computed shard of `step` to the lowest surviving rank that has its
 /// gradient.
-fn reuse_computed(survivors: &[&Closed], step: Step, num_shards: u32) -> Vec<Part> {
+fn reuse_computed(survivors: &[&CloseReport], step: Step, num_shards: u32) -> Vec<RankRecovery> {
     let mut assigned: Vec<IndexRange> = Vec::new();
     let parts = survivors.iter().map(|closed| {
         let shards = tree::difference(&computed_shards(closed, step, num_shards), &assigned);
         assigned.extend(&shards);
-        Part { shards, heal: None }
+        RankRecovery {
+            shards,
+            catch_up: None,
+        }
     });
     parts.collect()
 }
 
 /// Returns the shards of `step` that a rank has computed, ignoring shard numbers out of range.
-pub(super) fn computed_shards(closed: &Closed, step: Step, num_shards: u32) -> Vec<IndexRange> {
+pub(super) fn computed_shards(
+    closed: &CloseReport,
+    step: Step,
+    num_shards: u32,
+) -> Vec<IndexRange> {
     if closed.step == Some(step) {
         tree::intersection(&closed.shards, &[IndexRange::new(0, num_shards)])
     } else {
@@ -79,14 +91,14 @@ pub(super) fn computed_shards(closed: &Closed, step: Step, num_shards: u32) -> V
 }
 
 /// Distributes the shards that no rank has computed over all ranks.
-fn assign_missing(parts: &mut [Part], num_shards: u32) {
+fn assign_missing(parts: &mut [RankRecovery], num_shards: u32) {
     let assigned: Vec<IndexRange> = parts.iter().flat_map(|part| part.shards.clone()).collect();
     let missing: Vec<u32> = tree::difference(&[IndexRange::new(0, num_shards)], &assigned)
         .into_iter()
         .flat_map(IndexRange::shards)
         .collect();
     let (base, num_longer) = (missing.len() / parts.len(), missing.len() % parts.len());
-    let count = |part: &Part| {
+    let count = |part: &RankRecovery| {
         part.shards
             .iter()
             .map(|range| range.num_shards())
@@ -108,7 +120,12 @@ fn assign_missing(parts: &mut [Part], num_shards: u32) {
 /// Assigns a catch-up transfer to each rank that has not reached `step`. A rank that lags by one
 /// step gets the previous step's reduced gradient, if another rank still has it. Any other rank
 /// gets the entire state.
-fn plan_catch_up(parts: &mut [Part], survivors: &[&Closed], step: Step, max_sources: usize) {
+fn plan_catch_up(
+    parts: &mut [RankRecovery],
+    survivors: &[&CloseReport],
+    step: Step,
+    max_sources: usize,
+) {
     let at_step = || {
         let ranks = (0u32..).map(RankId).zip(survivors);
         ranks.filter(|(_, closed)| closed.step == Some(step))
@@ -127,15 +144,15 @@ fn plan_catch_up(parts: &mut [Part], survivors: &[&Closed], step: Step, max_sour
         } else {
             None
         };
-        part.heal = match (lag, from) {
+        part.catch_up = match (lag, from) {
             (Some(0), _) => None,
-            (_, Some(from)) => Some(Heal::Reduced { from: *from }),
+            (_, Some(from)) => Some(CatchUp::Reduced { from: *from }),
             (_, None) => {
                 let first = num_receivers * max_sources % states.len().max(1);
                 num_receivers += 1;
                 let from = states.iter().cycle().skip(first);
                 let from = from.take(states.len().min(max_sources));
-                Some(Heal::State {
+                Some(CatchUp::State {
                     from: from.copied().collect(),
                 })
             }

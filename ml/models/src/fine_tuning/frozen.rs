@@ -5,12 +5,12 @@
 use std::ops::Range;
 
 use muster_tensor::{Device, Tensor};
-use muster_trainer::chain::{
-    Activations, Chain, ForwardState, GradientHook, Gradients, LateMetrics, Parameters,
-    SavedValues, Section, Shard,
-};
 use muster_trainer::data::quoted_list;
 use muster_trainer::recipe::Recipe;
+use muster_trainer::sequential::{
+    Activations, DeferredMetrics, ForwardState, GradientHook, Gradients, Parameters, SavedValues,
+    Section, SequentialModel, Shard,
+};
 use muster_trainer::{Batch, Entry, Group, Layout, Learner, LearnerError, Metrics};
 
 use crate::saved::strip_layer_prefix;
@@ -78,8 +78,8 @@ impl FineTuningLearner {
         })
     }
 
-    fn inner(&self) -> &dyn Chain {
-        super::as_chain(&*self.learner)
+    fn inner(&self) -> &dyn SequentialModel {
+        super::as_sequential(&*self.learner)
     }
 
     fn without_frozen(&self, mut gradients: Gradients) -> Gradients {
@@ -98,7 +98,7 @@ impl ForwardState for BackwardState<'_> {
     }
 }
 
-impl Chain for FineTuningLearner {
+impl SequentialModel for FineTuningLearner {
     fn layout(&self) -> &Layout {
         &self.layout
     }
@@ -150,7 +150,7 @@ impl Chain for FineTuningLearner {
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
         on_gradient: GradientHook<'_>,
-    ) -> Result<(Gradients, LateMetrics<'a>), LearnerError> {
+    ) -> Result<(Gradients, DeferredMetrics<'a>), LearnerError> {
         let mut on_gradient = |entry: usize, values: &Tensor<1>| {
             if !self.is_frozen[entry] {
                 on_gradient(entry, values);

@@ -37,14 +37,14 @@ pub(crate) struct Metadata {
 }
 
 /// The state of a job or worker, including changes that have not been written yet.
-pub(crate) struct Owner<'a> {
+pub(crate) struct CurveSet<'a> {
     pub(crate) metadata: Metadata,
     pub(crate) chunks: Chunks<'a>,
     /// Changed marks, keyed by number. `None` means that the mark is deleted.
     pub(crate) marks: BTreeMap<u64, Option<Mark>>,
 }
 
-impl Owner<'_> {
+impl CurveSet<'_> {
     /// Appends a value to the named curve, creating the curve if needed.
     pub(crate) fn append(&mut self, name: &str, position: u64, value: f64) -> Result<(), Error> {
         let curves = &mut self.metadata.curves;

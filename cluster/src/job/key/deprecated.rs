@@ -1,0 +1,70 @@
+//! The former names of [`Key`]'s methods and of [`Affects`], for code written against a release.
+
+use super::{Affects, Key};
+
+/// Deprecated name of [`Affects`].
+#[deprecated(note = "renamed to `Affects`")]
+pub type Decides = Affects;
+
+impl Affects {
+    /// Deprecated name of [`Affects::StopOrReports`].
+    #[deprecated(note = "renamed to `StopOrReports`")]
+    #[expect(non_upper_case_globals, reason = "stands in for a variant")]
+    pub const Course: Self = Self::StopOrReports;
+}
+
+impl Key {
+    /// Deprecated name of [`Key::integer`].
+    #[deprecated(note = "renamed to `integer`")]
+    #[must_use]
+    pub const fn whole(name: &'static str, min: u64, max: u64, example: &'static str) -> Self {
+        Self::integer(name, min, max, example)
+    }
+
+    /// Deprecated name of [`Key::integers`].
+    #[deprecated(note = "renamed to `integers`")]
+    #[must_use]
+    pub const fn wholes(
+        name: &'static str,
+        max_len: usize,
+        max: u32,
+        example: &'static str,
+    ) -> Self {
+        Self::integers(name, max_len, max, example)
+    }
+
+    /// Deprecated name of [`Key::default_to_example`].
+    #[deprecated(note = "renamed to `default_to_example`")]
+    #[must_use]
+    pub const fn or_example(self) -> Self {
+        self.default_to_example()
+    }
+
+    /// Deprecated name of [`Key::optional`].
+    #[deprecated(note = "renamed to `optional`")]
+    #[must_use]
+    pub const fn or_nothing(self) -> Self {
+        self.optional()
+    }
+
+    /// Deprecated name of [`Key::affects`].
+    #[deprecated(note = "renamed to `affects`")]
+    #[must_use]
+    pub const fn decides(self, affects: Affects) -> Self {
+        self.affects(affects)
+    }
+
+    /// Deprecated name of [`Key::added_later`].
+    #[deprecated(note = "renamed to `added_later`")]
+    #[must_use]
+    pub const fn later(self) -> Self {
+        self.added_later()
+    }
+
+    /// Deprecated name of [`Key::incompatible_at`].
+    #[deprecated(note = "renamed to `incompatible_at`")]
+    #[must_use]
+    pub const fn apart_at(self, value: &'static str) -> Self {
+        self.incompatible_at(value)
+    }
+}
