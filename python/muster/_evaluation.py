@@ -85,14 +85,9 @@ class Evaluation:
         return {"every": self.every, "num_chunks": self.evaluator.num_chunks, "num_samples": self.evaluator.num_samples}
 
     def chunk(self, number: int, modules: Iterable[nn.Module]) -> ShardResult:
-        """Evaluate one chunk and return its results. The models are left unchanged."""
-        modules = list(modules)
+        """Evaluate one chunk and return its results. The modes and buffers of the models are left unchanged."""
         parts = [part for module in modules for part in module.modules()]
         were_training = [part.training for part in parts]
-        # Evaluate on copies, so that the state stays intact even if `measure` modifies it or
-        # crashes.
-        weights = {id(parameter): parameter for module in modules for parameter in module.parameters()}.values()
-        originals = [weight.data for weight in weights]
         buffers = [
             (part, key, buffer, buffer.clone())
             for part in parts
@@ -102,13 +97,9 @@ class Evaluation:
         try:
             for part in parts:
                 part.training = False
-            for weight in weights:
-                weight.data = weight.data.clone()
             with torch.no_grad():
                 payload = dumps(self.evaluator.compute(number))
         finally:
-            for weight, value in zip(weights, originals, strict=True):
-                weight.data = value
             for part, was_training in zip(parts, were_training, strict=True):
                 part.training = was_training
             for part, key, buffer, value in buffers:

@@ -12,8 +12,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from muster._memory import is_on_device
 from muster._results import Results
-from muster._state import State, is_on_device
+from muster._state import State
+from muster._weights import set_gradient
 
 _MAX_LISTED_SAMPLES = 8
 
@@ -52,16 +54,7 @@ class Gradients:
         """``views`` are the parts of ``area``, the shared memory for gradients, that belong to each parameter."""
         self._named, self._area, self._views = state.parameters, area, views
         self._parameters = [parameter for _, parameter in state.parameters]
-        indices = {id(parameter): index for index, parameter in enumerate(self._parameters)}
-        self._indices_by_optimizer = [
-            [
-                indices[id(parameter)]
-                for group in optimizer.param_groups
-                for parameter in group["params"]
-                if id(parameter) in indices
-            ]
-            for optimizer in state.optimizers
-        ]
+        self._optimizer_states = state.optimizer_states
         self._policy = "scaler" if state.has_grad_scaler else not_finite
         self._optimizers = state.optimizers
         self._learning_rate: float | None = None
@@ -156,7 +149,8 @@ class Gradients:
             if is_skipped or index in unused:
                 parameter.grad = None
             else:
-                parameter.grad = view.to(parameter.device, copy=True) if is_on_device(parameter.device) else view
+                device = parameter.device
+                set_gradient(parameter, view.to(device, copy=True) if is_on_device(device) else view)
 
     def skips_update(self) -> bool:
         """Return whether this step's gradient is withheld from the optimizers, because it is not finite."""
@@ -198,23 +192,25 @@ class Gradients:
         """Release the shared memory, which the host overwrites next. Gradients that no optimizer used can be kept."""
         unused = {
             index
-            for number, indices in enumerate(self._indices_by_optimizer)
+            for number, optimizer in enumerate(self._optimizer_states)
             if keep_unused and number not in self._stepped and not self.not_finite
-            for index in indices
+            for index in optimizer.parameter_indices()
         }
         for index, parameter in enumerate(self._parameters):
             is_unused = index in unused and parameter._version == self._versions[index]
-            parameter.grad = parameter.grad.clone() if is_unused and parameter.grad is not None else None
+            gradient = parameter.grad if is_unused else None
+            parameter.grad = None if gradient is None else gradient.to(parameter.dtype, copy=True)
 
     def _before_optimizer_step(self, number: int) -> None:
-        if dropped := self._dropped.intersection(self._indices_by_optimizer[number]):
+        indices = self._optimizer_states[number].parameter_indices()
+        if dropped := self._dropped.intersection(indices):
             self.discarded = self._named[min(dropped)][0]
             if self._clears_gradients:
                 self.was_refused = True
                 raise self._accumulation_error()
         # The program may have replaced the non-finite values itself.
         if self.not_finite and self._policy == "stop":
-            gradients = (self._parameters[index].grad for index in self._indices_by_optimizer[number])
+            gradients = (self._parameters[index].grad for index in indices)
             if any(gradient is not None and not gradient.isfinite().all() for gradient in gradients):
                 self.was_refused = True
                 raise self.not_finite.to_error(self._step)

@@ -4,6 +4,7 @@ import json
 import os
 import socket
 import struct
+import weakref
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -12,6 +13,7 @@ import torch
 from torch import Tensor
 
 from muster._launcher import require_ranks
+from muster._memory import create_file, map_file
 
 # The actions that a host can request. The values are part of the wire protocol.
 COMPUTE, UPDATE, LOAD_STATE, FINISH, EVALUATE, EVALUATED, COMBINE = 1, 2, 3, 4, 5, 6, 7
@@ -61,6 +63,8 @@ class Host(Protocol):
     """The owner of the memory that holds the training state, which also decides the program's next action."""
 
     memory: Tensor
+    # A descriptor of the file that `memory` maps from its start.
+    memory_file: int
     num_shards: int
     # The step of the state in `memory`, or None if it holds no state yet.
     step: int | None
@@ -106,6 +110,7 @@ class Rank:
         self.num_shards: int = welcome["num_shards"]
         self.step: int | None = welcome["step"]
         self.memory = torch.from_file(welcome["memory"], shared=True, size=length, dtype=torch.float32)
+        self.memory_file = os.open(welcome["memory"], os.O_RDONLY)
 
     def ask(self, step: int, done: ShardResult | Status) -> Answer:
         self._send(step, done)
@@ -153,7 +158,9 @@ class InProcessHost:
         self._evaluation = evaluation
         self._evaluated = 0
         self._is_evaluation_requested = False
-        self.memory = torch.zeros(length)
+        self.memory_file = create_file(length)
+        weakref.finalize(self, os.close, self.memory_file)
+        self.memory = map_file(self.memory_file, is_shared=True)
         self.num_shards = num_shards
         self.step: int | None = None
         self.sockets: list[socket.socket] = []

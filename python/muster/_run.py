@@ -27,7 +27,7 @@ from muster._rank import (
     Status,
     create_host,
 )
-from muster._state import State
+from muster._state import State, Unfreezable
 from muster._step import Driver, Step
 from muster._variables import LoopVariables
 
@@ -43,16 +43,24 @@ class Run:
         not_finite: The action when a gradient contains NaN or infinity, unless the job sets ``train.not_finite``:
             ``"stop"`` with an error, or ``"skip"`` the update. With a ``GradScaler``, the scaler decides.
         reserve_bytes: Additional space for :attr:`state` and other Python objects that grow during training.
+        unfreeze: The modules or parameters that are frozen at first but trained later, or that are added to an
+            optimizer later. They take memory and traffic from the start, unlike other frozen parameters.
     """
 
     def __init__(
-        self, *parts: Any, seed: int = 0, shards: int = 8, not_finite: str = "stop", reserve_bytes: int = 0
+        self,
+        *parts: Any,
+        seed: int = 0,
+        shards: int = 8,
+        not_finite: str = "stop",
+        reserve_bytes: int = 0,
+        unfreeze: Unfreezable | Iterable[Unfreezable] = (),
     ) -> None:
         if not_finite not in ("stop", "skip"):
             raise ValueError(f'not_finite must be "stop" or "skip", got {not_finite!r}')
         _require_at_least(1, shards=shards)
         _require_at_least(0, reserve_bytes=reserve_bytes)
-        self._state = State(parts, reserve_bytes)
+        self._state = State(parts, reserve_bytes, unfreeze)
         self._schedule = Schedule(self._state.position)
         self._run_seed, self._shards, self._not_finite = seed, shards, not_finite
         self._host: Host | None = None
@@ -270,6 +278,10 @@ class Run:
         assert self._host is not None
         self._state.attach(self._host.memory[self._state.num_elements :], has_state)
 
+    def _detach(self) -> None:
+        assert self._host is not None
+        self._state.detach(self._host.memory_file)
+
     def _steps(self, number: int, caller: FrameType) -> Generator[Step, None, None]:
         if not self._enter_phase(number):
             return
@@ -347,13 +359,13 @@ class Run:
         """Prepare for the code between two loops. If it has already run once, it only gets copies of the tensors."""
         if self._schedule.number > number and not self._is_skipping:
             self._is_skipping = True
-            self._state.detach()
+            self._detach()
         self._seed(-2)
 
     def _finish(self) -> None:
         assert self._host is not None
         self._has_finished = True
-        self._state.detach()
+        self._detach()
         self._seed(self._host.num_shards)
         if self._state.notices:
             self._warnings.warn(
@@ -408,7 +420,7 @@ class Run:
         else:
             self._complete_step(step)
             status = self._status(**self._status_fields, left="after_update")
-        self._state.detach()
+        self._detach()
         self._host.report_leaving(self.step, status)
 
     def _print_notices(self) -> None:
@@ -451,10 +463,11 @@ class Run:
 
     def _evaluate(self, answer: Answer, num_shards: int) -> ShardResult:
         evaluation = self._evaluation
-        assert evaluation is not None
+        assert evaluation is not None and self._host is not None
         self._seed(num_shards + 1 + answer.shard)
         if answer.action == EVALUATE:
-            return evaluation.chunk(answer.shard, self._state.modules)
+            with self._state.protecting_parameters(self._host.memory_file):
+                return evaluation.chunk(answer.shard, self._state.modules)
         metrics, evaluator = evaluation.combine(answer.payloads), evaluation.evaluator
         if isinstance(evaluator, DatasetEvaluator) and evaluator.compute_metrics is None and evaluator.num_chunks > 1:
             self._warnings.check_metric_names(metrics, "pass compute_metrics to run.evaluate")

@@ -2,6 +2,8 @@
 
 import io
 import pickle
+from collections import deque
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -24,6 +26,10 @@ _ALLOWED_TYPES = {
     "numpy.ndarray",
     "torch.Size",
 }
+
+
+class UnserializableError(TypeError, pickle.UnpicklingError):
+    """A value in the training state that could not be restored after a failure."""
 
 
 class _Pickler(pickle.Pickler):
@@ -69,3 +75,34 @@ def load(stream: io.BytesIO) -> Any:
 def loads(data: bytes) -> Any:
     """Deserialize a value."""
     return load(io.BytesIO(data))
+
+
+def require_serializable(name: str, value: Any) -> None:
+    """Raise an error unless ``value`` can be serialized and loaded again. It names the innermost value that cannot."""
+    if (error := _round_trip_error(value)) is None:
+        return
+    parents = {id(value)}
+    while found := next(((key, item) for key, item in _items(value) if _round_trip_error(item)), None):
+        name, value = f"{name}[{found[0]!r}]", found[1]
+        if id(value) in parents:
+            raise UnserializableError(f"{name} refers to its own container, so it cannot be saved; store a copy")
+        parents.add(id(value))
+        error = _round_trip_error(value)
+    raise UnserializableError(
+        f"{name}, of type {type(value).__name__}, cannot be saved ({str(error).partition(';')[0]}); leave it out, or"
+        " convert it to numbers, strings, tensors, lists and dicts"
+    ) from error
+
+
+def _round_trip_error(value: Any) -> Exception | None:
+    try:
+        loads(dumps(value))
+    except Exception as error:
+        return error
+    return None
+
+
+def _items(value: Any) -> Iterable[tuple[Any, Any]]:
+    if isinstance(value, Mapping):
+        return value.items()
+    return enumerate(value) if isinstance(value, list | tuple | deque) else ()

@@ -22,6 +22,43 @@ _BASE_RATES = ("initial_lr", "base_lrs")
 _PROGRESS = ("last_epoch",)
 
 
+class InitialSettings:
+    """The settings with which this process created its optimizers and schedulers."""
+
+    def __init__(self, optimizers: Sequence[Optimizer], others: Sequence[Any]) -> None:
+        self._others = others
+        self._schedulers = [part for part in others if hasattr(part, "optimizer")]
+        self._parts = [*optimizers, *self._schedulers]
+        self._records = [record(part) for part in self._parts]
+        self.serialized = dumps(self._records)
+        self._rescheduled: list[Any] = []
+
+    def apply(self, saved: dict[str, Any]) -> list[str]:
+        """Update the ``saved`` fields of a state with the settings that have changed, and return notices about them."""
+        self._rescheduled = []
+        if saved["settings"] is None:
+            advice = "the checkpoint is from an older version of Muster, so its value applies; use --fresh to change it"
+            pairs = zip(saved["groups"], self._records, strict=False)
+            return [f"{change}: {advice}" for groups, now in pairs for change in ignored_changes(groups, now)]
+        schedulers = [
+            state for state, part in zip(saved["others"], self._others, strict=True) if hasattr(part, "optimizer")
+        ]
+        states, records = [*saved["groups"], *schedulers], loads(saved["settings"])
+        if progress(records) != progress(self._records):
+            # The program has loaded a checkpoint of its own, so its values are not initial settings.
+            self.serialized = saved["settings"]
+            return []
+        parts = zip(self._parts, states, records, self._records, strict=False)
+        changes = [(part, apply_changes(*values)) for part, *values in parts]
+        self._rescheduled = [part for part, found in changes if found and not isinstance(part, Optimizer)]
+        return [f"{change}, which applies from this step" for _, found in changes for change in found]
+
+    def reschedule(self) -> None:
+        """Recompute the learning rates of the schedulers that :meth:`apply` changed, once they have been loaded."""
+        for scheduler in self._rescheduled:
+            recompute_rates(scheduler, sum(other.optimizer is scheduler.optimizer for other in self._schedulers))
+
+
 def groups_of(optimizer: Optimizer) -> list[dict[str, Any]]:
     """Return the settings of an optimizer's parameter groups."""
     return [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]

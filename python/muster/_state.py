@@ -1,24 +1,31 @@
 """Training state, stored in memory that survives a crash of this process.
 
-The memory holds every tensor that training changes, followed by the Python objects of optimizers, schedulers and the
-user (see ``_extra``).
+The memory holds every tensor that training changes (see ``_weights``, ``_buffers`` and ``_optimizers``), followed by
+the Python objects of optimizers, schedulers and the user (see ``_extra``).
 """
 
-import copy
 import math
 import zlib
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Protocol, runtime_checkable
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
+from itertools import islice
+from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from muster import _settings
 from muster._buffers import Buffers
 from muster._export import describe_weights
 from muster._extra import Extra
-from muster._serialize import dumps, loads
+from muster._memory import is_on_device, map_file, num_values, release_freed_memory, split
+from muster._optimizers import UNFREEZE_ADVICE, OptimizerState, parameters_of, require_no_optimizer
+from muster._serialize import dumps, loads, require_serializable
+from muster._settings import InitialSettings, groups_of
+from muster._structure import FrozenParameters, Members, probe
+from muster._weights import create_weight, discarding_changes
+
+Unfreezable: TypeAlias = nn.Module | Tensor
 
 
 @runtime_checkable
@@ -33,7 +40,9 @@ class Stateful(Protocol):
 class State:
     """The training state and its memory layout. ``tensors`` lists all names and shapes, model tensors first."""
 
-    def __init__(self, parts: Sequence[Any], reserve_bytes: int = 0) -> None:
+    def __init__(
+        self, parts: Sequence[Any], reserve_bytes: int = 0, unfreeze: Unfreezable | Iterable[Unfreezable] = ()
+    ) -> None:
         self._reserve_bytes = reserve_bytes
         self.modules = [part for part in parts if isinstance(part, nn.Module)]
         self.optimizers = [part for part in parts if isinstance(part, Optimizer)]
@@ -44,8 +53,6 @@ class State:
                 raise TypeError(
                     f"{type(part).__name__} has no state_dict: pass models, optimizers and schedulers to muster.Run"
                 )
-        if not self.modules or not self.optimizers:
-            raise TypeError("muster.Run needs a model and its optimizer: muster.Run(model, optimizer)")
         device = next(
             (parameter.device for module in self.modules for parameter in module.parameters()), torch.device("cpu")
         )
@@ -54,41 +61,11 @@ class State:
         for scaler in scalers:
             # The scale is created lazily, but a rank may run an update before it sees a loss.
             scaler.scale(torch.zeros((), device=device))
-        named = self._named([[*module.named_parameters(), *module.named_buffers()] for module in self.modules])
-        # A tensor shared between models is stored once, under its first name.
-        unique: dict[int, tuple[str, Any]] = {}
-        for name, tensor in named:
-            unique.setdefault(id(tensor), (name, tensor))
-        named = list(unique.values())
-        self.parameters = [
-            (name, tensor) for name, tensor in named if isinstance(tensor, nn.Parameter) and tensor.requires_grad
-        ]
-        self._frozen = [
-            (name, tensor) for name, tensor in named if isinstance(tensor, nn.Parameter) and not tensor.requires_grad
-        ]
-        self.submodules = self._named([[*module.named_modules()] for module in self.modules])
-        buffers = [(name, tensor) for name, tensor in named if not isinstance(tensor, nn.Parameter)]
-        self.buffers = Buffers(buffers, [module for _, module in self.submodules])
-        self._members = self._member_ids()
-        for name, tensor in self.parameters:
-            if tensor.dtype != torch.float32:
-                raise TypeError(
-                    f"{name} is {tensor.dtype}; muster.Run requires torch.float32 parameters: call model.float()"
-                    " first, and use torch.autocast for mixed precision"
-                )
-            if tensor.device.type not in ("cpu", "cuda"):
-                raise TypeError(f"{name} is on {tensor.device}; muster.Run supports only CPU and CUDA devices")
+        self._find_tensors(_parameters_in(unfreeze))
         if any(is_on_device(parameter.device) for _, parameter in self.parameters):
             # Some GPU reductions are nondeterministic by default.
             torch.use_deterministic_algorithms(True)
             torch.backends.cudnn.benchmark = False
-        self._slots = [
-            (optimizer, parameter, key, tensor.device, tensor.shape, tensor.dtype, f"optimizer.{number}.{name}.{key}")
-            for number, optimizer in enumerate(self.optimizers)
-            for parameter, name, key, tensor in self._state_tensors(optimizer)
-        ]
-        self._groups = self._group_parameter_ids()
-        self._slot_keys = {(id(optimizer), id(parameter), key) for optimizer, parameter, key, *_ in self._slots}
         # The settings that determine which samples each step reads.
         self.order: dict[str, int] = {}
         # The position in the data, and a function that describes it for the ledger. See `_phases`.
@@ -103,198 +80,96 @@ class State:
         self.checksum = 0
         # Messages about settings that differ from those of the loaded state.
         self.notices: list[str] = []
-        self._schedulers = [part for part in self.others if hasattr(part, "optimizer")]
         self.plan_layout()
+
+    def _find_tensors(self, declared: dict[int, Tensor]) -> None:
+        """Sort the tensors of the parts by how they are stored. ``declared`` are the parameters of ``unfreeze``."""
+        # A tensor shared between models is stored once, under its first name.
+        unique: dict[int, tuple[str, Any]] = {}
+        for name, tensor in self._named([[*part.named_parameters(), *part.named_buffers()] for part in self.modules]):
+            unique.setdefault(id(tensor), (name, tensor))
+        named = {key: pair for key, pair in unique.items() if isinstance(pair[1], nn.Parameter)}
+        if declared.keys() - named.keys():
+            raise ValueError("unfreeze has a tensor that is not a parameter of any model passed to muster.Run")
+        self._names = {key: name for key, (name, _) in named.items()}
+        stored = {key for key, (_, parameter) in named.items() if parameter.requires_grad or key in declared}
+        self.parameters = [pair for key, pair in named.items() if key in stored]
+        self._frozen = [pair for key, pair in named.items() if key not in stored]
+        self._weights = [create_weight(name, parameter) for name, parameter in self.parameters]
+        self.submodules = self._named([[*module.named_modules()] for module in self.modules])
+        buffers = [pair for key, pair in unique.items() if key not in named]
+        self.buffers = Buffers(buffers, [module for _, module in self.submodules])
+        self._members = Members(self.submodules)
+        optimized = {id(parameter): parameter for part in self.optimizers for parameter in parameters_of(part)}
+        self._undeclared = [parameter for key, parameter in optimized.items() if key not in stored]
+        addable = [parameter for key, (_, parameter) in named.items() if key in declared and key not in optimized]
+        self.optimizer_states = [OptimizerState(optimizer, self._weights, addable) for optimizer in self.optimizers]
 
     def plan_layout(self) -> None:
         """Record the initial settings, and size the memory. Call this again if the parts or values have changed."""
-        self._settings = [_settings.record(part) for part in (*self.optimizers, *self._schedulers)]
-        self._serialized_settings = dumps(self._settings)
+        if not self.optimizers:
+            require_no_optimizer(self._weights)
+        self._require_serializable()
+        self._settings = InitialSettings(self.optimizers, self.others)
         self._initial_keys = list(self.values)
         self._was_trainable = [parameter.requires_grad for _, parameter in self.parameters]
-        # Fail now, not at the first restart, if a value cannot be loaded.
-        loads(dumps(self.values))
-        self._value_types = {key: type(value) for key, value in self.values.items()}
+        self._num_lambdas = self._count_lambdas()
         description = describe_weights([*self.parameters, *self.buffers.named], self.weights())
         self._extra = Extra(len(self._serialize({})), description, self._reserve_bytes)
-        model = [(name, list(tensor.shape)) for name, tensor in [*self.parameters, *self.buffers.named]]
-        optimizer_state = [(name, [_num_values(shape, dtype)]) for *_, shape, dtype, name in self._slots]
-        self.tensors = [*model, *optimizer_state, ("rest", [self._extra.num_values])]
+        model = [(name, tensor.shape, torch.float32) for name, tensor in [*self.parameters, *self.buffers.named]]
+        slots = [
+            (f"optimizer.{number}.{self._name_of(id(slot.parameter))}.{slot.key}", slot.shape, slot.dtype)
+            for number, state in enumerate(self.optimizer_states)
+            for slot in state.slots
+        ]
+        self._layout = [(shape, dtype) for _, shape, dtype in [*model, *slots]]
+        self.tensors = [
+            *((name, list(shape)) for name, shape, _ in model),
+            *((name, [num_values(shape, dtype)]) for name, shape, dtype in slots),
+            ("rest", [self._extra.num_values]),
+        ]
         self.num_model_tensors = len(model)
-        self.num_elements = sum(math.prod(shape) for _, shape in model)
+        self.num_elements = sum(math.prod(shape) for _, shape, _ in model)
         self.length = sum(math.prod(shape) for _, shape in self.tensors)
 
     def weights(self) -> dict[str, Any]:
         """Return the merged ``state_dict`` of all modules, with the same tensor names as in the state."""
         return dict(self._named([[*module.state_dict().items()] for module in self.modules]))
 
-    def _named(self, per_module: list[list[tuple[str, Any]]]) -> list[tuple[str, Any]]:
-        """Flatten the named tensors of all modules, prefixing names with the module index if there are several."""
-        return [
-            # Strip the prefix that torch.compile adds.
-            ((f"{number}." if len(per_module) > 1 else "") + name.replace("_orig_mod.", ""), value)
-            for number, pairs in enumerate(per_module)
-            for name, value in pairs
-        ]
-
-    def _state_tensors(self, optimizer: Optimizer) -> Iterator[tuple[Tensor, str, str, Tensor]]:
-        """Yield an optimizer's state tensors. Most optimizers create them lazily, so this steps a copy to find them."""
-        names = {id(parameter): name for name, parameter in self.parameters}
-        trial = copy.deepcopy(optimizer)
-        pairs = [
-            (original, clone)
-            for group, copied in zip(optimizer.param_groups, trial.param_groups, strict=True)
-            for original, clone in zip(group["params"], copied["params"], strict=True)
-        ]
-        for original, clone in pairs:
-            if id(original) not in names and original.requires_grad:
-                raise TypeError("an optimizer has a parameter that is not in any model passed to muster.Run")
-            clone.grad = torch.zeros_like(clone) if original.requires_grad else None
-        try:
-            # Call the class's method: a scheduler may have patched the instance's `step` with a
-            # wrapper that steps the original optimizer.
-            type(trial).step(trial)
-        except Exception as error:
-            raise TypeError(
-                f"{type(optimizer).__name__} cannot step on averaged gradients ({error}); use an optimizer that"
-                " needs neither a closure nor sparse gradients, such as Adam"
-            ) from error
-        for original, clone in pairs:
-            for key, value in sorted(trial.state[clone].items()):
-                # Adagrad creates state for frozen parameters too, which never changes.
-                if torch.is_tensor(value) and id(original) in names:
-                    yield original, names[id(original)], key, value
-
     def attach(self, memory: Tensor, has_state: bool) -> None:
         """Move the state into ``memory``, or load it from there if ``has_state`` is true."""
-        chunks = memory.split_with_sizes([math.prod(shape) for _, shape in self.tensors])
-        model, optimizer_state = chunks[: self.num_model_tensors], chunks[self.num_model_tensors : -1]
-        self._extra.attach(chunks[-1])
-        self._parameter_views: list[Any] = [
-            chunk.view(parameter.shape)
-            for chunk, (_, parameter) in zip(model[: len(self.parameters)], self.parameters, strict=True)
-        ]
-        self._buffer_views = [
-            chunk.view(buffer.shape)
-            for chunk, (_, buffer) in zip(model[len(self.parameters) :], self.buffers.named, strict=True)
-        ]
-        for view, (_, weight) in zip(self._parameter_views, self.parameters, strict=True):
-            if not has_state:
-                view.copy_(weight.data)
-            if not is_on_device(weight.device):
-                weight.data = view
-        self._probes = [_probe(parameter).clone() for _, parameter in self._frozen]
-        # Optimizer state tensors keep their own dtype.
-        self._optimizer_views = [
-            chunk.view(dtype)[: math.prod(shape)].view(shape)
-            for chunk, (*_, shape, dtype, _) in zip(optimizer_state, self._slots, strict=True)
-        ]
+        self._offset = memory.storage_offset()
+        self._extra.attach(memory[self.length - self._extra.num_values : self.length])
+        views = iter(split(memory, self._layout))
+        for weight in self._weights:
+            weight.attach(next(views))
+        self._buffer_views = list(islice(views, len(self.buffers.named)))
+        for state in self.optimizer_states:
+            state.attach(list(islice(views, len(state.slots))))
+        self._frozen_values = FrozenParameters(self._frozen)
         if has_state:
             self.load()
         else:
             self._extra.reset()
             self.save()
+        release_freed_memory()
 
     def save(self) -> None:
         """Copy the state that the last step left outside the memory into it."""
         self._check()
-        for view, (name, weight) in zip(self._parameter_views, self.parameters, strict=True):
-            if weight.shape != view.shape:
-                raise RuntimeError(
-                    f"{name} changed shape from {list(view.shape)} to {list(weight.shape)};"
-                    " parameter shapes must not change after muster.Run is created"
-                )
-            if is_on_device(weight.device):
-                view.copy_(weight.data)
-            elif weight.data_ptr() != view.data_ptr():
-                view.copy_(weight.data)
-                weight.data = view
+        for weight in self._weights:
+            weight.save()
         exact_buffers = self.buffers.save(self._buffer_views)
-        for view, (optimizer, parameter, key, *_) in zip(self._optimizer_views, self._slots, strict=True):
-            value = optimizer.state.get(parameter, {}).get(key)
-            if value is not None and value is not view:
-                view.copy_(value)
-                if not is_on_device(value.device):
-                    optimizer.state[parameter][key] = view
+        for state in self.optimizer_states:
+            state.save()
         extra = self._serialize(exact_buffers)
         self.checksum = zlib.crc32(extra)
         self._extra.write(extra + dumps((self.means, self.evaluation)), self.describe_order())
 
-    def detach(self) -> None:
-        """Move all tensors out of the memory, so that changes after the last step do not affect the saved state."""
-        for _, weight in self.parameters:
-            weight.data = weight.data.clone()
-        for optimizer, parameter, key, *_ in self._slots:
-            optimizer_state = optimizer.state.get(parameter, {})
-            if key in optimizer_state:
-                optimizer_state[key] = optimizer_state[key].clone()
-
-    def versions(self) -> list[Any]:
-        """Return values that change whenever a parameter or ``values`` is modified, or a scheduler steps."""
-        counters = [parameter._version for _, parameter in self.parameters] + [
-            getattr(part, "last_epoch", 0) for part in self.others
-        ]
-        return [*counters, self.values and dumps(self.values)]
-
-    def probe_parameters(self) -> list[bytes]:
-        """Return a few elements of each parameter, which reveal changes through ``.data`` that ``versions`` misses."""
-        return [dumps(_probe(parameter)) for _, parameter in self.parameters]
-
-    def _member_ids(self) -> list[tuple[int, str, int]]:
-        """Return the module index, name and identity of each parameter and submodule. Buffers may be reassigned."""
-        return [
-            (index, key, 0 if members is module._buffers else id(value))
-            for index, (_, module) in enumerate(self.submodules)
-            for members in (module._parameters, module._modules, module._buffers)
-            for key, value in members.items()
-            if value is not None and key not in module._non_persistent_buffers_set and not _is_stateless(value)
-        ]
-
-    def _group_parameter_ids(self) -> list[list[list[int]]]:
-        return [
-            [[id(parameter) for parameter in group["params"]] for group in opt.param_groups] for opt in self.optimizers
-        ]
-
-    def _check(self) -> None:
-        """Raise an error on changes that would be lost in a crash or make the ranks diverge."""
-        advice = "add it to the optimizer before creating muster.Run, and use a learning rate of 0 to freeze it"
-        for (name, parameter), probe in zip(self._frozen, self._probes, strict=True):
-            if parameter.requires_grad and any(id(parameter) in group for groups in self._groups for group in groups):
-                raise RuntimeError(f"{name} was frozen when muster.Run was created, but is now trainable; {advice}")
-            if not torch.equal(_probe(parameter), probe):
-                raise RuntimeError(
-                    f"{name} is frozen but has changed; frozen parameters are not saved, so a crash would lose the"
-                    " change; leave requires_grad on, and do not pass it to an optimizer"
-                )
-        if self._group_parameter_ids() != self._groups:
-            raise RuntimeError(f"a parameter was added to an optimizer after muster.Run was created; {advice}")
-        members = self._member_ids()
-        if members != self._members and (changed := set(members) ^ set(self._members)):
-            index, key, _ = min(changed)
-            raise RuntimeError(
-                f"{f'{self.submodules[index][0]}.{key}'.lstrip('.')} was added, replaced or removed after muster.Run"
-                " was created, so a crash would lose the change; build the whole model first, and change parameters"
-                " in place"
-            )
-        for key, value in self.values.items():
-            if self._value_types.get(key) is not type(value):
-                loads(dumps(value))
-                self._value_types[key] = type(value)
-        for optimizer in self.optimizers:
-            for parameter, values in optimizer.state.items():
-                for key, value in values.items():
-                    is_unknown = (id(optimizer), id(parameter), key) not in self._slot_keys
-                    if is_unknown and parameter.requires_grad and torch.is_tensor(value):
-                        raise RuntimeError(
-                            f"{type(optimizer).__name__} added {key!r} to its state after its first step, so a crash"
-                            " would lose it; make the optimizer create all of its state in the first step"
-                        )
-
     def load(self) -> None:
         """Load the state from the memory."""
-        for view, (_, weight) in zip(self._parameter_views, self.parameters, strict=True):
-            if is_on_device(weight.device):
-                weight.data.copy_(view)
+        for weight in self._weights:
+            weight.load()
         saved, (self.means, self.evaluation) = self._extra.read()
         self.buffers.load(self._buffer_views, saved["buffers"])
         order: dict[str, int] = saved["order"]
@@ -306,31 +181,10 @@ class State:
                 )
         self.position.clear()
         self.position.update(saved.get("position", {}))
-        for optimizer in self.optimizers:
-            # The loaded state may be older and have fewer entries. Do not keep any from this
-            # process.
-            optimizer.state.clear()
-        for view, (optimizer, parameter, key, device, *_), is_present in zip(
-            self._optimizer_views, self._slots, saved["has_state"], strict=True
-        ):
-            if is_present:
-                optimizer.state[parameter][key] = view.to(device, copy=True) if is_on_device(device) else view
-        rescheduled = self._apply_changed_settings(saved)
-        parameters = [parameter for _, parameter in self.parameters]
-        for optimizer, groups, state in zip(self.optimizers, saved["groups"], saved["optimizer_state"], strict=True):
-            for group, settings in zip(optimizer.param_groups, groups, strict=True):
-                group.update(settings)
-            for number, values in state.items():
-                optimizer.state[parameters[number]].update(values)
-        for other, state in zip(self.others, saved["others"], strict=True):
-            other.load_state_dict(state)
-        for scheduler in rescheduled:
-            _settings.recompute_rates(
-                scheduler, sum(other.optimizer is scheduler.optimizer for other in self._schedulers)
-            )
+        self._load_parts(saved)
         toggled = set(saved["toggled"])
-        for number, (parameter, was_trainable) in enumerate(zip(parameters, self._was_trainable, strict=True)):
-            parameter.requires_grad_(was_trainable != (number in toggled))
+        for number, ((_, parameter), was) in enumerate(zip(self.parameters, self._was_trainable, strict=True)):
+            parameter.requires_grad_(was != (number in toggled))
         # Keys that the program has gained since keep their initial values.
         for key in saved["deleted_keys"]:
             self.values.pop(key, None)
@@ -340,88 +194,136 @@ class State:
         self._extra.reset()
         self.save()
 
-    def _apply_changed_settings(self, saved: dict[str, Any]) -> list[Any]:
-        """Update ``saved`` with the hyperparameters that differ from those that the run started with.
+    def detach(self, memory_file: int) -> None:
+        """Keep changes after the last step from affecting the saved state. Pages are copied when they are written.
 
-        Returns the schedulers whose settings have changed.
+        The host does not change the tensors in the memory again, unless the loop is resumed, which reattaches them.
         """
-        num_groups = [len(optimizer.param_groups) for optimizer in self.optimizers]
-        if len(saved["others"]) != len(self.others) or [len(groups) for groups in saved["groups"]] != num_groups:
+        private = iter(split(map_file(memory_file, is_shared=False)[self._offset :], self._layout))
+        for weight in self._weights:
+            weight.detach(next(private))
+        private = islice(private, len(self.buffers.named), None)
+        for state in self.optimizer_states:
+            state.detach(list(islice(private, len(state.slots))))
+
+    def protecting_parameters(self, memory_file: int) -> AbstractContextManager[None]:
+        """Return a context for code that must leave the parameters as they were saved, such as an evaluation."""
+        private = split(map_file(memory_file, is_shared=False)[self._offset :], self._layout[: len(self._weights)])
+        return discarding_changes(self._weights, private, self._frozen)
+
+    def versions(self) -> list[Any]:
+        """Return values that change whenever a parameter or ``values`` is modified, or a scheduler steps."""
+        counters = [parameter._version for _, parameter in self.parameters] + [
+            getattr(part, "last_epoch", 0) for part in self.others
+        ]
+        try:
+            return [*counters, self.values and dumps(self.values)]
+        except Exception:
+            self._require_serializable()
+            raise
+
+    def probe_parameters(self) -> list[bytes]:
+        """Return a few elements of each parameter, which reveal changes through ``.data`` that ``versions`` misses."""
+        return [dumps(probe(parameter)) for _, parameter in self.parameters]
+
+    def _named(self, per_module: list[list[tuple[str, Any]]]) -> list[tuple[str, Any]]:
+        """Flatten the named tensors of all modules, prefixing names with the module index if there are several."""
+        return [
+            # Strip the prefix that torch.compile adds.
+            ((f"{number}." if len(per_module) > 1 else "") + name.replace("_orig_mod.", ""), value)
+            for number, pairs in enumerate(per_module)
+            for name, value in pairs
+        ]
+
+    def _name_of(self, identity: int) -> str:
+        return self._names.get(identity, "a parameter outside the models")
+
+    def _count_lambdas(self) -> list[int]:
+        return [len(getattr(part, "lr_lambdas", ())) for part in self.others]
+
+    def _check(self) -> None:
+        """Raise an error on changes that would be lost in a crash or make the ranks diverge."""
+        for parameter in self._undeclared:
+            if parameter.requires_grad:
+                raise RuntimeError(
+                    f"{self._name_of(id(parameter))} was frozen when muster.Run was created, but is now trainable;"
+                    f" {UNFREEZE_ADVICE}"
+                )
+        for state in self.optimizer_states:
+            state.check_groups(self._name_of)
+        if self._count_lambdas() != self._num_lambdas:
+            raise RuntimeError(
+                "a function was added to a scheduler's lr_lambdas, which a crash would lose; create all parameter"
+                " groups before the scheduler, and declare the frozen ones with muster.Run(..., unfreeze=[...])"
+            )
+        self._frozen_values.check()
+        self._members.check()
+
+    def _load_parts(self, saved: dict[str, Any]) -> None:
+        """Load the optimizers and the other parts, with the settings that the program has changed since."""
+        added = saved.get("added_groups", [[] for _ in saved["groups"]])
+        num_groups = [len(groups) - len(more) for groups, more in zip(saved["groups"], added, strict=True)]
+        expected = [state.num_initial_groups for state in self.optimizer_states]
+        if len(saved["others"]) != len(self.others) or num_groups != expected:
             raise RuntimeError(
                 "this run started with other schedulers, parameter groups or stateful objects; pass the same ones to"
                 " muster.Run, or start over with --fresh"
             )
-        if saved["settings"] is None:
-            for groups, now in zip(saved["groups"], self._settings, strict=False):
-                advice = (
-                    "the checkpoint is from an older version of Muster, so its value applies; use --fresh to change it"
-                )
-                self.notices += [f"{change}: {advice}" for change in _settings.ignored_changes(groups, now)]
-            return []
-        schedulers = [
-            state for state, part in zip(saved["others"], self.others, strict=True) if hasattr(part, "optimizer")
-        ]
-        states, settings = [*saved["groups"], *schedulers], loads(saved["settings"])
-        if _settings.progress(settings) != _settings.progress(self._settings):
-            # The program has loaded a checkpoint of its own, so its values are not initial settings.
-            self._serialized_settings = saved["settings"]
-            return []
-        parts = zip((*self.optimizers, *self._schedulers), states, settings, self._settings, strict=False)
-        changes = [(part, _settings.apply_changes(*values)) for part, *values in parts]
-        self.notices += [f"{change}, which applies from this step" for _, found in changes for change in found]
-        return [part for part, found in changes if found and not isinstance(part, Optimizer)]
+        self.notices += self._settings.apply(saved)
+        is_present = iter(saved["has_state"])
+        for state, *fields in zip(self.optimizer_states, saved["optimizer_state"], saved["groups"], added, strict=True):
+            state.load(list(islice(is_present, len(state.slots))), *fields)
+        for other, state_dict in zip(self.others, saved["others"], strict=True):
+            other.load_state_dict(state_dict)
+        self._settings.reschedule()
 
     def _serialize(self, exact_buffers: dict[int, Tensor]) -> bytes:
         """Serialize the state that has no tensor slot: learning rates, counters, scheduler state and user values."""
-        # The order of an optimizer's own dicts depends on when each parameter first had a gradient.
-        optimizer_state = [
-            {
-                number: numbers
-                for number, (_, parameter) in enumerate(self.parameters)
-                if (numbers := _without_tensors(optimizer.state.get(parameter, {})))
-            }
-            for optimizer in self.optimizers
-        ]
         flags = zip(self.parameters, self._was_trainable, strict=True)
         fields = {
-            "groups": [_settings.groups_of(optimizer) for optimizer in self.optimizers],
-            "optimizer_state": optimizer_state,
+            "groups": [groups_of(optimizer) for optimizer in self.optimizers],
+            "added_groups": [state.added_groups() for state in self.optimizer_states],
+            "optimizer_state": [state.numbers for state in self.optimizer_states],
             "others": [other.state_dict() for other in self.others],
-            "has_state": [key in optimizer.state.get(parameter, {}) for optimizer, parameter, key, *_ in self._slots],
+            "has_state": b"".join(state.is_present for state in self.optimizer_states),
             "order": self.order,
             "buffers": exact_buffers,
             "toggled": [number for number, ((_, parameter), was) in enumerate(flags) if parameter.requires_grad != was],
             "values": self.values,
             "deleted_keys": [key for key in self._initial_keys if key not in self.values],
-            "settings": self._serialized_settings,
+            "settings": self._settings.serialized,
         }
         if self.position:
             fields["position"] = dict(sorted(self.position.items()))
-        return dumps(fields)
+        try:
+            data = dumps(fields)
+            # Many objects can be pickled, but not loaded without running code. Fail now, not at the next restart.
+            loads(data)
+        except Exception:
+            self._require_serializable()
+            raise
+        return data
+
+    def _require_serializable(self) -> None:
+        """Raise an error that names the part and the key of any value that could not be restored."""
+        require_serializable("run.state", self.values)
+        for other in self.others:
+            require_serializable(f"{type(other).__name__}.state_dict()", other.state_dict())
+        for state in self.optimizer_states:
+            name = type(state.optimizer).__name__
+            require_serializable(f"{name}.param_groups", groups_of(state.optimizer))
+            for index, numbers in state.numbers.items():
+                require_serializable(f"{name}.state[{self.parameters[index][0]}]", numbers)
 
 
-def is_on_device(device: torch.device) -> bool:
-    """Return whether tensors on ``device`` (a GPU) must be copied to and from the memory, rather than live in it."""
-    return device.type != "cpu"
-
-
-def _is_stateless(member: Any) -> bool:
-    """Return whether a member is a module without tensors or submodules, such as an activation function."""
-    return isinstance(member, nn.Module) and not (member._parameters or member._buffers or member._modules)
-
-
-def _num_values(shape: Sequence[int], dtype: torch.dtype) -> int:
-    """Return the number of f32 values needed to store a tensor."""
-    return -(-math.prod(shape) * torch.empty(0, dtype=dtype).element_size() // 4)
-
-
-def _without_tensors(values: dict[str, Any]) -> dict[str, Any]:
-    return {key: values[key] for key in sorted(values) if not torch.is_tensor(values[key])}
-
-
-def _probe(tensor: Tensor) -> Tensor:
-    """Return a few elements, enough to detect a frozen tensor that is being updated, such as a moving average."""
-    return tensor.detach()[(slice(-1, None),) * (tensor.dim() - 1)][..., -4:] if tensor.dim() else tensor.detach()
+def _parameters_in(unfreeze: Unfreezable | Iterable[Unfreezable]) -> dict[int, Tensor]:
+    """Return the parameters that the argument ``unfreeze`` declares, by their ``id``."""
+    parameters: list[Tensor] = []
+    for item in [unfreeze] if isinstance(unfreeze, Unfreezable) else unfreeze:
+        if not isinstance(item, Unfreezable):
+            raise TypeError(f"unfreeze takes modules and parameters, got {type(item).__name__}")
+        parameters += item.parameters() if isinstance(item, nn.Module) else [item]
+    return {id(parameter): parameter for parameter in parameters}
 
 
 def _is_enabled_grad_scaler(part: Any) -> bool:

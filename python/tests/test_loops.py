@@ -252,7 +252,7 @@ class TrainingLoopTest(unittest.TestCase):
             train(job, shards=3)
             expected = weights(job)
             with (
-                mock.patch("muster._state.is_on_device", return_value=True),
+                mock.patch("muster._memory._HOST_DEVICE_TYPE", "none"),
                 mock.patch("muster._gradients.is_on_device") as on_device,
             ):
                 for host_type in (RecoveredHost, FastForwardHost):
@@ -296,8 +296,8 @@ class MisuseTest(unittest.TestCase):
                 muster.Run(self.model, kind(self.model.parameters()))
 
     def test_other_dtypes_are_rejected_with_advice(self) -> None:
-        with self.assertRaisesRegex(TypeError, r"0.weight is torch.bfloat16; .* call model.float\(\)"):
-            muster.Run(self.model.bfloat16(), self.optimizer)
+        with self.assertRaisesRegex(TypeError, r"0.weight is torch.float64; .* call model.float\(\)"):
+            muster.Run(self.model.double(), self.optimizer)
 
     def test_empty_and_iterable_datasets_are_rejected(self) -> None:
         class Stream(IterableDataset[int]):
@@ -328,7 +328,7 @@ class MisuseTest(unittest.TestCase):
         with self.assertRaisesRegex(RuntimeError, "one loop for all epochs"):
             next(run.steps(self.data, 2, 1))
 
-    def test_unfrozen_or_added_parameters_are_rejected(self) -> None:
+    def test_undeclared_unfrozen_or_added_parameters_are_rejected(self) -> None:
         def unfreeze() -> None:
             self.model.requires_grad_(True)
 
@@ -338,7 +338,7 @@ class MisuseTest(unittest.TestCase):
         self.model[0].requires_grad_(False)
         for change, error in ((unfreeze, "0.weight was frozen"), (add, "a parameter was added")):
             run = muster.Run(self.model, self.optimizer, shards=1)
-            with self.assertRaisesRegex(RuntimeError, f"{error} .* learning rate of 0"):
+            with self.assertRaisesRegex(RuntimeError, f"{error} .* unfreeze="):
                 for step in run.steps(self.data, 2, 1):
                     for (values,) in step:
                         self.model(values).sum().backward()

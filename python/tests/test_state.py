@@ -7,6 +7,7 @@ import unittest
 from collections.abc import Callable
 
 import torch
+from muster._serialize import dumps, loads
 from muster._state import State
 from torch import nn, optim
 
@@ -59,7 +60,7 @@ class StateTest(unittest.TestCase):
                 self.value = state["value"]
 
         model = nn.Linear(1, 1)
-        state = State([model, optim.SGD(model.parameters(), 0.1), Other()])
-        state.attach(torch.zeros(state.length), has_state=False)
+        with self.assertRaisesRegex(TypeError, r"Other.state_dict\(\)\['value'\].*print is not allowed"):
+            State([model, optim.SGD(model.parameters(), 0.1), Other()])
         with self.assertRaisesRegex(pickle.UnpicklingError, "print is not allowed in training state"):
-            state.load()
+            loads(dumps(Other().state_dict()))

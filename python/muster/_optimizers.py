@@ -1,0 +1,205 @@
+"""The state of an optimizer: its tensors, which live in the memory, its numbers and its parameter groups."""
+
+import gc
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from types import MethodType
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Adam, AdamW, Optimizer
+
+from muster._memory import is_on_device
+from muster._trial import find_slots
+from muster._weights import HalfWeight, Weight
+
+UNFREEZE_ADVICE = "declare it with muster.Run(..., unfreeze=[module or parameter]), so that memory is reserved for it"
+
+# The values in an optimizer's state that are not tensors, by the index of their parameter.
+Numbers = dict[int, dict[str, Any]]
+
+
+class OptimizerState:
+    """An optimizer of a run. Parameters are identified by their index in ``weights``."""
+
+    def __init__(self, optimizer: Optimizer, weights: Sequence[Weight], declared: Sequence[Tensor]) -> None:
+        """``declared`` are the parameters that may be added to the optimizer later, with ``add_param_group``."""
+        self.optimizer, self._weights = optimizer, weights
+        self._indices = {id(weight.parameter): index for index, weight in enumerate(weights)}
+        parameters = parameters_of(optimizer)
+        if any(parameter.requires_grad and id(parameter) not in self._indices for parameter in parameters):
+            raise TypeError("an optimizer has a parameter that is not in any model passed to muster.Run")
+        for weight in self._half_weights():
+            # Adagrad and `load_state_dict` create state in the dtype of the parameter.
+            for key, value in (state := optimizer.state.get(weight.parameter, {})).items():
+                if torch.is_tensor(value) and value.dtype == weight.parameter.dtype:
+                    state[key] = value.float()
+        self.slots = find_slots(optimizer, self._indices)
+        self._addable: set[int] = set()
+        if declared:
+            # They may be meant for another optimizer, and be unsuitable for this one.
+            with suppress(TypeError):
+                self.slots = find_slots(optimizer, self._indices, declared)
+                self._addable = {id(parameter) for parameter in declared}
+        self._initial_groups = self._group_ids()
+        self.num_initial_groups = len(self._initial_groups)
+        # The position and the place in the memory of each slot, by the `id` of its parameter and by its key.
+        self._places: dict[int, dict[str, tuple[int, Tensor]]] = {}
+        self._is_attached = False
+        self.is_present = bytes(len(self.slots))
+        """Whether each slot had a value at the last save."""
+        self.numbers: Numbers = {}
+        if type(optimizer) in (Adam, AdamW) or any(isinstance(weight, HalfWeight) for weight in weights):
+            _wrap(optimizer, "step", self._stepping)
+            _wrap(optimizer, "load_state_dict", self._using_masters)
+
+    def parameter_indices(self) -> list[int]:
+        """Return the stored parameters that the optimizer has at present."""
+        indices = (self._indices.get(id(parameter)) for parameter in parameters_of(self.optimizer))
+        return [index for index in indices if index is not None]
+
+    def added_groups(self) -> list[list[int]]:
+        """Return the parameters of each group that was added after the run was created."""
+        groups = self._group_ids()[self.num_initial_groups :]
+        return [[self._indices[member] for member in group] for group in groups]
+
+    def check_groups(self, name_of: Callable[[int], str]) -> None:
+        """Raise an error unless the parameter groups can be restored. ``name_of`` takes the ``id`` of a parameter."""
+        groups, num_initial = self._group_ids(), self.num_initial_groups
+        if groups[:num_initial] != self._initial_groups:
+            raise RuntimeError(
+                f"the parameters in a group of {type(self.optimizer).__name__} changed after muster.Run was created;"
+                " keep the groups, and add parameters with optimizer.add_param_group"
+            )
+        for member in (member for group in groups[num_initial:] for member in group if member not in self._addable):
+            raise RuntimeError(
+                f"a parameter was added to an optimizer after muster.Run was created ({name_of(member)});"
+                f" {UNFREEZE_ADVICE}"
+            )
+
+    def attach(self, views: Sequence[Tensor]) -> None:
+        """Use ``views`` as the places of the slots."""
+        self._places, self._is_attached = {}, True
+        for position, (slot, view) in enumerate(zip(self.slots, views, strict=True)):
+            self._places.setdefault(id(slot.parameter), {})[slot.key] = position, view
+
+    def save(self) -> None:
+        """Move the tensors to the memory, and update :attr:`is_present` and :attr:`numbers`."""
+        is_present, numbers = bytearray(len(self.slots)), {}
+        for parameter, state in self.optimizer.state.items():
+            if (index := self._indices.get(id(parameter))) is None:
+                continue
+            places, others = self._places.get(id(parameter), {}), []
+            for key, value in state.items():
+                position, view = places.get(key, (-1, None))
+                if view is not None and value is view:
+                    is_present[position] = True
+                elif not torch.is_tensor(value):
+                    others.append(key)
+                elif view is None:
+                    raise RuntimeError(
+                        f"{type(self.optimizer).__name__} added {key!r} to its state after its first step, so a crash"
+                        " would lose it; make the optimizer create all of its state in the first step, and set"
+                        " options such as momentum in its constructor"
+                    )
+                else:
+                    is_present[position] = True
+                    view.copy_(value)
+                    if not is_on_device(value.device):
+                        state[key] = view
+            if others:
+                numbers[index] = {key: state[key] for key in sorted(others)}
+        # The order of an optimizer's own dicts depends on when each parameter first had a gradient.
+        self.is_present, self.numbers, self._is_attached = bytes(is_present), dict(sorted(numbers.items())), True
+
+    def load(
+        self, is_present: Sequence[int], numbers: Numbers, groups: Sequence[dict[str, Any]], added: list[list[int]]
+    ) -> None:
+        """Reverse :meth:`save`, given the settings of all ``groups`` and the result of :meth:`added_groups`."""
+        optimizer = self.optimizer
+        # The loaded state may be older and have fewer entries. Do not keep any from this process.
+        optimizer.state.clear()
+        for (parameter, key, device, *_), has_value in zip(self.slots, is_present, strict=True):
+            if has_value:
+                _, view = self._places[id(parameter)][key]
+                optimizer.state[parameter][key] = view.to(device, copy=True) if is_on_device(device) else view
+        for index, values in numbers.items():
+            optimizer.state[self._weights[index].parameter].update(values)
+        optimizer.param_groups[self.num_initial_groups :] = [
+            {"params": [self._weights[index].parameter for index in group]} for group in added
+        ]
+        for group, settings in zip(optimizer.param_groups, groups, strict=True):
+            group.update(settings)
+
+    def detach(self, private: Sequence[Tensor]) -> None:
+        """Use ``private``, copies of the places of the slots, until the next :meth:`save` or :meth:`load`."""
+        self._is_attached = False
+        for (parameter, key, *_), copy in zip(self.slots, private, strict=True):
+            state = self.optimizer.state.get(parameter, {})
+            if state.get(key) is self._places[id(parameter)][key][1]:
+                state[key] = copy
+
+    def _group_ids(self) -> list[list[int]]:
+        return [list(map(id, group["params"])) for group in self.optimizer.param_groups]
+
+    def _half_weights(self) -> list[HalfWeight]:
+        weights = (self._weights[index] for index in self.parameter_indices())
+        return [weight for weight in weights if isinstance(weight, HalfWeight)]
+
+    @contextmanager
+    def _using_masters(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for weight in self._half_weights():
+                stack.enter_context(weight.as_master())
+            yield
+
+    def _stepping(self) -> AbstractContextManager[None]:
+        if self._is_attached and type(self.optimizer) in (Adam, AdamW) and not all(self.is_present):
+            self._create_moments()
+        return self._using_masters()
+
+    def _create_moments(self) -> None:
+        """Create Adam's initial state, which is all zeros, in the memory. Adam would allocate it a second time."""
+        for group in self.optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.grad is None or self.optimizer.state.get(parameter) or is_on_device(parameter.device):
+                    continue
+                places = self._places.get(id(parameter), {})
+                # The saved state must stay intact, because this step may still be refused.
+                is_free = not any(self.is_present[position] for position, _ in places.values())
+                if places and is_free and bool(group["amsgrad"]) == ("max_exp_avg_sq" in places):
+                    self.optimizer.state[parameter] = {key: view.zero_() for key, (_, view) in places.items()}
+
+
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters of all groups."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def require_no_optimizer(weights: Sequence[Weight]) -> None:
+    """Raise an error if the program has an optimizer for ``weights``, although it passed none to the run."""
+    members = {id(weight.parameter) for weight in weights}
+    for value in gc.get_objects() if members else ():
+        if issubclass(type(value), Optimizer) and members.intersection(map(id, parameters_of(value))):
+            raise TypeError(
+                f"the model's {type(value).__name__} was not passed to muster.Run, so a crash would lose its state;"
+                " add it: muster.Run(model, optimizer)"
+            )
+
+
+def _wrap(optimizer: Optimizer, name: str, context: Callable[[], AbstractContextManager[None]]) -> None:
+    """Run each call of an optimizer's method in ``context``, instead of that of any earlier run."""
+    contexts = vars(optimizer).setdefault("_muster_contexts", {})
+    is_wrapped, contexts[name] = name in contexts, lambda: context()
+    if is_wrapped:
+        return
+    original = getattr(optimizer, name)
+
+    def method(_: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        with contexts[name]():
+            return original(*args, **kwargs)
+
+    # Schedulers mark the method that they have wrapped, and warn if the mark disappears.
+    vars(method).update({key: value for key, value in vars(original).items() if key != "__wrapped__"})
+    setattr(optimizer, name, MethodType(method, optimizer))

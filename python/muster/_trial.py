@@ -1,0 +1,80 @@
+"""Finds the tensors in an optimizer's state. Most optimizers create them lazily, so this steps a copy."""
+
+import copy
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn, optim
+
+# These treat every element alike, so tiny parameters reveal the state of large ones.
+_ELEMENTWISE = (
+    optim.Adadelta,
+    optim.Adagrad,
+    optim.Adam,
+    optim.Adamax,
+    optim.AdamW,
+    optim.ASGD,
+    optim.NAdam,
+    optim.RAdam,
+    optim.RMSprop,
+    optim.Rprop,
+    optim.SGD,
+)
+
+
+class Slot(NamedTuple):
+    """A tensor that an optimizer keeps for a parameter."""
+
+    parameter: Tensor
+    key: str
+    device: torch.device
+    shape: torch.Size
+    dtype: torch.dtype
+
+
+def find_slots(optimizer: optim.Optimizer, trained: Collection[int], added: Sequence[Tensor] = ()) -> list[Slot]:
+    """Return the slots of the parameters whose ``id`` is in ``trained``, if ``added`` were another parameter group."""
+    is_tiny = type(optimizer) in _ELEMENTWISE
+    parameters = [*(parameter for group in optimizer.param_groups for parameter in group["params"]), *added]
+    # The objects that replace others in the copy, by the `id` of the original.
+    stand_ins: dict[int, Any] = {}
+    for parameter in parameters:
+        stand_in = stand_ins[id(parameter)] = _stand_in(parameter, id(parameter) in trained, is_tiny)
+        for value in optimizer.state.get(parameter, {}).values() if is_tiny and parameter.dim() else ():
+            if torch.is_tensor(value) and value.shape == parameter.shape:
+                stand_ins[id(value)] = value.new_zeros(stand_in.shape)
+    trial = copy.deepcopy(optimizer, stand_ins)
+    try:
+        if added:
+            trial.add_param_group({"params": [stand_ins[id(parameter)] for parameter in added]})
+        # Call the class's method: a scheduler may have patched the instance's `step` with a wrapper that steps the
+        # original optimizer.
+        type(trial).step(trial)
+    except Exception as error:
+        raise TypeError(
+            f"{type(optimizer).__name__} cannot step on averaged gradients ({error}); use an optimizer that"
+            " needs neither a closure nor sparse gradients, such as Adam"
+        ) from error
+    return [
+        Slot(parameter, key, value.device, parameter.shape if is_tiny and value.dim() else value.shape, value.dtype)
+        for parameter in parameters
+        # Adagrad creates state for frozen parameters too, which never changes.
+        if id(parameter) in trained
+        for key, value in sorted(trial.state[stand_ins[id(parameter)]].items())
+        if torch.is_tensor(value)
+    ]
+
+
+def _stand_in(parameter: Tensor, is_trained: bool, is_tiny: bool) -> Tensor:
+    """Return a parameter for the trial. One that is trained is float32, like master weights, and has a gradient."""
+    shape = (2,) if is_tiny and parameter.dim() else parameter.shape
+    if not is_trained:
+        # Pages that are never written take no memory.
+        return nn.Parameter(torch.empty(shape, dtype=parameter.dtype, device=parameter.device), requires_grad=False)
+    if is_tiny:
+        stand_in = nn.Parameter(torch.ones(shape, dtype=torch.float32, device=parameter.device))
+    else:
+        stand_in = nn.Parameter(parameter.data.to(torch.float32, copy=True))
+    stand_in.grad = torch.zeros_like(stand_in)
+    return stand_in

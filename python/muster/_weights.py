@@ -1,0 +1,199 @@
+"""The parameters that a run stores.
+
+The memory holds each as float32. A float32 parameter on the CPU lives there. For a bfloat16 or float16 parameter, the
+stored values are its master weights: optimizers update those, and the model computes with their rounded copy.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor, nn
+
+from muster._memory import as_integers, is_on_device
+
+HALF_DTYPES = (torch.bfloat16, torch.float16)
+
+# The number of elements that are compared at a time, which bounds the temporary memory.
+_BLOCK_SIZE = 1 << 18
+
+
+class Weight:
+    """A float32 parameter and its place in the memory."""
+
+    def __init__(self, name: str, parameter: nn.Parameter) -> None:
+        self.name, self.parameter = name, parameter
+        self._is_on_device = is_on_device(parameter.device)
+
+    def attach(self, view: Tensor) -> None:
+        """Use ``view`` as the parameter's place. Call :meth:`save` or :meth:`load` next."""
+        self._view, self._address = view, view.data_ptr()
+
+    def save(self) -> None:
+        """Copy the values to the memory, unless they are there."""
+        self._check_shape()
+        if self.parameter.data_ptr() != self._address:
+            self._view.copy_(self.parameter.data)
+            if not self._is_on_device:
+                self.parameter.data = self._view
+
+    def load(self) -> None:
+        """Take the values from the memory."""
+        if self._is_on_device:
+            self.parameter.data.copy_(self._view)
+        else:
+            self.parameter.data = self._view
+
+    def detach(self, private: Tensor) -> None:
+        """Use ``private``, a copy of the parameter's place, until the next :meth:`save` or :meth:`load`."""
+        if self.parameter.data_ptr() == self._address:
+            self.parameter.data = private
+
+    def is_in_memory(self) -> bool:
+        """Return whether the model computes directly with the values in the memory."""
+        return not self._is_on_device
+
+    def _check_shape(self) -> None:
+        if self.parameter.shape != self._view.shape:
+            raise RuntimeError(
+                f"{self.name} changed shape from {list(self._view.shape)} to {list(self.parameter.shape)};"
+                " parameter shapes must not change after muster.Run is created"
+            )
+
+
+class HalfWeight(Weight):
+    """A bfloat16 or float16 parameter with float32 master weights."""
+
+    def __init__(self, name: str, parameter: nn.Parameter) -> None:
+        super().__init__(name, parameter)
+        self._master: Tensor | None = None
+
+    def attach(self, view: Tensor) -> None:
+        super().attach(view)
+        self._rounded = self.parameter.data = self.parameter.data.clone(memory_format=torch.contiguous_format)
+        self._master = None
+
+    def save(self) -> None:
+        self._check_shape()
+        if self._master is None:
+            self._view.copy_(self._rounded)
+            self.load()
+            return
+        self._absorb_changes(self._master)
+        if self._master is not self._view:
+            self._view.copy_(self._master)
+            if not self._is_on_device:
+                self._master = self._view
+
+    def load(self) -> None:
+        self._master = self._view.to(self._rounded.device, copy=True) if self._is_on_device else self._view
+        self.parameter.data = self._rounded.copy_(self._master)
+
+    def detach(self, private: Tensor) -> None:
+        if self._master is self._view:
+            self._master = private
+
+    def is_in_memory(self) -> bool:
+        return False
+
+    @contextmanager
+    def as_master(self) -> Iterator[None]:
+        """Make the parameter and its gradient float32 for a while, and then round the result."""
+        parameter, master = self.parameter, self._master
+        if parameter.dtype not in HALF_DTYPES:
+            # Calls are nested, or the program has converted the model after its loop.
+            yield
+            return
+        if master is None or _kind(parameter) != _kind(self._rounded):
+            master = parameter.data.float()
+        else:
+            self._absorb_changes(master)
+        rounded, parameter.data = parameter.data, master
+        if parameter.grad is not None and parameter.grad.dtype != torch.float32:
+            parameter.grad = parameter.grad.float()
+        try:
+            yield
+        finally:
+            if parameter.data_ptr() != master.data_ptr():
+                master.copy_(parameter.data)
+            parameter.data = rounded.copy_(master)
+
+    def _absorb_changes(self, master: Tensor) -> None:
+        """Copy the elements that the program has changed, for example by clamping, to the master weights.
+
+        The values are compared, because version counters miss changes through ``.data``.
+        """
+        if self.parameter.data_ptr() != self._rounded.data_ptr():
+            self.parameter.data = self._rounded.copy_(self.parameter.data)
+        blocks = (tensor.view(-1).split(_BLOCK_SIZE) for tensor in (master, self._rounded))
+        for exact, rounded in [(master, self._rounded)] if self._is_on_device else zip(*blocks, strict=True):
+            expected = exact.to(rounded.dtype)
+            if not torch.equal(as_integers(expected), as_integers(rounded)):
+                is_unchanged = expected.view(torch.int16) == rounded.view(torch.int16)
+                exact.copy_(torch.where(is_unchanged, exact, rounded.float()))
+
+
+def create_weight(name: str, parameter: nn.Parameter) -> Weight:
+    """Return the weight for a parameter, or raise an error if its dtype or device is not supported."""
+    if parameter.dtype not in (torch.float32, *HALF_DTYPES):
+        raise TypeError(
+            f"{name} is {parameter.dtype}; muster.Run trains only float32, bfloat16 and float16 parameters: call"
+            " model.float() first"
+        )
+    if parameter.device.type not in ("cpu", "cuda"):
+        raise TypeError(f"{name} is on {parameter.device}; muster.Run supports only CPU and CUDA devices")
+    return (HalfWeight if parameter.dtype in HALF_DTYPES else Weight)(name, parameter)
+
+
+def set_gradient(parameter: Tensor, gradient: Tensor) -> None:
+    """Set ``.grad`` to a float32 tensor, without a copy, even if the parameter has a lower precision."""
+    if gradient.dtype == parameter.dtype:
+        parameter.grad = gradient
+    else:
+        # PyTorch checks the dtype only when `.grad` is assigned.
+        parameter.grad = parameter.new_empty(()).expand(parameter.shape)
+        parameter.grad.data = gradient
+
+
+@contextmanager
+def discarding_changes(
+    weights: Sequence[Weight], private: Sequence[Tensor], frozen: Sequence[tuple[str, Tensor]]
+) -> Iterator[None]:
+    """Undo any change to the saved ``weights``, and raise an error if a ``frozen`` parameter is changed.
+
+    ``private`` is a copy-on-write mapping of the weights, so not even a crash leaves a change in the memory.
+    """
+    outside = [weight for weight in weights if not weight.is_in_memory()]
+    parameters = [*(weight.parameter for weight in outside), *(parameter for _, parameter in frozen)]
+    originals = [parameter.data for parameter in parameters]
+    before = [_fingerprint(parameter) for parameter in parameters]
+    for weight, copy in zip(weights, private, strict=True):
+        if weight.is_in_memory():
+            weight.detach(copy)
+    try:
+        yield
+    finally:
+        for parameter, original in zip(parameters, originals, strict=True):
+            parameter.data = original
+        changed = {id(tensor) for tensor, old in zip(parameters, before, strict=True) if _fingerprint(tensor) != old}
+        for weight in weights:
+            if weight.is_in_memory() or id(weight.parameter) in changed:
+                weight.load()
+    if name := next((name for name, parameter in frozen if id(parameter) in changed), None):
+        raise RuntimeError(
+            f"an evaluation changed the frozen parameter {name}, which would make the ranks diverge; evaluate without"
+            " changing it, for example without merging adapters into it"
+        )
+
+
+def _kind(tensor: Tensor) -> tuple[torch.device, torch.dtype, torch.Size]:
+    return tensor.device, tensor.dtype, tensor.shape
+
+
+def _fingerprint(tensor: Tensor) -> tuple[int, int]:
+    """Return a tensor's version counter, and the sum of its bytes, which reveals changes through ``.data``."""
+    data = tensor.data
+    if type(data) is not Tensor or data.layout != torch.strided or data.is_quantized:
+        return tensor._version, 0
+    integers = as_integers(data)
+    return tensor._version, int(integers.sum(dtype=integers.dtype))
