@@ -54,7 +54,7 @@ class Extra:
         if len(pickles) > self._capacity:
             raise RuntimeError(
                 f"run.state, the metrics and the state of schedulers grew to {len(pickles)} bytes, but only"
-                f" {self._capacity} are reserved; pass a larger reserve_bytes to muster.Run, or keep less"
+                f" {self._capacity} are reserved; pass a larger reserve_bytes, or keep less"
             )
         # Clear the remains of a longer value, so that equal states have equal bytes.
         padded = pickles.ljust(_HEADER.unpack_from(self._bytes)[1], b"\0")
