@@ -103,7 +103,8 @@ pub(crate) fn build_trainer(
     job: Job,
 ) -> Result<(TrainSpec, Box<dyn Training>), RankError> {
     match job {
-        Job::Program(program) => {
+        Job::Program(mut program) => {
+            program.variables.extend(submission_variables(assignment));
             // A standby has generation 0.
             let is_rank_zero = assignment.generation > 0 && assignment.rank == 0;
             let attached =
@@ -120,6 +121,20 @@ pub(crate) fn build_trainer(
             Ok((train, Box::new(trainer)))
         }
     }
+}
+
+/// Returns the variables from which a program learns, before it connects, whether it belongs to a
+/// new run. Lightning picks its log folder that early.
+fn submission_variables(assignment: &v1::Assignment) -> [(String, String); 2] {
+    let digits = assignment.trace.iter().map(|byte| format!("{byte:02x}"));
+    let has_checkpoint = assignment.source.is_some() || assignment.committed_step > 0;
+    [
+        ("MUSTER_SUBMISSION".to_owned(), digits.collect()),
+        (
+            "MUSTER_HAS_CHECKPOINT".to_owned(),
+            u8::from(has_checkpoint).to_string(),
+        ),
+    ]
 }
 
 /// Returns the training settings that ranks need for a program.
