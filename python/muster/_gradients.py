@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from muster._gradient_area import GradientArea
 from muster._memory import is_on_device
 from muster._results import Results
 from muster._state import State
@@ -52,7 +53,7 @@ class Gradients:
 
     def __init__(self, state: State, area: Tensor, views: Sequence[Tensor], not_finite: str) -> None:
         """``views`` are the parts of ``area``, the shared memory for gradients, that belong to each parameter."""
-        self._named, self._area, self._views = state.parameters, area, views
+        self._named, self.area = state.parameters, GradientArea(state.parameters, area, views)
         self._parameters = [parameter for _, parameter in state.parameters]
         self._optimizer_states = state.optimizer_states
         self._policy = "scaler" if state.has_grad_scaler else not_finite
@@ -100,25 +101,23 @@ class Gradients:
         for index in list(self._leftovers):
             self._leftovers.pop(index).remove()
             self._parameters[index].grad = None
-        for index, (parameter, view) in enumerate(zip(self._parameters, self._views, strict=True)):
-            gradient = parameter.grad
-            if gradient is None:
+        gradients = [parameter.grad if results.weight else None for parameter in self._parameters]
+        for index, parameter in enumerate(self._parameters):
+            if parameter.grad is None:
                 results.without_gradient.append(index)
-            if gradient is not None and results.weight:
-                dense = gradient.to_dense() if gradient.is_sparse else gradient
-                if is_first:
-                    view.copy_(dense)
-                else:
-                    view.add_(dense.to(view.device), alpha=results.weight / unit)
-            elif is_first:
-                view.zero_()
             if not parameter.requires_grad:
                 results.frozen.append(index)
             parameter.grad = None
-        if is_first and results.weight not in (0, unit):
-            self._area.mul_(results.weight / unit)
-        if is_last and results.num_samples:
-            results.not_finite = self._find_not_finite()
+        factor = results.weight / unit
+        if is_first:
+            self.area.store(gradients)
+        else:
+            self.area.add(gradients, factor)
+        needs_scaling = is_first and factor not in (0, 1)
+        needs_check = is_last and results.num_samples > 0
+        if needs_scaling or needs_check:
+            description = self.area.scale_and_check(factor if needs_scaling else 1)
+            results.not_finite = description if needs_check else ""
 
     def receive(
         self, shards: Sequence[Sequence[Results]], unit: float, step: int, rows: Callable[[int], list[int]]
@@ -127,14 +126,13 @@ class Gradients:
         results = [result for shard in shards for result in shard if result.num_samples] or shards[0]
         total_weight = math.fsum(result.weight for result in results)
         self._step, self._scale = step, unit * len(shards) / total_weight if total_weight else 1.0
-        if self._scale != 1.0:
-            self._area.mul_(self._scale)
+        in_sum = self.area.scale_and_check(self._scale)
         affected = [number for number, shard in enumerate(shards) if shard[-1].not_finite]
         if affected:
             description = shards[affected[0]][-1].not_finite
             self.not_finite = NotFinite(description, affected[0], rows(affected[0]), len(affected) - 1)
-        elif description := self._find_not_finite():
-            self.not_finite = NotFinite(description, None, [], 0)
+        elif in_sum:
+            self.not_finite = NotFinite(in_sum, None, [], 0)
         # As in a plain loop, optimizers skip a parameter without a gradient: no momentum or weight decay applies.
         unused = set.intersection(*(set(result.without_gradient) for result in results))
         if self._zeroes_gradients and unused & self._had_gradient:
@@ -142,7 +140,7 @@ class Gradients:
         self._had_gradient |= set(range(len(self._parameters))) - unused
         frozen = set(results[-1].frozen)
         is_skipped = self.skips_update()
-        for index, (parameter, view) in enumerate(zip(self._parameters, self._views, strict=True)):
+        for index, (parameter, view) in enumerate(zip(self._parameters, self.area.views, strict=True)):
             # A rank that computed no shard has not seen the inner loop freeze anything.
             if parameter.requires_grad == (index in frozen):
                 parameter.requires_grad_(index not in frozen)
@@ -246,18 +244,6 @@ class Gradients:
         if leftover is not None and leftover.any():
             self._dropped.add(index)
             leftover.zero_()
-
-    def _find_not_finite(self) -> str:
-        """Describe the first non-finite value in the shared memory, or return an empty string."""
-        # A sum takes one pass and no memory. It can also overflow, which the search then finds harmless.
-        if math.isfinite(self._area.sum()):
-            return ""
-        for (name, _), view in zip(self._named, self._views, strict=True):
-            is_bad = ~view.isfinite().flatten()
-            if is_bad.any():
-                element = int(is_bad.byte().argmax())
-                return f"{str(float(view.flatten()[element])).replace('nan', 'NaN')} in {name}, element {element}"
-        return ""
 
 
 def _call_before_step(optimizer: Optimizer, callback: Callable[[], None]) -> None:

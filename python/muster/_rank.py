@@ -166,6 +166,8 @@ class InProcessHost:
         self.sockets: list[socket.socket] = []
         self._gradient = self.memory[:num_elements]
         self._sums: dict[tuple[int, int], Tensor] = {}
+        # The tensors of sums that were added to others. Reusing them avoids page faults.
+        self._spares: list[Tensor] = []
         self.not_finite: str | None = None
         self._payloads: list[bytes] = []
 
@@ -185,7 +187,6 @@ class InProcessHost:
         self._payloads.append(done.payload)
         if done.shard + 1 < self.num_shards:
             return Answer(COMPUTE, done.shard + 1)
-        torch.div(self._sums.pop((0, self.num_shards)), self.num_shards, out=self._gradient)
         return Answer(UPDATE, payloads=self._payloads)
 
     def report_leaving(self, step: int, status: Status) -> None:
@@ -202,16 +203,22 @@ class InProcessHost:
         return Answer(COMBINE, payloads=self._payloads)
 
     def _add(self, shard: int) -> None:
-        """Add a shard's gradient to the binary reduction tree, merging upward while the sibling's sum is available."""
-        node, total = (shard, shard + 1), self._gradient.clone()
+        """Add a shard's gradient to the binary reduction tree. The last shard's is replaced by the mean."""
+        node, total = (shard, shard + 1), self._gradient
         while node != (0, self.num_shards):
-            parent, left, right = self._parent(node)
-            other = self._sums.pop(right if node == left else left, None)
-            if other is None:
-                break
-            total = total + other if node == left else other + total
-            node = parent
-        self._sums[node] = total
+            parent, left, _ = self._parent(node)
+            if node == left:
+                self._sums[node] = self._copy(total) if total is self._gradient else total
+                return
+            if total is not self._gradient:
+                self._spares.append(total)
+            node, total = parent, self._sums.pop(left).add_(total)
+        torch.div(total, self.num_shards, out=self._gradient)
+        if total is not self._gradient:
+            self._spares.append(total)
+
+    def _copy(self, values: Tensor) -> Tensor:
+        return self._spares.pop().copy_(values) if self._spares else values.clone()
 
     def _parent(self, node: tuple[int, int]) -> tuple[tuple[int, int], tuple[int, int], tuple[int, int]]:
         start, end = 0, self.num_shards

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Generator, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -179,7 +180,9 @@ class Step:
             driver.seed(shard, number)
             self._results = results = Results(num_samples, checksum=state.checksum, num_samples=num_samples)
             self._monitor.begin_micro_batch(num_samples, self._place.batch_size or num_samples * self.num_shards)
-            yield batch
+            # For later micro-batches, the shared memory holds the sum so far.
+            with self._gradients.area.moving_gradients() if number == 0 else nullcontext():
+                yield batch
             self._results = None
             if self._versions() != versions:
                 raise RuntimeError(
