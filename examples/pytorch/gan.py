@@ -1,6 +1,6 @@
 """Train a GAN with two models and two optimizers: a generator draws digits, and a discriminator spots the fakes.
 
-muster run --nproc 2 --shards 4 -- python forgery.py
+muster run --nproc 2 --shards 4 -- python gan.py
 """
 
 import gzip
@@ -12,13 +12,13 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import TensorDataset
 
-NOISE = 16
+LATENT_SIZE = 16
 
 torch.manual_seed(0)
 with gzip.open(Path(__file__).parent / "../digits/digits.csv.gz", "rt") as table:
     images = torch.tensor([[float(value) for value in line.split(",")[:-1]] for line in table]) / 8 - 1
 
-generator = nn.Sequential(nn.Linear(NOISE, 128), nn.ReLU(), nn.Linear(128, 64), nn.Tanh())
+generator = nn.Sequential(nn.Linear(LATENT_SIZE, 128), nn.ReLU(), nn.Linear(128, 64), nn.Tanh())
 discriminator = nn.Sequential(nn.Linear(64, 128), nn.LeakyReLU(0.2), nn.Linear(128, 1))
 generator_optimizer = torch.optim.Adam(generator.parameters(), 1e-3, betas=(0.5, 0.999))
 discriminator_optimizer = torch.optim.Adam(discriminator.parameters(), 1e-3, betas=(0.5, 0.999))
@@ -33,7 +33,7 @@ def discriminator_loss(batch: torch.Tensor, is_real: float) -> torch.Tensor:
 run = muster.Run(generator, discriminator, generator_optimizer, discriminator_optimizer)
 for step in run.steps(TensorDataset(images), batch_size=64, epochs=20):
     for (real,) in step:
-        fake = generator(torch.randn(len(real), NOISE))
+        fake = generator(torch.randn(len(real), LATENT_SIZE))
         # Freeze the discriminator, so that the generator's loss produces gradients only for the
         # generator.
         for parameter in discriminator.parameters():
@@ -49,5 +49,5 @@ for step in run.steps(TensorDataset(images), batch_size=64, epochs=20):
     discriminator_optimizer.step()
 
 if run.is_first:
-    for row in generator(torch.randn(1, NOISE)).reshape(8, 8):
+    for row in generator(torch.randn(1, LATENT_SIZE)).reshape(8, 8):
         print("".join(" .:*#"[min(4, int((float(value) + 1) * 2.5))] * 2 for value in row))
