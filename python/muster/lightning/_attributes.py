@@ -1,0 +1,301 @@
+"""The plain attributes of the module and the callbacks: the changes that a step makes, and their saved state."""
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from lightning.pytorch import LightningDataModule, LightningModule, Trainer
+from torch import Tensor, nn
+from torch.utils.data import Dataset
+from torchmetrics import Metric, MetricCollection
+
+from muster._serialize import loads
+from muster.lightning._code import is_library, is_rank_local_attribute, mentions
+from muster.lightning._merge import Merger, UnmergeableError
+from muster.lightning._packing import ListPacker, pack, unpack_list
+
+# Containers are compared by their length and this many items, down to this depth.
+_MAX_ITEMS, _MAX_DEPTH = 64, 4
+
+_SCALARS = (type(None), bool, int, float, str, bytes)
+
+# The attributes that Lightning and PyTorch manage.
+_MANAGED = {*vars(LightningModule()), *vars(LightningDataModule()), "_hparams", "_hparams_name", "log", "log_dict"}
+
+# The owner's name, the attribute's name, and keys within its value.
+Path = tuple[Any, ...]
+# A kind ("append", "insert" or "other"), a path, and the new items or value.
+Change = tuple[str, Path, Any]
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The structure of a value, with references to its contents."""
+
+    value: Any
+    # The length of a container, or the version of a tensor.
+    size: int
+    children: dict[Any, "Snapshot"]
+
+    @staticmethod
+    def of(value: Any, depth: int = 0) -> "Snapshot":
+        items = _items(value) if depth < _MAX_DEPTH else ()
+        return Snapshot(value, _size(value), {key: Snapshot.of(item, depth + 1) for key, item in items})
+
+    def changes(self, value: Any, path: Path = ()) -> Iterator[Change]:
+        """Yield the differences between this snapshot and ``value``."""
+        if value is not self.value:
+            if not (type(value) is type(self.value) and isinstance(value, _SCALARS) and value == self.value):
+                yield "other", path, None
+            return
+        size, contents = _size(value), _contents(value)
+        if size < self.size or (size != self.size and not isinstance(value, list | dict)):
+            yield "other", path, None
+            return
+        for key, child in self.children.items():
+            is_removed = isinstance(contents, dict) and key not in contents
+            yield from [("other", path, None)] if is_removed else child.changes(contents[key], (*path, key))
+        if size > self.size and isinstance(value, list):
+            yield "append", path, value[self.size :]
+        elif size > self.size:
+            yield from (("insert", (*path, key), value[key]) for key in islice(value, self.size, None))
+
+
+class Attributes:
+    """The attributes of the module, of its submodules that collect outputs, and of the user's callbacks."""
+
+    def __init__(self, trainer: Trainer, warn: Callable[[str, str], None]) -> None:
+        module, self._warn = trainer.lightning_module, warn
+        owners = [module, trainer.datamodule, *trainer.callbacks]
+        self.owners: dict[str, Any] = {}
+        for owner in (owner for owner in owners if not is_library(type(owner))):
+            name = type(owner).__name__
+            self.owners[f"{name} {len(self.owners)}" if name in self.owners else name] = owner
+        # Other attributes of submodules are usually caches.
+        self._submodule_lists = {
+            f"{type(module).__name__}.{name}": (part, keys)
+            for name, part in module.named_modules()
+            if name and not isinstance(part, Metric)
+            if (keys := [key for key, value in vars(part).items() if type(value) is list and not value])
+        }
+        self._baseline = self.snapshot()
+        self._saved: set[Path] = set()
+        self._unsaved: set[Path] = set()
+        self._packers: dict[Path, ListPacker] = defaultdict(ListPacker)
+        # Whether each list receives items per sample, rather than per batch.
+        self._is_per_sample: dict[str, bool] = {}
+
+    @property
+    def saved_names(self) -> list[str]:
+        """The names of the attributes in the state."""
+        return sorted(map(_describe, self._saved))
+
+    def can_grow(self) -> bool:
+        """Return whether an attribute looks like a place to collect outputs."""
+        return any(isinstance(value, list | dict) for _, value in self._slots())
+
+    def values(self) -> Iterator[tuple[str, Any]]:
+        """Yield the name and value of each attribute, and of the items in it."""
+        for slot, value in self._slots():
+            yield _describe(slot), value
+            yield from ((_describe((*slot, key)), item) for key, item in _items(value))
+
+    def snapshot(self) -> dict[Path, Snapshot]:
+        """Return the current structure of all attributes."""
+        return {slot: Snapshot.of(value) for slot, value in self._slots()}
+
+    def additions(self, before: dict[Path, Snapshot], hook: str) -> list[Change]:
+        """Return what a hook has added to lists and dicts. Raises an error for any other change."""
+        found = [change for slot, value in self._slots() for change in _changes(before, slot, value)]
+        for kind, path, _ in found:
+            if kind == "other":
+                raise _step_error(f"{hook} changed {_describe(path)}")
+        return found
+
+    def undo(self, additions: Sequence[Change]) -> None:
+        """Remove the additions of a step."""
+        for kind, path, items in additions:
+            if kind == "append":
+                del self._find(path)[-len(items) :]
+            else:
+                del self._find(path[:-1])[path[-1]]
+
+    def pack(self, additions: Sequence[Change]) -> list[Change]:
+        """Serialize additions. A new list in a dict counts as appended to, since other batches create it too."""
+        packed = []
+        for kind, path, value in additions:
+            if kind == "insert" and isinstance(value, dict) and all(type(item) is list for item in value.values()):
+                packed += self.pack([(kind, (*path, key), item) for key, item in value.items()])
+            else:
+                packed.append(("append" if type(value) is list else kind, path, pack(_describe(path), value)))
+        return packed
+
+    def replay(self, micro_batches: Sequence[Sequence[Change]], merger: Merger) -> None:
+        """Make the additions of a batch's micro-batches."""
+        appended: dict[Path, list[list[Any]]] = defaultdict(lambda: [[] for _ in micro_batches])
+        for number, changes in enumerate(micro_batches):
+            for kind, path, data in changes:
+                self._saved.add(path[:2])
+                if kind == "append":
+                    appended[path][number] = loads(data)
+                elif path[-1] in self._find(path[:-1]):
+                    raise _step_error(f"several micro-batches set {_describe(path)}")
+                else:
+                    self._find(path[:-1])[path[-1]] = loads(data)
+        for path, lists in appended.items():
+            self._find(path, create=True).extend(self._merge_items(path, lists, merger))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the attributes that have changed since training began."""
+        values: dict[Path, bytes | list[bytes]] = {}
+        for slot, value in self._slots():
+            if slot not in self._saved and slot not in self._unsaved and any(_changes(self._baseline, slot, value)):
+                self._start_saving(slot, value)
+            if slot not in self._saved:
+                continue
+            was_empty = slot not in self._baseline or not self._baseline[slot].size
+            if type(value) is list and was_empty:
+                values[slot] = self._packers[slot].pack(_describe(slot), value)
+            else:
+                values[slot] = pack(_describe(slot), _saved_form(value))
+        return {"values": sorted(values.items()), "is_per_sample": sorted(self._is_per_sample.items())}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore attributes. Containers are filled in place, because other objects may refer to them."""
+        values, self._is_per_sample = dict(state["values"]), dict(state["is_per_sample"])
+        self._saved = set(values)
+        for slot, data in values.items():
+            owner, value = self._owner(slot[0]), unpack_list(data) if isinstance(data, list) else loads(data)
+            current = _contents(vars(owner).get(slot[1]))
+            if isinstance(current, list) and isinstance(value, list):
+                current[:] = value
+            elif isinstance(current, dict) and isinstance(value, dict):
+                current.clear()
+                current.update(value)
+            elif isinstance(current, Tensor) and isinstance(value, Tensor):
+                vars(owner)[slot[1]] = value.to(current.device)
+            else:
+                vars(owner)[slot[1]] = value
+
+    def warn_about_models(self) -> None:
+        """Warn about models in callbacks, such as a moving average, whose changes would go unnoticed."""
+        for slot, value in self._slots():
+            is_model = isinstance(value, nn.Module) and not isinstance(value, Metric | MetricCollection)
+            if is_model and not isinstance(value, LightningModule) and not self._is_in_own_state(slot):
+                self._warn_unsaved(slot, "it is a model outside the LightningModule")
+
+    def _start_saving(self, slot: Path, value: Any) -> None:
+        if self._is_in_own_state(slot):
+            self._unsaved.add(slot)
+        elif is_rank_local_attribute(type(self._owner(slot[0])), slot[1]):
+            self._warn_unsaved(slot, "it seems to depend on the clock or the rank")
+        else:
+            try:
+                pack(_describe(slot), _saved_form(value))
+                self._saved.add(slot)
+            except TypeError:
+                self._warn_unsaved(slot, "it holds more than numbers, strings, tensors, lists and dicts")
+
+    def _is_in_own_state(self, slot: Path) -> bool:
+        owner = self._owner(slot[0])
+        return not isinstance(owner, nn.Module) and mentions(owner.state_dict, slot[1])
+
+    def _warn_unsaved(self, slot: Path, reason: str) -> None:
+        self._unsaved.add(slot)
+        self._warn(
+            _describe(slot),
+            f"{_describe(slot)} is not saved, because {reason}; it starts over in a restarted process. If training"
+            " depends on it, return it from a callback's state_dict",
+        )
+
+    def _merge_items(self, path: Path, lists: list[list[Any]], merger: Merger) -> list[Any]:
+        """Return the items that the whole batch would have appended."""
+        name, counts = _describe(path), [len(items) for items in lists]
+        if len(lists) == 1 or not any(counts):
+            return lists[0]
+        matches_samples = counts == merger.sizes
+        # The counts of a later batch may be equal by chance, so the first batch decides.
+        is_per_sample = self._is_per_sample.get(name, matches_samples and counts[0] > 1) or len(set(counts)) > 1
+        if not is_per_sample:
+            try:
+                merged = [merger.merge(column) for column in zip(*lists, strict=True)]
+            except UnmergeableError as error:
+                if not matches_samples:
+                    raise RuntimeError(
+                        f"training_step appends to {name} {error}, so the item for the whole batch does not follow from"
+                        f" those of its {len(lists)} micro-batches; append the loss, values that you also pass to"
+                        " self.log, or tensors with one row per sample. Or keep batches whole, with as many shards as"
+                        " accumulate_grad_batches"
+                    ) from None
+            else:
+                self._is_per_sample.setdefault(name, False)
+                return merged
+        self._is_per_sample.setdefault(name, True)
+        return [item for items in lists for item in items]
+
+    def _slots(self) -> Iterator[tuple[Path, Any]]:
+        for name, owner in self.owners.items():
+            yield from (((name, key), value) for key, value in vars(owner).items() if key not in _MANAGED)
+        for name, (part, keys) in self._submodule_lists.items():
+            yield from (((name, key), vars(part).get(key)) for key in keys)
+
+    def _owner(self, name: str) -> Any:
+        return self.owners[name] if name in self.owners else self._submodule_lists[name][0]
+
+    def _find(self, path: Path, create: bool = False) -> Any:
+        """Return the value at a path. With ``create``, missing dicts and the final list are added."""
+        value = vars(self._owner(path[0]))[path[1]]
+        for depth, key in enumerate(path[2:], 3):
+            contents = _contents(value)
+            if create and isinstance(contents, dict) and not isinstance(contents, defaultdict):
+                contents.setdefault(key, [] if depth == len(path) else {})
+            value = contents[key]
+        return value
+
+
+def _changes(before: dict[Path, Snapshot], slot: Path, value: Any) -> Iterator[Change]:
+    return before[slot].changes(value, slot) if slot in before else iter([("other", slot, None)])
+
+
+def _is_record(value: Any) -> bool:
+    """Return whether a value is an object of the user's that holds only data, such as a running average."""
+    if is_library(type(value)) or isinstance(value, nn.Module | Dataset) or not hasattr(value, "__dict__"):
+        return False
+    return all(isinstance(item, (*_SCALARS, Tensor, list, tuple, dict, deque)) for item in vars(value).values())
+
+
+def _contents(value: Any) -> Any:
+    return vars(value) if not isinstance(value, (*_SCALARS, list, dict)) and _is_record(value) else value
+
+
+def _saved_form(value: Any) -> Any:
+    contents = _contents(value)
+    # The factory of a defaultdict is often a lambda.
+    return dict(contents) if isinstance(contents, defaultdict) and contents.default_factory is not list else contents
+
+
+def _items(value: Any) -> Iterator[tuple[Any, Any]]:
+    contents = _contents(value)
+    if isinstance(contents, dict):
+        return islice(contents.items(), _MAX_ITEMS)
+    return islice(enumerate(contents if isinstance(contents, list | tuple | deque) else ()), _MAX_ITEMS)
+
+
+def _size(value: Any) -> int:
+    if isinstance(value, Tensor):
+        return 0 if value.is_inference() else value._version
+    contents = _contents(value)
+    return len(contents) if isinstance(contents, list | dict | set | deque) else 0
+
+
+def _describe(path: Path) -> str:
+    return f"{path[0]}.{path[1]}" + "".join(f"[{key!r}]" for key in path[2:])
+
+
+def _step_error(problem: str) -> RuntimeError:
+    return RuntimeError(
+        f"{problem}, but each rank runs it on only some of the samples; append to a list, update a torchmetrics metric"
+        ' or use self.log(..., reduce_fx="sum") instead. For a cache, use a buffer with persistent=False'
+    )

@@ -1,0 +1,96 @@
+"""Inspection of the user's hooks: which arguments they use, and whether they act differently on each rank.
+
+A function is *rank-local* if it mentions a clock, the memory use or the rank. Values that it produces are left out of
+the training state, which must be identical on all ranks. A function that this misses causes an error, never a wrong
+result, because the ranks compare their states in every step.
+"""
+
+import dis
+import inspect
+import re
+import sys
+from collections.abc import Iterator
+from functools import cache
+from itertools import pairwise
+from types import CodeType, FrameType
+from typing import Any
+
+_RANK_LOCAL_NAME = re.compile(
+    r"(^|_)(time|times|timer|clock|elapsed|duration|perf_counter|monotonic|now|utcnow|getpid|psutil)($|_)"
+    r"|memory_(allocated|reserved|stats)|is_global_zero|rank_zero_only|(global|local|node|get)_rank"
+)
+
+_MUTATING_METHODS = {"append", "extend", "update", "add", "setdefault"}
+
+
+def is_library(value: Any) -> bool:
+    """Return whether a class or function belongs to Lightning, PyTorch or Python itself."""
+    package = (getattr(value, "__module__", None) or "").partition(".")[0]
+    return package in ("lightning", "torch", "torchmetrics") or package in sys.stdlib_module_names
+
+
+def uses_argument(hook: Any, position: int) -> bool:
+    """Return whether a bound hook may read its positional argument number ``position``."""
+    code = getattr(inspect.unwrap(hook), "__code__", None)
+    if code is None:
+        return True
+    parameters = list(inspect.signature(hook).parameters.values())[: position + 1]
+    if not parameters:
+        return False
+    name = next((each for each in parameters if each.kind is each.VAR_POSITIONAL), parameters[-1]).name
+    # Newer versions of Python load two variables in one instruction.
+    loaded = (each.argval for each in dis.get_instructions(code) if "LOAD_FAST" in each.opname)
+    is_loaded = any(name in names if isinstance(names, tuple) else name == names for names in loaded)
+    return is_loaded or name in code.co_cellvars or "locals" in code.co_names
+
+
+def is_rank_local(function: Any) -> bool:
+    """Return whether a function, or a decorator around it, mentions a clock or the rank."""
+    return any(map(_is_rank_local_code, _codes(function)))
+
+
+def is_caller_rank_local() -> bool:
+    """Return whether the user's hook that is running, or a function between it and the caller, is rank-local."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame and (module := frame.f_globals.get("__name__", "")) != "lightning.pytorch.trainer.call":
+        if module.partition(".")[0] not in ("lightning", "muster", "torch") and _is_rank_local_code(frame.f_code):
+            return True
+        frame = frame.f_back
+    return False
+
+
+def is_rank_local_attribute(owner: type, name: str) -> bool:
+    """Return whether an attribute is named like a timing, or only rank-local methods change it."""
+    methods = [
+        method
+        for base in owner.__mro__
+        if not is_library(base)
+        for key, method in vars(base).items()
+        if key != "__init__" and any(name in _written_attributes(code) for code in _codes(method))
+    ]
+    return bool(_RANK_LOCAL_NAME.search(name) or (methods and all(map(is_rank_local, methods))))
+
+
+def mentions(function: Any, name: str) -> bool:
+    """Return whether a function refers to an attribute or global variable."""
+    return any(name in code.co_names for code in _codes(function))
+
+
+def _codes(function: Any) -> Iterator[CodeType]:
+    while inspect.isfunction(function) or inspect.ismethod(function):
+        yield function.__code__
+        function = getattr(function, "__wrapped__", None)
+
+
+@cache
+def _is_rank_local_code(code: CodeType) -> bool:
+    return any(map(_RANK_LOCAL_NAME.search, (*code.co_names, *code.co_freevars)))
+
+
+def _written_attributes(code: CodeType) -> set[str]:
+    return {
+        first.argval
+        for first, second in pairwise(dis.get_instructions(code))
+        if first.opname == "STORE_ATTR"
+        or (first.opname == "LOAD_ATTR" and isinstance(second.argval, str) and second.argval in _MUTATING_METHODS)
+    }

@@ -1,0 +1,214 @@
+"""``Trainer.fit`` as a ``Run``: its start, its epochs and its end."""
+
+import logging
+import math
+import os
+from dataclasses import fields
+from typing import Any
+
+import torch
+from lightning.pytorch.utilities.exceptions import SIGTERMException
+from torch.utils.data import DataLoader, IterableDataset
+
+from muster._phases import UNKNOWN_STEPS, Steps
+from muster._run import Run
+from muster._step import Step
+from muster.lightning._checkpoints import Checkpoints
+from muster.lightning._data import IndexedData, IterableData, Layout
+from muster.lightning._effects import Effects
+from muster.lightning._outputs import Outputs
+from muster.lightning._progress import Progress
+from muster.lightning._support import lone_stop_error, refuse
+from muster.lightning._training import TrainingStep
+from muster.lightning._validation import Validation
+from muster.lightning._warnings import omit_false_warnings, translate_advice
+
+# The default space for outputs and metric states that grow during an epoch.
+_RESERVE_BYTES = 16 << 20
+
+
+class Fit:
+    """One call of ``Trainer.fit``, after Lightning has set up the model, the optimizer and the training loader."""
+
+    def __init__(self, trainer: Any, checkpoints: Checkpoints, outputs: Outputs) -> None:
+        self._trainer, self._checkpoints, self._outputs = trainer, checkpoints, outputs
+        self._loop, self._epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        self._seed = int(os.environ.get("PL_GLOBAL_SEED", torch.initial_seed() % (1 << 32)))
+        loader, per_step = trainer.train_dataloader, trainer.accumulate_grad_batches
+        if not isinstance(loader, DataLoader):
+            refuse(f"a {type(loader).__name__} as the training data", "pass one torch.utils.data.DataLoader")
+        if len(trainer.optimizers) != 1:
+            refuse("training without an optimizer", "return one from configure_optimizers")
+        limit = None if trainer.num_training_batches == math.inf else trainer.num_training_batches
+        self._is_stream = isinstance(loader.dataset, IterableDataset)
+        source = IterableData if self._is_stream else IndexedData
+        self._data: IndexedData | IterableData = source(loader, per_step, self._seed, limit)
+
+    def run(self) -> None:
+        """Train until a limit is reached or a callback stops the run."""
+        self._start()
+        try:
+            self._checkpoints.begin_training()
+            self._run_steps()
+            self._checkpoints.end_training()
+            self._loop.on_run_end()
+        finally:
+            self._checkpoints.release_callbacks()
+
+    def _remaining_steps(self) -> Steps[Step]:
+        """Return the steps after the position of the trainer's counters, which ``ckpt_path`` may have set."""
+        trainer, epochs, batches = self._trainer, self._loop.epoch_progress, self._epoch_loop.batch_progress
+        epoch, index = epochs.current.processed, 0
+        if epochs.current.started > epoch:
+            if batches.is_last_batch or batches.current.processed >= trainer.num_training_batches:
+                epoch += 1
+            else:
+                index = batches.current.processed // trainer.accumulate_grad_batches
+        self._set_epoch(epoch)
+        first = trainer.global_step if self._is_stream else (self._data.num_batches(epoch) or 0) + index
+        count = first + max(0, trainer.max_steps - trainer.global_step) if trainer.max_steps >= 0 else UNKNOWN_STEPS
+        steps = self._run.steps(self._data, epochs=trainer.max_epochs if trainer.max_epochs >= 0 else None, count=count)
+        if first:
+            self._run._schedule.start_at(first, epoch, index)
+        return steps
+
+    def _start(self) -> None:
+        """Run the hooks before training, and create the run."""
+        trainer, val_loop = self._trainer, self._epoch_loop.val_loop
+        # Lightning's own logic for resuming would repeat or skip hooks.
+        for loop in (self._loop, self._epoch_loop, val_loop):
+            loop._restarting = False
+        _set_all(self._epoch_loop.batch_progress.total, self._epoch_loop.batch_progress.total.processed)
+        self._epoch_loop._batches_that_stepped = trainer.global_step
+        if trainer.enable_validation:
+            trainer.validating = True
+            val_loop.setup_data()
+            val_loop.teardown()
+            trainer.training = True
+        self._loop.on_run_start()
+        self._effects = effects = Effects(trainer, lambda topic, message: self._run._warnings.warn(topic, message))
+        has_validation = trainer.enable_validation and not val_loop.skip
+        self._validation = Validation(trainer, effects, self._seed, self._end_step) if has_validation else None
+        self._progress = Progress(trainer, effects, self._checkpoints, self._validation)
+        reserve_bytes = trainer._reserve_bytes
+        if reserve_bytes is None:
+            reserve_bytes = _RESERVE_BYTES if effects.attributes.can_grow() or effects.metrics.can_grow() else 0
+        parts = [trainer.lightning_module, *trainer.optimizers, self._progress]
+        parts += [config.scheduler for config in trainer.lr_scheduler_configs]
+        parts += [trainer.scaler] if trainer.scaler else []
+        self._run = run = Run(*parts, seed=self._seed, shards=trainer._num_shards, reserve_bytes=reserve_bytes)
+        translate_advice(run._warnings)
+        effects.attributes.warn_about_models()
+        if self._validation:
+            run._set_evaluator(self._validation)
+        run.on_first(self._become_first)
+        self._training = TrainingStep(trainer, run, self._data, effects)
+
+    def _run_steps(self) -> None:
+        trainer, is_announced = self._trainer, False
+        for step in self._remaining_steps():
+            self._follow_first_rank()
+            if not is_announced:
+                self._announce(step)
+                is_announced = True
+            try:
+                self._step(step)
+            except RuntimeError as error:
+                if not step._has_diverged:
+                    raise
+                raise RuntimeError(
+                    f"the ranks disagree on at least one of these values: {self._progress.describe()}; hooks run on"
+                    " every rank, and must change them alike, whatever the time or the rank"
+                ) from error
+            if trainer.received_sigterm:
+                raise SIGTERMException
+        self._follow_first_rank()
+        if self._progress.is_in_epoch or not self._loop.done:
+            raise lone_stop_error()
+
+    def _step(self, step: Step) -> None:
+        num_requested = self._checkpoints.num_requested
+        if not self._progress.is_in_epoch:
+            self._begin_epoch(step)
+        if self._should_stop():
+            # The stop was requested after the run had begun this step, which therefore changes no weights.
+            for _ in step:
+                step.weigh(0)
+            self._end_epoch()
+            return
+        self._training.compute(step)
+        self._follow_first_rank()
+        # The first rank has taken part in this step, so it has written the files of the previous one.
+        self._checkpoints.forget(num_requested)
+        if self._training.update(step) and self._validation:
+            self._validation.begin()
+            self._run.request_evaluation()
+        else:
+            self._end_step()
+
+    def _begin_epoch(self, step: Step) -> None:
+        loop = self._epoch_loop
+        self._set_epoch(step.epoch)
+        self._loop.on_advance_start()
+        for progress in (loop.batch_progress, loop.scheduler_progress, loop.automatic_optimization.optim_progress):
+            progress.reset_on_run()
+        loop.val_loop.batch_progress.total.reset()
+        _set_all(loop.batch_progress.current, step.index * self._trainer.accumulate_grad_batches)
+        self._progress.is_in_epoch = True
+
+    def _set_epoch(self, epoch: int) -> None:
+        _set_all(self._loop.epoch_progress.total, epoch)
+        _set_all(self._loop.epoch_progress.current, epoch)
+
+    def _end_step(self) -> None:
+        """Run the part of a step that follows validation."""
+        loop = self._epoch_loop
+        loop.update_lr_schedulers("step", update_plateau_schedulers=True)
+        loop._batches_that_stepped += 1
+        loop._save_loggers_on_train_batch_end()
+        if loop._is_training_done or self._should_stop():
+            self._end_epoch()
+
+    def _end_epoch(self) -> None:
+        self._loop.on_advance_end()
+        self._progress.is_in_epoch = False
+        if self._should_stop():
+            self._run.stop()
+
+    def _should_stop(self) -> bool:
+        return bool(self._trainer.should_stop and self._loop._can_stop_early)
+
+    def _become_first(self) -> None:
+        self._follow_first_rank()
+        self._checkpoints.flush()
+
+    def _follow_first_rank(self) -> None:
+        self._outputs.set_first(self._run.is_first, self._progress.is_in_epoch, self._progress.is_validating)
+
+    def _announce(self, step: Step) -> None:
+        """Print the global batch size, once the number of shards is known."""
+        trainer, per_step = self._trainer, self._trainer.accumulate_grad_batches
+        num_parts = Layout(per_step, step.num_shards).num_parts
+        omit_false_warnings(step, is_split=num_parts > 1)
+        size = trainer.train_dataloader.batch_size or self._data.sizes()[0]
+        division = f"each batch is split into {num_parts} micro-batches" if num_parts > 1 else "batches stay whole"
+        if self._run.is_first:
+            logging.getLogger("muster").warning(
+                f"global batch size: {size * per_step} (batch_size={size} x accumulate_grad_batches={per_step}) on any"
+                f" number of ranks; with {step.num_shards} shards, {division}. DDP on N devices would use"
+                f" {size * per_step} x N; to match it, set accumulate_grad_batches={per_step} x N"
+            )
+        interval = trainer.val_check_batch
+        is_epoch_end = interval in (math.inf, trainer.num_training_batches) and trainer.check_val_every_n_epoch
+        if self._validation and not is_epoch_end and interval % per_step:
+            self._run._warnings.warn(
+                "val_check_interval",
+                f"validation is due every {interval} batches, which is not a multiple of accumulate_grad_batches, so it"
+                " waits for the next optimizer step",
+            )
+
+
+def _set_all(counter: Any, value: int) -> None:
+    """Set all stages of one of Lightning's progress counters."""
+    for field in fields(counter):
+        setattr(counter, field.name, value)

@@ -1,0 +1,27 @@
+"""Calls of the hooks of a trainer's callbacks and module."""
+
+from typing import Any
+
+from lightning.pytorch import Trainer
+from lightning.pytorch.trainer import call
+
+from muster.lightning._code import uses_argument
+
+
+def call_hooks(trainer: Trainer, name: str, *args: Any) -> Any:
+    """Call a hook of all callbacks, and then of the module. Returns the module's result."""
+    call._call_callback_hooks(trainer, name, *args)
+    return call._call_lightning_module_hook(trainer, name, *args)
+
+
+def any_hook_uses(trainer: Trainer, name: str, position: int) -> bool:
+    """Return whether the module or a callback uses an argument of a hook, counted as for the module's hook."""
+    by_callback = any(uses_argument(getattr(callback, name), position + 2) for callback in trainer.callbacks)
+    return by_callback or uses_argument(getattr(trainer.lightning_module, name), position)
+
+
+def to_device(trainer: Trainer, batch: Any, loader: int = 0) -> Any:
+    """Prepare a batch for the module, with its precision and transfer hooks."""
+    converted = trainer.precision_plugin.convert_input(batch)
+    converted = trainer.lightning_module._on_before_batch_transfer(converted, dataloader_idx=loader)
+    return call._call_strategy_hook(trainer, "batch_to_device", converted, dataloader_idx=loader)

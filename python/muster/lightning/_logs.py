@@ -1,0 +1,151 @@
+"""``self.log``: a step's calls are recorded on one rank, and then repeated on every rank for the whole batch."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import torch
+from lightning.pytorch import LightningModule
+from lightning.pytorch.trainer.connectors.logger_connector.result import _Metadata, _ResultCollection
+from lightning.pytorch.utilities.data import extract_batch_size
+from torch import Tensor
+
+from muster.lightning._code import is_caller_rank_local
+from muster.lightning._merge import Merger, weighted_mean
+from muster.lightning._metrics import Metrics
+
+_OPTIONS = ("prog_bar", "logger", "on_step", "on_epoch", "add_dataloader_idx", "metric_attribute")
+
+
+class Entry(NamedTuple):
+    """One call of ``self.log``."""
+
+    hook: str
+    name: str
+    # A scalar, or the name of a metric.
+    value: Tensor | str
+    options: dict[str, Any]
+    batch_size: float | None
+    # Whether the user passed `batch_size`.
+    is_size_stated: bool
+
+
+class Logs(_ResultCollection):
+    """A loop's logged values, which can divert the calls of a step."""
+
+    batch: Any
+
+    def __init__(self, training: bool, metrics: Metrics, rank_local_names: set[str]) -> None:
+        super().__init__(training)
+        self._metrics, self._rank_local_names = metrics, rank_local_names
+        self._entries: list[tuple[Any, ...]] | None = None
+        self._is_replaying = False
+
+    @torch.compiler.disable
+    def log(self, fx: str, name: str, value: Any, **options: Any) -> None:
+        if self._entries is None:
+            if not self._is_replaying and (options.get("rank_zero_only") or is_caller_rank_local()):
+                self._rank_local_names.update([name, f"{name}_step", f"{name}_epoch"])
+            super().log(fx, name, value, **options)
+            return
+        meta = _Metadata(fx, name, reduce_fx=options["reduce_fx"], **{key: options[key] for key in _OPTIONS})
+        size, is_scalar = options["batch_size"], isinstance(value, Tensor)
+        if size is None and is_scalar and meta.on_epoch and meta.is_mean_reduction:
+            size = extract_batch_size(self.batch)
+        if not is_scalar and id(value) not in self._metrics.names:
+            raise RuntimeError(
+                f"the metric that {fx} logs as {name!r} was created during training; do that in __init__"
+            )
+        recorded = value if is_scalar else self._metrics.names[id(value)]
+        size = size.item() if hasattr(size, "item") else size
+        self._entries.append((fx, name, recorded, _options(meta), size, options["batch_size"] is not None))
+
+    def reset(self, *args: Any, **kwargs: Any) -> None:
+        if self._entries is None:
+            super().reset(*args, **kwargs)
+
+    @contextmanager
+    def record(self) -> Iterator[list[tuple[Any, ...]]]:
+        """Collect the fields of an :class:`Entry` for each call, instead of logging it."""
+        whole_batch = self.batch
+        self._entries = []
+        try:
+            yield self._entries
+        finally:
+            self._entries, self.batch = None, whole_batch
+
+    def replay(self, module: LightningModule, entries: Sequence[Entry]) -> None:
+        """Log the entries of a batch."""
+        outer_hook, self._is_replaying = module._current_fx_name, True
+        try:
+            for entry in entries:
+                module._current_fx_name = entry.hook
+                value = self._metrics.by_name[entry.value] if isinstance(entry.value, str) else entry.value
+                # True would warn if there is no logger, whereas None means the same and does not.
+                options = {**entry.options, "logger": None if entry.options["logger"] else False}
+                LightningModule.log(module, entry.name, value, batch_size=entry.batch_size or 0, **options)
+        finally:
+            module._current_fx_name, self._is_replaying = outer_hook, False
+
+    def state_dict(self, omitted: set[str]) -> list[tuple[Any, ...]]:
+        """Return the running totals of the epoch."""
+        return [
+            (
+                item.meta.fx,
+                item.meta.name,
+                None if item.is_tensor else self._metrics.names[id(item.value)],
+                _options(item.meta),
+                {key: getattr(item, key) for key in ("_forward_cache", *item._defaults)},
+            )
+            for _, item in sorted(self.items())
+            if not item.has_reset and item.meta.name not in omitted
+            if item.is_tensor or id(item.value) in self._metrics.names
+        ]
+
+    def load_state_dict(self, state: list[tuple[Any, ...]], module: LightningModule) -> None:
+        """Reverse :meth:`state_dict`."""
+        self.clear()
+        for hook, name, metric, options, totals in state:
+            value = self._metrics.by_name[metric] if metric else torch.zeros((), device=module.device)
+            super().log(hook, name, value, batch_size=1, sync_dist_fn=module.trainer.strategy.reduce, **options)
+            item = self[f"{hook}.{name}"]
+            vars(item).update(totals)
+            item.to(module.device)
+
+
+def merge_entries(
+    micro_batches: Sequence[Sequence[tuple[Any, ...]]], weights: Sequence[float], merger: Merger
+) -> list[Entry]:
+    """Return the calls for a whole batch, given those of its micro-batches and the weights of their losses."""
+    groups: dict[tuple[str, str, int], list[tuple[Entry, float]]] = defaultdict(list)
+    for calls, weight in zip(micro_batches, weights, strict=True):
+        for number, fields in enumerate(calls):
+            repetition = sum(earlier[:2] == fields[:2] for earlier in calls[:number])
+            groups[fields[0], fields[1], repetition].append((Entry(*fields), weight))
+    merged = []
+    for group in groups.values():
+        entries, first = [entry for entry, _ in group], group[0][0]
+        sizes = [entry.batch_size or 0 for entry in entries]
+        if isinstance(first.value, Tensor) and len(group) > 1:
+            values = [float(entry.value) for entry in entries]
+            # A stated size that never varies is usually the loader's, and says nothing about a micro-batch.
+            is_weighted_by_size = first.is_size_stated and len(set(sizes)) > 1
+            value = reduce(first, values, sizes if is_weighted_by_size else [weight for _, weight in group])
+            merger.learn(values, value)
+            dtype = first.value.dtype if first.value.is_floating_point() else torch.get_default_dtype()
+            first = first._replace(value=torch.tensor(value, dtype=dtype), batch_size=sum(sizes))
+        merged.append(first)
+    return merged
+
+
+def reduce(entry: Entry, values: Sequence[float], weights: Sequence[float]) -> float:
+    """Reduce values with an entry's ``reduce_fx``."""
+    name = entry.options["reduce_fx"]
+    if name == "mean":
+        return weighted_mean(values, weights)
+    return sum(values) if name == "sum" else max(values) if name == "max" else min(values)
+
+
+def _options(meta: _Metadata) -> dict[str, Any]:
+    return {**{key: getattr(meta, key) for key in _OPTIONS}, "reduce_fx": meta.reduce_fx.__name__}

@@ -1,0 +1,199 @@
+"""torchmetrics objects: a step's updates are recorded on one rank, and then applied on every rank in batch order."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+import torch
+from lightning.pytorch.utilities import move_data_to_device
+from torch import Tensor, nn
+from torchmetrics import Metric, MetricCollection
+from torchmetrics.utilities.data import dim_zero_cat, dim_zero_max, dim_zero_min, dim_zero_sum
+
+from muster._serialize import loads
+from muster.lightning._merge import Merger, UnmergeableError
+from muster.lightning._packing import ListPacker, pack, unpack_list
+
+# Arguments with at most this many elements are always sent themselves, which allows an exact update from a loss.
+_SMALL_ARGUMENTS = 16
+
+_REDUCTIONS = {dim_zero_sum: torch.add, dim_zero_max: torch.maximum, dim_zero_min: torch.minimum}
+
+# A metric's name, whether it was called (rather than only updated), and either "arguments" or "state" with that data.
+Update = tuple[str, bool, str, bytes]
+
+
+class Metrics:
+    """The metrics of the module and the callbacks, by name."""
+
+    def __init__(self, roots: Iterable[tuple[str, Any]]) -> None:
+        self.by_name: dict[str, Metric] = {}
+        self.names: dict[int, str] = {}
+        for prefix, root in roots:
+            for name, part in root.named_modules(prefix=prefix) if isinstance(root, nn.Module) else ():
+                if isinstance(part, MetricCollection):
+                    _separate(part)
+                elif isinstance(part, Metric) and id(part) not in self.names:
+                    self.by_name[name], self.names[id(part)] = part, name
+        self._packers: dict[tuple[str, str], ListPacker] = defaultdict(ListPacker)
+        self._is_inside_metric = False
+
+    def can_grow(self) -> bool:
+        """Return whether a metric keeps a list or a large tensor."""
+        defaults = [default for metric in self.by_name.values() for default in metric._defaults.values()]
+        return any(isinstance(default, list) or default.numel() > 4096 for default in defaults)
+
+    @contextmanager
+    def record(self, hook: str) -> Iterator[list[Update]]:
+        """Collect the updates of all metrics, and leave their states unchanged."""
+        updates: list[Update] = []
+        originals = [(metric, dict(vars(metric))) for metric in self.by_name.values()]
+        methods = ("forward", "update", "compute", "reset")
+        for name, metric in self.by_name.items():
+            for method in methods:
+                vars(metric)[method] = partial(self._intercept, updates, hook, name, method, getattr(metric, method))
+        try:
+            yield updates
+        finally:
+            for metric, attributes in originals:
+                for method in methods:
+                    del vars(metric)[method]
+                vars(metric).update({method: attributes[method] for method in methods if method in attributes})
+
+    def replay(self, micro_batches: Sequence[Sequence[Update]], merger: Merger, with_values: set[str]) -> None:
+        """Apply a batch's updates. The metrics in ``with_values`` also compute the value of this batch alone."""
+        groups: dict[tuple[str, int], list[Update]] = defaultdict(list)
+        for updates in micro_batches:
+            for number, update in enumerate(updates):
+                groups[update[0], sum(earlier[0] == update[0] for earlier in updates[:number])].append(update)
+        for (name, _), group in groups.items():
+            metric = self.by_name[name]
+            parts = [(kind, loads(data)) for *_, kind, data in group]
+            if all(kind == "arguments" for kind, _ in parts):
+                with suppress(UnmergeableError):
+                    parts = [("arguments", merger.merge([arguments for _, arguments in parts]))]
+            parts = move_data_to_device(parts, metric.device)
+            _apply(metric, parts)
+            if name in with_values and group[0][1]:
+                with isolated([metric]):
+                    _apply(metric, parts)
+                    value = metric.compute()
+                metric._forward_cache = value
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the states of the metrics that have been updated since their last reset."""
+        return {
+            name: (metric._update_count, {key: self._pack(name, key, getattr(metric, key)) for key in metric._defaults})
+            for name, metric in self.by_name.items()
+            if metric._update_count
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Reverse :meth:`state_dict`."""
+        for name, metric in self.by_name.items():
+            _clear(metric)
+            if name in state:
+                metric._update_count, values = state[name]
+                for key, value in values.items():
+                    restored = unpack_list(value) if isinstance(value, list) else value
+                    setattr(metric, key, move_data_to_device(restored, metric.device))
+
+    def _pack(self, name: str, key: str, value: Any) -> Any:
+        return self._packers[name, key].pack(f"{name}.{key}", value) if isinstance(value, list) else value
+
+    def _intercept(
+        self,
+        updates: list[Update],
+        hook: str,
+        name: str,
+        method: str,
+        call: Callable[..., Any],
+        /,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        if self._is_inside_metric:
+            return call(*args, **kwargs)
+        if method in ("compute", "reset"):
+            raise RuntimeError(
+                f"{hook} calls {name}.{method}(), but each rank runs it on only some of the samples; pass the metric"
+                f" itself to self.log, or call {method}() in a hook at the end of the batch or the epoch"
+            )
+        metric, self._is_inside_metric = self.by_name[name], True
+        try:
+            with isolated([metric]):
+                result = call(*args, **kwargs)
+                state = {key: getattr(metric, key) for key in metric._defaults}
+        finally:
+            self._is_inside_metric = False
+        # Logits can be far larger than a metric's state, and a confusion matrix far larger than the labels.
+        is_state = _is_additive(metric) and _num_elements((args, kwargs)) > max(_num_elements(state), _SMALL_ARGUMENTS)
+        kind, value = ("state", state) if is_state else ("arguments", (args, kwargs))
+        updates.append((name, method == "forward", kind, pack(f"the {kind} of {name}", value)))
+        return result
+
+
+@contextmanager
+def isolated(roots: Iterable[Metric]) -> Iterator[None]:
+    """Give metrics an empty state for a while."""
+    metrics = {id(part): part for root in roots for part in root.modules() if isinstance(part, Metric)}.values()
+    saved = [dict(vars(metric)) for metric in metrics]
+    for metric in metrics:
+        _clear(metric)
+    try:
+        yield
+    finally:
+        for metric, attributes in zip(metrics, saved, strict=True):
+            vars(metric).update(attributes)
+
+
+def _clear(metric: Metric) -> None:
+    """Replace a metric's state. ``reset`` would empty its lists in place."""
+    fresh: dict[str, Any] = {
+        key: [] if isinstance(default, list) else default.clone() for key, default in metric._defaults.items()
+    }
+    vars(metric).update(fresh, _update_count=0, _computed=None, _forward_cache=None)
+
+
+def _apply(metric: Metric, parts: Sequence[tuple[str, Any]]) -> None:
+    for kind, value in parts:
+        if kind == "arguments":
+            metric.update(*value[0], **value[1])
+            continue
+        for key, part in value.items():
+            if isinstance(part, list):
+                getattr(metric, key).extend(part)
+            else:
+                setattr(metric, key, _REDUCTIONS[metric._reductions[key]](getattr(metric, key), part))
+        metric._update_count, metric._computed = metric._update_count + 1, None
+
+
+def _is_additive(metric: Metric) -> bool:
+    """Return whether the states for two sets of samples can be combined into the state for their union."""
+
+    def is_additive(default: Any, reduction: Any) -> bool:
+        if isinstance(default, list):
+            return reduction in (None, dim_zero_cat)
+        return reduction in _REDUCTIONS and not (reduction is dim_zero_sum and default.any())
+
+    is_wrapper = any(isinstance(part, Metric) and part is not metric for part in metric.modules())
+    states = (is_additive(default, metric._reductions[key]) for key, default in metric._defaults.items())
+    return not metric.full_state_update and not is_wrapper and bool(metric._defaults) and all(states)
+
+
+def _separate(collection: MetricCollection) -> None:
+    """Stop a collection from sharing states between metrics, which it decides from the first update in a process."""
+    collection._enable_compute_groups = collection._groups_checked = False
+    collection._groups = {}
+    for metric in collection._modules.values():
+        for key in metric._defaults:
+            value = getattr(metric, key)
+            setattr(metric, key, list(value) if isinstance(value, list) else value.clone())
+
+
+def _num_elements(value: Any) -> int:
+    if isinstance(value, dict | list | tuple):
+        return sum(map(_num_elements, value.values() if isinstance(value, dict) else value))
+    return value.numel() if isinstance(value, Tensor) else 1

@@ -1,0 +1,80 @@
+"""Loggers and the progress bar, which belong to the first rank and move to its successor."""
+
+import csv
+import os
+from functools import partial
+
+from lightning.pytorch import Trainer
+from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+from lightning.pytorch.loggers.csv_logs import ExperimentWriter
+from lightning.pytorch.loggers.utilities import _log_hyperparams
+from lightning.pytorch.utilities import rank_zero_only
+
+from muster.lightning._record import JobRecord, is_on_rank
+
+
+def adopt_initial_rank() -> None:
+    """Make ``rank_zero_only`` follow Muster's first rank, rather than a batch system's variables."""
+    if is_on_rank():
+        rank_zero_only.rank = int(os.environ.get("MUSTER_IS_FIRST") == "0")
+
+
+class _AppendingWriter(ExperimentWriter):
+    """A CSV writer that continues the file of an earlier process. Lightning's own would delete it."""
+
+    def _check_log_dir_exists(self) -> None:
+        if self._fs.isfile(self.metrics_file_path):
+            with self._fs.open(self.metrics_file_path, "r", newline="") as file:
+                self.metrics_keys = next(csv.reader(file), [])
+            if not self.metrics_keys:
+                self._fs.rm_file(self.metrics_file_path)
+
+
+class Outputs:
+    """The loggers and the progress bar of a trainer."""
+
+    def __init__(self, trainer: Trainer, record: JobRecord) -> None:
+        self._trainer, self._record = trainer, record
+        bar = trainer.progress_bar_callback
+        self._has_bar = bar is not None and getattr(bar, "is_enabled", True)
+
+    def choose_folders(self) -> None:
+        """Give every process of the run the same ``version_N`` folders, and let it continue in them."""
+        trainer = self._trainer
+        for number, logger in enumerate(trainer.loggers if is_on_rank() else ()):
+            if isinstance(logger, CSVLogger | TensorBoardLogger):
+                version = self._record.settle(f"version {number}", partial(getattr, logger, "version"))
+                if logger._version != version:
+                    logger._version, logger._experiment = version, None
+        if is_on_rank() and trainer.is_global_zero and not self._record.claim("first rank"):
+            self._continue_files()
+
+    def set_first(self, is_first: bool, is_in_epoch: bool, is_validating: bool) -> None:
+        """Start or stop writing, if this process has become or ceased to be the first rank."""
+        trainer, bar = self._trainer, self._trainer.progress_bar_callback
+        if is_first == trainer.is_global_zero:
+            return
+        rank_zero_only.rank = trainer.strategy.global_rank = trainer.strategy.local_rank = int(not is_first)
+        if not is_first:
+            if bar:
+                bar.disable()
+            return
+        self._continue_files()
+        if getattr(trainer, "enable_autolog_hparams", True):
+            _log_hyperparams(trainer)
+        if bar and self._has_bar:
+            bar.enable()
+            bar.on_train_start(trainer, trainer.lightning_module)
+            if is_in_epoch:
+                bar.on_train_epoch_start(trainer, trainer.lightning_module)
+            if is_validating:
+                bar.on_validation_start(trainer, trainer.lightning_module)
+
+    def _continue_files(self) -> None:
+        for logger in self._trainer.loggers:
+            if isinstance(logger, CSVLogger):
+                logger._experiment = _AppendingWriter(logger.log_dir)
+        for callback in self._trainer.callbacks:
+            # LightningCLI refuses to replace the configuration file that an earlier process has written.
+            if any(base.__name__ == "SaveConfigCallback" for base in type(callback).__mro__):
+                callback.overwrite = True

@@ -1,0 +1,87 @@
+"""A file in which the ranks of a job settle choices that Lightning would broadcast, such as the logger's version.
+
+These choices are made before the ranks are connected, and again by every restarted process, so they cannot be part of
+the training state.
+"""
+
+import fcntl
+import itertools
+import json
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+Value = TypeVar("Value")
+
+# Only the actions of the last step can be requested again, so older ones are forgotten.
+_MAX_ACTIONS = 256
+
+_trainer_numbers = itertools.count()
+
+
+def is_on_rank() -> bool:
+    """Return whether this process is the program of a rank."""
+    return "MUSTER_PROGRAM" in os.environ
+
+
+class JobRecord:
+    """The choices of a run, and the actions that were carried out. Outside a rank, it remembers nothing."""
+
+    def __init__(self, root: str) -> None:
+        # A program may have several trainers, such as one for testing, each with its own choices.
+        self._number = next(_trainer_numbers)
+        self.job = os.environ.get("MUSTER_RANK_JOB", "job")
+        self._folder = Path("." if "://" in root else root, ".muster").absolute()
+
+    def settle(self, key: str, choose: Callable[[], Value]) -> Value:
+        """Return the value that the first process of this run has chosen. A resumed run keeps it."""
+        if not is_on_rank():
+            return choose()
+        key = f"trainer {self._number}: {key}"
+        with self._open() as record:
+            if key not in record["choices"]:
+                record["choices"][key] = choose()
+            return record["choices"][key]
+
+    def claim(self, key: str) -> bool:
+        """Return True for the first call in this run, in any process."""
+        token = os.urandom(8).hex()
+        return self.settle(key, lambda: token) == token
+
+    def do_once(self, key: str, action: Callable[[], object]) -> None:
+        """Carry out an action, unless a process has completed it since the job was submitted. Others wait for it."""
+        if not is_on_rank():
+            action()
+            return
+        with self._open() as record:
+            if key not in record["actions"]:
+                action()
+                kind = key.partition(" ")[0]
+                expired = [done for done in record["actions"] if done.startswith(kind)][:-_MAX_ACTIONS]
+                record["actions"] = [*(done for done in record["actions"] if done not in expired), key]
+
+    @contextmanager
+    def _open(self) -> Iterator[dict[str, Any]]:
+        self._folder.mkdir(parents=True, exist_ok=True)
+        path, submission = self._folder / f"{self.job}.json", os.environ.get("MUSTER_SUBMISSION")
+        with open(self._folder / f"{self.job}.lock", "w") as lock:
+            # This kind of lock ends with its process, even if that has forked, and works on NFS.
+            fcntl.lockf(lock, fcntl.LOCK_EX)
+            text = path.read_text() if path.exists() else "{}"
+            try:
+                record = json.loads(text)
+            except ValueError as error:
+                raise RuntimeError(f"{path} is damaged ({error}); delete it to continue in a new log folder") from None
+            if not record or record["submission"] != submission:
+                is_resumed = os.environ.get("MUSTER_HAS_CHECKPOINT") == "1"
+                record = {"submission": submission, "choices": record.get("choices", {}) if is_resumed else {}}
+                record["actions"] = []
+            yield record
+            if (changed := json.dumps(record)) != text:
+                with open(partial := path.with_suffix(".partial"), "w") as file:
+                    file.write(changed)
+                    file.flush()
+                    os.fsync(file.fileno())
+                os.replace(partial, path)

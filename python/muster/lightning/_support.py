@@ -1,0 +1,88 @@
+"""Refusal of the options, callbacks and modules that cannot give right results on Muster."""
+
+import inspect
+from collections.abc import Mapping
+from typing import Any, NoReturn
+
+from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
+
+_TORCHRUN_MODE = "or keep Lightning's own Trainer, which `muster run` starts as torchrun would (see docs/torchrun.md)"
+
+_PRECISIONS = ("32-true", "bf16-mixed", "16-mixed", "bf16-true")
+
+_BY_CLOCK = "each rank would decide by its own clock"
+_TRIALS = "its trial runs would count as training; find the value in a separate run"
+_AVERAGE = "its averaged model is not part of the state that survives a failure"
+
+# The reason for each refused base class, by name, because older versions of Lightning lack some.
+_REFUSED_CLASSES = {
+    "Timer": f"{_BY_CLOCK}; use max_steps in place of it or of max_time",
+    "BatchSizeFinder": _TRIALS,
+    "LearningRateFinder": _TRIALS,
+    "GradientAccumulationScheduler": "the global batch size of a run is fixed; use accumulate_grad_batches",
+    "StochasticWeightAveraging": _AVERAGE,
+    "WeightAveraging": _AVERAGE,
+    "ModelPruning": "it replaces parameters during training",
+    "BaseFinetuning": "it adds parameter groups during training; give the optimizer all parameters, and set their"
+    " requires_grad in on_train_epoch_start",
+    "SpikeDetection": "its running mean and its list of bad batches would differ between ranks",
+    "AsyncCheckpointIO": "a checkpoint that is written in the background could be lost with its process",
+    "XLAAccelerator": "only CPU and CUDA devices are supported",
+    "MPSAccelerator": "only CPU and CUDA devices are supported",
+}
+
+
+def refuse(what: str, reason: str) -> NoReturn:
+    """Raise the error for an unsupported feature."""
+    raise NotImplementedError(f"muster.lightning does not support {what}: {reason}. Remove it, {_TORCHRUN_MODE}")
+
+
+def lone_stop_error() -> RuntimeError:
+    """Return the error for a rank that finds training stopped by another."""
+    return RuntimeError(
+        "a hook set trainer.should_stop on another rank, but not on this one; decide from logged values, not from the"
+        " time or the rank"
+    )
+
+
+def check_placement(options: Mapping[str, Any]) -> None:
+    """Refuse the arguments with which Lightning would start or connect processes itself."""
+    strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")
+    same_batch = "use `muster run --nproc N`, and multiply accumulate_grad_batches by N to keep DDP's global batch"
+    if strategy not in ("auto", "single_device"):
+        name = repr(strategy) if isinstance(strategy, str) else type(strategy).__name__
+        is_ddp = "ddp" in name.lower()
+        refuse(f"strategy={name}", same_batch if is_ddp else "every rank holds the whole model and optimizer")
+    if devices not in ("auto", 1, "1", [0], "0,"):
+        refuse(f"devices={devices!r}", f"Muster gives each rank one device; {same_batch}")
+    if options.get("num_nodes", 1) != 1:
+        refuse(f"num_nodes={options['num_nodes']}", f"Muster places the ranks; {same_batch}")
+    if options.get("sync_batchnorm"):
+        refuse("sync_batchnorm=True", "shards exchange nothing during the forward pass")
+
+
+def check_fit(trainer: Trainer) -> None:
+    """Refuse a module, callback or option that ``fit`` does not support."""
+    module = trainer.lightning_module
+    if not module.automatic_optimization:
+        refuse(
+            f"manual optimization (automatic_optimization = False in {type(module).__name__})",
+            "a step can update the weights only once, after all ranks have their gradients; for several optimizers,"
+            " write a loop with muster.Run and rounds",
+        )
+    for step in ("training_step", "validation_step"):
+        if "dataloader_iter" in inspect.signature(getattr(module, step)).parameters:
+            refuse(f"the dataloader_iter argument of {step}", "Muster decides which samples each rank reads")
+    if trainer.precision not in _PRECISIONS:
+        refuse(f"precision={trainer.precision!r}", f"the supported values are {', '.join(_PRECISIONS)}")
+    if trainer.reload_dataloaders_every_n_epochs:
+        refuse("reload_dataloaders_every_n_epochs", "the number of batches per epoch must be known at the start")
+    if getattr(trainer, "_val_check_time_interval", None) is not None:
+        refuse("a time as val_check_interval", f"{_BY_CLOCK}; pass a number of batches")
+    for part in (*trainer.callbacks, trainer.strategy.checkpoint_io, trainer.accelerator):
+        for base in type(part).__mro__:
+            if base.__name__ in _REFUSED_CLASSES and base.__module__.startswith("lightning."):
+                refuse(type(part).__name__, _REFUSED_CLASSES[base.__name__])
+        if isinstance(part, ModelCheckpoint) and part._train_time_interval is not None:
+            refuse("ModelCheckpoint(train_time_interval=...)", f"{_BY_CLOCK}; use every_n_train_steps")

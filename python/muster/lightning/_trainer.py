@@ -1,0 +1,159 @@
+"""``Trainer``: Lightning's trainer, with a single-device strategy whose ``fit`` loop is a ``Run``."""
+
+import socket
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import lightning.pytorch as pl
+from lightning.pytorch.loops import _FitLoop
+from lightning.pytorch.strategies import SingleDeviceStrategy
+from lightning.pytorch.trainer import call
+from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.utilities import rank_zero_only
+from lightning.pytorch.utilities.combined_loader import _SUPPORTED_MODES, CombinedLoader
+from lightning.pytorch.utilities.model_helpers import is_overridden
+
+from muster._launcher import require_ranks
+from muster.lightning._attributes import Attributes
+from muster.lightning._checkpoints import Checkpoints
+from muster.lightning._fit import Fit
+from muster.lightning._outputs import Outputs
+from muster.lightning._record import JobRecord, is_on_rank
+from muster.lightning._support import check_fit, check_placement
+
+_DEFAULT_SHARDS, _MAX_DEFAULT_SHARDS = 8, 64
+
+
+class Trainer(pl.Trainer):
+    """A Lightning ``Trainer`` whose ``fit`` survives failures, with the same results on any number of ranks."""
+
+    def __init__(self, *, shards: int | None = None, reserve_bytes: int | None = None, **kwargs: Any) -> None:
+        """Create a trainer. Lightning's own arguments keep their meaning on a single device.
+
+        Args:
+            shards: The number of units of work per step, unless ``muster run --shards`` sets it. It limits the number
+                of ranks. The default is ``accumulate_grad_batches`` if that exceeds 1, and otherwise 8.
+            reserve_bytes: The space for outputs and metric states that are collected during a training epoch. The
+                default is 16 MiB if the module or a callback has a list, a dict or a large metric.
+        """
+        check_placement(kwargs)
+        if shards is not None and shards < 1:
+            raise ValueError(f"shards must be at least 1, got {shards}")
+        kwargs.update(devices=1, strategy="auto")
+        super().__init__(**kwargs)
+        self._shards, self._reserve_bytes = shards, reserve_bytes
+        self._record = JobRecord(self.default_root_dir)
+        self._checkpoints = Checkpoints(self, self._record)
+        self._accelerator_connector.strategy = _Strategy(self.strategy, self._checkpoints)
+        self._outputs = Outputs(self, self._record)
+        self._outputs.choose_folders()
+        self._checkpoints.choose_folders()
+        self._data_connector.prepare_data = self._prepare
+        self.fit_loop: _FitLoop = _Loop(self.fit_loop)
+        if is_on_rank():
+            # The rank handles stop signals: it finishes the step, and saves a checkpoint.
+            self._signal_connector.register_signal_handlers = _do_nothing
+
+    def save_checkpoint(self, filepath: Any, weights_only: bool | None = None, storage_options: Any = None) -> None:
+        """Save a Lightning checkpoint. Call this on all ranks; one of them writes the file."""
+        if self.model is None:
+            raise AttributeError("there is no model to save: call fit, validate, test or predict first")
+        self._checkpoints.save(filepath, weights_only, storage_options)
+
+    @property
+    def _num_shards(self) -> int:
+        per_step = self.accumulate_grad_batches
+        return self._shards or (min(per_step, _MAX_DEFAULT_SHARDS) if per_step > 1 else _DEFAULT_SHARDS)
+
+    def _run(self, model: pl.LightningModule, ckpt_path: Any = None, **kwargs: Any) -> Any:
+        if self.state.fn == TrainerFn.FITTING:
+            # "last" must not come to mean a checkpoint that this run has written.
+            ckpt_path = self._record.settle("ckpt_path", lambda: ckpt_path and str(ckpt_path))
+        return super()._run(model, ckpt_path=ckpt_path, **kwargs)
+
+    def _prepare(self) -> None:
+        """Replace Lightning's ``prepare_data``, its first action once the module has added its own callbacks."""
+        if self.state.fn == TrainerFn.FITTING:
+            check_fit(self)
+            if not is_on_rank():
+                # A launch with torchrun's variables ends here, before it has downloaded data or created a log folder.
+                require_ranks(self._num_shards)
+            self._checkpoints.choose_folders()
+        hooks = [call._call_lightning_datamodule_hook, call._call_lightning_module_hook]
+        for owner, call_hook in zip([self.datamodule, self.lightning_module], hooks, strict=True):
+            if owner is not None and is_overridden("prepare_data", owner):
+                place = socket.gethostname() if owner.prepare_data_per_node else "any machine"
+                key = f"prepare_data of {type(owner).__name__} on {place}"
+                self._record.do_once(key, partial(call_hook, self, "prepare_data"))
+
+
+class _Strategy(SingleDeviceStrategy):
+    """A single device, which counts as rank 0 only on Muster's first rank."""
+
+    def __init__(self, original: SingleDeviceStrategy, checkpoints: Checkpoints) -> None:
+        super().__init__(original.root_device, original.accelerator, original.checkpoint_io, original.precision_plugin)
+        self._checkpoints = checkpoints
+        self.global_rank = self.local_rank = min(1, rank_zero_only.rank)
+
+    @property
+    def is_global_zero(self) -> bool:
+        return self.global_rank == 0
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        self._checkpoints.remove(filepath)
+
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        trainer = self.lightning_module.trainer
+        if not trainer.sanity_checking:
+            return super().validation_step(*args, **kwargs)
+        # Refuse changes that cannot be shared now, rather than after the first epoch.
+        attributes = Attributes(trainer, _do_nothing)
+        before = attributes.snapshot()
+        output = super().validation_step(*args, **kwargs)
+        attributes.pack(attributes.additions(before, "validation_step"))
+        return output
+
+
+class _IdleFetcher:
+    """A data fetcher that reads nothing. Lightning's would start loader workers, and consume a batch of a stream."""
+
+    def setup(self, loader: CombinedLoader) -> None:
+        # A combined loader has a length only while it has an iterator.
+        loader._iterator = _SUPPORTED_MODES[loader._mode]["iterator"](loader.flattened, loader.limits)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(())
+
+    def teardown(self) -> None:
+        pass
+
+
+class _Loop(_FitLoop):
+    """The fit loop. It keeps Lightning's data setup and epoch hooks, and leaves the iteration to :class:`Fit`."""
+
+    def __init__(self, original: _FitLoop) -> None:
+        super().__init__(original.trainer, original.min_epochs, original.max_epochs)
+        self.epoch_loop = original.epoch_loop
+
+    @property
+    def _data_fetcher(self) -> _IdleFetcher:
+        return _IdleFetcher()
+
+    @_data_fetcher.setter
+    def _data_fetcher(self, _: Any) -> None:
+        pass
+
+    def run(self) -> None:
+        trainer = self.trainer
+        self.setup_data()
+        if self._combined_loader is not None and self.max_batches:
+            Fit(trainer, trainer._checkpoints, trainer._outputs).run()
+
+    def on_save_checkpoint(self) -> dict[str, Any]:
+        # A stateful loader is never iterated, so its state would be misleading.
+        return {}
+
+
+def _do_nothing(*_: Any) -> None:
+    pass

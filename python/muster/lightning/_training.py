@@ -1,0 +1,177 @@
+"""One training step: Lightning's batch hooks and counters around the inner loop of a ``Run``."""
+
+from collections import OrderedDict
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import torch
+from lightning.pytorch import Trainer
+from lightning.pytorch.trainer import call
+from torch import Tensor
+
+from muster._run import Run
+from muster._serialize import dumps, loads
+from muster._step import Step
+from muster.lightning._attributes import Snapshot
+from muster.lightning._data import IndexedData, IterableData, Layout
+from muster.lightning._effects import Effects, Record
+from muster.lightning._hooks import any_hook_uses, call_hooks, to_device
+from muster.lightning._logs import Entry
+from muster.lightning._merge import Merger, UnmergeableError, weighted_mean
+from muster.lightning._packing import pack
+from muster.lightning._support import refuse
+
+# The key with which the result of `training_step` states the number that its loss was divided by.
+DENOMINATOR = "loss_denominator"
+
+
+class TrainingStep:
+    """One optimizer step over ``accumulate_grad_batches`` batches.
+
+    The first batch starts before the gradients are computed. All other hooks run afterwards, in Lightning's order.
+    """
+
+    def __init__(self, trainer: Trainer, run: Run, data: IndexedData | IterableData, effects: Effects) -> None:
+        self._trainer, self._run, self._data, self._effects = trainer, run, data, effects
+        self._loop = trainer.fit_loop.epoch_loop
+        self._optimization = self._loop.automatic_optimization
+        self._needs_outputs = any_hook_uses(trainer, "on_train_batch_end", 0)
+        self._needs_batches = any(
+            any_hook_uses(trainer, *hook) for hook in [("on_train_batch_start", 0), ("on_train_batch_end", 1)]
+        )
+        self._sizes: list[int] = []
+        self._batch: Any = None
+
+    def compute(self, step: Step) -> None:
+        """Start the first batch, and compute the gradient of the step."""
+        self._sizes = self._data.sizes()
+        self._begin_batch(step, 0)
+        self._optimization._make_zero_grad_fn(0, self._trainer.optimizers[0])()
+        first_index, progress = self._loop.batch_idx, self._loop.batch_progress
+        for number, batch in step:
+            progress.is_last_batch = self._is_last_batch(step, number)
+            record = self._compute_micro_batch(step, number, first_index + number, batch)
+            step.gather(records=[dumps(record)])
+        progress.is_last_batch = self._is_last_batch(step, 0)
+
+    def update(self, step: Step) -> bool:
+        """Replay and end all batches, with the optimizer's step in the last one. Returns whether to validate."""
+        records, should_validate = [loads(data) for data in step.gathered["records"]], False
+        losses = []
+        for number in range(len(self._sizes)):
+            if number:
+                self._begin_batch(step, number)
+            losses += self._end_batch([record for record in records if record["batch"] == number])
+            should_validate |= self._loop._should_check_val_fx(None)
+        if losses:
+            self._run.means.setdefault("loss", sum(losses) / len(losses))
+        return should_validate
+
+    def _is_last_batch(self, step: Step, number: int) -> bool:
+        return step.ends_epoch and number + 1 == len(self._sizes)
+
+    def _begin_batch(self, step: Step, number: int) -> None:
+        trainer, progress = self._trainer, self._loop.batch_progress
+        progress.is_last_batch = self._is_last_batch(step, number)
+        self._batch = to_device(trainer, self._data.read_batch(number)) if self._needs_batches else None
+        progress.increment_ready()
+        trainer._logger_connector.on_batch_start(self._batch)
+        before = Snapshot.of(self._batch)
+        if call_hooks(trainer, "on_train_batch_start", self._batch, self._loop.batch_idx) == -1:
+            refuse("returning -1 from on_train_batch_start", "every epoch reads all batches; use limit_train_batches")
+        if any(before.changes(self._batch)):
+            refuse(
+                "changing the batch in on_train_batch_start",
+                "training_step reads its micro-batch separately; use on_after_batch_transfer",
+            )
+        progress.increment_started()
+
+    def _compute_micro_batch(self, step: Step, number: int, index: int, batch: Any) -> Record:
+        trainer, module, size = self._trainer, self._trainer.lightning_module, step.num_samples
+        with self._effects.record("training_step") as record, torch.enable_grad():
+            self._loop._results.batch = batch = to_device(trainer, batch)
+            arguments = self._loop._build_kwargs(OrderedDict(), batch, index).values()
+            output = call._call_strategy_hook(trainer, "training_step", *arguments)
+            extra = self._optimization.output_result_cls.from_training_step_output(output).extra
+            loss = output["loss"] if isinstance(output, Mapping) else output
+            weight = self._weigh(step, number, 0 if loss is None else extra.get(DENOMINATOR))
+            if loss is not None:
+                # Lightning divides by accumulate_grad_batches even if the last step of an epoch has fewer batches.
+                share = len(self._sizes) / trainer.accumulate_grad_batches
+                scaled = trainer.precision_plugin.pre_backward(loss if share == 1 else loss * share, module)
+                trainer.precision_plugin.backward(scaled, module, trainer.optimizers[0])
+        record.update(batch=number, size=size, weight=weight, loss=None if loss is None else loss.detach())
+        record["extra"] = pack("the result of training_step", extra if self._needs_outputs else {})
+        return record
+
+    def _weigh(self, step: Step, number: int, denominator: float | Tensor | None) -> float:
+        """Set the weight of a micro-batch in the gradient. Returns its weight within its batch."""
+        per_step, size = self._trainer.accumulate_grad_batches, step.num_samples
+        is_split = Layout(per_step, step.num_shards).num_parts > 1
+        if is_split and per_step == 1:
+            weight = float(size if denominator is None else denominator)
+            step.weigh(weight)
+            return weight
+        if is_split and denominator:
+            raise RuntimeError(
+                f"training_step returns {DENOMINATOR}, but {step.num_shards} shards split each of the {per_step}"
+                f" accumulated batches, whose totals are then unknown; use {per_step} shards, which keep them whole"
+            )
+        # Every batch counts equally, whatever its size.
+        step.weigh(size * self._sizes[0] / self._sizes[number])
+        return size
+
+    def _end_batch(self, records: list[Record]) -> list[float]:
+        """Run the rest of a batch's hooks. Returns its loss, if it has one."""
+        trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
+        merger = Merger([record["size"] for record in records])
+        with_loss, output, losses = [record for record in records if record["loss"] is not None], {}, []
+        if with_loss:
+            values = [float(record["loss"]) for record in with_loss]
+            losses.append(weighted_mean(values, [record["weight"] for record in with_loss]))
+            merger.learn(values, losses[0])
+            loss = with_loss[0]["loss"].new_tensor(losses[0]) / trainer.accumulate_grad_batches
+            output["loss"] = loss.to(trainer.lightning_module.device)
+        weights = [record["weight"] if with_loss else record["size"] for record in records]
+        self._report(self._effects.replay(records, weights, merger), is_split=len(records) > 1)
+        extras = [loads(record["extra"]) for record in records]
+        for key in extras[0]:
+            with suppress(UnmergeableError):
+                output[key] = merger.merge([extra.get(key) for extra in extras])
+        if not loop._should_accumulate():
+            self._step_optimizer(output.get("loss"))
+        loop.batch_progress.increment_processed()
+        loop.update_lr_schedulers("step", update_plateau_schedulers=False)
+        if loop._num_ready_batches_reached():
+            loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+        call_hooks(trainer, "on_train_batch_end", output, self._batch, loop.batch_idx)
+        connector.on_batch_end()
+        loop.batch_progress.increment_completed()
+        connector.update_train_step_metrics()
+        return losses
+
+    def _step_optimizer(self, loss: Tensor | None) -> None:
+        was_called = False
+
+        def closure() -> Tensor | None:
+            nonlocal was_called
+            if was_called:
+                refuse("an optimizer that evaluates its closure twice", "a step computes one gradient")
+            was_called = True
+            call_hooks(self._trainer, "on_after_backward")
+            return loss
+
+        self._optimization._optimizer_step(self._loop.batch_idx, closure)
+
+    def _report(self, entries: list[Entry], is_split: bool) -> None:
+        """Pass a batch's logged values to the job's events and dashboard."""
+        for entry in entries:
+            is_metric = isinstance(entry.value, str)
+            value = self._effects.metrics.by_name[entry.value]._forward_cache if is_metric else entry.value
+            if is_metric and not entry.options["on_step"]:
+                continue
+            if isinstance(value, Tensor) and value.numel() == 1:
+                self._run.means[entry.name] = float(value)
+            if is_split and not is_metric and entry.options["reduce_fx"] == "mean":
+                self._run._warnings.check_metric_names([entry.name], "pass a torchmetrics object to self.log")

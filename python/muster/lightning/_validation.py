@@ -1,0 +1,173 @@
+"""Validation during ``fit``. Each batch is evaluated whole by one rank, and every rank runs the hooks around it."""
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from itertools import islice, repeat
+from typing import Any
+
+import torch
+from lightning.pytorch import Trainer
+from lightning.pytorch.trainer import call
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset
+
+from muster._loader import Batches
+from muster._serialize import loads
+from muster.lightning._effects import Effects, Record
+from muster.lightning._hooks import any_hook_uses, call_hooks, to_device
+from muster.lightning._logs import Entry, reduce
+from muster.lightning._merge import Merger
+from muster.lightning._metrics import isolated
+from muster.lightning._packing import pack
+from muster.lightning._support import lone_stop_error, refuse
+
+
+class Validation:
+    """The evaluator of a run. A chunk is one batch, or all batches of a loader that cannot be indexed."""
+
+    def __init__(self, trainer: Trainer, effects: Effects, seed: int, then: Callable[[], None]) -> None:
+        """``then`` completes the training step after which the validation ran."""
+        self._trainer, self._effects, self._then = trainer, effects, then
+        self._loop = loop = trainer.fit_loop.epoch_loop.val_loop
+        if not loop._is_sequential:
+            refuse("a validation CombinedLoader in another mode than 'sequential'", "pass a list of loaders instead")
+        self._loaders: list[Any] = []
+        # The number of the loader and of the first batch.
+        self._chunks: list[tuple[int, int]] = []
+        for number, (loader, limit) in enumerate(zip(loop._combined_loader.flattened, loop.max_batches, strict=True)):
+            is_indexed = limit and isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
+            self._loaders.append(Batches(loader, seed, limit) if is_indexed and limit != math.inf else loader)
+            count = limit if isinstance(self._loaders[-1], Batches) else min(limit, 1)
+            self._chunks += [(number, batch) for batch in range(count)]
+        self.num_chunks = len(self._chunks)
+        self.num_samples = sum(loader.num_samples for loader in self._loaders if isinstance(loader, Batches))
+        self._needs_outputs = any_hook_uses(trainer, "on_validation_batch_end", 0)
+        self._needs_batches = any(
+            any_hook_uses(trainer, *hook) for hook in [("on_validation_batch_start", 0), ("on_validation_batch_end", 1)]
+        )
+        # The records of all chunks, and the global step that they belong to.
+        self._records: list[list[Record]] = []
+        self._records_step = -1
+        # The global step of the last validation that has begun.
+        self.step = -1
+        # The `training` flag of each submodule while a validation is under way.
+        self.modes: list[bool] | None = None
+
+    @torch.no_grad()
+    def begin(self) -> None:
+        """Run the hooks before the first batch."""
+        trainer, loop = self._trainer, self._loop
+        trainer.validating = True
+        call._call_lightning_module_hook(trainer, "on_validation_model_zero_grad")
+        loop._has_run = False
+        loop.batch_progress.reset_on_run()
+        loop.on_run_start()
+        self.step, self._records, self._records_step = trainer.global_step, [], -1
+        self.modes = [module.training for module in trainer.lightning_module.modules()]
+
+    def compute(self, chunk: int) -> list[Record]:
+        trainer = self._trainer
+        self._require_begun()
+        # After a failure, a rank that has finished the validation repeats it for those that have not.
+        if self._records_step == self.step:
+            return self._records[chunk]
+        # The hooks may have kept some layers in training mode.
+        for module, is_training in zip(trainer.lightning_module.modules(), self.modes or (), strict=False):
+            module.training = is_training
+        stage, trainer.validating = trainer.state.stage, True
+        try:
+            return self._compute(chunk)
+        finally:
+            trainer.state.stage = stage
+
+    def _compute(self, chunk: int) -> list[Record]:
+        trainer, loop = self._trainer, self._loop
+        records, (loader, first) = [], self._chunks[chunk]
+        for index, batch in enumerate(self._read(chunk), first):
+            with self._effects.record("validation_step") as record:
+                loop._results.batch = batch = to_device(trainer, batch, loader)
+                arguments = loop._build_kwargs(batch, index, self._loader_argument(loader))
+                arguments = loop._build_step_args_from_hook_kwargs(arguments, "validation_step")
+                output = call._call_strategy_hook(trainer, "validation_step", *arguments)
+            record["output"] = pack("the result of validation_step", output if self._needs_outputs else None)
+            records.append(record)
+        return records
+
+    def combine(self, values: list[list[Record]]) -> dict[str, float]:
+        """Keep the records for :meth:`finish`, and return the values that ``validation_step`` logged."""
+        self._require_begun()
+        self._records, self._records_step, metrics = values, self.step, self._effects.metrics
+        entries: dict[str, list[Entry]] = defaultdict(list)
+        with isolated(metrics.by_name.values()):
+            for (loader, _), records in zip(self._chunks, values, strict=True):
+                for record in records:
+                    metrics.replay([record["metrics"]], Merger([1]), set())
+                    for entry in (Entry(*fields) for fields in record["logs"]):
+                        has_suffix = entry.options["add_dataloader_idx"] and len(self._loaders) > 1
+                        if entry.options["on_epoch"]:
+                            entries[entry.name + f"/dataloader_idx_{loader}" * has_suffix].append(entry)
+            results = {name: self._epoch_value(group) for name, group in entries.items()}
+        return {name: value for name, value in results.items() if value is not None}
+
+    def finish(self, _: dict[str, float]) -> None:
+        trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
+        if self.modes is None:
+            return
+        assert self._records_step == self.step, "a rank combines the chunks again after a restart"
+        position_in_epoch, loop._logged_outputs, previous_loader = connector._first_loop_iter, [], 0
+        with torch.no_grad():
+            for chunk, ((loader, first), records) in enumerate(zip(self._chunks, self._records, strict=True)):
+                if loader != previous_loader:
+                    loop._store_dataloader_outputs()
+                previous_loader = loader
+                read = (to_device(trainer, batch, loader) for batch in self._read(chunk))
+                pairs = zip(records, read if self._needs_batches else repeat(None), strict=False)
+                for index, (record, batch) in enumerate(pairs, first):
+                    loop.batch_progress.is_last_batch = chunk + 1 == self.num_chunks and record is records[-1]
+                    self._replay(record, batch, index, loader)
+            loop._store_dataloader_outputs()
+            loop.on_run_end()
+        trainer.training, connector._first_loop_iter, self.modes = True, position_in_epoch, None
+        self._then()
+
+    def _require_begun(self) -> None:
+        # Only a stop makes one rank validate when the others would not.
+        if self.step != self._trainer.global_step:
+            raise lone_stop_error()
+
+    def _replay(self, record: Record, batch: Any, index: int, loader: int) -> None:
+        trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
+        arguments = loop._build_kwargs(batch, index, self._loader_argument(loader)).values()
+        loop.batch_progress.increment_ready()
+        connector.on_batch_start(batch, self._loader_argument(loader))
+        call_hooks(trainer, "on_validation_batch_start", *arguments)
+        loop.batch_progress.increment_started()
+        self._effects.replay([record], [1], Merger([1]))
+        loop.batch_progress.increment_processed()
+        call_hooks(trainer, "on_validation_batch_end", loads(record["output"]), *arguments)
+        connector.on_batch_end()
+        loop.batch_progress.increment_completed()
+        loop._has_run = True
+        connector.update_eval_step_metrics(loop._seen_batches_per_dataloader[loader])
+        loop._seen_batches_per_dataloader[loader] += 1
+
+    def _epoch_value(self, entries: list[Entry]) -> float | None:
+        first = entries[0]
+        if isinstance(first.value, Tensor):
+            return reduce(
+                first, [float(entry.value) for entry in entries], [entry.batch_size or 0 for entry in entries]
+            )
+        value = self._effects.metrics.by_name[first.value].compute()
+        return float(value) if isinstance(value, Tensor) and value.numel() == 1 else None
+
+    def _loader_argument(self, loader: int) -> int | None:
+        return loader if len(self._loaders) > 1 else None
+
+    def _read(self, chunk: int) -> Iterator[Any]:
+        number, batch = self._chunks[chunk]
+        loader, limit = self._loaders[number], self._loop.max_batches[number]
+        if isinstance(loader, Batches):
+            yield loader.read(batch)
+        else:
+            yield from islice(loader, None if limit == math.inf else limit)

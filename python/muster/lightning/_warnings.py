@@ -1,0 +1,48 @@
+"""The warnings of a ``Run``, in Lightning's terms."""
+
+from torchmetrics import Metric, MetricCollection
+
+from muster._monitor import Warnings
+from muster._step import Step
+
+_WHOLE = "keep batches whole, with as many shards as accumulate_grad_batches"
+
+# The advice that replaces the last clause of a warning.
+_ADVICE = {
+    "weights": f'return {{"loss": loss, "loss_denominator": n}} from training_step, or {_WHOLE}',
+    "sum": f"use a mean, or {_WHOLE}",
+    "nonlinear": f"use a mean of per-sample losses, or {_WHOLE}",
+    "mixing": _WHOLE,
+    "batch norm": f"use GroupNorm or LayerNorm, or {_WHOLE}",
+    "buffer": "this is right for a running mean, but count or sum with torchmetrics or in on_train_batch_end",
+    "gradient": "change gradients in on_before_optimizer_step",
+    "data": "change parameters in on_train_batch_end",
+    "early change": "change them in on_train_batch_end or on_train_epoch_end",
+    "attribute": "unless it is a cache, make it a persistent buffer or an attribute of the LightningModule",
+}
+
+# The warnings about the splitting of a batch.
+_SPLIT_TOPICS = ("weights", "sum", "nonlinear", "mixing", "batch norm")
+
+
+def translate_advice(warnings: Warnings) -> None:
+    """Make the warnings name Lightning's hooks and options."""
+    warn = warnings.warn
+
+    def translated(topic: str, message: str) -> None:
+        warn(topic, f"{message.rpartition('; ')[0]}; {_ADVICE[topic]}" if topic in _ADVICE else message)
+
+    warnings.warn = translated  # type: ignore[method-assign]
+    # The modes of all submodules are saved.
+    warnings.topics.add("mode")
+
+
+def omit_false_warnings(step: Step, is_split: bool) -> None:
+    """Turn off the warnings about batches that stay whole, and about attributes that the trainer saves."""
+    monitor = step._monitor
+    if not is_split:
+        monitor._warnings.topics.update(_SPLIT_TOPICS)
+    saved = {
+        id(vars(part)) for name, part in monitor._modules if not name or isinstance(part, Metric | MetricCollection)
+    }
+    monitor._attributes = [attribute for attribute in monitor._attributes if id(attribute[1]) not in saved]
