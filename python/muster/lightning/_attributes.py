@@ -7,12 +7,13 @@ from itertools import islice
 from typing import Any
 
 from lightning.pytorch import LightningDataModule, LightningModule, Trainer
+from lightning.pytorch.callbacks import ProgressBar
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 from torchmetrics import Metric, MetricCollection
 
 from muster._serialize import loads
-from muster.lightning._code import is_library, is_rank_local_attribute, mentions
+from muster.lightning._code import is_library, is_rank_local_attribute, mentions, reads_collection
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import ListPacker, pack, unpack_list
 
@@ -67,10 +68,11 @@ class Attributes:
     """The attributes of the module, of its submodules that collect outputs, and of the user's callbacks."""
 
     def __init__(self, trainer: Trainer, warn: Callable[[str, str], None]) -> None:
-        module, self._warn = trainer.lightning_module, warn
-        owners = [module, trainer.datamodule, *trainer.callbacks]
+        self._module = module = trainer.lightning_module
+        self._warn = warn
+        others = [part for part in (trainer.datamodule, *trainer.callbacks) if not isinstance(part, ProgressBar)]
         self.owners: dict[str, Any] = {}
-        for owner in (owner for owner in owners if not is_library(type(owner))):
+        for owner in (module, *(part for part in others if not is_library(type(part)))):
             name = type(owner).__name__
             self.owners[f"{name} {len(self.owners)}" if name in self.owners else name] = owner
         # Other attributes of submodules are usually caches.
@@ -112,6 +114,11 @@ class Attributes:
         for kind, path, _ in found:
             if kind == "other":
                 raise _step_error(f"{hook} changed {_describe(path)}")
+            if self._owner(path[0]) is self._module and reads_collection(getattr(self._module, hook), path[1]):
+                raise RuntimeError(
+                    f"{hook} reads {_describe(path[:2])} and adds to it, but would not see the items of other ranks;"
+                    " decide by batch_idx, or read it in a hook at the end of the batch or the epoch"
+                )
         return found
 
     def undo(self, additions: Sequence[Change]) -> None:

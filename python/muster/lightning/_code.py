@@ -20,6 +20,11 @@ _RANK_LOCAL_NAME = re.compile(
     r"|memory_(allocated|reserved|stats)|is_global_zero|rank_zero_only|(global|local|node|get)_rank"
 )
 
+# The instructions that consume a whole collection, in any version of Python.
+_READING = re.compile(r"CALL|JUMP|TO_BOOL|UNARY_NOT|GET_ITER")
+
+_UNFREEZING = re.compile(r"requires_grad_|freeze|trainable")
+
 _MUTATING_METHODS = {"append", "extend", "update", "add", "setdefault"}
 
 
@@ -71,9 +76,24 @@ def is_rank_local_attribute(owner: type, name: str) -> bool:
     return bool(_RANK_LOCAL_NAME.search(name) or (methods and all(map(is_rank_local, methods))))
 
 
+def may_unfreeze(owner: Any) -> bool:
+    """Return whether one of the ``on_train_*`` or ``on_validation_*`` hooks seems to make parameters trainable."""
+    hooks = (getattr(owner, name) for name in dir(type(owner)) if name.startswith(("on_train_", "on_validation_")))
+    return any(
+        "requires_grad" in _written_attributes(code) or any(map(_UNFREEZING.search, code.co_names))
+        for hook in hooks
+        for code in _codes(hook)
+    )
+
+
 def mentions(function: Any, name: str) -> bool:
     """Return whether a function refers to an attribute or global variable."""
     return any(name in code.co_names for code in _codes(function))
+
+
+def reads_collection(function: Any, name: str) -> bool:
+    """Return whether a function tests an attribute, iterates over it, or passes it to a function such as ``len``."""
+    return any(name in _read_collections(code) for code in _codes(function))
 
 
 def _codes(function: Any) -> Iterator[CodeType]:
@@ -85,6 +105,12 @@ def _codes(function: Any) -> Iterator[CodeType]:
 @cache
 def _is_rank_local_code(code: CodeType) -> bool:
     return any(map(_RANK_LOCAL_NAME.search, (*code.co_names, *code.co_freevars)))
+
+
+@cache
+def _read_collections(code: CodeType) -> set[str]:
+    pairs = pairwise(dis.get_instructions(code))
+    return {first.argval for first, second in pairs if first.opname == "LOAD_ATTR" and _READING.search(second.opname)}
 
 
 def _written_attributes(code: CodeType) -> set[str]:

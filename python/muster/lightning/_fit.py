@@ -14,6 +14,7 @@ from muster._phases import UNKNOWN_STEPS, Steps
 from muster._run import Run
 from muster._step import Step
 from muster.lightning._checkpoints import Checkpoints
+from muster.lightning._code import may_unfreeze
 from muster.lightning._data import IndexedData, IterableData, Layout
 from muster.lightning._effects import Effects
 from muster.lightning._outputs import Outputs
@@ -46,9 +47,9 @@ class Fit:
 
     def run(self) -> None:
         """Train until a limit is reached or a callback stops the run."""
-        self._start()
         try:
             self._checkpoints.begin_training()
+            self._start()
             self._run_steps()
             self._checkpoints.end_training()
             self._loop.on_run_end()
@@ -96,13 +97,27 @@ class Fit:
         parts = [trainer.lightning_module, *trainer.optimizers, self._progress]
         parts += [config.scheduler for config in trainer.lr_scheduler_configs]
         parts += [trainer.scaler] if trainer.scaler else []
-        self._run = run = Run(*parts, seed=self._seed, shards=trainer._num_shards, reserve_bytes=reserve_bytes)
+        self._run = run = Run(
+            *parts,
+            seed=self._seed,
+            shards=trainer._num_shards,
+            reserve_bytes=reserve_bytes,
+            unfreeze=self._unfrozen_later(),
+        )
         translate_advice(run._warnings)
         effects.attributes.warn_about_models()
         if self._validation:
             run._set_evaluator(self._validation)
         run.on_first(self._become_first)
         self._training = TrainingStep(trainer, run, self._data, effects)
+
+    def _unfrozen_later(self) -> list[torch.nn.Parameter]:
+        """Return the frozen parameters that may become trainable. Declaring them all would waste memory on LoRA."""
+        trainer = self._trainer
+        if not any(map(may_unfreeze, [trainer.lightning_module, *trainer.callbacks])):
+            return []
+        groups = trainer.optimizers[0].param_groups
+        return [parameter for group in groups for parameter in group["params"] if not parameter.requires_grad]
 
     def _run_steps(self) -> None:
         trainer, is_announced = self._trainer, False
@@ -123,7 +138,7 @@ class Fit:
             if trainer.received_sigterm:
                 raise SIGTERMException
         self._follow_first_rank()
-        if self._progress.is_in_epoch or not self._loop.done:
+        if not self._loop.done:
             raise lone_stop_error()
 
     def _step(self, step: Step) -> None:

@@ -9,6 +9,7 @@ import muster.lightning
 import torch
 import torchmetrics
 from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, ModelCheckpoint
+from lightning.pytorch.plugins import MixedPrecision
 from lightning_case import (
     LightningTest,
     Tagger,
@@ -192,6 +193,38 @@ class StockComparison(LightningTest):
 
     def test_mixed_precision_matches_with_whole_batches(self):
         self.compare(precision="bf16-mixed", shards=1)
+
+    def test_bfloat16_parameters_stay_close(self):
+        stock, ours = (
+            self.fit(Tagger(), kind=kind, precision="bf16-true") for kind in (L.Trainer, muster.lightning.Trainer)
+        )
+        self.assertEqual({parameter.dtype for parameter in ours.model.parameters()}, {torch.bfloat16})
+        # Muster keeps float32 master weights, whereas Lightning rounds each of the 10 updates to 8 bits.
+        torch.testing.assert_close(ours.model.state_dict(), stock.model.state_dict(), atol=0.03, rtol=0.03)
+
+    def test_gradient_scaler_matches(self):
+        stock, ours = (
+            self.fit(
+                Tagger(),
+                gradient_clip_val=0.3,
+                plugins=[MixedPrecision("16-mixed", "cpu", torch.GradScaler("cpu"))],
+                **kind,
+            )
+            for kind in ({"kind": L.Trainer}, {"shards": 1})
+        )
+        self.assert_close(ours.model.state_dict(), stock.model.state_dict())
+        self.assertEqual(ours.scaler.state_dict(), stock.scaler.state_dict())
+
+    def test_layer_that_a_hook_unfreezes_matches(self):
+        class Gradual(Tagger):
+            def __init__(self):
+                super().__init__()
+                self.layers[0].requires_grad_(False)
+
+            def on_train_epoch_start(self):
+                self.layers[0].requires_grad_(self.current_epoch > 0)
+
+        self.compare(Gradual)
 
 
 class Resuming(LightningTest):

@@ -96,6 +96,16 @@ class Refusals(LightningTest):
         self.fit(module, shards=1, max_epochs=1)
         self.assertEqual(module.counts, [batch[0].sum() for batch in loader()])
 
+    def test_step_that_reads_its_own_list_is_refused(self):
+        class FirstFew(Tagger):
+            def validation_step(self, batch):
+                if len(self.validation_losses) < 2:
+                    self.validation_losses.append(1.0)
+
+        self.assert_refused_before_training(
+            "validation_step reads FirstFew.validation_losses", FirstFew(), RuntimeError
+        )
+
     def test_computing_a_metric_in_a_step_is_refused(self):
         module = with_hook("training_step", lambda module, *_: module.mean_loss.compute())
         self.assert_refused_before_training(r"calls Changed.mean_loss.compute\(\)", module, RuntimeError)
