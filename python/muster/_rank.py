@@ -18,7 +18,7 @@ from muster._memory import create_file, map_file
 # The actions that a host can request. The values are part of the wire protocol.
 COMPUTE, UPDATE, LOAD_STATE, FINISH, EVALUATE, EVALUATED, COMBINE = 1, 2, 3, 4, 5, 6, 7
 
-_VERSION = 1
+_VERSION = 2
 
 _ASK = struct.Struct("<QII32sI")
 _ANSWER = struct.Struct("<IIQII")

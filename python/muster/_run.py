@@ -396,7 +396,7 @@ class Run:
             step._monitor.end_step()
             self.step += 1
             self._is_counted = True
-        self._status_fields = {**step._gradients.status(), "num_samples": step.batch_size}
+        self._status_fields = step._gradients.status()
 
     def _status(self, **fields: Any) -> Status:
         requests = {

@@ -15,6 +15,10 @@ use self::progress::Progress;
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
 use crate::render::show::{self, short};
 
+fn bar_style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
+}
+
 /// The format in which events are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OutputFormat {
@@ -148,8 +152,7 @@ impl Reporter {
         };
         let bar = ProgressBar::with_draw_target(None, target);
         // The bar fills the width that the message leaves.
-        let style = ProgressStyle::with_template("{wide_bar} {pos}/{len}  {msg}");
-        bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+        bar.set_style(bar_style("{wide_bar} {pos}/{len}  {msg}"));
         Self {
             format,
             bar,
@@ -191,7 +194,11 @@ impl Reporter {
         if self.format == OutputFormat::Terminal && matches!(event.what, What::Step { .. }) {
             let progress = &mut self.formatter.progress;
             progress.record(event);
-            self.bar.set_length(progress.total);
+            if progress.total == 0 {
+                self.bar.set_style(bar_style("step {pos}  {msg}"));
+            } else {
+                self.bar.set_length(progress.total);
+            }
             self.bar.set_position(progress.step);
             self.bar.set_message(progress.text());
         }

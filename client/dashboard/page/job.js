@@ -122,7 +122,7 @@ class Job {
       job.total_steps ? el("progress", { max: job.total_steps, value: job.step, "aria-label": `step ${job.step} of ${job.total_steps}` }) : undefined,
       facts([
         ["State", job.state, job.state],
-        ["Step", job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : ""],
+        ["Step", job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : job.step ? number(job.step) : ""],
         ["Ranks", `${job.world_size} of ${job.workers.max}`],
         ["Generation", number(job.generation)],
         ["Goodput", total ? percent(job.goodput) : ""],

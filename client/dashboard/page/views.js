@@ -72,7 +72,7 @@ class Cluster {
     const rows = found.slice(0, MAX_ROWS).map((job) => [
       LINK("job", job.job),
       el("td", { class: job.state }, job.state),
-      job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : "",
+      job.total_steps ? `${number(job.step)} of ${number(job.total_steps)}` : job.step ? number(job.step) : "",
       `${job.world_size} of ${job.workers.max}`,
       number(job.loss),
       job.owner,

@@ -38,6 +38,7 @@ pub struct ProgramFingerprint {
 /// rank.
 pub trait Training: std::fmt::Debug {
     fn step(&self) -> Step;
+    /// The number of steps, or `u64::MAX` if training ends when its data does.
     fn total_steps(&self) -> u64;
     fn identity(&self) -> &str;
     fn trace(&self) -> String;
@@ -88,7 +89,8 @@ pub trait Training: std::fmt::Debug {
         BestStatus::default()
     }
 
-    /// Whether [`Self::requested_end`] can differ between ranks, so that they must agree on it.
+    /// Whether [`Self::requested_end`] and [`Self::is_evaluation_requested`] can differ between
+    /// ranks, so that they must agree on them.
     fn can_end_early(&self) -> bool {
         false
     }
@@ -98,6 +100,16 @@ pub trait Training: std::fmt::Debug {
     }
     /// Records that all ranks have agreed to end training at the current step.
     fn end_early(&mut self, _end: EarlyEnd) {}
+    /// Whether this rank requests an evaluation at the current step, in addition to the schedule.
+    fn is_evaluation_requested(&self) -> bool {
+        false
+    }
+    /// Records that some rank has requested an evaluation at the current step.
+    fn request_evaluation(&mut self) {}
+    /// The number of samples in the last step, if it can differ from the job's batch size.
+    fn last_batch_size(&self) -> Option<f64> {
+        None
+    }
 
     fn num_state_values(&self) -> usize;
     fn values(&self, range: Range<usize>) -> Result<Vec<f32>, DeviceError>;

@@ -57,6 +57,10 @@ pub struct ProgramTrainer {
     requested_end: Option<EarlyEnd>,
     /// The early end that all ranks have agreed on.
     agreed_end: Option<EarlyEnd>,
+    /// Whether the program's data has ended, which ends training like a requested stop.
+    is_exhausted: bool,
+    is_evaluation_requested: bool,
+    last_batch_size: u64,
 }
 
 /// The point at which the program is waiting for a reply.
@@ -141,6 +145,9 @@ impl ProgramTrainer {
             was_rank_zero: is_rank_zero,
             requested_end: None,
             agreed_end: None,
+            is_exhausted: false,
+            is_evaluation_requested: false,
+            last_batch_size: 0,
         };
         attached.send_welcome(None)?;
         Ok(attached)
@@ -155,7 +162,8 @@ impl ProgramTrainer {
     /// Returns the number of steps between evaluations on the program's validation set.
     #[must_use]
     pub fn evaluate_every(&self) -> Option<u64> {
-        self.hello.evaluation.map(|evaluation| evaluation.every)
+        let every = self.hello.evaluation.map(|evaluation| evaluation.every);
+        every.filter(|every| *every > 0)
     }
 
     fn state_start(&self) -> usize {
@@ -185,7 +193,7 @@ impl ProgramTrainer {
         {
             Ok(request) => {
                 self.position = Position::BetweenSteps;
-                self.record_stop_request(&request);
+                self.record_requests(&request);
                 Ok(())
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -195,9 +203,13 @@ impl ProgramTrainer {
         }
     }
 
-    fn record_stop_request(&mut self, request: &Request) {
+    fn record_requests(&mut self, request: &Request) {
         let end = request.status.stop.then_some(EarlyEnd::Requested);
         self.requested_end = self.requested_end.max(end);
+        if request.computed_shard.is_none() {
+            self.is_exhausted = request.status.exhausted;
+            self.is_evaluation_requested = request.status.evaluate;
+        }
     }
 
     /// Restarts the program unless it is waiting at a point where it can carry out `reply`.
@@ -238,7 +250,7 @@ impl ProgramTrainer {
                         _ => Position::BetweenSteps,
                     };
                     self.is_undo_current &= !changes_state;
-                    self.record_stop_request(&request);
+                    self.record_requests(&request);
                     return Ok(request);
                 }
                 // The program is alive but violated the protocol.

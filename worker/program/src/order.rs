@@ -28,11 +28,7 @@ impl Order {
     /// Parses the trailer of a state. Returns `None` if it is missing or invalid.
     #[must_use]
     pub fn from_state(state: &[u8]) -> Option<Self> {
-        let (_, trailer) = state.split_last_chunk::<TRAILER_BYTES>()?;
-        let (numbers, _) = trailer.strip_prefix(MAGIC)?.as_chunks::<8>();
-        let [num_samples, batch_size, seed] = *numbers else {
-            return None;
-        };
+        let [num_samples, batch_size, seed] = trailer_numbers(state, *MAGIC)?;
         let order = Self {
             num_samples: u64::from_le_bytes(num_samples),
             batch_size: u64::from_le_bytes(batch_size),
@@ -72,6 +68,34 @@ impl Order {
         }
         order
     }
+}
+
+/// The totals that a program records if only it can reproduce its samples, as with a `DataLoader`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SampleCounts {
+    /// The number of samples in all steps so far.
+    pub num_samples: u64,
+    /// The number of completed epochs.
+    pub num_epochs: u64,
+}
+
+impl SampleCounts {
+    /// Parses the trailer of a state. Returns `None` if it is of another kind.
+    #[must_use]
+    pub fn from_state(state: &[u8]) -> Option<Self> {
+        let [num_samples, num_epochs, _] = trailer_numbers(state, *b"counted\x01")?;
+        Some(Self {
+            num_samples: u64::from_le_bytes(num_samples),
+            num_epochs: u64::from_le_bytes(num_epochs),
+        })
+    }
+}
+
+/// Returns the three numbers of a trailer that starts with `magic`.
+fn trailer_numbers(state: &[u8], magic: [u8; 8]) -> Option<[[u8; 8]; 3]> {
+    let (_, trailer) = state.split_last_chunk::<TRAILER_BYTES>()?;
+    let (numbers, _) = trailer.strip_prefix(&magic)?.as_chunks::<8>();
+    numbers.try_into().ok()
 }
 
 /// Replays the steps of a job without reading any data.

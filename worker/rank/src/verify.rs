@@ -11,7 +11,7 @@ use muster_cluster::job::JobSpec;
 use muster_cluster::state::Manifest;
 use muster_cluster::{Device, error_chain};
 use muster_program::jobs::ProgramSpec;
-use muster_program::order::{Order, Replay as ProgramReplay};
+use muster_program::order::{Order, Replay as ProgramReplay, SampleCounts};
 use muster_proto::{convert, v1};
 use muster_rank_engine::checkpoint_identity;
 use muster_trainer::checkpoint::{self, FileKind};
@@ -33,6 +33,9 @@ pub struct Verified {
     pub num_whole_epochs: u64,
     /// The number of samples read in the following, incomplete epoch.
     pub num_partial_epoch_samples: u64,
+    /// For a program whose sample order cannot be replayed, the number of samples that it has read.
+    /// `trace` is then the recorded one, and `num_whole_epochs` counts completed epochs.
+    pub num_samples_read: Option<u64>,
     /// The steps of the checkpoints that were read back.
     pub checkpoints: Vec<u64>,
 }
@@ -92,6 +95,11 @@ fn verify_program(
         match state_bytes {
             Ok(state) => {
                 order = Order::from_state(&state).or(order);
+                if let Some(counts) = SampleCounts::from_state(&state) {
+                    (verified.step, verified.trace) = (manifest.step, manifest.trace.clone());
+                    verified.num_samples_read = Some(counts.num_samples);
+                    verified.num_whole_epochs = counts.num_epochs;
+                }
                 verified.checkpoints.push(manifest.step);
             }
             Err(problem) => problems.push(problem),
@@ -99,6 +107,7 @@ fn verify_program(
     }
     let claims = claims(ledger);
     match order {
+        _ if verified.num_samples_read.is_some() => {}
         Some(order) => {
             let mut replay = ProgramReplay::new(order, num_shards);
             for claim in claims {
@@ -210,6 +219,7 @@ fn replay_claims(
         num_samples: dataset.train_len(),
         num_whole_epochs: replay.num_whole_epochs(),
         num_partial_epoch_samples: replay.num_seen(),
+        num_samples_read: None,
         checkpoints: Vec::new(),
     })
 }

@@ -127,6 +127,8 @@ fn to_json(verified: &Verified) -> Value {
         "samples": verified.num_samples,
         "epochs": verified.num_whole_epochs,
         "of_next_epoch": verified.num_partial_epoch_samples,
+        "order_replayed": verified.num_samples_read.is_none(),
+        "samples_read": verified.num_samples_read,
         "checkpoints": verified.checkpoints,
     })
 }
@@ -142,14 +144,23 @@ fn to_text(verified: &Verified) -> String {
         0 => String::new(),
         rest => format!(", and {rest} of the next epoch once"),
     };
+    let num_epochs = verified.num_whole_epochs;
+    let samples = match verified.num_samples_read {
+        Some(num_read) => format!(
+            "{num_read} read, in {num_epochs} complete epochs; the program determines their \
+             order, so the trace was not recomputed"
+        ),
+        None => format!(
+            "each of {} exactly once in each of {num_epochs} epochs{rest} (a batch may span two \
+             epochs; no sample is dropped)",
+            verified.num_samples
+        ),
+    };
     format!(
-        "verified up to step {}: trace {}\nsamples: each of {} exactly once in each of {} \
-         epochs{rest} (a batch may span two epochs; no sample is dropped)\ncheckpoints: the \
-         files of step {} are intact",
+        "verified up to step {}: trace {}\nsamples: {samples}\ncheckpoints: the files of step {} \
+         are intact",
         verified.step,
         show::short(&verified.trace),
-        verified.num_samples,
-        verified.num_whole_epochs,
         steps.join(", ")
     )
 }
@@ -202,6 +213,7 @@ mod tests {
             num_samples: 100,
             num_whole_epochs: 25,
             num_partial_epoch_samples: 60,
+            num_samples_read: None,
             checkpoints: vec![20, 40],
         };
         let text = to_text(&verified);

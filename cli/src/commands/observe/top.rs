@@ -248,9 +248,10 @@ impl Screen {
         let [jobs_area, workers_area] =
             Layout::vertical([Constraint::Min(3), Constraint::Length(workers_height)]).areas(area);
         let lines = self.jobs.iter().map(|job| {
-            let steps = match json_u64(&job["total_steps"]) {
-                0 => String::new(),
-                total => format!("{}/{total}", json_u64(&job["step"])),
+            let steps = match (json_u64(&job["step"]), json_u64(&job["total_steps"])) {
+                (0, 0) => String::new(),
+                (step, 0) => step.to_string(),
+                (step, total) => format!("{step}/{total}"),
             };
             let loss = job["loss"].as_f64().filter(|loss| *loss != 0.0);
             Row::new(vec![
@@ -335,8 +336,12 @@ impl Screen {
             .last()
             .map_or(0.0, |(_, speed)| *speed);
         let (step, total) = (json_u64(&job["step"]), json_u64(&job["total_steps"]));
+        let total = match total {
+            0 => String::new(),
+            total => format!(" of {total}"),
+        };
         let status = format!(
-            "{name}   {}   step {step} of {total}   {} ranks   {speed:.0} samples/s",
+            "{name}   {}   step {step}{total}   {} ranks   {speed:.0} samples/s",
             json_string(&job["state"]),
             json_u64(&job["world_size"])
         );

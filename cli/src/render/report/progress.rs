@@ -11,6 +11,7 @@ const MAX_LINE_INTERVAL_S: f64 = 60.0;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
     pub(super) step: u64,
+    /// The number of steps, or 0 if it is unknown.
     pub(super) total: u64,
     loss: f64,
     samples_per_s: f64,
@@ -45,7 +46,7 @@ impl Progress {
             step_s: Some(mean + SMOOTHING * (latest_s - mean)),
             last_line: self.last_line,
         };
-        let tenth = step * 10 / (*total_steps).max(1);
+        let tenth = (step * 10).checked_div(*total_steps).unwrap_or(0);
         if self.last_line.1 == 0.0 {
             self.last_line.1 = event.time;
         }
@@ -59,7 +60,10 @@ impl Progress {
 
     /// Formats the progress as a standalone line.
     pub(super) fn line(&self) -> String {
-        format!("step {}/{}  {}", self.step, self.total, self.text())
+        match self.total {
+            0 => format!("step {}  {}", self.step, self.text()),
+            total => format!("step {}/{total}  {}", self.step, self.text()),
+        }
     }
 
     /// Formats the message next to the progress bar.

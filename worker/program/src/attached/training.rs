@@ -169,6 +169,7 @@ impl Training for ProgramTrainer {
         self.progress = self
             .progress
             .next(metadata.iter().map(|entry| entry.digest));
+        self.last_batch_size = metadata.iter().map(|entry| entry.metrics.num_samples).sum();
         let status = request.status;
         Ok(StepReport {
             step: self.progress.step,
@@ -197,7 +198,9 @@ impl Training for ProgramTrainer {
     }
 
     fn num_eval_chunks(&self) -> u32 {
-        let evaluation = self.hello.evaluation;
+        // The ranks evaluate after the last step even if the program has not requested it.
+        let is_wanted = self.is_evaluation_requested || self.evaluate_every().is_some();
+        let evaluation = self.hello.evaluation.filter(|_| is_wanted);
         evaluation.map_or(0, |evaluation| evaluation.num_chunks)
     }
 
@@ -224,7 +227,7 @@ impl Training for ProgramTrainer {
     }
 
     fn on_evaluation(&mut self, means: &BTreeMap<String, f64>) -> Result<(), Error> {
-        if !self.tracks_best() {
+        if self.num_eval_chunks() == 0 && means.is_empty() {
             return Ok(());
         }
         loop {
@@ -244,7 +247,7 @@ impl Training for ProgramTrainer {
     fn best_status(&self) -> BestStatus {
         let end = self
             .agreed_end
-            .filter(|_| self.progress.step.0 < self.hello.total_steps);
+            .filter(|_| self.progress.step.0 < self.hello.total_steps && !self.is_exhausted);
         let reason = end.map(|end| match end {
             EarlyEnd::Left => "the program left its training loop",
             EarlyEnd::Requested => "the program called run.stop()",
@@ -260,18 +263,32 @@ impl Training for ProgramTrainer {
     }
 
     fn requested_end(&self) -> Option<EarlyEnd> {
-        self.requested_end
+        let exhausted = self.is_exhausted.then_some(EarlyEnd::Requested);
+        self.requested_end.max(exhausted)
     }
 
     fn end_early(&mut self, end: EarlyEnd) {
         (self.requested_end, self.agreed_end) = (Some(end), Some(end));
         // Leaving the loop is not recorded. It may be due to a time limit, a signal handler or a
-        // caught exception, so the next run continues.
-        if end == EarlyEnd::Requested {
+        // caught exception, so the next run continues. Nor is the end of the data, which the next
+        // run may extend.
+        if end == EarlyEnd::Requested && !self.is_exhausted {
             let record = extra::end_record(self.progress.step.0, self.hello.total_steps, end);
             self.memory.write(self.end_record_start(), &record);
             self.is_undo_current = false;
         }
+    }
+
+    fn is_evaluation_requested(&self) -> bool {
+        self.is_evaluation_requested
+    }
+
+    fn request_evaluation(&mut self) {
+        self.is_evaluation_requested = true;
+    }
+
+    fn last_batch_size(&self) -> Option<f64> {
+        Some(self.last_batch_size as f64)
     }
 
     fn is_state_intact(&self) -> bool {

@@ -18,7 +18,8 @@
 //! metrics in its next request. A [`Status`] that has `left` set gets no reply.
 //!
 //! The Python package of release 2 speaks version 0, in which a request ends after the metrics. It
-//! reports metric sums for each shard, and receives their means as the body of an update.
+//! reports metric sums for each shard, and receives their means as the body of an update. Version 1
+//! has no evaluation on request, and no unknown number of steps.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -35,7 +36,7 @@ const MAX_METRICS_BYTES: u32 = 1 << 20;
 const MAX_PAYLOAD_BYTES: u32 = 512 << 20;
 
 /// The newest version of the protocol.
-pub(super) const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 2;
 
 /// The limits on the metrics that one shard can report.
 const MAX_METRICS: usize = 1000;
@@ -51,9 +52,9 @@ pub(super) struct Hello {
     /// The number of tensors that are parameters or buffers. Each shard (micro-batch) produces a
     /// gradient or a new value for these.
     pub(super) num_of_model: usize,
-    /// The total number of steps.
+    /// The upper limit on the number of steps, or `u64::MAX` if it is unknown.
     pub(super) total_steps: u64,
-    /// The number of samples in one step.
+    /// The number of samples in a typical step.
     pub(super) batch_size: u32,
     /// The number of model tensors that have a gradient; these come first.
     #[serde(default)]
@@ -72,7 +73,8 @@ pub(super) struct Hello {
 /// A program's validation set and schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 pub(super) struct Evaluation {
-    /// The number of steps between evaluations. The last step is evaluated too.
+    /// The number of steps between evaluations. The last step is evaluated too. With 0, only the
+    /// steps for which the program requests it are evaluated.
     pub(super) every: u64,
     pub(super) num_chunks: u32,
     #[serde(default)]
@@ -114,6 +116,10 @@ pub(super) struct Request {
 pub(super) struct Status {
     /// Whether the program requests that training end at this step.
     pub(super) stop: bool,
+    /// Whether the program's data has ended before the number of steps in its hello.
+    pub(super) exhausted: bool,
+    /// Whether the program requests an evaluation at this step.
+    pub(super) evaluate: bool,
     /// Set if the program has left its training loop. It will exit, unless it resumes the loop.
     pub(super) left: Option<Left>,
     pub(super) learning_rate: Option<f64>,

@@ -97,6 +97,8 @@ pub struct RankMachine {
     save_state: SaveState,
     /// The step of the restored checkpoint, whose evaluation has already run.
     restored_step: Option<u64>,
+    /// The step after which the ranks have agreed on an unscheduled evaluation.
+    requested_evaluation: Option<u64>,
     snapshots: Snapshots,
     /// The mean metrics of the last evaluation.
     metrics: BTreeMap<String, f64>,
@@ -135,6 +137,7 @@ impl RankMachine {
             leave_outcome: LeaveOutcome::NoneLeaving,
             save_state: SaveState::Idle,
             restored_step: None,
+            requested_evaluation: None,
             snapshots: Snapshots::default(),
             metrics: BTreeMap::new(),
             records: Records::default(),
@@ -322,6 +325,7 @@ impl RankMachine {
         let is_last = step >= self.rules.total_steps;
         let is_due = |every: u64| step > 0 && step.is_multiple_of(every.max(1));
         let wants_evaluation = is_last
+            || self.requested_evaluation == Some(step)
             || (self.restored_step != Some(step) && self.rules.evaluate_every.is_some_and(is_due));
         if wants_evaluation && !self.holdings.is_evaluated {
             return NextAction::Evaluate;
@@ -390,6 +394,11 @@ impl RankMachine {
             });
         }
         self.resolve_deferred_close();
+    }
+
+    /// Records whether any rank has requested an evaluation after this step.
+    pub fn set_evaluation_requested(&mut self, is_requested: bool) {
+        self.requested_evaluation = is_requested.then(|| self.step());
     }
 
     /// Records the evaluation after this step.

@@ -2,12 +2,12 @@
 //! evaluations and checkpoints that the state machine requests. A contribution is the gradient of
 //! one shard (micro-batch).
 
+mod agreement;
 pub(crate) mod arrangement;
 mod assignment;
 mod audit;
 mod boundary;
 mod contributions;
-mod early_end;
 mod partitioned;
 mod profiling;
 mod segments;
@@ -99,6 +99,7 @@ impl<P: Process> Work<P> {
         // A program cannot evaluate or finish once it has begun the next step.
         let is_step_next = !self.trainer.can_end_early()
             || self.trainer.requested_end().is_none()
+                && !self.trainer.is_evaluation_requested()
                 && self.machine(|machine| machine.next()) == NextAction::Step;
         let may_compute = !rendezvous.needs_transfer() && !lacks_parameters && is_step_next;
         self.process
@@ -141,7 +142,7 @@ impl<P: Process> Work<P> {
             self.run_actions(links, actions).await?;
         }
         world.agreed = self.arrange(links, world).await?;
-        self.agree_on_early_end(links).await?;
+        self.agree_on_requests(links).await?;
         loop {
             let next = self.process.update(|control| {
                 control.check()?;
@@ -156,11 +157,11 @@ impl<P: Process> Work<P> {
                         world.agreed = self.arrange(links, world).await?;
                     }
                     self.step(links, world).await?;
-                    self.agree_on_early_end(links).await?;
+                    self.agree_on_requests(links).await?;
                 }
                 NextAction::Evaluate => {
                     self.evaluate(links, world).await?;
-                    self.agree_on_early_end(links).await?;
+                    self.agree_on_requests(links).await?;
                 }
                 NextAction::Checkpoint { is_last } => {
                     self.checkpoint(links, world, is_last).await?;

@@ -69,7 +69,7 @@ impl<P: Process> Work<P> {
             ..TimeSpent::default()
         };
         let time_spent = std::mem::replace(&mut self.time_spent, next);
-        let batch = f64::from(self.train.global_batch_size);
+        let batch = (self.trainer.last_batch_size()).unwrap_or(self.train.global_batch_size.into());
         let mut metrics = report.means;
         let rank_timings = || times.rank_timings.iter();
         let data_us: f64 = rank_timings().map(|timings| f64::from(timings.data)).sum();
@@ -85,7 +85,10 @@ impl<P: Process> Work<P> {
             contribute_ms: millis(time_spent.contributing),
             reduce_ms: millis(times.reduced - times.contributed),
             update_ms: millis(end - times.reduced),
-            total_steps: self.rules.total_steps,
+            total_steps: match self.rules.total_steps {
+                u64::MAX => 0,
+                total_steps => total_steps,
+            },
             data_ms: data_us / f64::from(saturating_u32(times.rank_timings.len()).max(1)) / 1000.0,
             checkpoint_ms: f64::from(checkpoint_us.unwrap_or_default()) / 1000.0,
             evaluate_ms: millis(time_spent.evaluating),

@@ -1,4 +1,5 @@
-//! The agreement of all ranks on ending training early, which any rank's program may request.
+//! The agreement of all ranks on ending training early and on an unscheduled evaluation, which any
+//! rank's program may request.
 //!
 //! The ranks exchange their requests at every step boundary, before they evaluate or take a
 //! snapshot. A request that is made while shards are being computed travels in the step metadata.
@@ -11,8 +12,9 @@ use crate::process::Process;
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
-    /// Ends training at this step if the program of any rank has requested it.
-    pub(super) async fn agree_on_early_end(
+    /// Ends training or schedules an evaluation at this step, if the program of any rank has
+    /// requested it.
+    pub(super) async fn agree_on_requests(
         &mut self,
         links: &mut P::Links,
     ) -> Result<(), RankError> {
@@ -21,11 +23,19 @@ impl<P: Process> Work<P> {
         }
         self.process.update(|control| control.check())?;
         self.begin(ActivityKind::Reducing);
-        let request = EarlyEnd::encode(self.trainer.requested_end());
-        let requests = self.all_gather_words(links, &[request.into()]).await?;
-        let requests = requests.into_iter().flatten();
-        let requests = requests.filter_map(|code| EarlyEnd::decode(u8::try_from(code).ok()?));
-        if let Some(end) = requests.max() {
+        let words = [
+            EarlyEnd::encode(self.trainer.requested_end()).into(),
+            self.trainer.is_evaluation_requested().into(),
+        ];
+        let requests = self.all_gather_words(links, &words).await?;
+        let is_evaluation_requested = requests.iter().any(|words| words.get(1) == Some(&1));
+        if is_evaluation_requested {
+            self.trainer.request_evaluation();
+        }
+        self.machine(|machine| machine.set_evaluation_requested(is_evaluation_requested));
+        let ends = requests.iter().filter_map(|words| words.first());
+        let ends = ends.filter_map(|code| EarlyEnd::decode(u8::try_from(*code).ok()?));
+        if let Some(end) = ends.max() {
             self.end_early(end);
         }
         Ok(())
