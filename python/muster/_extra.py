@@ -1,5 +1,6 @@
 """The format of the last tensor of a state, which holds Python objects instead of numbers.
 
+    version 3: as version 2, but the fields may have a position in the data, and sample counts may replace the order
     version 2: 0: u32, length: u32, 20 bytes that belong to the rank, two pickles (fields, metrics), free space,
                a JSON description of the state_dict, its length: u32, b"weights\\x01", the sample order
     version 1: length: u32, one pickle, free space, the sample order

@@ -2,46 +2,56 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
-from launcher import MUSTER, LauncherTest
+from launcher import MUSTER, TIMEOUT_S, LauncherTest
 
+PACKAGE = str(Path(__file__).resolve().parents[1])
 LOOP = [sys.executable, str(Path(__file__).resolve().with_name("pipeline_loop.py"))]
 
 
 class PipelinesOnRanksTest(LauncherTest):
     def in_process(self, **variables):
-        folder, package = self.folder(), str(Path(__file__).resolve().parents[1])
-        subprocess.run(LOOP, cwd=folder, env={**os.environ, "PYTHONPATH": package, **variables}, check=True)
+        folder = self.folder()
+        subprocess.run(LOOP, cwd=folder, env={**os.environ, "PYTHONPATH": PACKAGE, **variables}, check=True)
         return json.loads((folder / "result").read_text())
 
-    def on_ranks(self, folder, nproc, **variables):
-        options = "--nproc", nproc, "--shards", "4", "--detect-ms", "10000", "--json"
-        launcher = self.launch(folder, *options, command=LOOP, **variables)
-        self.assertEqual(launcher.wait(), 0, launcher.read())
-        for kill in variables.get("KILLS", "").split():
-            self.assertTrue((folder / kill).exists(), kill)
-        events = [json.loads(line) for line in launcher.read().splitlines() if line.startswith("{")]
-        return json.loads(launcher.read("result")), events, launcher.environment
-
-    def test_kills_in_every_phase_change_nothing(self):
-        expected = self.in_process()
-        self.assertEqual((expected[1], len(expected[2])), (20, 5))
-        result, _, _ = self.on_ranks(self.folder(), "1", KILLS="finish-3 update-5 forward-9 evaluate-16")
-        self.assertEqual(result, expected)
+    def test_one_rank_resumes_every_phase_and_extends_a_stream(self):
         folder = self.folder()
-        result, events, environment = self.on_ranks(folder, "3:3", KILLS="finish-6 update-9 forward-14")
-        self.assertEqual(result, expected)
-        steps = [event for event in events if event["event"] == "step"]
-        self.assertEqual([(event["step"], event["total_steps"]) for event in steps], [(n + 1, 0) for n in range(20)])
-        evaluations = {event["step"] for event in events if event["event"] == "evaluated"}
-        self.assertEqual(evaluations, {3, 6, 12, 16, 20})
+        for variables in {"KILLS": "finish-3 update-5 forward-9 evaluate-16"}, {"EPOCHS": "3"}:
+            launcher = self.launch(folder, "--nproc", "1", "--shards", "4", command=LOOP, **variables)
+            self.assertEqual(launcher.wait(), 0, launcher.read())
+            self.assertEqual(json.loads(launcher.read("result")), self.in_process(**{**variables, "KILLS": ""}))
+        self.assertRegex(launcher.read(), "resum.* step 20")
+        self.assertEqual(len(list(folder.glob("*-[0-9]*"))), 4)
 
-        command = [MUSTER, "ledger", "job", "--verify"]
-        ledger = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
-        self.assertIn("samples: 68 read, in 5 complete epochs", ledger.stdout, ledger.stderr)
+    def test_three_ranks_survive_kills_and_the_ledger_counts_the_samples(self):
+        folder = self.folder()
+        environment = {**os.environ, "PYTHONPATH": PACKAGE, "MUSTER_STATE": str(folder / "state")}
+        environment["KILLS"] = "finish-6 update-9 forward-14"
+        options = {"cwd": folder, "env": environment, "stdout": subprocess.PIPE, "text": True}
+        command = [MUSTER, "up", "--workers", "3", "--port", "0"]
+        cluster = subprocess.Popen(command, stderr=subprocess.STDOUT, **options)
+        self.addCleanup(cluster.communicate)
+        self.addCleanup(cluster.terminate)
+        ready = next(line for line in cluster.stdout if line.startswith("ready"))
+        environment["MUSTER_COORDINATOR"] = re.search("=([^,]+)", ready)[1]
 
-        # A stream that has ended continues if it gets another epoch.
-        self.assertEqual(self.on_ranks(folder, "2", EPOCHS="3")[0], self.in_process(EPOCHS="3"))
+        def muster(*arguments):
+            return subprocess.run([MUSTER, *arguments], check=True, timeout=TIMEOUT_S, **options).stdout
+
+        settings = f"program.command = {json.dumps(LOOP)}\nworkers = {{ min = 3, max = 3 }}\ntrain.logical_shards = 4"
+        (folder / "job.toml").write_text(f'name = "job"\n{settings}')
+        muster("submit", "job.toml")
+        muster("wait", "job")
+        result = json.loads((folder / "result").read_text())
+        self.assertEqual((result, result[1], len(result[2])), (self.in_process(), 20, 5))
+        self.assertEqual(len(list(folder.glob("*-[0-9]*"))), 3)
+        events = [json.loads(line) for line in muster("logs", "job", "--events", "--json").splitlines()]
+        steps = [(event["step"], event["total_steps"]) for event in events if event["event"] == "step"]
+        self.assertEqual(steps, [(number + 1, 0) for number in range(20)])
+        self.assertEqual({event["step"] for event in events if event["event"] == "evaluated"}, {3, 6, 12, 16, 20})
+        self.assertIn("samples: 68 read, in 5 complete epochs", muster("ledger", "job", "--verify"))

@@ -25,7 +25,8 @@ use crate::render::show;
          committed checkpoint, checks that each epoch used each sample exactly once, and checks \
          the BLAKE3 hashes of the data and of every checkpoint file. It also checks that the \
          worlds are contiguous and match their start events. Steps after the newest checkpoint \
-         are not verified.\n\nExit code: 0 if everything matches, 1 if not (the differences are \
+         are not verified, and neither is the sample order of a program that uses a DataLoader, \
+         a stream, phases or rounds.\n\nExit code: 0 if everything matches, 1 if not (the differences are \
          printed).\n\nExamples: muster ledger digits; muster ledger digits --verify"
 )]
 pub(crate) struct Ledger {
