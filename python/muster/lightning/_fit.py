@@ -8,10 +8,13 @@ from typing import Any
 
 import torch
 from lightning.pytorch.utilities.exceptions import SIGTERMException
+from lightning.pytorch.utilities.seed import isolate_rng
 from torch.utils.data import DataLoader, IterableDataset
 
 from muster._phases import UNKNOWN_STEPS, Steps
+from muster._rank import EVALUATE, Answer
 from muster._run import Run
+from muster._serialize import loads
 from muster._step import Step
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._code import may_unfreeze
@@ -88,8 +91,9 @@ class Fit:
             trainer.training = True
         self._loop.on_run_start()
         self._effects = effects = Effects(trainer, lambda topic, message: self._run._warnings.warn(topic, message))
-        has_validation = trainer.enable_validation and not val_loop.skip
-        self._validation = Validation(trainer, effects, self._seed, self._end_step) if has_validation else None
+        self._validation = None
+        if trainer.enable_validation and not val_loop.skip:
+            self._validation = Validation(trainer, effects, self._seed, self._validate_alone, self._end_step)
         self._progress = Progress(trainer, effects, self._checkpoints, self._validation)
         reserve_bytes = trainer._reserve_bytes
         if reserve_bytes is None:
@@ -170,6 +174,14 @@ class Fit:
         loop.val_loop.batch_progress.total.reset()
         _set_all(loop.batch_progress.current, step.index * self._trainer.accumulate_grad_batches)
         self._progress.is_in_epoch = True
+
+    def _validate_alone(self) -> list[Any]:
+        """Compute all chunks of the validation, with the seeds that the ranks have used."""
+        run = self._run
+        assert self._validation is not None and run._host is not None
+        with isolate_rng():
+            requests = (Answer(EVALUATE, chunk) for chunk in range(self._validation.num_chunks))
+            return [loads(run._evaluate(request, run._host.num_shards).payload) for request in requests]
 
     def _set_epoch(self, epoch: int) -> None:
         _set_all(self._loop.epoch_progress.total, epoch)

@@ -42,7 +42,7 @@ def lone_stop_error() -> RuntimeError:
     """Return the error for a rank that finds training stopped by another."""
     return RuntimeError(
         "a hook set trainer.should_stop on another rank, but not on this one; decide from logged values, not from the"
-        " time or the rank"
+        " time or the rank. If the job then counts as finished, raise max_epochs or max_steps to continue it"
     )
 
 

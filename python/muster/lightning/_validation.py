@@ -26,9 +26,16 @@ from muster.lightning._support import lone_stop_error, refuse
 class Validation:
     """The evaluator of a run. A chunk is one batch, or all batches of a loader that cannot be indexed."""
 
-    def __init__(self, trainer: Trainer, effects: Effects, seed: int, then: Callable[[], None]) -> None:
-        """``then`` completes the training step after which the validation ran."""
-        self._trainer, self._effects, self._then = trainer, effects, then
+    def __init__(
+        self,
+        trainer: Trainer,
+        effects: Effects,
+        seed: int,
+        compute_all: Callable[[], list[Any]],
+        then: Callable[[], None],
+    ) -> None:
+        """``compute_all`` evaluates all chunks in this process. ``then`` completes the step that was validated."""
+        self._trainer, self._effects, self._compute_all, self._then = trainer, effects, compute_all, then
         self._loop = loop = trainer.fit_loop.epoch_loop.val_loop
         if not loop._is_sequential:
             refuse("a validation CombinedLoader in another mode than 'sequential'", "pass a list of loaders instead")
@@ -114,7 +121,9 @@ class Validation:
         trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
         if self.modes is None:
             return
-        assert self._records_step == self.step, "a rank combines the chunks again after a restart"
+        if self._records_step != self.step:
+            # This process was restarted after `combine`, or is a standby, which receives only the metrics.
+            self._records, self._records_step = self._compute_all(), self.step
         position_in_epoch, loop._logged_outputs, previous_loader = connector._first_loop_iter, [], 0
         with torch.no_grad():
             for chunk, ((loader, first), records) in enumerate(zip(self._chunks, self._records, strict=True)):

@@ -1,0 +1,136 @@
+"""Trains a `Tagger` with dropout, and writes its results. The arguments name variations."""
+
+import hashlib
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+import muster.lightning as L
+import torch
+from kills import kill_point
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+from lightning.pytorch.plugins import TorchCheckpointIO
+from lightning_case import Tagger, loader, validation_loader
+
+VARIATIONS = dict(argument.partition("=")[::2] for argument in sys.argv[1:])
+
+
+def point(name):
+    kill_point(name, trainer.global_step, trainer.is_global_zero)
+
+
+class Model(Tagger):
+    def training_step(self, batch, batch_idx):
+        output = super().training_step(batch, batch_idx)
+        point("forward")
+        return output
+
+    def validation_step(self, batch, batch_idx):
+        super().validation_step(batch, batch_idx)
+        point("validation")
+
+    def on_train_batch_end(self, *_):
+        point("update")
+
+    def on_validation_end(self):
+        point("validation end")
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters(), 0.05)
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, "max", 0.5, patience=0)
+        warmup = torch.optim.lr_scheduler.LinearLR(optimizer, 0.2, total_iters=4)
+
+        return [optimizer], [{"scheduler": plateau, "monitor": "val_loss"}, {"scheduler": warmup, "interval": "step"}]
+
+    def lr_scheduler_step(self, scheduler, metric):
+        super().lr_scheduler_step(scheduler, metric)
+        if metric is not None:
+            # The rate depends on collected outputs, so that a lost or repeated one would change the weights.
+            logged = self.trainer.callback_metrics
+            names = ("listed_loss", "order", "auroc", "f1_epoch", "loss_epoch", "val_recall", "best_loss")
+            scheduler.optimizer.param_groups[0]["lr"] *= 1 + sum(float(logged[name]) for name in names) / 1000
+
+
+class Data(L.LightningDataModule):
+    def prepare_data(self):
+        with open("prepared", "a") as file:
+            file.write("once\n")
+
+    def train_dataloader(self):
+        assert Path("prepared").exists()
+        return loader(shuffle=True, num_workers=int(VARIATIONS.get("workers", 0)))
+
+    def val_dataloader(self):
+        return validation_loader()
+
+
+class InterruptedIO(TorchCheckpointIO):
+    def save_checkpoint(self, checkpoint, path, storage_options=None):
+        Path(path).parent.mkdir(parents=True, exist_ok=True)
+        Path(path).write_text("half a file")
+        point("save")
+        super().save_checkpoint(checkpoint, path, storage_options)
+
+
+class Timing(L.Callback):
+    """Logs a value that differs between ranks, from an attribute that a restart loses."""
+
+    def on_train_epoch_start(self, *_):
+        self.began = time.monotonic()
+
+    def on_train_epoch_end(self, _, module):
+        module.log("seconds", time.monotonic() - self.began)
+
+
+class StopAlone(L.Callback):
+    def on_train_batch_end(self, trainer, *_):
+        self._stop(trainer, "batch")
+
+    def on_train_epoch_end(self, trainer, _):
+        self._stop(trainer, "epoch")
+
+    def _stop(self, trainer, when):
+        if VARIATIONS.get("stop_alone") == when and trainer.is_global_zero and trainer.global_step >= 7:
+            trainer.should_stop = True
+
+
+def digest(state):
+    return hashlib.sha256(b"".join(value.numpy().tobytes() for value in state.values())).hexdigest()[:16]
+
+
+L.seed_everything(1)
+best = ModelCheckpoint(filename="best", monitor="val_loss", save_top_k=2, save_last=True)
+periodic = ModelCheckpoint(filename="{step}", every_n_train_steps=3, save_top_k=-1)
+if "last" in VARIATIONS:
+    best.dirpath = os.path.realpath("kept")
+trainer = L.Trainer(
+    max_epochs=int(VARIATIONS.get("epochs", 9)),
+    gradient_clip_val=0.5,
+    # Stops after the third epoch, at step 15.
+    callbacks=[best, periodic, EarlyStopping("val_loss", mode="max", patience=2), Timing(), StopAlone()],
+    logger=[CSVLogger("."), *([TensorBoardLogger(".", "board")] if "tensorboard" in VARIATIONS else [])],
+    plugins=[InterruptedIO()],
+    log_every_n_steps=1,
+    enable_model_summary=False,
+    shards=4,
+)
+trainer.fit(Model(dropout=0.2), Data(), ckpt_path="last" if "last" in VARIATIONS else None)
+files = {str(path): torch.load(path) for path in sorted(Path().rglob("*.ckpt"))}
+result = {
+    "weights": digest(trainer.model.state_dict()),
+    "step": trainer.global_step,
+    "metrics": {name: float(value) for name, value in trainer.callback_metrics.items() if name != "seconds"},
+    "files": {
+        path: [saved["global_step"], saved["epoch"], digest(saved["state_dict"])] for path, saved in files.items()
+    },
+    "best": os.path.relpath(best.best_model_path),
+    "test": trainer.test(dataloaders=validation_loader(), ckpt_path="best", verbose=False),
+}
+point("after fit")
+if trainer.is_global_zero:
+    Path("result.json").write_text(json.dumps(result))

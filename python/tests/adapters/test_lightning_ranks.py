@@ -1,0 +1,88 @@
+"""Runs `lightning_script.py` on ranks, and kills them. `KILL_SEEDS=0:50` selects the seeds."""
+
+import csv
+import json
+import os
+import tempfile
+import unittest
+from pathlib import Path
+
+from kills import MUSTER, ForkServer, plan, seeds
+
+SCRIPT = Path(__file__).with_name("lightning_script.py")
+POINTS = {"forward": 14, "update": 15, "validation": 15, "validation end": 15, "save": 15}
+
+
+@unittest.skipUnless(MUSTER, "MUSTER is not set")
+class Ranks(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.server = cls.enterClassContext(ForkServer("torch", "lightning.pytorch", "torch.utils.tensorboard"))
+        cls.root = Path(cls.enterClassContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        cls.expected, _ = cls.train(cls.root / "plain")
+
+    @classmethod
+    def train(cls, folder, *variations, ranks=0, options=("--shards", "4"), kills=()):
+        (folder / "result.json").unlink(missing_ok=True)
+        ended = cls.server.run(folder, [SCRIPT, *variations], ranks, options, kills)
+        assert ended.code == 0, ended.output
+        return json.loads((folder / "result.json").read_text()), ended
+
+    def folder(self, name=""):
+        return self.root / f"{self.id()}{name}"
+
+    def kill(self, point, step, whole_rank=False):
+        return {"point": point, "step": step, "only_first": True, "whole_rank": whole_rank}
+
+    def logged_steps(self, folder):
+        with open(folder / "lightning_logs/version_0/metrics.csv") as file:
+            return {int(row["step"]) for row in csv.DictReader(file) if row["loss_step"]}
+
+    def test_results_and_files_are_identical_despite_kills(self):
+        self.assertEqual(self.expected["step"], 15)
+        for seed in seeds(1):
+            for ranks in map(int, os.environ.get("KILL_RANKS", "1,2,3").split(",")):
+                with self.subTest(seed=seed, ranks=ranks):
+                    folder, kills = self.folder(f"-{seed}-{ranks}"), plan(seed, POINTS)
+                    result, ended = self.train(folder, ranks=ranks, kills=kills)
+                    self.assertEqual(result, self.expected, ended.output)
+                    self.assertGreater(ended.num_kills, 0)
+                    self.assertEqual(os.listdir(folder / "lightning_logs"), ["version_0"])
+                    self.assertEqual(list(folder.rglob("*.partial")), [])
+                    print(f"seed {seed}, {ranks} ranks, {ended.num_kills} kills: {result['weights']}", flush=True)
+
+    def test_successor_continues_the_files_of_a_launch_without_shards(self):
+        folder, kills = self.folder(), [self.kill("save", 6, whole_rank=True), self.kill("validation end", 10)]
+        result, ended = self.train(folder, "tensorboard", "workers=1", ranks=2, options=(), kills=kills)
+        self.assertEqual((result, ended.num_kills), (self.expected, 2), ended.output)
+        self.assertEqual([os.listdir(folder / name) for name in ("lightning_logs", "board")], [["version_0"]] * 2)
+        self.assertEqual((folder / "prepared").read_text(), "once\n")
+        # Only the row of the step in which the first rank died may be missing.
+        self.assertLessEqual(set(range(15)) - {5}, self.logged_steps(folder))
+
+    def test_resumed_run_keeps_its_folder_and_fresh_run_gets_the_next(self):
+        folder = self.folder()
+        self.train(folder, "epochs=1", ranks=2)
+        self.assertEqual(self.train(folder, ranks=1)[0], self.expected)
+        self.assertEqual(self.logged_steps(folder), set(range(15)))
+        self.train(folder, "epochs=1", ranks=2, options=("--shards", "4", "--fresh"))
+        self.assertEqual(sorted(os.listdir(folder / "lightning_logs")), ["version_0", "version_1"])
+
+    def test_restart_ignores_that_the_run_has_overwritten_its_ckpt_path(self):
+        results = []
+        for ranks, kills in [(0, []), (2, [self.kill("forward", 12), self.kill("after fit", 0)])]:
+            folder = self.folder(ranks)
+            self.train(folder, "last", "epochs=1")
+            result, ended = self.train(folder, "last", ranks=ranks, kills=kills)
+            self.assertEqual(ended.num_kills, len(kills))
+            results.append(result)
+        self.assertEqual(*results)
+
+    def test_stop_on_one_rank_is_an_error_and_the_run_can_resume(self):
+        for when in ("batch", "epoch"):
+            with self.subTest(when):
+                folder = self.folder(when)
+                ended = self.server.run(folder, [SCRIPT, f"stop_alone={when}"], 2, ("--shards", "4"))
+                self.assertNotEqual(ended.code, 0, ended.output)
+                self.assertRegex(ended.output, "trainer.should_stop on another rank, but not on this one")
+                self.assertEqual(self.train(folder, "epochs=10", ranks=2)[0], self.expected)
