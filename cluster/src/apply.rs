@@ -218,8 +218,8 @@ impl ClusterState {
                 current: job.generation,
             });
         }
-        // A world that lost a rank does not count as a world without progress. `suspect_shards` tracks
-        // repeated rank failures instead.
+        // A world that lost a rank does not count as a world without progress. `suspect_shards`
+        // tracks repeated rank failures instead.
         let all_continue = job.world.as_ref().is_some_and(|old| {
             let mut ranks = old.ranks.iter();
             world.recovery.is_none() || ranks.all(|rank| world.has(rank.process))

@@ -196,8 +196,8 @@ pub struct Submission {
     pub has_no_processes: bool,
     /// Checkpoints found in the job's folder, used if the replicated state lists none.
     pub found: Option<Box<FoundCheckpoints>>,
-    /// The version of the rules that apply to the submission: [`SUBMISSION_RULES_VERSION`], or 0 for those of the
-    /// first released build.
+    /// The version of the rules that apply to the submission: [`SUBMISSION_RULES_VERSION`], or 0
+    /// for those of the first released build.
     pub rules: u32,
 }
 

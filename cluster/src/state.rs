@@ -261,8 +261,8 @@ impl Job {
     }
 
     /// Returns whether `world` is a valid recovery from the in-memory state of the current world.
-    /// Its ranks must be current ranks or standbys, each with a [`RankRecovery`]. The world may repeat a
-    /// step that only failed ranks had applied, because the results are bitwise identical.
+    /// Its ranks must be current ranks or standbys, each with a [`RankRecovery`]. The world may
+    /// repeat a step that only failed ranks had applied, because the results are bitwise identical.
     pub(crate) fn is_valid_recovery(&self, world: &World) -> bool {
         let mut members = BTreeSet::new();
         let has_all_parts = |recovery: &RecoveryPlan| recovery.parts.len() == world.ranks.len();

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 use crate::driver_handle::{Call, Handle};
 use crate::event_files::EventFiles;
 use crate::hooks::DeliveredUntil;
-use crate::lazy_history::LazyHistory;
+use crate::lazy_metrics_store::LazyMetricsStore;
 use crate::logs::Logs;
 use crate::replies;
 
@@ -36,7 +36,7 @@ pub(crate) struct ClientsService {
     event_files: EventFiles,
     logs: Logs,
     resolve_job: ResolveJob,
-    history: LazyHistory,
+    metrics_store: LazyMetricsStore,
     delivered: DeliveredUntil,
 }
 
@@ -46,7 +46,7 @@ impl ClientsService {
         event_files: EventFiles,
         logs: Logs,
         resolve_job: ResolveJob,
-        history: LazyHistory,
+        metrics_store: LazyMetricsStore,
         delivered: DeliveredUntil,
     ) -> Self {
         Self {
@@ -54,7 +54,7 @@ impl ClientsService {
             event_files,
             logs,
             resolve_job,
-            history,
+            metrics_store,
             delivered,
         }
     }

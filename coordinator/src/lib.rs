@@ -32,7 +32,7 @@ mod event_files;
 mod hooks;
 mod http2_guard;
 mod identity;
-mod lazy_history;
+mod lazy_metrics_store;
 mod leader_change;
 mod logs;
 mod machines;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_coordinator_core::Coordinator;
-use muster_history::{Error, History, SAMPLE_INTERVAL_S};
+use muster_history::{Error, MetricsStore, SAMPLE_INTERVAL_S};
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::{address, v1};
 use tokio::time::MissedTickBehavior;
@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use crate::driver_handle::Handle;
 use crate::hooks::DeliveredUntil;
-use crate::lazy_history::LazyHistory;
+use crate::lazy_metrics_store::LazyMetricsStore;
 
 /// If a machine's last sample is older than this, the gap is backfilled from the leader.
 const BACKFILL_THRESHOLD_S: u64 = 3 * SAMPLE_INTERVAL_S;
@@ -29,26 +29,32 @@ const SAMPLES_PER_TRIM: u32 = 360;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes samples periodically until the future is dropped.
-pub(crate) async fn sample(history: LazyHistory, driver: Handle, delivered: DeliveredUntil) {
+pub(crate) async fn sample(
+    metrics_store: LazyMetricsStore,
+    driver: Handle,
+    delivered: DeliveredUntil,
+) {
     let mut ticks = tokio::time::interval(Duration::from_secs(SAMPLE_INTERVAL_S));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut num_samples = 0;
     loop {
         ticks.tick().await;
-        let Ok(history) = history.get() else { continue };
+        let Ok(metrics_store) = metrics_store.get() else {
+            continue;
+        };
         // There is nothing to sample without a leader; the next sample backfills the gap.
-        if let Err(status) = sample_once(&history, &driver, &delivered).await {
+        if let Err(status) = sample_once(&metrics_store, &driver, &delivered).await {
             tracing::debug!("cannot sample the worker machines: {}", status.message());
         }
         num_samples += 1;
         if num_samples % SAMPLES_PER_TRIM == 0 {
-            let _ = run_blocking(move || history.trim()).await;
+            let _ = run_blocking(move || metrics_store.trim()).await;
         }
     }
 }
 
 async fn sample_once(
-    history: &Arc<History>,
+    metrics_store: &Arc<MetricsStore>,
     driver: &Handle,
     delivered: &DeliveredUntil,
 ) -> Result<(), Status> {
@@ -69,7 +75,7 @@ async fn sample_once(
         let samples = recent_samples(nodes.nodes, nodes.now_ms);
         for (worker, time, _) in &samples {
             // A failed backfill for one machine must not lose the samples of the others.
-            if let Err(status) = backfill(history, &mut leader, worker, *time).await {
+            if let Err(status) = backfill(metrics_store, &mut leader, worker, *time).await {
                 tracing::debug!(
                     "cannot backfill the samples of {worker}: {}",
                     status.message()
@@ -78,8 +84,8 @@ async fn sample_once(
         }
         samples
     };
-    let history = Arc::clone(history);
-    run_blocking(move || history.record_samples(samples)).await
+    let metrics_store = Arc::clone(metrics_store);
+    run_blocking(move || metrics_store.record_samples(samples)).await
 }
 
 /// Returns the recent usage reports of connected workers, each with the time in seconds at which
@@ -102,12 +108,12 @@ async fn connect(leader: &str) -> Result<ClientsClient<Channel>, Status> {
 
 /// Backfills a machine's samples from the leader, starting after the last local sample.
 async fn backfill(
-    history: &Arc<History>,
+    metrics_store: &Arc<MetricsStore>,
     leader: &mut ClientsClient<Channel>,
     worker: &str,
     now: u64,
 ) -> Result<(), Status> {
-    let (store, name) = (Arc::clone(history), worker.to_owned());
+    let (store, name) = (Arc::clone(metrics_store), worker.to_owned());
     let last = run_blocking(move || store.last_sample_time(&name)).await?;
     if now.saturating_sub(last) <= BACKFILL_THRESHOLD_S {
         return Ok(());
@@ -118,7 +124,7 @@ async fn backfill(
         ..v1::CurvesRequest::default()
     };
     let curves = leader.curves(request).await?.into_inner();
-    let (store, name) = (Arc::clone(history), worker.to_owned());
+    let (store, name) = (Arc::clone(metrics_store), worker.to_owned());
     run_blocking(move || store.backfill(&name, &curves)).await
 }
 

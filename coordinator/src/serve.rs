@@ -30,7 +30,7 @@ use crate::driver_handle::Handle;
 use crate::event_files::{EventFiles, EventFilesError, event_lengths};
 use crate::hooks::{self, DeliveredUntil};
 use crate::http2_guard::{self, AllowedUsers, RefusalCounter};
-use crate::lazy_history::LazyHistory;
+use crate::lazy_metrics_store::LazyMetricsStore;
 use crate::logs::Logs;
 use crate::machines;
 use crate::operators::{OperatorsService, Storage};
@@ -137,7 +137,7 @@ pub async fn serve_users(
         components,
         logs,
         storage,
-        history,
+        metrics_store,
         initial_outputs,
     } = open(&options, address).await?;
     let event_files = components.event_files.clone();
@@ -171,10 +171,10 @@ pub async fn serve_users(
         event_files.clone(),
         logs,
         resolve_job,
-        history.clone(),
+        metrics_store.clone(),
         delivered.clone(),
     );
-    let sampler = machines::sample(history, handle.clone(), delivered);
+    let sampler = machines::sample(metrics_store, handle.clone(), delivered);
     let _sampler = AbortOnDrop(tokio::spawn(sampler));
     let operators =
         OperatorsService::new(handle.clone(), event_files, storage, options.hooks.clone());
@@ -260,7 +260,7 @@ struct Resources {
     components: Components,
     logs: Logs,
     storage: Storage,
-    history: LazyHistory,
+    metrics_store: LazyMetricsStore,
     /// The outputs that the state machine produced at startup.
     initial_outputs: Vec<muster_coordinator_core::Output>,
 }
@@ -330,7 +330,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Resources, Error
         snapshots: snapshot_folder.clone(),
         syncs: store.syncs(),
     };
-    let history = LazyHistory::open(storage.data.join("history"));
+    let metrics_store = LazyMetricsStore::open(storage.data.join("history"));
     let peers = Peers::new(
         reports,
         event_files.clone(),
@@ -350,7 +350,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Resources, Error
         components,
         logs,
         storage,
-        history,
+        metrics_store,
         initial_outputs,
     })
 }

@@ -120,9 +120,9 @@ fn restarted_daemon_adopts_its_ranks_without_loss() {
     eventually(TIMEOUT, "the ranks to exit", || {
         ranks(&cluster).is_empty().then_some(())
     });
-    let roster = cluster.sandbox.state_dir().join("a/ranks");
-    eventually(TIMEOUT, "an empty roster", || {
-        (std::fs::read_dir(&roster).unwrap().count() == 0).then_some(())
+    let registry = cluster.sandbox.state_dir().join("a/ranks");
+    eventually(TIMEOUT, "an empty registry", || {
+        (std::fs::read_dir(&registry).unwrap().count() == 0).then_some(())
     });
 }
 

@@ -60,8 +60,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) libraries: Libraries,
 }
 
-/// Supervises one process: starts or adopts it, reads its log and reports its exit to the hub
-/// (the worker's main task).
+/// Supervises one process: starts or adopts it, reads its log and reports its exit to the event
+/// loop.
 pub(crate) struct Supervisor {
     /// The current world and rank of the process.
     pub(crate) key: watch::Receiver<v1::RankKey>,
@@ -119,8 +119,8 @@ impl RankProcess {
     }
 }
 
-/// Starts a process and supervises it until it exits. Reports the start and the exit to the hub,
-/// using the process's initial key.
+/// Starts a process and supervises it until it exits. Reports the start and the exit to the event
+/// loop, using the process's initial key.
 pub(crate) async fn run(
     supervisor: Supervisor,
     token: String,
@@ -365,7 +365,7 @@ impl Supervisor {
     }
 
     fn report_exit(&self, key: v1::RankKey, exit: Exit) {
-        // Sending fails only if the hub has stopped.
+        // Sending fails only if the event loop has stopped.
         let _ = self.events.send(TaskEvent::Exited(v1::RankExited {
             key: Some(key),
             reason: exit.reason,

@@ -123,7 +123,7 @@ async fn connect(
     let connected = TaskEvent::Connected { control, records };
     events.send(connected).map_err(|_| shutting_down())?;
     let outcome = run_streams(clients, events, from_hub, records_from_hub).await;
-    // Sending fails only if the hub has stopped.
+    // Sending fails only if the event loop has stopped.
     let _ = events.send(TaskEvent::Disconnected);
     outcome
 }

@@ -1,6 +1,6 @@
-//! The hub: the worker's main task. It passes events from the other tasks to the agent (the
-//! worker's state machine) and executes the agent's outputs. It also buffers unacknowledged step
-//! records and updates the roster (the on-disk list of processes).
+//! The worker's event loop, which is its main task. It passes events from the other tasks to the
+//! agent (the worker's state machine) and executes the agent's outputs. It also buffers
+//! unacknowledged step records and updates the process registry (the on-disk list of processes).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// coordinator.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The hub's state for one process.
+/// The event loop's state for one process.
 struct Process {
     /// The key from the process's latest assignment, with its generation and rank.
     key: watch::Sender<v1::RankKey>,
@@ -73,7 +73,7 @@ impl Process {
     }
 }
 
-/// The state of the hub's task.
+/// The state of the event loop.
 pub(crate) struct EventLoop {
     agent: Agent,
     launch: LaunchOptions,

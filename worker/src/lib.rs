@@ -4,9 +4,9 @@
 //! depend on any model.
 //!
 //! 1. [`Options`]: the worker's configuration; [`run()`]: its entry point.
-//! 2. Internals: `event_loop` owns the agent and receives events (`task_event`) from the other tasks;
-//!    `coordinator_link` connects to the coordinator; `rank_listener` accepts connections from
-//!    ranks; `child` supervises a rank's process, `tail` reads its log, and `stacks` dumps its
+//! 2. Internals: `event_loop` owns the agent and receives events (`task_event`) from the other
+//!    tasks; `coordinator_link` connects to the coordinator; `rank_listener` accepts connections
+//!    from ranks; `child` supervises a rank's process, `tail` reads its log, and `stacks` dumps its
 //!    stacks.
 //! 3. [`devices`]: the machine's GPUs, and which of them the worker offers.
 //! 4. [`memory`]: memory limits; `machine`: resource utilization; `host`: the address at which

@@ -1,7 +1,7 @@
-//! The roster: on-disk records of a worker's rank processes, one JSON file per process. A record is
-//! written before its process starts, and deleted once the coordinator no longer needs reports
-//! about that process. A restarted daemon uses the records to adopt running processes and to report
-//! exited ones.
+//! The process registry: on-disk records of a worker's rank processes, one JSON file per process. A
+//! record is written before its process starts, and deleted once the coordinator no longer needs
+//! reports about that process. A restarted daemon uses the records to adopt running processes and
+//! to report exited ones.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn next_daemon_reads_the_roster_of_the_previous_one() {
-        let folder = std::env::temp_dir().join(format!("muster-roster-{}", std::process::id()));
+        let folder = std::env::temp_dir().join(format!("muster-registry-{}", std::process::id()));
         let registry = ProcessRegistry::load(&folder).unwrap();
         registry.add(&key("job", 7), "secret").unwrap();
         registry.add(&key("job", 8), "other").unwrap();

@@ -163,7 +163,7 @@ impl StateFolder {
         self.folder.join(LOGS_DIR)
     }
 
-    /// Returns the directory for the roster.
+    /// Returns the directory for the process registry.
     pub(crate) fn ranks(&self) -> PathBuf {
         self.folder.join(REGISTRY_DIR)
     }

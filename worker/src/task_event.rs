@@ -1,4 +1,4 @@
-//! The events that a worker's other tasks send to its main task, the hub.
+//! The events that a worker's other tasks send to its event loop.
 
 use std::net::IpAddr;
 
@@ -14,11 +14,11 @@ use crate::probe::ProbeResult;
 #[derive(Clone, Debug)]
 pub(crate) struct LogSender(pub(crate) mpsc::Sender<v1::LogLine>);
 
-/// Sends events from the other tasks to the hub. The channel needs no bound: orders are rare, and a
-/// rank stops producing records when too many are unacknowledged.
+/// Sends events from the other tasks to the event loop. The channel needs no bound: orders are
+/// rare, and a rank stops producing records when too many are unacknowledged.
 pub(crate) type EventSender = mpsc::UnboundedSender<TaskEvent>;
 
-/// An event that another task reports to the hub.
+/// An event that another task reports to the event loop.
 pub(crate) enum TaskEvent {
     /// The worker is connected to a coordinator, with one stream for messages and one for records.
     Connected {

@@ -1,5 +1,6 @@
 //! Plans the world (process group) that replaces a closed one: chooses its ranks, or explains why
-//! it must wait. A standby is a process waiting to join. `interrupted_step` plans the world's first step.
+//! it must wait. A standby is a process waiting to join. `interrupted_step` plans the world's first
+//! step.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
-//! Detects poison shards. A poison shard is a slice of one step's batch that crashes every rank
-//! that computes it. Random failures look different: they hit different shards each time, or a
-//! surviving rank later computes the shard without crashing.
+//! Detects a shard (a slice of one step's batch) that crashes every rank that computes it. Random
+//! failures look different: they hit different shards each time, or a surviving rank later computes
+//! the shard without crashing.
 
 use super::observed_world::ObservedWorld;
 use super::rank_status::{RankStatus, RunningJob};

@@ -77,7 +77,7 @@ impl KeyPrefix {
 
 /// The metrics store, which holds the curves of all jobs and machines.
 #[derive(Debug)]
-pub struct History {
+pub struct MetricsStore {
     db: sled::Db,
     /// Striped locks. Each job or worker name hashes to one lock, which guards the data for that
     /// name.
@@ -85,7 +85,7 @@ pub struct History {
     buffered: Mutex<BTreeMap<String, Vec<Sample>>>,
 }
 
-impl Drop for History {
+impl Drop for MetricsStore {
     fn drop(&mut self) {
         let buffered = std::mem::take(&mut *lock(&self.buffered));
         for (worker, samples) in buffered {
@@ -99,7 +99,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl History {
+impl MetricsStore {
     /// Opens the store in `folder`, or recreates it empty if it is corrupt. This can take as long
     /// as reading the whole store.
     ///
@@ -125,13 +125,13 @@ impl History {
                 open()?
             }
         };
-        let history = Self {
+        let store = Self {
             db,
             locks: Default::default(),
             buffered: Mutex::default(),
         };
-        history.trim()?;
-        Ok(history)
+        store.trim()?;
+        Ok(store)
     }
 
     /// Deletes the curves of all jobs if the store has grown too large. They are rebuilt on demand.

@@ -12,7 +12,7 @@ impl ClientsService {
         request: v1::CurvesRequest,
         is_stale: bool,
     ) -> Result<v1::CurvesReply, Status> {
-        let history = self.history.get()?;
+        let metrics_store = self.metrics_store.get()?;
         let read: Box<dyn FnOnce() -> Result<v1::CurvesReply, Error> + Send> =
             match (request.job.as_str(), request.worker.as_str()) {
                 (job, "") => {
@@ -21,7 +21,7 @@ impl ClientsService {
                     self.event_files.wait_written().await;
                     let (path, length) = self.event_files.stream(job);
                     let end = *length.borrow();
-                    Box::new(move || history.job(&request.job, &path, end, &request))
+                    Box::new(move || metrics_store.job(&request.job, &path, end, &request))
                 }
                 ("", worker) => {
                     let name = worker.to_owned();
@@ -34,7 +34,7 @@ impl ClientsService {
                             "no worker is named {worker:?}; `muster nodes` lists the workers"
                         )));
                     }
-                    Box::new(move || history.worker(&request.worker, &request))
+                    Box::new(move || metrics_store.worker(&request.worker, &request))
                 }
                 _ => {
                     return Err(Status::invalid_argument(

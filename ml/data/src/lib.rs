@@ -3,8 +3,8 @@
 //!
 //! 1. [`spec`]: the `[data]` section of a job file, with its `hints`.
 //! 2. [`formats`]: the supported data formats, one module each.
-//! 3. [`inspection`]: inspects a file once before a job starts. `head` reads the file's first bytes, and
-//!    `findings` defines the results.
+//! 3. [`inspection`]: inspects a file once before a job starts. `head` reads the file's first
+//!    bytes, and `findings` defines the results.
 //! 4. [`samples`]: the samples that ranks read from the [`cache`], with their `holdout` (validation
 //!    set).
 //! 5. [`permutation`]: the sample order, generated with [`philox`].

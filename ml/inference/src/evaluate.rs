@@ -52,9 +52,11 @@ pub struct Evaluation {
     losses: Vec<f64>,
     /// The number of rows or tokens evaluated.
     pub num_samples: u64,
-    num_right: u64,
+    #[serde(rename = "num_right")]
+    num_correct: u64,
     /// The number of rows dropped because their class or another value is missing.
-    pub num_left_out: u64,
+    #[serde(rename = "num_left_out")]
+    pub num_incomplete: u64,
     /// The number of rows that the job dropped before it split off the evaluated validation set.
     pub num_dropped_by_job: u64,
     /// One-sentence warnings about the table.
@@ -165,14 +167,14 @@ fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
 fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
     let mut result = Evaluation {
         num_samples: chunk.batch.labels.len() as u64,
-        num_left_out: (chunk.read.end - chunk.read.start).saturating_sub(chunk.rows.len() as u64),
+        num_incomplete: (chunk.read.end - chunk.read.start).saturating_sub(chunk.rows.len() as u64),
         ..Evaluation::default()
     };
     if model.card().vocabulary.is_some() {
         let sums = model.measure(&chunk.batch)?.sums;
         return Ok(Evaluation {
             losses: vec![sums["loss"]],
-            num_right: sums["accuracy"] as u64,
+            num_correct: sums["accuracy"] as u64,
             ..result
         });
     }
@@ -184,7 +186,7 @@ fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
         sum += f64::from(loss);
         result.count(class, predicted, 1);
         match predicted == class {
-            true => result.num_right += 1,
+            true => result.num_correct += 1,
             false => result.worst.push(Misclassification {
                 row: *row,
                 class,
@@ -227,7 +229,7 @@ impl Evaluation {
     /// Returns the fraction of correct predictions.
     #[must_use]
     pub fn accuracy(&self) -> f64 {
-        self.num_right as f64 / self.num_samples as f64
+        self.num_correct as f64 / self.num_samples as f64
     }
 
     /// Returns the non-zero cells of the confusion matrix as (true class, predicted class, row
@@ -273,8 +275,8 @@ impl Evaluation {
             .cells()
             .for_each(|(class, predicted, count)| self.count(class, predicted, count));
         self.num_samples += other.num_samples;
-        self.num_right += other.num_right;
-        self.num_left_out += other.num_left_out;
+        self.num_correct += other.num_correct;
+        self.num_incomplete += other.num_incomplete;
         self.num_dropped_by_job += other.num_dropped_by_job;
         self.warnings.extend(other.warnings);
         self.losses.extend(other.losses);

@@ -13,8 +13,8 @@
 //! 6. `init`: parameter initialization. `dropout`: dropout masks.
 //! 7. [`canary()`]: a hash that fingerprints this machine's floating-point behaviour. [`smoke()`]:
 //!    checks that a device's results match the host's.
-//! 8. [`saved`]: maps parameters to the tensors in a model file. [`fine_tuning`]: fine-tuning from such a
-//!    file.
+//! 8. [`saved`]: maps parameters to the tensors in a model file. [`fine_tuning`]: fine-tuning from
+//!    such a file.
 //!
 //! To add a classifier family, create a file in `families/` with its `Network` and `Family`, and
 //! add a line to [`FAMILIES`]. The layout, initial values and gradients are derived from the

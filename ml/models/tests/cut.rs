@@ -1,10 +1,10 @@
 //! Checks that a model split into pipeline stages gives bitwise-identical gradients, metrics and
-//! evaluations. A model is a `SequentialModel` of sections (groups of layers), and can be split between any
-//! two sections. Every model family is tested with each two-stage split, and with one stage per
-//! section.
+//! evaluations. A model is a `SequentialModel` of sections (groups of layers), and can be split
+//! between any two sections. Every model family is tested with each two-stage split, and with one
+//! stage per section.
 //!
-//! Each stage has only its own part of the arena (the flat parameter buffer). Activations are
-//! copied between stages as they would be between machines.
+//! Each stage has only its own part of the flat parameter buffer. Activations are copied between
+//! stages as they would be between machines.
 
 mod common;
 

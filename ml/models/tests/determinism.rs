@@ -1,7 +1,7 @@
 //! Determinism tests. Every operation that the networks use must give bitwise-identical results and
-//! gradients with 1, 2 and 4 threads, at several parameter offsets in the arena (the flat parameter
-//! buffer), and after unrelated work. Full shard gradients are checked too, and so is the canary
-//! (the hash that fingerprints a machine's floating-point behaviour).
+//! gradients with 1, 2 and 4 threads, at several parameter offsets in the flat parameter buffer,
+//! and after unrelated work. Full shard gradients are checked too, and so is the canary (the hash
+//! that fingerprints a machine's floating-point behaviour).
 //!
 //! The thread count is fixed per process, so the test runs its own binary with different thread
 //! counts and compares the output of the child processes.
@@ -19,10 +19,10 @@ use muster_trainer::{Batch, FlatParams, Learner};
 /// child does unrelated work first.
 const CHILD_ENV_VAR: &str = "MUSTER_TEST_BITS_CHILD";
 
-/// Arena offsets, in elements, at which an operation's parameters are placed.
+/// Buffer offsets, in elements, at which an operation's parameters are placed.
 const OFFSETS: [usize; 4] = [0, 1, 7, 1023];
 
-/// An operation on samples and parameters. The parameters are views into an arena.
+/// An operation on samples and parameters. The parameters are views into a parameter buffer.
 type Operation = fn(Var<4>, &[Var<1>]) -> Var<2>;
 
 /// Returns the name, sample shape, parameter lengths and function of each operation. Each appears
@@ -354,7 +354,7 @@ fn gradient_is_unchanged_after_other_shards_and_evaluations() {
         assert_ne!(
             first,
             contribution_hash(&mut *learner, samples, &other, 0),
-            "{name}: arenas differ"
+            "{name}: parameters differ"
         );
         learner
             .evaluate(&other, &samples("evaluation", 33))

@@ -1,6 +1,5 @@
 //! Tests for the classifier learner: parameter names, initialization, deterministic dropout,
-//! metrics, and errors instead of panics for invalid batches. An `FlatParams` is the flat buffer that
-//! holds all parameters.
+//! metrics, and errors instead of panics for invalid batches.
 
 mod common;
 
@@ -251,7 +250,8 @@ fn invalid_batches_are_rejected_with_a_specific_error() {
     };
     assert!(message(&flat_params, &empty, len).contains("without samples"));
     assert!(
-        message(&FlatParams::Host(vec![0.0; 3]), &valid, len).contains("the arena has 3 elements")
+        message(&FlatParams::Host(vec![0.0; 3]), &valid, len)
+            .contains("the parameter buffer has 3 elements")
     );
     assert!(message(&flat_params, &valid, 3).contains("the contribution buffer has 3 elements"));
 }

@@ -20,7 +20,7 @@ fn recorded_integers(name: &str) -> Vec<u32> {
     recorded(name).iter().map(|&value| value as u32).collect()
 }
 
-/// Concatenates the recorded tensors into one flat parameter buffer (an arena), in layout order.
+/// Concatenates the recorded tensors into one flat parameter buffer, in layout order.
 fn recorded_params(prefix: &str, layout: &Layout) -> Vec<f32> {
     let entries = layout.entries().iter();
     let parts = entries.map(|entry| recorded(&format!("{prefix}.{}", entry.name)));

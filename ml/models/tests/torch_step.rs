@@ -1,6 +1,5 @@
 //! Compares training steps with steps recorded from PyTorch. `testdata/record_torch_step.py`
-//! records them and documents the file's contents. An arena is the flat buffer that holds all
-//! parameters.
+//! records them and documents the file's contents.
 
 mod common;
 
@@ -163,12 +162,12 @@ fn assert_three_steps_match(name: &str, tolerance: f32) {
             .contribute(&flat_params, &batch, &rng, &mut gradient)
             .expect("a valid batch");
         let FlatParams::Host(values) = &mut flat_params else {
-            panic!("expected a host arena")
+            panic!("expected parameters on the host")
         };
         optimizer.step(values, &gradient, spec.learning_rate, t);
     }
     let FlatParams::Host(actual) = flat_params else {
-        panic!("expected a host arena")
+        panic!("expected parameters on the host")
     };
     let expected = recorded_params(&recording, &format!("mlp.{name}3"), &layout);
     assert_close(&layout, &actual, &expected, tolerance);

@@ -8,9 +8,9 @@
 //!    GPU feature is enabled.
 //!
 //! The host backend consists of `layout` and `array` (storage), `elementwise`, `reduce` (sums and
-//! softmax), `product` (matrix products), `conv` and `feature_maps` (image layers), `rows` (indexing),
-//! `kv_cache` (attention for text generation), `traced` (the gradient of each layer), `tape` (the
-//! autodiff tape) and `threads` (multithreading).
+//! softmax), `product` (matrix products), `conv` and `feature_maps` (image layers), `rows`
+//! (indexing), `kv_cache` (attention for text generation), `traced` (the gradient of each layer),
+//! `tape` (the autodiff tape) and `threads` (multithreading).
 //!
 //! Guarantees:
 //!

@@ -1,6 +1,6 @@
 //! Computes the BLAKE3 hash of all parameters when they are sharded across ranks.
 //!
-//! The arena is the flat parameter buffer, and a segment is one of its 32 contiguous slices.
+//! A segment is one of the 32 contiguous slices of the flat parameter buffer.
 //!
 //! BLAKE3 is a tree hash over 1 KiB chunks. Its tree has the same shape as the gradient reduction
 //! tree, so this module reuses [`tree`]. Segments start at chunk boundaries, so each rank can hash
@@ -28,7 +28,8 @@ fn subtrees(num_elements: usize, segment: u32) -> Vec<IndexRange> {
     )
 }
 
-/// Returns the subtree hashes of one segment's `parameters`, in an arena of `num_elements`.
+/// Returns the subtree hashes of one segment's `parameters`, in a parameter buffer of
+/// `num_elements`.
 #[must_use]
 pub fn hash_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -> Vec<u8> {
     let hashes = subtrees(num_elements, segment)
@@ -49,8 +50,8 @@ pub fn hash_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -
     hashes.collect()
 }
 
-/// Combines the subtree hashes into the arena's hash, in hex. `next` yields the next 32 bytes of
-/// [`hash_segment`]'s output for a segment. Returns `None` if any are missing.
+/// Combines the subtree hashes into the parameter buffer's hash, in hex. `next` yields the next 32
+/// bytes of [`hash_segment`]'s output for a segment. Returns `None` if any are missing.
 pub fn join(num_elements: usize, mut next: impl FnMut(u32) -> Option<[u8; 32]>) -> Option<String> {
     let mut nodes = BTreeMap::new();
     for segment in segments::all() {

@@ -1,6 +1,6 @@
-//! GPU operations on the arena (the flat parameter buffer) and on gradients of the same length:
-//! fixed-order tree reductions, optimizer updates, norms and hashes. The vectors stay on the
-//! device. A step copies only a few words per block of [`BLOCK`] elements to the host.
+//! GPU operations on the flat parameter buffer and on gradients of the same length: fixed-order
+//! tree reductions, optimizer updates, norms and hashes. The vectors stay on the device. A step
+//! copies only a few words per block of [`BLOCK`] elements to the host.
 //!
 //! Each operation is bitwise identical to its host implementation. Model computation and
 //! communication between ranks are implemented elsewhere.
@@ -31,8 +31,8 @@ use crate::flat_params::{Group, Layout};
 use crate::rng::RngStream;
 use crate::vector::{DeviceError, to_host};
 
-/// The parameter group (weight, bias or buffer) of each arena element, packed as two bits per
-/// element in device memory.
+/// The parameter group (weight, bias or buffer) of each element, packed as two bits per element in
+/// device memory.
 #[derive(Clone, Debug)]
 pub(crate) struct Groups(BurnTensor<1, Int>);
 

@@ -1,5 +1,4 @@
-//! The arena: all parameters of a model as one flat f32 vector, with a layout that names its
-//! tensors.
+//! All parameters of a model as one flat f32 vector, with a layout that names its tensors.
 
 mod layout;
 

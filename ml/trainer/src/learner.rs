@@ -1,5 +1,5 @@
 //! The trait that a model implements to be trained by Muster. Its parameters are passed in as one
-//! flat buffer, the arena.
+//! flat buffer.
 
 use std::collections::BTreeMap;
 
@@ -12,22 +12,23 @@ use crate::sequential::SequentialModel;
 /// A trainable model, computed one logical shard (micro-batch) at a time. This is a rank's only
 /// interface to the model.
 ///
-/// A learner keeps no state between calls. Given the same arena, samples and random numbers, its
-/// results must be bitwise identical.
+/// A learner keeps no state between calls. Given the same parameters, samples and random numbers,
+/// its results must be bitwise identical.
 pub trait Learner: Send + Sync {
-    /// Returns the names, shapes and groups of the arena's entries. Must be constant for a job.
+    /// Returns the names, shapes and groups of the parameter buffer's entries. Must be constant for
+    /// a job.
     fn layout(&self) -> Layout;
 
-    /// Returns the initial arena values, each derived from `seed` and the parameter's name.
+    /// Returns the initial parameter values, each derived from `seed` and the parameter's name.
     fn init(&self, seed: u64) -> Vec<f32>;
 
-    /// Returns the device that the learner runs on and that must hold the arena; `None` for the
-    /// host.
+    /// Returns the device that the learner runs on and that must hold the parameter buffer; `None`
+    /// for the host.
     fn device(&self) -> Option<Device> {
         None
     }
 
-    /// Returns the model as a chain of layer groups, or `None` if it cannot be partitioned.
+    /// Returns the model as a sequence of layer groups, or `None` if it cannot be partitioned.
     fn chain(&self) -> Option<&dyn SequentialModel> {
         None
     }

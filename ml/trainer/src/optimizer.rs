@@ -1,8 +1,8 @@
 //! An optimizer and its state.
 //!
-//! The model's parameters are stored in one flat buffer, the arena, which is divided into a fixed
-//! number of contiguous segments. Optimizer state is stored per segment, so that it can be sharded
-//! across ranks as in ZeRO-1.
+//! The model's parameters are stored in one flat buffer, which is divided into a fixed number of
+//! contiguous segments. Optimizer state is stored per segment, so that it can be sharded across
+//! ranks as in ZeRO-1.
 //!
 //! See [`crate::optimizers`] for the update rules, [`crate::clip`] for gradient clipping and
 //! [`crate::schedule`] for learning rate schedules.
@@ -38,7 +38,7 @@ pub struct Optimizer {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct State {
     /// The names of the state vectors, such as Adam's `exp_avg` and `exp_avg_sq`. Each vector has
-    /// one value per arena element. The values for buffers (untrained tensors) are zero.
+    /// one value per parameter. The values for buffers (untrained tensors) are zero.
     pub vector_names: &'static [&'static str],
     /// The state values, keyed by segment index. Each entry stores that segment's slice of every
     /// state vector, one after another.
@@ -83,7 +83,7 @@ pub(crate) fn digest(vector_names: &[&str], values: &[f32]) -> [u8; 32] {
 }
 
 impl Optimizer {
-    /// Creates an optimizer with zeroed state for an arena with `layout`.
+    /// Creates an optimizer with zeroed state for a parameter buffer with `layout`.
     #[must_use]
     pub fn new(spec: &OptimizerSpec, layout: &Layout) -> Self {
         let mut optimizer = Self::new_unallocated(spec, layout);
@@ -194,7 +194,7 @@ impl Optimizer {
     }
 }
 
-/// Updates the arena elements in `range`. The `parameters` and `gradient` slices cover exactly that
+/// Updates the parameters in `range`. The `parameters` and `gradient` slices cover exactly that
 /// range, and `state` covers it once per state vector. `update.decay` applies only to weights.
 fn update_elements(
     rule: &dyn Rule,

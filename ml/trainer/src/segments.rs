@@ -1,5 +1,5 @@
-//! Splits the arena (the flat parameter buffer), and the optimizer state with it, into a fixed
-//! number of contiguous segments.
+//! Splits the flat parameter buffer, and the optimizer state with it, into a fixed number of
+//! contiguous segments.
 //!
 //! The split is independent of the ranks; segments are assigned to ranks elsewhere.
 
@@ -10,21 +10,21 @@ use muster_cluster::segments::NUM_SEGMENTS;
 /// Segments start at a multiple of this many elements (4 KiB).
 const ALIGNMENT: usize = 1024;
 
-/// The split of an arena of `num_elements` into segments.
+/// The split of a parameter buffer of `num_elements` into segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentLayout {
     num_elements: usize,
 }
 
 impl SegmentLayout {
-    /// Creates the split for an arena of `num_elements`.
+    /// Creates the split for a parameter buffer of `num_elements`.
     #[must_use]
     pub fn new(num_elements: usize) -> Self {
         Self { num_elements }
     }
 
-    /// Returns a segment's element range. It is empty for some segments of a small arena, and for
-    /// indices past the last segment.
+    /// Returns a segment's element range. It is empty for some segments of a small parameter
+    /// buffer, and for indices past the last segment.
     #[must_use]
     pub fn range(self, segment: u32) -> Range<usize> {
         let num_blocks = self.num_elements.div_ceil(ALIGNMENT) as u128;

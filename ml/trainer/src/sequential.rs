@@ -1,4 +1,4 @@
-//! The interface for models that can be partitioned. Such a model is a chain of sections
+//! The interface for models that can be partitioned. Such a model is a sequence of sections
 //! (indivisible groups of layers). A rank can compute any *run* of consecutive sections with only
 //! that run's parameters.
 //!
@@ -20,10 +20,10 @@ use crate::flat_params::{Entry, FlatParams, Layout};
 use crate::learner::{Batch, Learner, LearnerError, Metrics};
 use crate::rng::ShardRng;
 
-/// A model as a chain of sections. Activations have the shape `[samples, values]` and are
+/// A model as a sequence of sections. Activations have the shape `[samples, values]` and are
 /// contiguous in row-major order. A batch has at least one sample, except when measuring metrics.
 ///
-/// Results are bitwise identical for every way of splitting the chain into runs.
+/// Results are bitwise identical for every way of splitting the model into runs.
 pub trait SequentialModel: Send + Sync {
     /// See [`Learner::layout`].
     fn layout(&self) -> &Layout;
@@ -209,8 +209,8 @@ impl Parameters {
         Self(tensors)
     }
 
-    /// Returns all entries as views of `flat_params`. A host arena is copied to `device`; an arena on
-    /// another device is an error.
+    /// Returns all entries as views of `flat_params`. A host buffer is copied to `device`; a buffer
+    /// on another device is an error.
     fn from_flat_params(
         flat_params: &FlatParams,
         layout: &Layout,
@@ -219,7 +219,7 @@ impl Parameters {
         let len = flat_params.len();
         if len != layout.len() {
             return Err(LearnerError(format!(
-                "the arena has {len} elements; the model's layout has {}",
+                "the parameter buffer has {len} elements; the model's layout has {}",
                 layout.len()
             )));
         }
@@ -228,7 +228,7 @@ impl Parameters {
             FlatParams::Device(tensor) if tensor.device() == *device => tensor.clone(),
             FlatParams::Device(tensor) => {
                 return Err(LearnerError(format!(
-                    "the arena is on {:?}; the model is on {device:?}",
+                    "the parameters are on {:?}; the model is on {device:?}",
                     tensor.device()
                 )));
             }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   contribute(shard) per local shard --> (all-reduce, elsewhere) --> apply(reduced, metadata)
-//!         reads arena, samples                        updates arena, optimizer, step, trace
+//!         reads params, samples                       updates params, optimizer, step, trace
 //! ```
 //!
 //! A *contribution* is the gradient of one shard (micro-batch). It comes with metadata: the shard's
@@ -214,7 +214,7 @@ impl Trainer {
         })
     }
 
-    /// The length of the arena (the flat parameter buffer), and therefore of every contribution.
+    /// The length of the flat parameter buffer, and therefore of every contribution.
     #[must_use]
     pub fn num_elements(&self) -> usize {
         self.layout.len()
@@ -397,7 +397,7 @@ impl Trainer {
         &self.identity
     }
 
-    /// The number of values in the arena plus the optimizer state that this rank holds.
+    /// The number of values in the parameter buffer plus the optimizer state that this rank holds.
     #[must_use]
     pub fn num_state_values(&self) -> usize {
         let segments = self.optimizer.segment_indices().into_iter();

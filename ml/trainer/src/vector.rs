@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use muster_tensor::{Device, HostCopyError, Tensor};
 
-/// The values of an arena (the flat parameter buffer), or of another vector of the same length.
+/// The values of a flat parameter buffer, or of another vector of the same length.
 #[derive(Clone, Debug)]
 pub enum Vector {
     /// In host memory.

@@ -44,11 +44,11 @@ pub fn runs(shards: Vec<v1::Shards>) -> Result<Vec<IndexRange>, BadMessage> {
 }
 
 impl From<&SuspectShards> for v1::Poison {
-    fn from(poison: &SuspectShards) -> Self {
+    fn from(suspects: &SuspectShards) -> Self {
         Self {
-            step: poison.step.0,
-            shards: shards(&poison.shards),
-            num_worlds: poison.num_worlds,
+            step: suspects.step.0,
+            shards: shards(&suspects.shards),
+            num_worlds: suspects.num_worlds,
         }
     }
 }

@@ -27,7 +27,7 @@ const STRIDE: usize = 256;
 /// Bits per activation value. A 64-bit hash is split into integers that fit into an f32.
 const BITS_PER_VALUE: u32 = 22;
 
-/// A chain of four sections (groups of layers). The last shares its parameters with the first.
+/// A sequence of four sections (groups of layers). The last shares its parameters with the first.
 #[derive(Debug)]
 pub(crate) struct Mixer {
     layout: Layout,

@@ -1,8 +1,8 @@
-//! Partitioning of the arena (the flat parameter vector) for an all-reduce.
+//! Partitioning of the flat parameter vector for an all-reduce.
 //!
-//! The arena is split into *stripes*, and each stripe into one *piece* (or chunk) per rank. That
+//! The vector is split into *stripes*, and each stripe into one *piece* (or chunk) per rank. That
 //! rank is the piece's *owner* and computes its sum. Pieces are sent individually, so every part of
-//! the arena loads all links equally.
+//! the vector loads all links equally.
 //!
 //! The partitioning does not affect the results: every element is summed in the same fixed order.
 
@@ -17,7 +17,7 @@ const BLOCK_ELEMENTS: usize = 1024;
 /// while the next one is transferred. It is large enough to amortize its header and checksum.
 pub(crate) const PIECE_ELEMENTS: usize = 64 * 1024;
 
-/// The partitioning of an arena of `num_elements` among `num_owners` ranks.
+/// The partitioning of a parameter buffer of `num_elements` among `num_owners` ranks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Chunks {
     pub(crate) num_elements: usize,

@@ -7,7 +7,8 @@
 //! 1. [`schedule`]: chunk ownership, the order of transfers and the order of additions. The
 //!    schedule is pure and identical on every rank.
 //! 2. [`transport`]: the traits for moving data between devices and for computing on them.
-//! 3. [`group`]: a rank's handle. Metadata and failure detection use TCP; vectors use a [`DeviceTransport`].
+//! 3. [`group`]: a rank's handle. Metadata and failure detection use TCP; vectors use a
+//!    [`DeviceTransport`].
 //! 4. [`check`]: a self-test that works with any kind of device.
 //!
 //! The production [`DeviceTransport`] uses NCCL (module and feature `nccl`). `host.rs` (feature

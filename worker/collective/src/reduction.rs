@@ -1,7 +1,7 @@
 //! The sans-IO state machine of one canonical (fixed-order) all-reduce.
 //!
-//! The arena (the flat parameter vector) is split into stripes, and each stripe into one piece per
-//! rank. That rank is the piece's *owner*. Each rank also sends opaque metadata to all other ranks.
+//! The flat parameter vector is split into stripes, and each stripe into one piece per rank. That
+//! rank is the piece's *owner*. Each rank also sends opaque metadata to all other ranks.
 //!
 //! ```text
 //! New --Start--> Running --all pieces and metadata received--> Ended (Done)
@@ -44,7 +44,7 @@ pub use operation::{MAX_METADATA_BYTES, Operation};
 /// The result of an all-reduce, identical on every rank.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reduced {
-    /// The sum over all logical shards: one value per element of the arena.
+    /// The sum over all logical shards: one value per element of the parameter buffer.
     pub vector: Arc<Vec<f32>>,
     /// Every rank's metadata, in rank order.
     pub all_metadata: Vec<Vec<u8>>,

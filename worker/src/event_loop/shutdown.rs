@@ -1,5 +1,5 @@
-//! Graceful shutdown of the hub (the worker's main task): the ranks leave first, and all of their
-//! reports are delivered to the coordinator.
+//! Graceful shutdown of the event loop: the ranks leave first, and all of their reports are
+//! delivered to the coordinator.
 
 use std::time::{Duration, Instant};
 

@@ -113,7 +113,7 @@ impl EventLoop {
         let (program, events) = (self.launch.program.clone(), self.events.clone());
         tokio::spawn(async move {
             let probe_result = Box::new(probe(&program).await);
-            // Sending fails only if the hub has stopped.
+            // Sending fails only if the event loop has stopped.
             let _ = events.send(TaskEvent::ProbeFinished(probe_result));
         });
     }

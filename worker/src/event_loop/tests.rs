@@ -1,5 +1,5 @@
-//! Tests of the hub (the worker's main task). They cover registration changes, and a process that
-//! keeps its connections and log when it moves to a new world (process group).
+//! Tests of the event loop. They cover registration changes, and a process that keeps its
+//! connections and log when it moves to a new world (process group).
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -95,7 +95,7 @@ async fn recv_in_time<T>(messages: impl Future<Output = Option<T>>) -> T {
     let message = tokio::time::timeout(TEST_TIMEOUT, messages).await;
     message
         .expect("a message arrives in time")
-        .expect("the hub is running")
+        .expect("the event loop is running")
 }
 
 async fn wait_for(path: &Path) -> String {
@@ -141,7 +141,7 @@ fn launch_options(folder: &Path) -> LaunchOptions {
     }
 }
 
-/// Returns a hub with no running tasks.
+/// Returns an event loop with no running tasks.
 fn idle_event_loop(folder: &Path) -> EventLoop {
     let (events, _) = mpsc::unbounded_channel();
     let worker = v1::RegisterWorker {
@@ -152,7 +152,7 @@ fn idle_event_loop(folder: &Path) -> EventLoop {
     EventLoop::new(worker, launch_options(folder), usage_reporter(), events)
 }
 
-/// Returns the registration that the hub sends on new streams.
+/// Returns the registration that the event loop sends on new streams.
 fn registration(event_loop: &mut EventLoop) -> v1::RegisterWorker {
     let (control, mut outgoing) = mpsc::unbounded_channel();
     let (records, _) = mpsc::unbounded_channel();
@@ -232,13 +232,13 @@ fn worker_that_cannot_start_ranks_offers_nothing_until_its_ranks_exit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn process_keeps_its_connections_and_log_across_worlds() {
-    let folder = std::env::temp_dir().join(format!("muster-hub-{}", std::process::id()));
+    let folder = std::env::temp_dir().join(format!("muster-event-loop-{}", std::process::id()));
     std::fs::create_dir_all(&folder).unwrap();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let launch = launch_options(&folder);
     let address = listener.local_addr().unwrap();
     let (events, receiver) = mpsc::unbounded_channel();
-    let report = |event| events.send(event).expect("the hub is running");
+    let report = |event| events.send(event).expect("the event loop is running");
     let shutdown = Shutdown::default();
     tokio::spawn(crate::rank_listener::accept(
         listener,

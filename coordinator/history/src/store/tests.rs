@@ -42,12 +42,12 @@ impl Job {
         writeln!(self.text, "{event}").unwrap();
     }
 
-    fn query(&self, history: &History, request: &CurvesRequest) -> CurvesReply {
+    fn query(&self, metrics: &MetricsStore, request: &CurvesRequest) -> CurvesReply {
         let path = self.folder.path().join("a.jsonl");
         // Bytes after `end` may still be overwritten and must be ignored.
         fs::write(&path, format!("{}{{\"unfin", self.text)).unwrap();
         let end = self.text.len() as u64;
-        history.job("a", &path, end, request).unwrap()
+        metrics.job("a", &path, end, request).unwrap()
     }
 }
 
@@ -55,22 +55,22 @@ impl Job {
 fn replies_are_incremental_unless_points_were_discarded() {
     let mut job = Job::new();
     let store = job.folder.path().join("history");
-    let history = History::open(&store).unwrap();
+    let metrics = MetricsStore::open(&store).unwrap();
     job.append(&world(1, 0));
     for number in 1..=20 {
         job.append(&step(1, number, number as f64));
     }
     let mut request = CurvesRequest::default();
-    let first = job.query(&history, &request);
+    let first = job.query(&metrics, &request);
     assert!(!first.adds);
     assert_eq!(points(&first, "loss").len(), 20);
     assert_eq!(points(&first, "ranks").last(), Some(&(20, 2.0)));
     assert_eq!(first.marks[0].text, "new (2 ranks)");
 
     request.known = first.known;
-    assert_eq!(job.query(&history, &request).curves, []);
+    assert_eq!(job.query(&metrics, &request).curves, []);
     job.append(&step(1, 21, 0.5));
-    let second = job.query(&history, &request);
+    let second = job.query(&metrics, &request);
     assert!(second.adds && second.marks.is_empty());
     assert_eq!(points(&second, "loss"), [(20, 20.0), (21, 0.5)]);
 
@@ -79,23 +79,23 @@ fn replies_are_incremental_unless_points_were_discarded() {
     job.append(&world(2, 10));
     job.append(&step(1, 22, 9.0));
     job.append(&step(2, 11, 0.25));
-    let third = job.query(&history, &request);
+    let third = job.query(&metrics, &request);
     assert!(!third.adds);
     assert_eq!(points(&third, "loss")[9..], [(10, 10.0), (11, 0.25)]);
 
     // The curves are the same after reopening the store and after corrupting it.
-    drop(history);
-    let history = History::open(&store).unwrap();
-    let reopened = job.query(&history, &CurvesRequest::default());
+    drop(metrics);
+    let metrics = MetricsStore::open(&store).unwrap();
+    let reopened = job.query(&metrics, &CurvesRequest::default());
     assert_eq!(reopened.curves, third.curves);
     let name = KeyPrefix::job("a");
-    history.db.insert(name.metadata(), b"{").unwrap();
-    let rebuilt = job.query(&history, &CurvesRequest::default());
+    metrics.db.insert(name.metadata(), b"{").unwrap();
+    let rebuilt = job.query(&metrics, &CurvesRequest::default());
     assert_eq!(rebuilt.curves, third.curves);
-    drop(history);
+    drop(metrics);
     fs::write(store.join("conf"), "damaged").unwrap();
-    let history = History::open(&store).unwrap();
-    let recreated = job.query(&history, &CurvesRequest::default());
+    let metrics = MetricsStore::open(&store).unwrap();
+    let recreated = job.query(&metrics, &CurvesRequest::default());
     assert_eq!(
         (recreated.curves, recreated.marks),
         (third.curves, reopened.marks)
@@ -105,20 +105,20 @@ fn replies_are_incremental_unless_points_were_discarded() {
 #[test]
 fn only_the_newest_consecutive_checkpoint_is_kept_and_marks_are_bounded() {
     let mut job = Job::new();
-    let history = History::open(&job.folder.path().join("history")).unwrap();
+    let metrics = MetricsStore::open(&job.folder.path().join("history")).unwrap();
     for number in 0..2000 {
         let checkpoint = format!(
             r#"{{"time":1,"job":"a","history":1,"event":"checkpoint","step":{number},"path":"","bytes":1,"manifest_hash":""}}"#
         );
         job.append(&checkpoint);
     }
-    let marks = job.query(&history, &CurvesRequest::default()).marks;
+    let marks = job.query(&metrics, &CurvesRequest::default()).marks;
     let steps: Vec<u64> = marks.iter().map(|mark| mark.step).collect();
     assert_eq!(steps, [1999]);
     for number in 0..2000 {
         job.append(&world(1, number));
     }
-    let marks = job.query(&history, &CurvesRequest::default()).marks;
+    let marks = job.query(&metrics, &CurvesRequest::default()).marks;
     assert_eq!(marks.len(), 500);
     assert_eq!(marks.last().unwrap().step, 1999);
 }
@@ -128,8 +128,8 @@ fn machine_samples_are_readable_immediately_and_can_be_backfilled() {
     let folder = tempfile::tempdir().unwrap();
     let (source, replica) = (folder.path().join("1"), folder.path().join("2"));
     let (source, replica) = (
-        History::open(&source).unwrap(),
-        History::open(&replica).unwrap(),
+        MetricsStore::open(&source).unwrap(),
+        MetricsStore::open(&replica).unwrap(),
     );
     for number in 0..100u32 {
         let sample = MachineUse {

@@ -16,7 +16,7 @@
 //! The manual pass also makes the saved activations and every mixed precision cast explicit.
 //!
 //! 1. `config`, `weights`: dimensions, parameter names, initial values, and each section's tensors.
-//! 2. `learner`: the model as a chain of sections (the embedding, each block, and the head).
+//! 2. `learner`: the model as a sequence of sections (the embedding, each block, and the head).
 //! 3. `stack`, `block`, `attention`, `ops`: forward and backward passes of the transformer blocks.
 //! 4. `embedding` maps tokens to activations, and `head` maps activations to the loss.
 //! 5. `decoder`: incremental decoding for text generation.

@@ -1,6 +1,6 @@
 //! The kinds of files in a checkpoint, and their logical names.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,13 +14,13 @@ pub type Files = BTreeMap<String, Bytes>;
 /// The kind of a checkpoint file. [`Display`](fmt::Display) prints the file's logical name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileKind {
-    /// The arena.
+    /// The parameter buffer.
     Params,
     /// The optimizer state.
     Optimizer,
     /// One segment of the optimizer state, by index.
     Segment(u32),
-    /// For a partitioned model: the metadata of [`FileKind::Params`] without the arena.
+    /// For a partitioned model: the metadata of [`FileKind::Params`] without the parameter buffer.
     Head,
     /// For a partitioned model: the parameters and optimizer state of one segment.
     Partitioned(u32),

@@ -2,7 +2,7 @@
 //! when written. The files are treated as untrusted input, and only the requested values are
 //! copied.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -76,7 +76,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the `requested` range of the arena.
+    /// Reads the `requested` range of the parameter buffer.
     pub(crate) fn parameters(&self, requested: Range<usize>) -> Result<Vec<f32>, CheckpointError> {
         let (layout, mut values) = (self.layout, vec![0.0; requested.len()]);
         if self.primary.file == FileKind::Params {
@@ -326,7 +326,7 @@ impl<'a> ParsedFile<'a> {
         )
     }
 
-    /// Copies the parts of `tensors` that overlap the arena range `requested` into `out`.
+    /// Copies the parts of `tensors` that overlap the element range `requested` into `out`.
     fn read<'b>(
         &self,
         tensors: impl Iterator<Item = TensorSlice<'b>>,

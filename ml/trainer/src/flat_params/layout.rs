@@ -1,5 +1,5 @@
-//! The layout of an arena (the flat parameter buffer): the name, shape, offset and parameter group
-//! of each tensor.
+//! The layout of a flat parameter buffer: the name, shape, offset and parameter group of each
+//! tensor.
 
 use std::ops::Range;
 
@@ -15,14 +15,14 @@ pub enum Group {
     Buffer,
 }
 
-/// One named tensor of the arena, stored in row-major order.
+/// One named tensor of the parameter buffer, stored in row-major order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// A dotted name, unique in its layout, such as `conv1.weight`.
     pub name: String,
     /// The tensor's shape.
     pub shape: Vec<usize>,
-    /// The start position in the arena, in elements.
+    /// The start position in the parameter buffer, in elements.
     pub offset: usize,
     /// The parameter group.
     pub group: Group,
@@ -43,14 +43,14 @@ impl Entry {
         self.len() == 0
     }
 
-    /// Returns the entry's element range in the arena.
+    /// Returns the entry's element range in the parameter buffer.
     #[must_use]
     pub fn range(&self) -> Range<usize> {
         self.offset..self.offset + self.len()
     }
 }
 
-/// The entries of an arena, in order and without gaps.
+/// The entries of a parameter buffer, in order and without gaps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Layout {
     entries: Vec<Entry>,
@@ -90,7 +90,7 @@ impl Layout {
         self.entries.iter().find(|entry| entry.name == name)
     }
 
-    /// Returns the entries that overlap `range`, each with the overlapping arena range.
+    /// Returns the entries that overlap `range`, each with the overlapping element range.
     pub fn entries_in(&self, range: Range<usize>) -> impl Iterator<Item = (&Entry, Range<usize>)> {
         let first = self
             .entries
@@ -105,13 +105,13 @@ impl Layout {
         })
     }
 
-    /// The number of elements in the arena.
+    /// The number of elements in the parameter buffer.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether the arena has no elements.
+    /// Whether the parameter buffer has no elements.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0

@@ -1,6 +1,6 @@
 //! A common interface to the host and device optimizers.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use super::DeviceOptimizer;
 use super::{Optimizer, State};
 use crate::vector::DeviceError;
 
-/// The optimizer of a job, in the same memory as the arena.
+/// The optimizer of a job, in the same memory as the parameter buffer.
 #[derive(Debug)]
 pub(crate) enum AnyOptimizer {
     Host(Optimizer),

@@ -1,7 +1,7 @@
 //! An optimizer whose state is in device memory. An update launches one kernel per span of adjacent
 //! segments, and is bitwise identical to the host [`Optimizer`](super::Optimizer).
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -79,7 +79,7 @@ impl DeviceOptimizer {
         device::vector_stats(values, &self.groups, divisor)
     }
 
-    /// Returns the arena range of adjacent segments.
+    /// Returns the element range of adjacent segments.
     fn elements(&self, segments: &Range<u32>) -> Range<usize> {
         self.segment_layout.range(segments.start).start
             ..self.segment_layout.range(segments.end - 1).end

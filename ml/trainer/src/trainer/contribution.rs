@@ -22,7 +22,8 @@ impl Trainer {
     }
 
     /// Like [`Self::contribute`], but passes parts of the gradient to `on_gradient` as soon as they
-    /// are complete. The hook is called only for a [`sequential::SequentialModel`] model that runs on the host.
+    /// are complete. The hook is called only for a [`sequential::SequentialModel`] that runs on the
+    /// host.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::contribute`].

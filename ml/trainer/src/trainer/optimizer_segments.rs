@@ -1,7 +1,7 @@
 //! Access to individual segments of sharded optimizer state and their parameters, for transfer
 //! between ranks.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

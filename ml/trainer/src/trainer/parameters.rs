@@ -1,6 +1,6 @@
 //! Storage of a trainer's parameters: all of them, on the host or a device, or only some segments.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ fn not_full() -> DeviceError {
     DeviceError("this rank holds only some of the parameters".to_owned())
 }
 
-/// Creates a job's initial arena and optimizer in the memory that its learner uses.
+/// Creates a job's initial parameters and optimizer in the memory that its learner uses.
 pub(super) fn init_state(
     device: Option<muster_tensor::Device>,
     values: Vec<f32>,

@@ -16,7 +16,7 @@ use crate::vector::DeviceError;
 use muster_cluster::ShardId;
 
 impl Trainer {
-    /// Returns the model as a chain of sections.
+    /// Returns the model as a sequence of sections.
     ///
     /// # Errors
     /// Returns an error if the model cannot be partitioned.

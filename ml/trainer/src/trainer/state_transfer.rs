@@ -1,7 +1,7 @@
 //! Peer-to-peer transfer of the full training state. Ranks send ranges of its values, and the
 //! receiving rank reassembles them.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::ops::Range;
 
@@ -20,8 +20,8 @@ impl Trainer {
         }
     }
 
-    /// Copies the elements in `range` of the state, viewed as the arena followed by the optimizer
-    /// state segments that this rank holds.
+    /// Copies the elements in `range` of the state, viewed as the parameter buffer followed by the
+    /// optimizer state segments that this rank holds.
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.

@@ -49,7 +49,7 @@ impl Learner for Regression {
         out: &mut [f32],
     ) -> Result<Metrics, LearnerError> {
         let FlatParams::Host(flat_params) = flat_params else {
-            return Err(LearnerError("expected an arena on the host".to_owned()));
+            return Err(LearnerError("expected parameters on the host".to_owned()));
         };
         let (n, count) = (self.num_features, batch.labels.len() as f32);
         out.fill(0.0);
@@ -312,7 +312,7 @@ fn snapshot_is_unaffected_by_later_steps() {
     run(&mut trainer, 1);
     let found = (
         snapshot.step(),
-        snapshot.arena_hash().expect("the arena was copied"),
+        snapshot.arena_hash().expect("the parameters were copied"),
         snapshot
             .optimizer()
             .hash()
@@ -327,8 +327,8 @@ fn only_the_segment_owner_updates_parameters_and_others_copy_them() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
     let (mut owner, mut other) = (trainer(&spec), trainer(&spec));
-    // The arena (the flat parameter buffer) is so small that it lies entirely in the last of the 32
-    // segments. `other` keeps only the empty first segment.
+    // The flat parameter buffer is so small that it lies entirely in the last of the 32 segments.
+    // `other` keeps only the empty first segment.
     other.retain_segments(&BTreeSet::from([0]));
     let before = other.arena_hash();
     for _ in 0..3 {

@@ -1,7 +1,7 @@
 //! Applies a step's parameter update on the host or on a device, and diagnoses non-finite
 //! gradients.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use super::parameters::Storage;
 use super::{Error, ExtremeInput, Trainer};
@@ -84,7 +84,7 @@ impl Trainer {
                 *flat_params =
                     optimizer.step(flat_params, grad_sums, num_shards, factor, learning_rate, t)?;
             }
-            _ => unreachable!("the arena and the optimizer are in the same memory"),
+            _ => unreachable!("the parameters and the optimizer are in the same memory"),
         }
         Ok(())
     }

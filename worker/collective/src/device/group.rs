@@ -2,8 +2,8 @@
 //! job's current process group).
 //!
 //! Per-rank metadata, agreement and failure detection use the TCP [`Group`]. Only vectors use the
-//! [`DeviceTransport`]. The group is watched during transfers: a lost rank or a revocation aborts the
-//! communicator, so an operation fails within milliseconds even if a device is blocked.
+//! [`DeviceTransport`]. The group is watched during transfers: a lost rank or a revocation aborts
+//! the communicator, so an operation fails within milliseconds even if a device is blocked.
 //!
 //! ```text
 //! begin ---- all ranks confirm that they are present and describe the same reduction

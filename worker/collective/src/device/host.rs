@@ -2,10 +2,10 @@
 //! group.
 //!
 //! A tensor library that treats the CPU as a device has addresses, queues and streams, as on a GPU.
-//! With this [`DeviceTransport`], such ranks exercise the GPU code paths on any machine. It is meant for tests
-//! and runs at socket speed. Vectors are sent in pieces. Each rank sends one piece to every
-//! receiver before it waits for incoming pieces, so ranks cannot deadlock on each other's full
-//! queues.
+//! With this [`DeviceTransport`], such ranks exercise the GPU code paths on any machine. It is
+//! meant for tests and runs at socket speed. Vectors are sent in pieces. Each rank sends one piece
+//! to every receiver before it waits for incoming pieces, so ranks cannot deadlock on each other's
+//! full queues.
 //!
 //! For transfers with an unspecified summation order, inputs are added in rank order. As with NCCL,
 //! the result then depends on the number of ranks.

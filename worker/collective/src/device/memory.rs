@@ -152,7 +152,8 @@ pub struct InMemoryTransport {
     num_started: u64,
 }
 
-/// Creates a fabric that connects `devices`, given in rank order, and a [`DeviceTransport`] for each rank.
+/// Creates a fabric that connects `devices`, given in rank order, and a [`DeviceTransport`] for
+/// each rank.
 #[must_use]
 pub fn transports(devices: &[Device]) -> (Fabric, Vec<InMemoryTransport>) {
     let fabric = Fabric::new(devices);

@@ -2,12 +2,11 @@
 //! additions.
 //!
 //! The schedule depends only on values that all ranks know, so every rank derives the same one.
-//! This module performs no IO and allocates no device memory. The arena (the flat parameter vector)
-//! is split into buckets, and each bucket into one chunk per rank. That rank is the chunk's
-//! *owner*:
+//! This module performs no IO and allocates no device memory. The flat parameter vector is split
+//! into buckets, and each bucket into one chunk per rank. That rank is the chunk's *owner*:
 //!
 //! ```text
-//! arena   |-------- bucket 0 --------|-------- bucket 1 --------|-- bucket 2 --|
+//! params  |-------- bucket 0 --------|-------- bucket 1 --------|-- bucket 2 --|
 //! owners  | rank 0 | rank 1 | rank 2 | rank 0 | rank 1 | rank 2 | 0  |  1 |  2 |
 //! ```
 //!
@@ -68,7 +67,7 @@ pub enum Payload {
     TotalSum,
 }
 
-/// A transfer of an arena range from one rank to another. Sends and receives are matched by
+/// A transfer of an element range from one rank to another. Sends and receives are matched by
 /// position, so both ranks list their moves in the same order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
@@ -78,7 +77,7 @@ pub struct Move {
     pub to: RankId,
     /// The vector that the range is taken from.
     pub payload: Payload,
-    /// The range of arena elements, never empty.
+    /// The range of elements, never empty.
     pub range: Range<usize>,
 }
 
@@ -94,12 +93,12 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Computes the schedule for an arena of `num_elements` across `size` ranks, in buckets of
-    /// about `bucket_elements`. `holdings` lists the subtrees that each rank holds.
+    /// Computes the schedule for a parameter buffer of `num_elements` across `size` ranks, in
+    /// buckets of about `bucket_elements`. `holdings` lists the subtrees that each rank holds.
     ///
     /// # Errors
     /// Returns a description of the problem if the holdings do not partition the tree, the bucket
-    /// size is zero, or the arena is too large.
+    /// size is zero, or the parameter buffer is too large.
     pub fn new(
         size: u32,
         num_shards: u32,
@@ -126,7 +125,7 @@ impl Schedule {
         })
     }
 
-    /// Returns the number of buckets, which is zero for an empty arena.
+    /// Returns the number of buckets, which is zero for an empty parameter buffer.
     #[must_use]
     pub fn num_buckets(&self) -> usize {
         self.num_elements.div_ceil(self.bucket_elements)

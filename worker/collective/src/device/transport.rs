@@ -1,5 +1,5 @@
-//! The interfaces to a device: [`DeviceTransport`] moves vectors between devices, and [`Kernels`] computes on
-//! them.
+//! The interfaces to a device: [`DeviceTransport`] moves vectors between devices, and [`Kernels`]
+//! computes on them.
 
 use std::fmt;
 use std::time::Duration;

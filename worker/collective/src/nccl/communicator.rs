@@ -105,9 +105,9 @@ impl Communicator {
                 check_lengths(*input, *output, 1, "an all-reduce")?;
                 let (from, into) = (source(*input), target(*output));
                 let count = input.num_elements;
-                // SAFETY: both regions are the caller's device memory of this length, and `Bulk`
-                // requires them to stay valid until the transfer ends. The communicator and the
-                // stream are live.
+                // SAFETY: both regions are the caller's device memory of this length, and
+                // `DeviceTransport` requires them to stay valid until the transfer ends. The
+                // communicator and the stream are live.
                 let code = unsafe {
                     (functions.all_reduce)(from, into, count, FLOAT32, SUM, self.raw, stream)
                 };

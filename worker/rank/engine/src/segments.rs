@@ -30,8 +30,8 @@ pub struct BadSegments;
 /// One action in a rank's ordered plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Notify the state machine through [`SegmentChange::update`]. If it refuses, the world is closed and
-    /// the remaining actions are skipped.
+    /// Notify the state machine through [`SegmentChange::update`]. If it refuses, the world is
+    /// closed and the remaining actions are skipped.
     Notify(SegmentChange),
     /// Free all segments except the listed ones.
     Free {

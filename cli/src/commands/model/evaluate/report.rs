@@ -32,7 +32,7 @@ pub(super) fn text(card: &ModelCard, evaluation: &Evaluation, is_held_out: bool)
             evaluation.loss().exp()
         );
     }
-    let skipped = match (evaluation.num_left_out, evaluation.num_dropped_by_job) {
+    let skipped = match (evaluation.num_incomplete, evaluation.num_dropped_by_job) {
         (0, 0) => String::new(),
         (0, number) => format!("; rows that the job dropped because of missing values: {number}"),
         (number, _) => format!("; skipped because of missing values: {number}"),
@@ -139,7 +139,7 @@ pub(super) fn json(card: &ModelCard, evaluation: &Evaluation) -> Value {
             "probability": mistake.probability, "loss": mistake.loss,
         })
     };
-    report["left_out"] = evaluation.num_left_out.into();
+    report["left_out"] = evaluation.num_incomplete.into();
     report["dropped_by_job"] = evaluation.num_dropped_by_job.into();
     report["classes"] = names
         .iter()

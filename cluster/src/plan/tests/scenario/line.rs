@@ -53,7 +53,8 @@ impl<'a> Line<'a> {
         let ranges = |key| {
             let ranges = numbers(key).map(|range| {
                 let (start, end) = range.split_once("..").unwrap();
-                // Bypass the check in `IndexRange::new`, because a rank may report an invalid range.
+                // Bypass the check in `IndexRange::new`, because a rank may report an invalid
+                // range.
                 IndexRange {
                     start: start.parse().unwrap(),
                     end: end.parse().unwrap(),

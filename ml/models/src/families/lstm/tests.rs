@@ -14,8 +14,7 @@ fn sigmoid(x: f64) -> f64 {
     1.0 / (1.0 + (-x).exp())
 }
 
-/// Returns the mean cross-entropy of labelled samples of shape `[steps, features]`. `flat_params` is the
-/// flat parameter buffer.
+/// Returns the mean cross-entropy of labelled samples of shape `[steps, features]`.
 fn loss(flat_params: &[f64], samples: &[(Vec<Vec<f64>>, usize)]) -> f64 {
     let features = samples[0].0[0].len();
     let (input, rest) = flat_params.split_at(features * 4 * HIDDEN);

@@ -15,13 +15,13 @@ fn version_1_golden_segment_files_are_read_and_reproduced() {
         snapshot
             .flat_params
             .take()
-            .expect("the snapshot has an arena"),
+            .expect("the snapshot has parameters"),
         SegmentLayout::new(snapshot.layout.len()),
     );
     // This segment covers the end of a weight and the start of a buffer.
     let segment = segments::all()
         .find(|segment| segment_layout.range(*segment).contains(&50_000))
-        .expect("the element is in the arena");
+        .expect("the element is a parameter");
     let parameters = flat_params[segment_layout.range(segment)].to_vec();
     let best = [(
         segment,

@@ -111,7 +111,8 @@ fn sums_are_correct_and_a_crash_is_detected() {
     }
 }
 
-/// Calls `drive` with each rank's [`HostTransport`] on a separate thread, in a world of `size` ranks.
+/// Calls `drive` with each rank's [`HostTransport`] on a separate thread, in a world of `size`
+/// ranks.
 fn with_transports(size: u32, drive: impl Fn(RankId, &mut HostTransport) + Sync) {
     let groups = crate::memory::groups(
         muster_cluster::History(1),

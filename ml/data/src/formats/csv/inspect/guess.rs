@@ -35,7 +35,7 @@ pub(super) enum ColumnKind {
 }
 
 impl ColumnKind {
-    pub(super) fn of(column: &ColumnProfile, rows: u64) -> Self {
+    pub(super) fn from_profile(column: &ColumnProfile, rows: u64) -> Self {
         let (num_values, range) = (column.values.len(), column.max - column.min);
         if column.num_texts > 0 {
             return match may_be_label(column, rows, &Options::default()) {
@@ -77,7 +77,7 @@ pub(super) fn choose(
     table: &Table,
     candidates: &Candidates,
 ) -> Result<usize, DataError> {
-    let content = |index: usize| ColumnKind::of(&table.columns[index], table.rows);
+    let content = |index: usize| ColumnKind::from_profile(&table.columns[index], table.rows);
     let reject = |reason: String| {
         // A few rows say nothing about the contents of a column.
         if table.rows < 4 {
@@ -127,7 +127,7 @@ pub(super) fn choose(
 
 /// Chooses between the first column and the last one, which holds no class names.
 fn choose_by_position(dialect: &Dialect, table: &Table, last: usize) -> Option<usize> {
-    let content = |index: usize| ColumnKind::of(&table.columns[index], table.rows);
+    let content = |index: usize| ColumnKind::from_profile(&table.columns[index], table.rows);
     let num_values = |index: usize| table.columns[index].values.len();
     // A label may follow a column of identifiers.
     let is_id = table.columns[0].has_mostly_unique_values()
@@ -178,7 +178,7 @@ pub(super) fn describe_guess(
     let is_regression = label != last
         && dialect.names.is_some()
         && dialect.separator != Separator::JsonLines
-        && ColumnKind::of(&table.columns[last], table.rows) == ColumnKind::Quantity;
+        && ColumnKind::from_profile(&table.columns[last], table.rows) == ColumnKind::Quantity;
     let caution = match is_regression {
         true => format!(
             "; the last column ({}) is a quantity, and Muster predicts only classes",
@@ -203,7 +203,7 @@ fn list_alternatives(
     let mut columns: Vec<(ColumnKind, usize)> = (0..)
         .zip(&table.columns)
         .filter(|(_, column)| num_classes.is_none_or(|count| column.values.len() == count as usize))
-        .map(|(index, column)| (ColumnKind::of(column, table.rows), index))
+        .map(|(index, column)| (ColumnKind::from_profile(column, table.rows), index))
         .filter(|(content, index)| content.holds_classes() && Some(*index) != label)
         .collect();
     columns.sort_unstable();

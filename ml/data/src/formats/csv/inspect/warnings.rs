@@ -61,8 +61,8 @@ pub(super) fn label(
              data.parser_version = 2 to read it as a header"
         ));
     }
-    let is_quantity =
-        column.num_texts == 0 && ColumnKind::of(column, table.rows) == ColumnKind::Quantity;
+    let is_quantity = column.num_texts == 0
+        && ColumnKind::from_profile(column, table.rows) == ColumnKind::Quantity;
     if options.num_classes.is_none()
         && (column.has_mostly_unique_values() || is_quantity && classes.count > 20)
     {

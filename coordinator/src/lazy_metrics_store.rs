@@ -4,33 +4,33 @@
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use muster_history::History;
+use muster_history::MetricsStore;
 use tonic::Status;
 
 /// A handle to the metrics store, which may still be opening. Clones share the same store.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LazyHistory(Arc<OnceLock<Result<Arc<History>, String>>>);
+pub(crate) struct LazyMetricsStore(Arc<OnceLock<Result<Arc<MetricsStore>, String>>>);
 
-impl LazyHistory {
+impl LazyMetricsStore {
     /// Starts opening the store in `folder` on a blocking thread.
     pub(crate) fn open(folder: PathBuf) -> Self {
-        let history = Self::default();
-        let shared = history.clone();
+        let metrics_store = Self::default();
+        let shared = metrics_store.clone();
         tokio::task::spawn_blocking(move || {
-            let result = History::open(&folder).map(Arc::new);
+            let result = MetricsStore::open(&folder).map(Arc::new);
             let result = result.map_err(|error| {
                 tracing::warn!("metric curves are unavailable: {error}");
                 error.to_string()
             });
             shared.0.get_or_init(|| result);
         });
-        history
+        metrics_store
     }
 
     /// Returns the metrics store, or a status that explains why it is unavailable.
-    pub(crate) fn get(&self) -> Result<Arc<History>, Status> {
+    pub(crate) fn get(&self) -> Result<Arc<MetricsStore>, Status> {
         match self.0.get() {
-            Some(Ok(history)) => Ok(Arc::clone(history)),
+            Some(Ok(metrics_store)) => Ok(Arc::clone(metrics_store)),
             Some(Err(reason)) => Err(Status::failed_precondition(reason.clone())),
             None => Err(Status::unavailable(
                 "the metrics store is still opening; try again",
