@@ -3,6 +3,8 @@
 //!
 //! For reference, the authors of torchft report 30.2 % of steps committed and 13.4 % training
 //! efficiency on 300 L40S GPUs, with a kill every 15 s on average and steps of 11 to 15 s.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -1,4 +1,6 @@
 //! The list of subcommands and their dispatch. The implementations are grouped by area.
+//!
+//! The ledger is a job's record of which ranks ran which steps.
 
 mod cluster;
 mod help;

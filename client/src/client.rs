@@ -1,6 +1,8 @@
 //! The [`Client`] and its RPCs. Every call that modifies jobs or workers carries a request id, so
 //! that retries are idempotent. [`coordinators`](crate::coordinators) chooses which coordinator to
 //! call and how long to retry.
+//!
+//! The ledger is a job's record of which ranks ran which steps.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;

@@ -1,5 +1,9 @@
 //! JSON representations of events and views, as `muster` prints them for scripts. They contain the
 //! same information as the human-readable output, without truncation. Fields are only ever added.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
+//! micro-batch of a training step. The ledger is a job's record of which ranks ran which steps. A
+//! job's history is an id that increases at each rollback or resubmission.
 
 use muster_proto::event::{Event, RankTime};
 use muster_proto::v1;

@@ -2,6 +2,8 @@
 //! Computes which steps took effect, were rolled back (void) or were repeated, and checks the
 //! worlds and checkpoints for consistency. A history is one timeline of the job: each rollback or
 //! resubmission starts a new one with a higher id.
+//!
+//! A generation is the number of a world. A shard is one micro-batch of a training step.
 
 use std::collections::BTreeMap;
 

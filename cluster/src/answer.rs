@@ -1,6 +1,8 @@
 //! The results of commands: an effect, or a refusal whose message explains what to do.
 //!
 //! A world is a job's current process group, and a generation is the number of a world.
+//!
+//! An incarnation is one lifetime of a worker daemon.
 
 use crate::ids::{Generation, History, JobName, Step, WorkerName};
 use crate::job::Change;

@@ -3,6 +3,10 @@
 //!
 //! A world is a job's current process group. A history is an id that increases at each rollback or
 //! resubmission.
+//!
+//! A generation is the number of a world. A shard is one micro-batch of a training step. A standby
+//! is a process that is waiting to join a job's ranks. The ledger is a job's record of which ranks
+//! ran which steps.
 
 mod stored_text;
 mod submit;

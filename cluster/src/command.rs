@@ -2,6 +2,9 @@
 //! that proposed it.
 //!
 //! A world is a job's current process group, and a generation is the number of a world.
+//!
+//! A shard is one micro-batch of a training step. A standby is a process that is waiting to join a
+//! job's ranks.
 
 use std::path::PathBuf;
 use std::sync::Arc;

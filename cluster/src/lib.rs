@@ -21,6 +21,8 @@
 //! - No clock, randomness or IO (enforced by clippy).
 //! - `apply` is total: an invalid command returns a refusal.
 //! - The same commands produce the same state on every replica.
+//!
+//! A segment is one of 32 fixed slices of the training state.
 
 pub mod answer;
 pub mod answer_cache;

@@ -16,6 +16,9 @@
 //! 2. [`order()`] builds a stage's schedule. [`simulate()`] runs it to check that it terminates
 //!    and to estimate its duration.
 //! 3. `pipelines` assigns workloads to ranks. `memory` and `time` estimate the cost.
+//!
+//! A segment is one of 32 fixed slices of the training state. An arrangement is a parallel layout:
+//! the layers and micro-batches that each rank computes.
 
 mod choice;
 mod memory;

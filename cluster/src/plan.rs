@@ -1,5 +1,7 @@
 //! The leader's planner: decides which world (set of ranks) each job gets, and why a job waits. It
 //! is a pure function of the replicated state, the leader's observations and the time.
+//!
+//! A generation is the number of a world. A shard is one micro-batch of a training step.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,9 @@
 //! The state that Raft replicates: jobs, worlds (sets of ranks), checkpoint manifests and nodes.
 //! Heartbeats, rank progress and metrics are not replicated; the leader observes them.
+//!
+//! A generation is the number of a world. A segment is one of 32 fixed slices of the training
+//! state. The ledger is a job's record of which ranks ran which steps. `arena_hash` is the hash of
+//! all parameters.
 
 mod hash;
 mod ledger;

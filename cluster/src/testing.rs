@@ -1,4 +1,7 @@
 //! Fixtures for the tests of `apply` and `plan`: jobs, workers and checkpoints.
+//!
+//! An incarnation is one lifetime of a worker daemon. A job's identity is a fingerprint of the
+//! settings that affect its results.
 
 use std::collections::BTreeMap;
 

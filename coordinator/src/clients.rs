@@ -1,5 +1,7 @@
 //! The `Clients` gRPC service, which accepts job submissions and other commands, and serves jobs,
 //! nodes, events and logs.
+//!
+//! The ledger is a job's record of which ranks ran which steps.
 
 mod curves;
 mod follow;

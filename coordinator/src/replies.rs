@@ -1,5 +1,7 @@
 //! Human-readable replies to client commands, and summaries of job events. This module makes no
 //! decisions: each reply only describes what the scheduler will do, given the current state.
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 use muster_proto::event::What;
 use muster_proto::v1;

@@ -1,6 +1,9 @@
 //! Exports each job submission as an OpenTelemetry trace, with a span for each world (the job's
 //! process group at one time). The leader emits spans as events are applied. Spans are derived from
 //! the replicated state, so a new leader continues the same trace.
+//!
+//! A generation is the number of a world. The ledger is a job's record of which ranks ran which
+//! steps.
 
 use std::time::{Duration, SystemTime};
 

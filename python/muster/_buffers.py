@@ -1,4 +1,7 @@
-"""Module buffers, such as running means. Every shard starts from the same values, and their results are averaged."""
+"""Module buffers, such as running means. Every shard starts from the same values, and their results are averaged.
+
+A shard is one micro-batch of a training step.
+"""
 
 from collections.abc import Iterable, Sequence
 

@@ -1,4 +1,7 @@
-"""Deterministic assignment of samples to steps and shards, and batch loading."""
+"""Deterministic assignment of samples to steps and shards, and batch loading.
+
+A shard is one micro-batch of a training step.
+"""
 
 import hashlib
 from array import array

@@ -1,4 +1,7 @@
-"""The part of the shared memory that holds a shard's gradient, and later the mean over all shards."""
+"""The part of the shared memory that holds a shard's gradient, and later the mean over all shards.
+
+A shard is one micro-batch of a training step.
+"""
 
 import math
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,7 @@
-"""Detects a training loop that was launched like a torchrun script, in which every process would train alone."""
+"""Detects a training loop that was launched like a torchrun script, in which every process would train alone.
+
+A shard is one micro-batch of a training step.
+"""
 
 import json
 import os

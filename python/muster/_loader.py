@@ -1,4 +1,7 @@
-"""A ``DataLoader`` as a function of the step and the shard, so that any rank can read any part of any batch."""
+"""A ``DataLoader`` as a function of the step and the shard, so that any rank can read any part of any batch.
+
+A shard is one micro-batch of a training step.
+"""
 
 import hashlib
 from array import array

@@ -2,6 +2,8 @@
 
 Only the rank knows which shards come next. They are almost always the same as in the previous step, so the readers
 prefetch those.
+
+A shard is one micro-batch of a training step.
 """
 
 import atexit

@@ -1,4 +1,7 @@
-"""``Step``, the inner loop over the shards of one training step."""
+"""``Step``, the inner loop over the shards of one training step.
+
+A contribution is the gradient and metrics computed from one micro-batch.
+"""
 
 import math
 from collections.abc import Callable, Generator, Iterator

@@ -1,4 +1,7 @@
-"""Tests of gradients that are moved to the shared memory during the backward pass."""
+"""Tests of gradients that are moved to the shared memory during the backward pass.
+
+A shard is one micro-batch of a training step.
+"""
 
 import copy
 import unittest

@@ -1,4 +1,7 @@
-"""Tests ``run.steps`` with a ``DataLoader``, against plain PyTorch and across restarts."""
+"""Tests ``run.steps`` with a ``DataLoader``, against plain PyTorch and across restarts.
+
+A shard is one micro-batch of a training step.
+"""
 
 import copy
 import random

@@ -1,4 +1,7 @@
-"""Tests that common PyTorch training techniques match a plain loop bitwise, even after a crash during an update."""
+"""Tests that common PyTorch training techniques match a plain loop bitwise, even after a crash during an update.
+
+A shard is one micro-batch of a training step.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests that a loop under ``muster.Run`` computes what the plain loop computes, or says that it does not."""
+"""Tests that a loop under ``muster.Run`` computes what the plain loop computes, or says that it does not.
+
+A shard is one micro-batch of a training step.
+"""
 
 import unittest
 from functools import partial

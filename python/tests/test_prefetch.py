@@ -1,4 +1,7 @@
-"""Tests that prefetching returns the same samples as reading directly, and that readers exit with their parent."""
+"""Tests that prefetching returns the same samples as reading directly, and that readers exit with their parent.
+
+A shard is one micro-batch of a training step.
+"""
 
 from __future__ import annotations
 

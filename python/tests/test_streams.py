@@ -1,4 +1,7 @@
-"""Tests that streams resume at their committed cursor."""
+"""Tests that streams resume at their committed cursor.
+
+A shard is one micro-batch of a training step.
+"""
 
 import itertools
 import random

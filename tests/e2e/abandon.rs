@@ -1,5 +1,7 @@
 //! Tests of `muster job abandon-state`. An operator runs it to declare that the last ranks holding
 //! a job's state will not return.
+//!
+//! A world is a job's set of ranks at one time.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,6 +1,8 @@
 //! Tests of step audits, which recompute gradients on a second rank to detect silent corruption. A
 //! faulty rank is identified and excluded. The results are always bitwise identical to those of a
 //! fault-free run without audits.
+//!
+//! A job's history is an id that increases at each rollback or resubmission.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

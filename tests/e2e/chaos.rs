@@ -7,6 +7,8 @@
 //! CHAOS_SEED=7 cargo test --workspace --test e2e chaos::one_seed -- --nocapture
 //! CHAOS_SEEDS=0..200 cargo test --workspace --test e2e chaos::many_seeds -- --ignored --nocapture
 //! ```
+//!
+//! A world is a job's set of ranks at one time, and its generation is its number.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

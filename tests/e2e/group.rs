@@ -1,5 +1,7 @@
 //! A manually started group of three coordinators: leadership, membership changes, backups, and the
 //! output of waiting commands during a failover.
+//!
+//! The ledger is a job's record of which ranks ran which steps.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,5 +1,7 @@
 //! Network partitions within a coordinator group, using network namespaces: an isolated leader, and
 //! a worker that can reach only a former leader.
+//!
+//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

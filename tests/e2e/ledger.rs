@@ -1,5 +1,8 @@
 //! Tests of `muster ledger --verify`, which checks a run's audit record. It accepts a run that had
 //! failures, and identifies tampered files.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. The ledger is a
+//! job's record of which ranks ran which steps.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,6 +1,8 @@
 //! Real-world host conditions: replaced binaries and libraries, non-ASCII program names, memory and
 //! open-file limits, state directories on a shared file system, and workers without a configured
 //! name or address.
+//!
+//! A world is a job's set of ranks at one time. An incarnation is one lifetime of a worker daemon.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,5 +1,7 @@
 //! Resuming after directories have moved: a renamed project or state directory, and a new machine
 //! that has only the checkpoints.
+//!
+//! A world is a job's set of ranks at one time.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,5 +1,7 @@
 //! Day-to-day operation of a manually started cluster: worker names, addresses, access by other
 //! users, file limits, logs and job lists.
+//!
+//! An incarnation is one lifetime of a worker daemon.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,6 +1,9 @@
 //! Tests of network partitions, using network namespaces. A world is a job's process group. The
 //! tests cover a world that temporarily loses its coordinator, ranks that cannot reach each other,
 //! and a world that reconnects after it has been replaced.
+//!
+//! A generation is the number of a world. A shard is one micro-batch of a training step. The ledger
+//! is a job's record of which ranks ran which steps.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

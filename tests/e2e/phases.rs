@@ -4,6 +4,8 @@
 //!
 //! Every survivor must apply every step exactly once. A shard (a fixed slice of the batch) may be
 //! recomputed only if its gradient was lost. The results must match a fault-free run.
+//!
+//! A generation is the number of a world.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,5 +1,8 @@
 //! Ranks that crash repeatedly at the same step. The job fails, and reports the step, the shards,
 //! their samples and the last rank's output.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
+//! micro-batch of a training step.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

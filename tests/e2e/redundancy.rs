@@ -2,6 +2,8 @@
 //! setting determines which failures a job survives without a checkpoint, and does not affect the
 //! results. Sharded state is split into 32 segments. A shadow is a redundant copy of a segment on a
 //! second rank.
+//!
+//! A world is a job's set of ranks at one time, and its generation is its number.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,4 +1,6 @@
 //! Rerunning a job after it was interrupted, changed or finished, or its checkpoint was corrupted.
+//!
+//! A world is a job's set of ranks at one time.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,4 +1,6 @@
 //! Pipeline parallelism and the partition planner. `phases/partitioned.rs` covers rank failures.
+//!
+//! A segment is one of 32 fixed slices of the training state.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,5 +1,7 @@
 //! Straggler handling: a slow rank is reported and gets fewer shards, and the results stay bitwise
 //! identical.
+//!
+//! A shard is one micro-batch of a training step.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

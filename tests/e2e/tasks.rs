@@ -1,5 +1,7 @@
 //! Multi-node runs, launched by Slurm or over SSH. Under Slurm every task runs the same command,
 //! and environment variables identify it. Local processes stand in for the machines.
+//!
+//! A world is a job's set of ranks at one time.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,5 +1,7 @@
 //! `muster run` with the command lines of torchrun. The scripts only print their environment;
 //! `python/tests/test_launcher.py` has those that use PyTorch.
+//!
+//! A world is a job's set of ranks at one time.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,5 +1,7 @@
 //! Several local coordinators in one process tree: `muster train --coordinators 3` with repeated
 //! leader failures, and the persistent, restartable cluster of `muster up`.
+//!
+//! A world is a job's set of ranks at one time.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

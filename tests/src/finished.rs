@@ -1,4 +1,6 @@
 //! The output of a finished `muster train --json`, with helpers to query its events.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::process::ExitStatus;
 

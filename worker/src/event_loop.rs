@@ -1,6 +1,8 @@
 //! The worker's event loop, which is its main task. It passes events from the other tasks to the
 //! agent (the worker's state machine) and executes the agent's outputs. It also buffers
 //! unacknowledged step records and updates the process registry (the on-disk list of processes).
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

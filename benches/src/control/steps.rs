@@ -1,5 +1,7 @@
 //! A training job under repeated leader failover. Checks that each step appears exactly once in the
 //! event stream, and measures the longest pause between steps.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::{Path, PathBuf};

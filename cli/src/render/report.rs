@@ -1,5 +1,8 @@
 //! Reports a run's events as a progress bar on a terminal, as plain lines in a file, or as JSON.
 //! JSON and the final summary go to stdout, everything else to stderr.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. `arena_hash` is
+//! the hash of all parameters.
 
 mod learning_check;
 mod progress;

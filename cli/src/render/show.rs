@@ -1,4 +1,8 @@
 //! Formats job and worker views as aligned text. `muster-client` formats them as JSON.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
+//! micro-batch of a training step. A job's history is an id that increases at each rollback or
+//! resubmission.
 
 use muster_cluster::partition::format_bytes;
 use muster_proto::event::RankTime;

@@ -1,6 +1,9 @@
 //! Handles a submission: creates a job, resumes one (possibly with different settings), starts one
 //! over, or does nothing because the job is running or complete. Jobs are compared by their tables
 //! (resolved settings), without interpreting the keys.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A job's history
+//! is an id that increases at each rollback or resubmission.
 
 mod legacy_rules;
 

@@ -1,5 +1,9 @@
 //! Tests of `apply` that the planner's scenarios do not cover: retries, older worker incarnations,
 //! duplicate commands, and properties of arbitrary command sequences.
+//!
+//! A world is a job's set of ranks at one time, and its generation is its number. A standby is a
+//! process that is waiting to join a job's ranks. A job's history is an id that increases at each
+//! rollback or resubmission.
 
 mod properties;
 mod submit;

@@ -1,5 +1,7 @@
 //! A job as the control plane stores it: its name, resources, stop condition and checkpoint policy.
 //! The training settings are a table that is opaque to the control plane ([`super::table`]).
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::path::PathBuf;
 

@@ -4,6 +4,8 @@
 //! An arrangement is a parallel layout: either pipelines of one or more stages, or data parallelism
 //! with sharded parameters (like FSDP). This module lists the arrangements that the job allows,
 //! estimates the memory and step time of each, and picks the fastest one that fits.
+//!
+//! A segment is one of 32 fixed slices of the training state.
 
 use std::collections::BTreeSet;
 

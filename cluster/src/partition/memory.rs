@@ -1,5 +1,7 @@
 //! Estimates the peak memory that a rank needs for its workload: the shards (micro-batches) and
 //! model sections that it computes. `docs/partitions.md` explains the formulas.
+//!
+//! A segment is one of 32 fixed slices of the training state.
 
 use std::ops::Range;
 

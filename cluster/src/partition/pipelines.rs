@@ -1,5 +1,8 @@
 //! Groups ranks into pipelines, and splits the model's sections (groups of layers) into stages. The
 //! split makes the slowest stage as fast as memory allows.
+//!
+//! A shard is one micro-batch of a training step. An arrangement is a parallel layout: the layers
+//! and micro-batches that each rank computes.
 
 use std::ops::Range;
 

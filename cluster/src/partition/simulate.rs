@@ -1,6 +1,8 @@
 //! Simulates a pipeline schedule using only the rules of [`Op`]. Checks that the schedule is
 //! complete and free of deadlocks, and measures its duration and the number of shards in flight.
 //! Independent of how schedules are built.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

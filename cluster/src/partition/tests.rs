@@ -1,5 +1,8 @@
 //! Tests of pipeline schedules, against the closed-form bubble and the simulator, and of the choice
 //! of arrangement.
+//!
+//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. An
+//! arrangement is a parallel layout: the layers and micro-batches that each rank computes.
 
 use expect_test::expect;
 use proptest::prelude::*;

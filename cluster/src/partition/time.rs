@@ -1,5 +1,7 @@
 //! Estimates the step time of an arrangement (assignment of work to ranks) from measured compute
 //! times and the link's latency and bandwidth.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::ops::Range;
 

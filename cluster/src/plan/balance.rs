@@ -1,5 +1,7 @@
 //! Balances shards across the ranks of a world (the job's current process group), so that a slower
 //! rank gets fewer. The assignment affects the duration of a step but not its results.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,5 +1,8 @@
 //! Tracks the free devices of the connected workers, and chooses between CPUs and GPUs for a job.
 //! `placement` and `standby` pick the individual devices.
+//!
+//! A standby is a process that is waiting to join a job's ranks. An incarnation is one lifetime of
+//! a worker daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,5 +1,7 @@
 //! Excludes workers whose ranks computed incorrect results. The job discards the state on such a
 //! worker and starts no more processes there. The ranks themselves identify the faulty rank.
+//!
+//! A world is a job's set of ranks at one time.
 
 use super::rank_status::RunningJob;
 use crate::command::Command;

@@ -1,5 +1,8 @@
 //! Plans how a world (set of ranks) finishes the step that the previous world started: which shards
 //! each rank contributes, and which state it receives first. `next_world` chooses the ranks.
+//!
+//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
+//! training state. A contribution is the gradient and metrics computed from one micro-batch.
 
 use super::observed_world::CloseReport;
 use crate::ids::{RankId, Step};

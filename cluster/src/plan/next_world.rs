@@ -1,6 +1,9 @@
 //! Plans the world (process group) that replaces a closed one: chooses its ranks, or explains why
 //! it must wait. A standby is a process waiting to join. `interrupted_step` plans the world's first
 //! step.
+//!
+//! A generation is the number of a world. A shard is one micro-batch of a training step. A segment
+//! is one of 32 fixed slices of the training state.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,6 @@
 //! The leader's observations of workers and worlds: the planner's input that is not replicated.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,9 @@
 //! The leader's observations of one world (set of ranks) and its standbys (processes waiting to
 //! join). They are not replicated, so a new leader rebuilds them. This file only records them;
 //! other modules decide how to act.
+//!
+//! A generation is the number of a world. A shard is one micro-batch of a training step. An
+//! incarnation is one lifetime of a worker daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,9 @@
 //! Gang scheduling: finds devices for all ranks of a world (a job's process group) at once, or
 //! explains why the job must wait. The devices must share a numerics class: the same build and
 //! hardware kind. `plan` and `reservations` decide the order in which jobs are served.
+//!
+//! A generation is the number of a world. A shard is one micro-batch of a training step. An
+//! incarnation is one lifetime of a worker daemon.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -10,6 +10,9 @@
 //!                            no surviving rank has a state, and all others have failed
 //!                                  ------------------------------------------> FallBack
 //! ```
+//!
+//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
+//! training state.
 
 use super::next_world::{NextWorld, Survivor, survivors};
 use super::rank_status::{RankStatus, RunningJob};

@@ -1,6 +1,8 @@
 //! Starts and stops the standbys of a running job. A standby is a process that waits to join the
 //! job's next world (process group), either as a new rank or as a hot spare. `recovery` and
 //! `next_world` decide when standbys join.
+//!
+//! An incarnation is one lifetime of a worker daemon.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,7 @@
 //! Straggler detection: the speed that each rank measures, and the ranks that hold up the others.
 //! `balance` rebalances shards from the same measurements.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
 //! The planner's decisions about a single job: keep running, close the world (the job's current
 //! process group), wait, recover or fall back to a checkpoint.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,7 @@
 //! The ledger of a job: a hash chain with one entry for every world (set of ranks) that the job has
 //! had.
+//!
+//! A generation is the number of a world.
 
 use super::hash::FieldHasher;
 use super::world::Placement;

@@ -1,5 +1,8 @@
 //! A world: the ranks of a job at one time, their placement, and the plan for finishing the step
 //! that the previous world started.
+//!
+//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
+//! training state.
 
 use crate::device::Device;
 use crate::ids::{Generation, History, Incarnation, ProcessId, RankId, Step, WorkerName};

@@ -33,6 +33,8 @@
 //! - Rank 0 times the steps and the leader times the worlds, so clock skew affects the result.
 //! - All ranks are assumed to be in the same phase as rank 0.
 //! - If a world closes without losing a rank, only the leader at that time knows when it closed.
+//!
+//! A generation is the number of a world.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
 //! The leader's view of worker streams: the worker on each stream, the time of its last message,
 //! and the orders sent to it. `coordinator/reconciler.rs` decides which orders to send.
+//!
+//! An incarnation is one lifetime of a worker daemon.
 
 use std::collections::BTreeMap;
 

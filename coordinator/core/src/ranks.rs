@@ -1,6 +1,10 @@
 //! The leader's observations of each job's latest world (its current set of ranks): which ranks are
 //! running, listening or done, and which checkpoint files they wrote. This state is not replicated.
 //! A new leader rebuilds it from the workers' hello messages.
+//!
+//! A generation is the number of a world. A segment is one of 32 fixed slices of the training
+//! state. A standby is a process that is waiting to join a job's ranks. The trace is a running hash
+//! of the samples that a job has read. `arena_hash` is the hash of all parameters.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
 //! Explains why a job with running ranks is not completing steps. Each rank reports when it spends
 //! a long time on one activity.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::collections::BTreeMap;
 

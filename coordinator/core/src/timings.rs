@@ -2,6 +2,8 @@
 //! medians, so that a single slow step has no effect. The planner (`muster_cluster::plan`) decides
 //! which ranks are slow. A rank is shown to users as a straggler once it has been slow for a
 //! minute.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,5 +1,10 @@
 //! User-facing views of jobs and workers, built from the replicated state and the leader's
 //! observations.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
+//! micro-batch of a training step. An arrangement is a parallel layout: the layers and
+//! micro-batches that each rank computes. A job's history is an id that increases at each rollback
+//! or resubmission.
 
 use std::collections::{BTreeMap, BTreeSet};
 

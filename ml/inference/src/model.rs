@@ -1,5 +1,7 @@
 //! A trained model, rebuilt from its parameters and its model card. The card is the metadata that
 //! describes the model's architecture and inputs.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use std::fmt;
 use std::path::Path;

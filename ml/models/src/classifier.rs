@@ -3,6 +3,9 @@
 //!
 //! A network is a sequence of sections (groups of layers). With pipeline parallelism, a rank runs
 //! only a range of them.
+//!
+//! A shard is one micro-batch of a training step. A learner is a model as the trainer sees it: it
+//! computes gradients and metrics.
 
 use std::ops::Range;
 

@@ -1,4 +1,6 @@
 //! The [`Family`] trait, which every model family implements, and the types in its signatures.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use std::fmt;
 

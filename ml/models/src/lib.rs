@@ -21,6 +21,8 @@
 //! layers. The job keys, their reference text and their validation are derived from the options.
 //!
 //! Initial values and dropout masks come only from Muster's own random number generator.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 mod build;
 mod canary;

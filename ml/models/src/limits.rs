@@ -1,5 +1,7 @@
 //! All model size limits, used to reject oversized jobs at submission. These are sanity limits that
 //! rule out overflow; they do not reflect any machine's memory.
+//!
+//! A shard is one micro-batch of a training step.
 
 pub use crate::family::ModelSize;
 use crate::family::{ConfigError, SampleShape};

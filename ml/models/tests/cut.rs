@@ -5,6 +5,10 @@
 //!
 //! Each stage has only its own part of the flat parameter buffer. Activations are copied between
 //! stages as they would be between machines.
+//!
+//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
+//! computed from one micro-batch. A learner is a model as the trainer sees it: it computes
+//! gradients and metrics.
 
 mod common;
 

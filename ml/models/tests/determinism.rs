@@ -5,6 +5,10 @@
 //!
 //! The thread count is fixed per process, so the test runs its own binary with different thread
 //! counts and compares the output of the child processes.
+//!
+//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
+//! computed from one micro-batch. A learner is a model as the trainer sees it: it computes
+//! gradients and metrics.
 
 mod common;
 

@@ -1,5 +1,8 @@
 //! Tests for the GPT learner: parameter names, initialization, per-token metrics, causality, bf16
 //! accuracy, and errors instead of panics for invalid batches.
+//!
+//! A contribution is the gradient and metrics computed from one micro-batch. A learner is a model
+//! as the trainer sees it: it computes gradients and metrics.
 
 mod common;
 

@@ -1,5 +1,9 @@
 //! Tests for the classifier learner: parameter names, initialization, deterministic dropout,
 //! metrics, and errors instead of panics for invalid batches.
+//!
+//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
+//! computed from one micro-batch. A learner is a model as the trainer sees it: it computes
+//! gradients and metrics.
 
 mod common;
 

@@ -2,6 +2,8 @@
 //! results on the device must be bitwise identical for any number of ranks. The device is CubeCL's
 //! CPU runtime, which runs the same kernels as a GPU. `muster doctor` checks the kernels on a real
 //! GPU.
+//!
+//! A shard is one micro-batch of a training step.
 
 #![cfg(feature = "cube-cpu")]
 

@@ -1,5 +1,7 @@
 //! Compares one training step each of `gpt` and `resnet` with steps recorded from PyTorch.
 //! `testdata/record_torch_families.py` records them and documents the file's contents.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 mod common;
 

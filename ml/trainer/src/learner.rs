@@ -1,5 +1,7 @@
 //! The trait that a model implements to be trained by Muster. Its parameters are passed in as one
 //! flat buffer.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use std::collections::BTreeMap;
 

@@ -10,6 +10,8 @@
 //!
 //! An *entry* is one named tensor of the model. A *contribution* is the gradient that one
 //! micro-batch produces for an entry, or the new value if the entry is a buffer.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use std::fmt;
 use std::ops::Range;

@@ -7,6 +7,9 @@
 //! ```text
 //!   [receive] forward(run) ... [send | receive] ... backward [send] take(entry) ... metadata
 //! ```
+//!
+//! A contribution is the gradient and metrics computed from one micro-batch. A learner is a model
+//! as the trainer sees it: it computes gradients and metrics.
 
 mod tied;
 

@@ -10,6 +10,8 @@
 //! metrics and a digest of its samples. A contribution depends only on the state, the step and the
 //! shard id, so this module is independent of the number of ranks. See [`crate::checkpoint`] for
 //! checkpoint files.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 mod contribution;
 mod costs;

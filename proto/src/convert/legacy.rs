@@ -1,6 +1,8 @@
 //! Reads jobs from snapshots written before the `Job` message existed. Such a snapshot stores both
 //! the submitted job file and the old build's resolved job. The job file is parsed again. The old
 //! resolved job supplies only the settings that may have changed since submission.
+//!
+//! A shard is one micro-batch of a training step.
 
 use muster_cluster::command::Submission;
 use muster_cluster::job::spec::StopSpec;

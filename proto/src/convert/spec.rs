@@ -2,6 +2,9 @@
 //! messages are stored in the Raft log and snapshots, and sent to ranks. A job is resolved only
 //! once, and every other build reads the result. See [`super::legacy`] for jobs stored by older
 //! builds.
+//!
+//! A shard is one micro-batch of a training step. A job's identity is a fingerprint of the settings
+//! that affect its results.
 
 use std::path::PathBuf;
 

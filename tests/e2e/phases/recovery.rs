@@ -1,6 +1,8 @@
 //! Tests of a second failure during recovery, while the survivors form a new world (process group).
 //! The victim is a surviving rank, the sender or receiver of the state, or the coordinator. Also
 //! covers failures that leave no rank with the state.
+//!
+//! A generation is the number of a world.
 
 use muster_tests::{
     Failpoints, Finished, Point, Sandbox, Signal, Train, eventually, list_processes,

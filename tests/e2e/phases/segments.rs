@@ -2,6 +2,8 @@
 //! each segment has a shadow (a redundant copy) on a second rank. Ranks are killed at each point of
 //! a step, between an update and the exchange of new parameters, and while segments are
 //! redistributed.
+//!
+//! A world is a job's set of ranks at one time, and its generation is its number.
 
 use muster_tests::Point;
 

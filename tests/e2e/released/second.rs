@@ -1,5 +1,8 @@
 //! Data stored by the second release: sharded checkpoints, model files, ledgers and a cluster.
 //! Its PyTorch program is resumed by `python/tests/test_released.py`.
+//!
+//! A world is a job's set of ranks at one time. The ledger is a job's record of which ranks ran
+//! which steps.
 
 use std::fs;
 

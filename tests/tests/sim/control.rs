@@ -2,6 +2,8 @@
 //! Member replacement is in `operator`, and coordinator faults are in `faults`.
 //!
 //! A slot is a numbered machine with a fixed address. At most one coordinator runs in each slot.
+//!
+//! An incarnation is one lifetime of a worker daemon.
 
 use std::collections::BTreeMap;
 

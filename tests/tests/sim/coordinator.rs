@@ -3,6 +3,8 @@
 //! is in `peers`, and with workers in `workers`.
 //!
 //! A slot is a numbered machine that can run one coordinator.
+//!
+//! An incarnation is one lifetime of a worker daemon.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

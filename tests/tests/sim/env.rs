@@ -2,6 +2,8 @@
 //! checker) and the log. Also defines deliberate bugs that the oracle must detect.
 //!
 //! A world is a job's current process group. A segment is one of 32 slices of the optimizer state.
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

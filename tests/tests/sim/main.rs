@@ -15,6 +15,8 @@
 //! its log SIM_GROUP=5 SIM_SEED=7 cargo test -p muster-tests --test sim one_seed -- --nocapture
 //! with five coordinators SIM_SEEDS=0..2000 cargo test -p muster-tests --test sim many_seeds --
 //! --ignored --nocapture ```
+//!
+//! A segment is one of 32 fixed slices of the training state.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,6 +1,9 @@
 //! The model that the simulator trains. Every gradient is a hash of the exact parameter values. A
 //! reordered sum, an extra shard, a repeated step or a stale parameter therefore changes all later
 //! states.
+//!
+//! A shard is one micro-batch of a training step. A learner is a model as the trainer sees it: it
+//! computes gradients and metrics.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,6 +1,8 @@
 //! Wraps the real trainer with checks that compare its state with a fault-free reference run. The
 //! reference is computed without ranks. A segment is one slice of the parameters and their
 //! optimizer state.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,6 +2,9 @@
 //!
 //! A world is the set of ranks of one generation. A history is a numbered sequence of steps, and a
 //! new one starts when the job falls back to a checkpoint.
+//!
+//! A segment is one of 32 fixed slices of the training state. The trace is a running hash of the
+//! samples that a job has read.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;

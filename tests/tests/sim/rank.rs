@@ -1,5 +1,9 @@
 //! A simulated rank process around the real rank engine. It simulates the streams to the worker and
 //! to other ranks, and the time spent computing. The engine makes all decisions.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. An incarnation
+//! is one lifetime of a worker daemon. A feed is the stream that replicates a rank's state to a
+//! joining process. A job's history is an id that increases at each rollback or resubmission.
 
 mod feeds;
 mod links;

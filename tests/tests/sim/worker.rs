@@ -2,6 +2,8 @@
 //! processes, their connections, the streams to the coordinator, and unacknowledged records.
 //!
 //! A slot is a numbered machine that can run one coordinator.
+//!
+//! An incarnation is one lifetime of a worker daemon.
 
 use std::collections::BTreeMap;
 

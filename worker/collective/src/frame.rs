@@ -21,6 +21,8 @@
 //! | 60..64 | CRC-32 (IEEE) of bytes 0..60 and the payload; 0 in shared memory |
 //!
 //! [`crate::reduction`] and [`crate::group`] define when a rank may send each kind of frame.
+//!
+//! A shard is one micro-batch of a training step.
 
 mod parts;
 mod reading;

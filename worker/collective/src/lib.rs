@@ -60,6 +60,9 @@
 //! - Unknown peers and stale generations are rejected and counted.
 //! - Once an operation over device memory returns, nothing accesses its vectors, unless the error
 //!   states that the process must exit.
+//!
+//! A contribution is the gradient and metrics computed from one micro-batch. A rank's holdings are
+//! the partial gradient sums that it has.
 
 pub mod accumulator;
 mod chunks;

@@ -5,6 +5,8 @@
 //! process group, identified by its generation number). A new world reconnects to the same port and
 //! repeats the [`handshake`]. Ranks on the same host use shared memory instead (`tcp/local.rs`).
 //! See `links.rs` for established connections and [`crate::frame`] for the wire format.
+//!
+//! A generation is the number of a world.
 
 pub mod handshake;
 pub(crate) mod local;

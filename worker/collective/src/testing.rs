@@ -1,4 +1,6 @@
 //! Test helpers: values whose sum depends on the order of additions, and reference sums.
+//!
+//! A shard is one micro-batch of a training step.
 
 use muster_cluster::tree::{self, IndexRange};
 

@@ -21,6 +21,8 @@
 //! - No process of a program outlives its rank, regardless of how either one exits.
 //! - A store serves one world, and its contents are discarded with that world.
 //! - An attached program that is killed resumes at the same step.
+//!
+//! The keeper is the process that supervises a user's program.
 
 pub mod attached;
 pub mod environment;

@@ -1,6 +1,8 @@
 //! The settings that `muster run` gives to the ranks on its own node. They are not part of the job,
 //! because nodes may differ in their paths and options. A rank inherits them from its worker, in an
 //! environment variable.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::path::PathBuf;
 

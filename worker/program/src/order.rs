@@ -1,6 +1,8 @@
 //! The order in which a `muster.Run` program reads its samples. Reproduces PyTorch's `randperm`, so
 //! that a job's trace (the running hash of the samples read) can be recomputed without running the
 //! program.
+//!
+//! A shard is one micro-batch of a training step.
 
 use muster_trainer::Progress;
 use rand_mt::Mt;

@@ -1,5 +1,7 @@
 //! Connects a rank to the other ranks of its world (the job's current process group). The hosts are
 //! always connected, and the devices are connected if possible.
+//!
+//! A generation is the number of a world.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,6 +1,8 @@
 //! The server for the feed, a replication stream from a rank to its followers. A follower is a
 //! standby process that copies the training state before it joins the job. Each follower is served
 //! on dedicated threads. [`muster_rank_engine::feed`] decides what each follower receives.
+//!
+//! A job's history is an id that increases at each rollback or resubmission.
 
 pub(crate) mod wire;
 

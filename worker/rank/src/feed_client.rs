@@ -1,6 +1,8 @@
 //! The client for a feed, the stream that replicates another process's training state and steps. It
 //! runs in a follower, a standby process that has not joined the job yet. A dedicated thread reads
 //! from the connection and reconnects for as long as it is needed.
+//!
+//! A job's history is an id that increases at each rollback or resubmission.
 
 use std::io::{self, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};

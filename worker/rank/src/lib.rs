@@ -17,6 +17,8 @@
 //! - No report or record is lost when the daemon restarts.
 //! - Reports distinguish a lost peer, a corrupt file and a job that cannot continue.
 //! - A file that is merely inaccessible ends the process but does not invalidate the checkpoint.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 mod checkpoint_server;
 mod class;

@@ -1,5 +1,7 @@
 //! Builds a trainer from an assignment. The coordinator has already resolved the job, so the rank
 //! only checks that its executable, data and checkpoint are the expected ones.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use std::io;
 use std::path::Path;

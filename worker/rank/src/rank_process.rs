@@ -1,5 +1,8 @@
 //! The implementation of the engine's [`Process`] trait for a real operating system process. Each
 //! future blocks its thread and completes on the first poll.
+//!
+//! A world is a job's set of ranks at one time. A standby is a process that is waiting to join a
+//! job's ranks.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

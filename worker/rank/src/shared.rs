@@ -1,5 +1,7 @@
 //! The state shared by a rank's threads: the engine's state, and the outgoing channels for reports
 //! and records.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::io::Write as _;
 use std::net::TcpStream;

@@ -3,6 +3,8 @@
 //! this; no training is run.
 //!
 //! The CLI separately checks that the recorded process groups form a valid sequence.
+//!
+//! `arena_hash` is the hash of all parameters.
 
 use std::collections::BTreeMap;
 

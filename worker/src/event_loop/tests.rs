@@ -1,5 +1,8 @@
 //! Tests of the event loop. They cover registration changes, and a process that keeps its
 //! connections and log when it moves to a new world (process group).
+//!
+//! A generation is the number of a world. A job's history is an id that increases at each rollback
+//! or resubmission.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};

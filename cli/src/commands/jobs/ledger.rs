@@ -1,6 +1,9 @@
 //! `muster ledger`: prints a job's ledger, which records the steps that each world (process group)
 //! ran. `--verify` checks that the ledger, the checkpoints and the data agree: `muster-client`
 //! validates the list of worlds, and `muster-rank` reads the data and checkpoint files.
+//!
+//! A shard is one micro-batch of a training step. A job's history is an id that increases at each
+//! rollback or resubmission.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,8 @@
 //! `muster plan`: estimates how a model would be partitioned across ranks, without training it. The
 //! command line describes the number of ranks, their memory and their network bandwidth.
+//!
+//! A shard is one micro-batch of a training step. An arrangement is a parallel layout: the layers
+//! and micro-batches that each rank computes.
 
 use std::num::NonZero;
 use std::path::PathBuf;

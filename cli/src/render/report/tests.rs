@@ -1,4 +1,7 @@
 //! Tests of the event lines and the final summary.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A job's history
+//! is an id that increases at each rollback or resubmission.
 
 use super::*;
 

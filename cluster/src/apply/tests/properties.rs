@@ -1,4 +1,8 @@
 //! Properties that hold for any sequence of commands.
+//!
+//! A world is a job's set of ranks at one time, and its generation is its number. The ledger is a
+//! job's record of which ranks ran which steps. A job's history is an id that increases at each
+//! rollback or resubmission.
 
 use std::collections::{BTreeMap, BTreeSet};
 

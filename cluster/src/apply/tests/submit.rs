@@ -1,5 +1,9 @@
 //! Tests of submissions: changed settings, fresh starts, checkpoints left by another log, and jobs
 //! without a live process.
+//!
+//! The ledger is a job's record of which ranks ran which steps. A job's identity is a fingerprint
+//! of the settings that affect its results. A job's history is an id that increases at each
+//! rollback or resubmission.
 
 use super::*;
 use crate::command::Submission;

@@ -1,6 +1,10 @@
 //! Properties that hold after any sequence of events: every decision is valid for its state, no
 //! device is assigned twice, every world is complete, recovery neither loses nor repeats computed
 //! work, and every waiting job has a reason. [`super::ranks`] generates the ranks' reports.
+//!
+//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
+//! training state. A standby is a process that is waiting to join a job's ranks. An incarnation is
+//! one lifetime of a worker daemon.
 
 mod devices;
 mod interrupted_step;

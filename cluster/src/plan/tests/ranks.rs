@@ -1,6 +1,9 @@
 //! A small model of a job's ranks: each rank's step and the gradients that it has computed for that
 //! step. The ranks of a world (process group) differ by at most one step, and compute only their
 //! assigned shards.
+//!
+//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
+//! training state.
 
 use std::collections::BTreeMap;
 

@@ -4,6 +4,10 @@
 //! Each command is derived from the replicated state and the leader's observations. A command is
 //! not proposed again while its previous proposal is in flight. The planner
 //! (`muster_cluster::plan`) decides where a job's ranks run.
+//!
+//! A generation is the number of a world. An incarnation is one lifetime of a worker daemon. A
+//! job's history is an id that increases at each rollback or resubmission. `arena_hash` is the hash
+//! of all parameters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! Applies committed Raft log entries to the cluster state. The result is identical on every
 //! replica.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::sync::Arc;
 

@@ -1,6 +1,8 @@
 //! The coordinator's role in its Raft group: handling replica outputs, leader changes and
 //! membership changes. The `admission` module decides which peers are accepted, and the `snapshots`
 //! module handles snapshots.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::sync::Arc;
 

@@ -2,6 +2,10 @@
 //!
 //! Replaying the log must reproduce each stream byte for byte. Every string generated here is
 //! therefore part of the on-disk format and must not change.
+//!
+//! A world is a job's set of ranks at one time, and its generation is its number. A job's history
+//! is an id that increases at each rollback or resubmission. `arena_hash` is the hash of all
+//! parameters.
 
 use std::sync::Arc;
 

@@ -3,6 +3,9 @@
 //! yet.
 //!
 //! A job's *world* is its current process group. A *standby* is a process waiting to join a world.
+//!
+//! A generation is the number of a world. An incarnation is one lifetime of a worker daemon. A
+//! job's history is an id that increases at each rollback or resubmission.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,6 +5,9 @@
 //! Only one batch of observations is in flight at a time. This preserves their order even if a
 //! batch is dropped and proposed again. Observations that arrive in the meantime join the next
 //! batch.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. An arrangement
+//! is a parallel layout: the layers and micro-batches that each rank computes.
 
 use std::collections::BTreeSet;
 

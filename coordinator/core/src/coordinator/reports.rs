@@ -3,6 +3,10 @@
 //! A report is counted as stale and ignored if it comes from the wrong worker. Reports from an
 //! earlier world (process group) are also ignored, except for those that stay valid until the next
 //! rollback, such as a report that a checkpoint file is durable.
+//!
+//! A generation is the number of a world. A shard is one micro-batch of a training step. A standby
+//! is a process that is waiting to join a job's ranks. An incarnation is one lifetime of a worker
+//! daemon.
 
 use muster_cluster::apply::Refusal;
 use muster_cluster::ids::{Generation, History, JobName, ProcessId, RankId, Step, WorkerName};

@@ -1,6 +1,8 @@
 //! The leader's response to a rank that reports a long-running activity. A stalled step is
 //! published as an event, and the stacks of the blocking rank go to the job's log. A slow step
 //! looks the same as a hang, so no process is killed.
+//!
+//! A world is a job's set of ranks at one time.
 
 use muster_cluster::ids::{JobName, ProcessId};
 use muster_proto::v1;

@@ -1,5 +1,10 @@
 //! Tests of a leader with two workers: its orders, its events, and the messages that each side
 //! resends after a restart.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A standby is a
+//! process that is waiting to join a job's ranks. A feed is the stream that replicates a rank's
+//! state to a joining process. A job's history is an id that increases at each rollback or
+//! resubmission.
 
 mod audits;
 mod checkpoints;

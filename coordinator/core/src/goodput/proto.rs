@@ -1,5 +1,8 @@
 //! Converts goodput accounting (how a job's ranks spent their time) to and from the protobuf
 //! messages stored in snapshots.
+//!
+//! A world is a job's set of ranks at one time, and its generation is its number. A job's history
+//! is an id that increases at each rollback or resubmission.
 
 use muster_proto::v1;
 

@@ -1,5 +1,7 @@
 //! Tests of goodput accounting (how a job's ranks spent their time). The events are scripted, and
 //! the expected totals are calculated independently.
+//!
+//! A world is a job's set of ranks at one time, and its generation is its number.
 
 use super::*;
 

@@ -1,4 +1,6 @@
 //! Tests for the metrics store, using event logs in the format that coordinators write.
+//!
+//! A world is a job's set of ranks at one time.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap should fail the test")]
 

@@ -20,6 +20,8 @@
 //! 3. `stack`, `block`, `attention`, `ops`: forward and backward passes of the transformer blocks.
 //! 4. `embedding` maps tokens to activations, and `head` maps activations to the loss.
 //! 5. `decoder`: incremental decoding for text generation.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 mod attention;
 mod block;

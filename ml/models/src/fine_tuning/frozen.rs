@@ -1,6 +1,9 @@
 //! A learner wrapper for fine-tuning, which loads pretrained weights and freezes layers. A frozen
 //! layer has no gradient and no weight decay, so no optimizer changes it. Its buffers, such as
 //! batch norm statistics, are still updated, as in PyTorch.
+//!
+//! A shard is one micro-batch of a training step. A learner is a model as the trainer sees it: it
+//! computes gradients and metrics.
 
 use std::ops::Range;
 

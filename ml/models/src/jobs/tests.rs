@@ -3,6 +3,8 @@
 //!
 //! Resolving a job file validates it and fills in defaults. The result is a `JobSpec`, whose `work`
 //! field holds the training settings. `work.table` maps each key to its resolved value.
+//!
+//! A shard is one micro-batch of a training step.
 
 mod errors;
 mod identity;
@@ -121,11 +123,11 @@ fn get<'a>(spec: &'a JobSpec, key: &str) -> &'a str {
 }
 
 /// Formats a job's resolved settings, one per line, as `key = value (effect)`. The effect is the
-/// key's `Decides` variant, which says what changing the key does:
+/// key's `Affects` variant, which says what changing the key does:
 ///
 /// - `State`: invalidates the saved training state, so the job cannot resume.
 /// - `Steps`: changes the results of future steps, but the job can resume.
-/// - `Course`: changes only when the job stops or what it reports.
+/// - `StopOrReports`: changes only when the job stops or what it reports.
 /// - `Nothing`: has none of these effects.
 fn format_table(spec: &JobSpec) -> String {
     let lines = spec.work.table.iter();
@@ -180,7 +182,7 @@ fn omitted_keys_get_defaults() {
         optimizer.weight_decay = 0.01 (Steps)
         schedule.kind = constant (Steps)
         schedule.warmup_steps = 0 (Steps)
-        train.epochs = 30 (Course)
+        train.epochs = 30 (StopOrReports)
         train.global_batch_size = 64 (State)
         train.logical_shards = 8 (State)
         train.not_finite = stop (Nothing)

@@ -1,5 +1,7 @@
 //! Single-process training for tests. Shard gradients are summed in the same fixed tree order as on
 //! a cluster, so the results match those of any cluster.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -2,6 +2,8 @@
 //! operations. All vectors are flat, and integer tensors hold arbitrary 32-bit words.
 //!
 //! The `arena_` operations work on the flat parameter buffer, or on a vector of the same length.
+//!
+//! A shard is one micro-batch of a training step.
 #![allow(
     unsafe_code,
     reason = "kernel arguments are built from a raw buffer and an unchecked length"

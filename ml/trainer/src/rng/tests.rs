@@ -1,5 +1,7 @@
 //! Checks the generator against published test vectors, and its distributions against their
 //! closed-form moments.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::collections::BTreeSet;
 

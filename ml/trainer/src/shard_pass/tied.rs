@@ -8,6 +8,9 @@
 //! sparse part = width, number of rows, row indices, row values
 //! ```
 //! All fields are little-endian 32-bit words.
+//!
+//! A contribution is the gradient and metrics computed from one micro-batch. A learner is a model
+//! as the trainer sees it: it computes gradients and metrics.
 
 use muster_tensor::{Device, Indices, Tensor, read_at_once};
 

@@ -1,4 +1,6 @@
 //! Computes a contribution: the gradient of one shard (micro-batch) for the next step.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use std::time::Instant;
 

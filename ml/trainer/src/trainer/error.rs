@@ -1,4 +1,7 @@
 //! The trainer's error type.
+//!
+//! A shard is one micro-batch of a training step. A learner is a model as the trainer sees it: it
+//! computes gradients and metrics.
 
 use muster_cluster::{ShardId, Step};
 

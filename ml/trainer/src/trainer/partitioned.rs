@@ -3,6 +3,8 @@
 //!
 //! The model is computed one section (an indivisible group of layers) at a time, and ranks exchange
 //! the parameters that each section needs. See [`crate::shard_pass`].
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use super::parameters::Storage;
 use super::{Error, StepReport, Trainer};

@@ -2,6 +2,9 @@
 //!
 //! Each step is split into shards (micro-batches). A shard produces a gradient and metadata: its
 //! metrics and a digest of its samples. The trace is the running hash of those digests.
+//!
+//! A contribution is the gradient and metrics computed from one micro-batch. A learner is a model
+//! as the trainer sees it: it computes gradients and metrics.
 
 mod invalid_calls;
 mod not_finite;

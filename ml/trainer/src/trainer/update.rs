@@ -2,6 +2,8 @@
 //! gradients.
 //!
 //! A segment is a fixed, contiguous slice of the flat parameter buffer.
+//!
+//! A shard is one micro-batch of a training step.
 
 use super::parameters::Storage;
 use super::{Error, ExtremeInput, Trainer};

@@ -1,6 +1,8 @@
 //! Checks of the invariants of sharded optimizer state. A segment is lost only if every rank that
 //! held it fails, and no rank retains a segment that is not assigned to it. A segment is one
 //! shard of the optimizer state, and a world is the set of ranks of one generation.
+//!
+//! A generation is the number of a world. A shard is one micro-batch of a training step.
 
 use std::collections::{BTreeMap, BTreeSet};
 

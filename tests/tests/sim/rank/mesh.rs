@@ -1,5 +1,8 @@
 //! Connection setup for a new world (a job's process group). Each rank dials all higher ranks.
 //! Models `worker/collective/src/tcp/mesh.rs`.
+//!
+//! A generation is the number of a world. A job's history is an id that increases at each rollback
+//! or resubmission.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

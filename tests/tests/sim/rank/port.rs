@@ -1,5 +1,7 @@
 //! The interface between the rank engine and the simulator: the state shared by a rank's tasks,
 //! their requests, and the events delivered to them.
+//!
+//! A feed is the stream that replicates a rank's state to a joining process.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;

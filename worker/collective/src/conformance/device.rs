@@ -1,5 +1,8 @@
 //! Tests of reductions over device memory, using fake devices. Results must be bitwise identical to
 //! the fixed-order reference sum and to the host all-reduce. The inputs must remain unmodified.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
+//! micro-batch of a training step. A rank's holdings are the partial gradient sums that it has.
 
 mod failures;
 

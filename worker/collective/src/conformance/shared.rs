@@ -1,5 +1,7 @@
 //! Tests specific to the shared memory transport, and constructors for worlds (process groups) that
 //! use it. A *slot* is a shared buffer that holds one frame.
+//!
+//! A generation is the number of a world.
 
 use std::num::NonZero;
 

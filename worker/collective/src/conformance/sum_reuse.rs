@@ -1,6 +1,9 @@
 //! Tests that partial sums survive a failed operation. The surviving ranks keep their sums, compute
 //! the missing shards, and reduce again in a new generation of the process group. The result must
 //! be bitwise identical to that of an uninterrupted step.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
+//! micro-batch of a training step.
 
 use super::*;
 use crate::values::Subtree;

@@ -1,4 +1,6 @@
 //! Tests specific to the TCP transport: unknown peers, and malformed data on open connections.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};

@@ -8,6 +8,9 @@
 //! 4. The survivors reconnect, take over its shards, and finish the step.
 //!
 //! A [`TestDevice`] implements the device operations and decides how a rank is killed.
+//!
+//! A world is a job's set of ranks at one time, and its generation is its number. A shard is one
+//! micro-batch of a training step. A rank's holdings are the partial gradient sums that it has.
 
 mod report;
 

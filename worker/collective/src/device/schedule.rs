@@ -18,6 +18,8 @@
 //!
 //! A chunk consists of whole blocks, because the global gradient norm is computed block by block.
 //! The partitioning does not affect the results: every element is summed in tree order.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::ops::Range;
 

@@ -1,4 +1,7 @@
 //! Tests of the frame format: the recorded fixture, and every kind of malformed input.
+//!
+//! A world is a job's set of ranks at one time, and its generation is its number. A job's history
+//! is an id that increases at each rollback or resubmission.
 
 use super::*;
 use crate::values::Pool;

@@ -6,6 +6,8 @@
 //! operation would send anyway, so each rank can opt in independently and the results are bitwise
 //! identical. The rank's metadata is sent only by the actual all-reduce call, and no rank can
 //! finish the operation before then.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -12,6 +12,9 @@
 //! | 3 | 0 |
 //! | 4..12, 12..20 | history, generation |
 //! | 20..24, 24..28, 28..32 | sender, receiver, world size |
+//!
+//! A generation is the number of a world. A job's history is an id that increases at each rollback
+//! or resubmission.
 
 use muster_cluster::{Generation, History, RankId};
 

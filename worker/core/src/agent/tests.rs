@@ -1,5 +1,8 @@
 //! Tests of how the agent tracks processes as they start, exit and move between worlds (a job's
 //! successive process groups).
+//!
+//! A generation is the number of a world. A job's history is an id that increases at each rollback
+//! or resubmission.
 
 mod adoption;
 mod streams;

@@ -2,6 +2,8 @@
 //! module chooses the shard and the rank that recomputes it, and finds the faulty ranks if the two
 //! results differ. Every rank reaches the same decision from the same inputs. The consequences for
 //! the job are decided elsewhere.
+//!
+//! A contribution is the gradient and metrics computed from one micro-batch.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,9 @@
 //! reports. The process owns this state and carries out the [`Effects`] of each change.
 //!
 //! A world is the job's current process group. Each new world has a higher generation number.
+//!
+//! A generation is the number of a world. A job's history is an id that increases at each rollback
+//! or resubmission.
 
 mod activity;
 mod handoff;

@@ -1,5 +1,7 @@
 //! The follower task, which keeps a standby process up to date by replicating the training state
 //! and steps of the running ranks. It carries out the decisions of [`crate::follower`].
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -24,6 +24,8 @@
 //!   memory is short, it is released as soon as all ranks have confirmed their copies.
 //! - A rank removes a segment from its reports before it frees the segment.
 //! - A rank that holds a segment also holds that segment's parameters.
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 pub mod applied_step;
 pub mod audit;

@@ -19,6 +19,9 @@
 //!
 //! After closing a generation, a rank applies nothing from it, even if an operation completes. The
 //! holdings that it reported therefore stay valid until it enters a newer generation.
+//!
+//! A shard is one micro-batch of a training step. A standby is a process that is waiting to join a
+//! job's ranks.
 
 mod closing;
 mod holdings;

@@ -17,6 +17,8 @@
 //! - One step behind: only the first sender is asked. It replies with 1, `reduced` and `records`,
 //!   or with 0 if it does not have that step's gradient. After a 0, the rank requests the state.
 //! - Otherwise: each sender sends one part of the state.
+//!
+//! A generation is the number of a world.
 
 mod exchange;
 

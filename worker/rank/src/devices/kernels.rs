@@ -13,6 +13,9 @@
 //! operation differently the first time. The job's first rank on a machine selects the kernels
 //! during its warm-up, while the others wait. When the ranks connect, they compare the hash of a
 //! warm-up gradient to check that their machines chose equivalent kernels ([`mismatched_ranks`]).
+//!
+//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. A
+//! contribution is the gradient and metrics computed from one micro-batch.
 
 mod folder;
 

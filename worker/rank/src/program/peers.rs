@@ -1,5 +1,7 @@
 //! The information that ranks exchange before they start their programs, and the environment that
 //! each rank derives from it.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

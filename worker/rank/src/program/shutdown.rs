@@ -1,5 +1,7 @@
 //! Terminates a script. A script that handles a signal gets that signal and the job's shutdown
 //! timeout, as under torchrun. Other scripts do not delay a restart.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

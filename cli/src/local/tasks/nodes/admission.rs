@@ -1,4 +1,6 @@
 //! The first node's decision whether another node may join, and with which number.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
 //! Checks that every device has at most one process, and that a job gets the kind of device that it
 //! requests.
+//!
+//! A world is a job's set of ranks at one time. An incarnation is one lifetime of a worker daemon.
 
 use std::collections::BTreeSet;
 

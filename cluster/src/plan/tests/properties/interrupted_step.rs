@@ -1,5 +1,8 @@
 //! Checks the recovery plan of a new world (process group) against arbitrary reports from the
 //! previous world's ranks.
+//!
+//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
+//! training state. A contribution is the gradient and metrics computed from one micro-batch.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,6 @@
 //! Checks which standbys (waiting processes) join a recovering world, and generates their progress.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::collections::BTreeSet;
 

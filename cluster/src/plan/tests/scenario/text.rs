@@ -1,4 +1,8 @@
 //! Formats decisions for the scenario files.
+//!
+//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. A
+//! segment is one of 32 fixed slices of the training state. A contribution is the gradient and
+//! metrics computed from one micro-batch.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
 //! Tests in which ranks compute different results for the same shard. The faulty worker can be
 //! identified in one test, but not in the other.
+//!
+//! A shard is one micro-batch of a training step.
 
 use super::*;
 

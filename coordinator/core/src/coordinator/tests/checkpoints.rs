@@ -1,4 +1,6 @@
 //! Tests of damaged, unreadable and unwritable checkpoints.
+//!
+//! A world is a job's set of ranks at one time.
 
 use super::*;
 

@@ -1,4 +1,6 @@
 //! Tests of the exit codes and reasons that are published when a rank fails, exits or pauses.
+//!
+//! A world is a job's set of ranks at one time.
 
 use super::*;
 

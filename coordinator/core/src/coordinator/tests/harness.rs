@@ -1,5 +1,8 @@
 //! The test harness: a coordinator with an in-memory log, whose worker messages are scripted by the
 //! tests.
+//!
+//! A segment is one of 32 fixed slices of the training state. An incarnation is one lifetime of a
+//! worker daemon.
 
 use std::fmt::Display;
 use std::path::PathBuf;

@@ -1,5 +1,7 @@
 //! Tests that missed heartbeats alone do not fail a job's ranks. The tests cover both a silent
 //! worker and a stalled coordinator.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes.
 
 use super::*;
 

@@ -1,6 +1,8 @@
 //! The GPT learner, which computes the model's loss and gradients. The model is a sequence of
 //! sections, the units that pipeline parallelism assigns to ranks: the embedding (section 0), one
 //! section per transformer block, and the output head.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::ops::Range;
 

@@ -1,4 +1,6 @@
 //! Snapshots of the full error messages for invalid job files.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::path::Path;
 

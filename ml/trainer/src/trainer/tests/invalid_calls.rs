@@ -1,6 +1,8 @@
 //! Tests of invalid trainer calls, which must fail and leave the state unchanged.
 //!
 //! A valid step needs metadata for each shard (micro-batch), in shard order.
+//!
+//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use super::*;
 

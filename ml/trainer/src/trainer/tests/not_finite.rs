@@ -3,6 +3,9 @@
 //!
 //! Each shard (micro-batch) reports its first non-finite value in the metadata sent with its
 //! gradient.
+//!
+//! A contribution is the gradient and metrics computed from one micro-batch. A learner is a model
+//! as the trainer sees it: it computes gradients and metrics.
 
 use super::*;
 use crate::clip;

@@ -1,5 +1,8 @@
 //! Tests of failing reductions over device memory: rank loss in every phase, revocation, timeouts
 //! and device failures.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
+//! micro-batch of a training step.
 
 use super::*;
 

@@ -2,6 +2,8 @@
 //!
 //! Transfers between devices have no headers. Without this check, ranks that run different
 //! operations would deadlock or sum unrelated data.
+//!
+//! A shard is one micro-batch of a training step.
 
 use crate::error::Error;
 use crate::membership::Membership;

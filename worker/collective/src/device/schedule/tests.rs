@@ -1,6 +1,9 @@
 //! Property tests for all-reduce schedules. Each element must reach exactly one *owner*, the rank
 //! that sums it. Sender and receiver must agree on each transfer, and the additions must follow the
 //! fixed reduction tree.
+//!
+//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. A
+//! rank's holdings are the partial gradient sums that it has.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,6 @@
 //! Tests of the reports that the agent resends after it reconnects to the coordinator.
+//!
+//! A world is a job's set of ranks at one time.
 
 use super::*;
 

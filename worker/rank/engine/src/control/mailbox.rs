@@ -1,5 +1,7 @@
 //! The mailbox of a standby process, which follows (replicates) running ranks until it joins their
 //! world (process group). It holds coordinator orders and events from the followed processes.
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 use std::collections::VecDeque;
 

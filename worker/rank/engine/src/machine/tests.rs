@@ -1,5 +1,8 @@
 //! Tests of a rank's state machine: the order of its actions, the conditions for its reports, and
 //! what it may do after its world (process group) is closed.
+//!
+//! A generation is the number of a world. A shard is one micro-batch of a training step. A rank's
+//! holdings are the partial gradient sums that it has.
 
 mod reports;
 mod state_transfer;

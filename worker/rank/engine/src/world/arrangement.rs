@@ -1,6 +1,9 @@
 //! Agreement on an arrangement, the parallel layout of a partitioned model (ADR 25). The ranks of a
 //! world (process group) exchange descriptions of their resources and take any missing
 //! measurements. Each rank then runs the planner on the same input.
+//!
+//! A generation is the number of a world. A shard is one micro-batch of a training step. A segment
+//! is one of 32 fixed slices of the training state.
 
 use std::cmp::Reverse;
 

@@ -1,5 +1,8 @@
 //! Validates an assignment from the coordinator and converts it into this rank's plan for a world
 //! (process group).
+//!
+//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
+//! training state. A contribution is the gradient and metrics computed from one micro-batch.
 
 use muster_cluster::tree::{self, IndexRange};
 use muster_proto::{convert, v1};

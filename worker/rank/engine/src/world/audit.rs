@@ -4,6 +4,9 @@
 //!
 //! If a rank is faulty, the process group is closed with a report that names it. That rank's
 //! gradients are discarded, and the next process group recomputes them.
+//!
+//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
+//! computed from one micro-batch.
 
 use muster_cluster::ids::ShardId;
 use muster_trainer::Vector;

@@ -4,6 +4,9 @@
 //! computes its workload either with sharded parameters (`sharded`) or as a pipeline stage
 //! (`staged`). It ends up with the gradient sums for its segments, the slices of the optimizer
 //! state that it holds.
+//!
+//! A world is a job's set of ranks at one time. An arrangement is a parallel layout: the layers and
+//! micro-batches that each rank computes.
 
 mod delivery;
 mod sharded;

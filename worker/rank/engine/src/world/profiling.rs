@@ -1,5 +1,7 @@
 //! Profiles the model's sections (groups of layers) and the network links. The ranks of a
 //! partitioned model use the results to choose a parallel layout.
+//!
+//! A world is a job's set of ranks at one time.
 
 use std::time::Duration;
 

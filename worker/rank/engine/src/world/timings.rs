@@ -1,4 +1,6 @@
 //! A rank's timing measurements and the step records that report them.
+//!
+//! A contribution is the gradient and metrics computed from one micro-batch.
 
 use std::time::Duration;
 

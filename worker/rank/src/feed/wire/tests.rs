@@ -1,5 +1,8 @@
 //! Tests of the feed protocol, which replicates a rank's state to standby processes. They use
 //! recorded bytes and invalid input.
+//!
+//! A shard is one micro-batch of a training step. A standby is a process that is waiting to join a
+//! job's ranks.
 
 use super::*;
 use muster_proto::v1;

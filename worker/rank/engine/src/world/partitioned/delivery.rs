@@ -1,5 +1,7 @@
 //! Delivers the gradient sums of pipeline stages to the ranks that hold the matching segments
 //! (slices) of the optimizer state. [`crate::routes`] plans the transfers.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
