@@ -1,14 +1,19 @@
-"""Tests that optimizer and scheduler state round-trips, and that loading rejects any other type."""
+"""Tests that state round-trips, that any other type is rejected, and of runs without optimizers."""
 
 from __future__ import annotations
 
 import pickle
+import threading
 import unittest
 from collections.abc import Callable
+from types import SimpleNamespace
 
+import muster
 import torch
+from loops import INPUTS, start, train
 from muster._serialize import dumps, loads
 from muster._state import State
+from pipelines import run_program
 from torch import nn, optim
 
 
@@ -64,3 +69,58 @@ class StateTest(unittest.TestCase):
             State([model, optim.SGD(model.parameters(), 0.1), Other()])
         with self.assertRaisesRegex(pickle.UnpicklingError, "print is not allowed in training state"):
             loads(dumps(Other().state_dict()))
+
+    def test_value_that_cannot_be_restored_is_named(self) -> None:
+        cycle: list[object] = []
+        cycle.append(cycle)
+        cases = [
+            (lambda: 0, ", of type function, cannot be saved"),
+            (threading.Lock(), ", of type lock, cannot be saved"),
+            (SimpleNamespace(), ", of type SimpleNamespace, cannot be saved"),
+            (cycle, r"\[0\] refers to its own container"),
+        ]
+        for value, problem in cases:
+            model, optimizer, run = start()
+            run.state["history"] = [1, {"item": value}]
+            with self.assertRaisesRegex(TypeError, rf"run.state\['history'\]\[1\]\['item'\]{problem}"):
+                next(run.steps(count=1))
+            self.assertIsNone(run._host)
+
+            kept = {"items": []}
+            model, optimizer, run = start(SimpleNamespace(state_dict=kept.copy, load_state_dict=kept.update))
+            with self.assertRaisesRegex(TypeError, rf"SimpleNamespace.state_dict\(\)\['items'\]\[0\]{problem}"):
+                train(model, optimizer, run, after=lambda _, kept=kept, value=value: kept["items"].append(value))
+            self.assertEqual(run._state._extra.read()[0]["others"], [{"items": []}])
+
+    def test_k_means_needs_no_optimizer_or_model(self) -> None:
+        def totals(points: torch.Tensor, centers: torch.Tensor) -> dict[str, torch.Tensor]:
+            members = nn.functional.one_hot(torch.cdist(points, centers).argmin(1), len(centers)).float()
+            return {"points": members.T @ points, "counts": members.sum(0)[:, None]}
+
+        def program(has_model: bool) -> torch.Tensor:
+            model = nn.Module()
+            model.register_buffer("centers", INPUTS[:3].clone())
+            run = muster.Run(*[model] * has_model, shards=4)
+            run.state["centers"] = INPUTS[:3].clone()
+            values = model._buffers if has_model else run.state
+            for step in run.steps(INPUTS, 16, 4):
+                for points in step:
+                    step.add(**totals(points, values["centers"]))
+                values["centers"] = step.sums["points"] / step.sums["counts"]
+            return values["centers"]
+
+        expected = INPUTS[:3]
+        for _ in range(4):
+            expected = torch.div(*totals(INPUTS, expected).values())
+        for has_model in (True, False):
+            centers, _, warnings = run_program(lambda has_model=has_model: program(has_model), crashes=[1, 3])
+            # The sums differ only in their order.
+            torch.testing.assert_close(centers, expected, rtol=0, atol=1e-6)
+            self.assertEqual(warnings, [])
+
+    def test_optimizer_that_is_not_passed_is_rejected(self) -> None:
+        model = nn.Linear(1, 1)
+        run = muster.Run(model)
+        optimizer = optim.Adam(model.parameters())
+        with self.assertRaisesRegex(TypeError, f"{type(optimizer).__name__} was not passed to muster.Run"):
+            next(run.steps(count=1))

@@ -1,0 +1,111 @@
+"""Tests that a run does not copy its state, and that evaluation cannot change the state."""
+
+import io
+import unittest
+
+import muster
+import torch
+from loops import DATA, classify, start, train, two_layers
+from muster._trial import _ELEMENTWISE, find_slots
+from pipelines import flat
+from torch import nn, optim
+from torch.profiler import profile
+
+
+def largest_allocation(function):
+    with profile(profile_memory=True) as recording:
+        function()
+    return max(event.cpu_memory_usage for event in recording.events())
+
+
+class CopiesTest(unittest.TestCase):
+    def test_run_allocates_nothing_of_the_size_of_a_parameter(self):
+        model = nn.Linear(1024, 1024)
+        optimizer = optim.AdamW(model.parameters())
+
+        def program():
+            run = muster.Run(model, optimizer, shards=1)
+            next(run.steps(count=1))
+            with run._state.protecting_parameters(run._host.memory_file):
+                model.weight.sum()
+            run._detach()
+
+        self.assertLess(largest_allocation(program), model.weight.numel())
+
+    def test_first_moments_are_created_in_the_memory(self):
+        model, optimizer, run = start()
+
+        def check(_):
+            memory = run._host.memory
+            for value in optimizer.state[model[0].weight].values():
+                self.assertIn(value.data_ptr(), range(memory.data_ptr(), memory.data_ptr() + 4 * len(memory)))
+
+        train(model, optimizer, run, epochs=1, after=check)
+
+    def test_tiny_trial_finds_the_same_slots_as_a_full_one(self):
+        parameters = [nn.Parameter(torch.ones(shape)) for shape in ((), (1,), (2,), (3, 4))]
+        trained = {id(parameter) for parameter in parameters}
+        for kind in _ELEMENTWISE:
+            options = {"momentum": 0.9} if kind in (optim.SGD, optim.RMSprop) else {}
+            tiny, full = (
+                [(id(slot.parameter), *slot[1:]) for slot in find_slots(cls(parameters, 0.1, **options), trained)]
+                for cls in (kind, type("Subclass", (kind,), {}))
+            )
+            self.assertTrue(tiny)
+            self.assertEqual(tiny, full, kind)
+
+    def test_torch_save_writes_only_the_tensors_that_it_is_given(self):
+        model, optimizer, run = start()
+
+        def check(_=None):
+            file = io.BytesIO()
+            torch.save([model.state_dict(), optimizer.state_dict()], file)
+            self.assertLess(file.tell(), 20_000)
+
+        train(model, optimizer, run, after=check)
+        check()
+
+    def test_evaluation_cannot_change_trainable_parameters(self):
+        def weights(dtype, is_changed):
+            torch.manual_seed(0)
+            model = two_layers().to(dtype)
+            optimizer = optim.AdamW(model.parameters(), 0.01)
+            run = muster.Run(model, optimizer, shards=2)
+
+            def measure(_):
+                before = run._host.memory.clone()
+                if is_changed:
+                    model[0].weight.data[3, 1] = 7
+                    model[0].bias.zero_()
+                    model[1].weight.data = torch.ones(3, 8, dtype=dtype)
+                # A crash at this point must find the state intact.
+                self.assertTrue(torch.equal(run._host.memory.view(torch.int32), before.view(torch.int32)))
+                return {}
+
+            run.evaluate(DATA, measure, 1)
+            for step in run.steps(DATA, 16, 3):
+                for x, y in step:
+                    classify(model, x.to(dtype), y).backward()
+                optimizer.step()
+            return flat(model)
+
+        for dtype in (torch.float32, torch.bfloat16):
+            self.assertTrue(torch.equal(weights(dtype, True), weights(dtype, False)), dtype)
+
+    def test_evaluation_that_changes_a_frozen_parameter_is_rejected(self):
+        model = two_layers()
+        model[0].requires_grad_(False)
+        model, optimizer, run = start(model=model)
+        run.evaluate(DATA, lambda _: {"value": model[0].weight.data[3, 1].add_(1)}, 1)
+        with self.assertRaisesRegex(RuntimeError, "an evaluation changed the frozen parameter 0.weight"):
+            train(model, optimizer, run)
+
+    def test_frozen_parameter_may_be_reassigned_only_to_equal_values(self):
+        def reassign(offset):
+            model = two_layers()
+            model[0].requires_grad_(False)
+            train(*start(model=model), after=lambda _: setattr(model[0].bias, "data", model[0].bias + offset))
+
+        reassign(0)
+        with self.assertRaisesRegex(RuntimeError, "0.bias is frozen but has changed"):
+            reassign(1)
