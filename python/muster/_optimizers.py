@@ -72,9 +72,9 @@ class OptimizerState:
                 f"the parameters in a group of {type(self.optimizer).__name__} changed after muster.Run was created;"
                 " keep the groups, and add parameters with optimizer.add_param_group"
             )
-        for member in (member for group in groups[num_initial:] for member in group if member not in self._addable):
+        if undeclared := [member for group in groups[num_initial:] for member in group if member not in self._addable]:
             raise RuntimeError(
-                f"a parameter was added to an optimizer after muster.Run was created ({name_of(member)});"
+                f"a parameter was added to an optimizer after muster.Run was created ({name_of(undeclared[0])});"
                 f" {UNFREEZE_ADVICE}"
             )
 
