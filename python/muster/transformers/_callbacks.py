@@ -28,8 +28,6 @@ class Callbacks(CallbackHandler):
 
     def __init__(self, stock: CallbackHandler) -> None:
         self.__dict__.update(vars(stock))
-        # The callback that last set `should_training_stop`.
-        self.stopped_by = ""
         self._is_training = self._is_muted = False
         self._began_as_first = self._are_trackers_open = False
         self._attributes: dict[tuple[str, str], Any] = {}
@@ -53,18 +51,15 @@ class Callbacks(CallbackHandler):
         """Send ``on_train_begin`` to the callbacks that have not received it as the first rank."""
         if self._are_trackers_open:
             return
-        saved = self.state_dict()
         selected = [one for one in self.callbacks if _is_tracker(one) or not self._began_as_first]
         self._call(selected, "on_train_begin", args, state, TrainerControl())
-        self.load_state_dict(saved)
         self._attributes = dict(self._unsaved_attributes())
         self._are_trackers_open = True
         # The previous first rank may have failed before it sent the latest entries.
         trackers = [one for one in self.callbacks if _is_tracker(one)]
-        for entry in state.log_history:
-            if entry.get("step") == state.global_step:
-                logs = {name: value for name, value in entry.items() if name != "step"}
-                self._call(trackers, "on_log", args, state, TrainerControl(), logs=logs)
+        for entry in [entry for entry in state.log_history if entry.get("step") == state.global_step]:
+            logs = {name: value for name, value in entry.items() if name != "step"}
+            self._call(trackers, "on_log", args, state, TrainerControl(), logs=logs)
 
     def end(self, args: Any, state: Any, control: TrainerControl) -> TrainerControl:
         """Send ``on_train_end``."""
@@ -111,12 +106,8 @@ class Callbacks(CallbackHandler):
     ) -> TrainerControl:
         state.is_world_process_zero = state.is_local_process_zero = is_first()
         handler = copy.copy(self)
-        for callback in callbacks:
-            handler.callbacks, was_stopping = [callback], control.should_training_stop
-            control = CallbackHandler.call_event(handler, event, args, state, control, **kwargs)
-            if control.should_training_stop and not was_stopping:
-                self.stopped_by = type(callback).__name__
-        return control
+        handler.callbacks = callbacks
+        return CallbackHandler.call_event(handler, event, args, state, control, **kwargs)
 
     def _named(self) -> Iterator[tuple[str, Any]]:
         counts: Counter[str] = Counter()

@@ -8,7 +8,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from transformers import TrainerState
+from transformers import TrainerControl, TrainerState
+from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
 from muster._serialize import dumps, loads
@@ -19,6 +20,8 @@ _NAME = re.compile(r"checkpoint-(\d+)")
 _STAGING_PREFIX = "_partial-"
 _TRAINER_STATE_FILE = "trainer_state.json"
 _PROGRESS_FILE = "muster_state.bin"
+# A variable that differs for each `muster run` or `muster submit`.
+_SUBMISSION = "MUSTER_SUBMISSION"
 
 # The time that other ranks wait for the first one to write the best checkpoint.
 _WAIT_S = 60
@@ -44,14 +47,16 @@ class Checkpoints:
             self._write()
 
     def repair(self) -> None:
-        """Finish the last step's checkpoint, in case the previous first rank failed while writing it."""
+        """Finish the last step's checkpoint, in case the previous first rank failed while saving it."""
+        trainer = self._trainer
         for leftover in self._folder.glob(f"{_STAGING_PREFIX}*"):
             shutil.rmtree(leftover, ignore_errors=True)
-        if self._progress.counters.saved_step == self._trainer.state.global_step:
+        if self._progress.counters.saved_step == trainer.state.global_step:
             if self._is_written():
                 self._rotate()
             else:
                 self._write()
+            trainer.callback_handler.on_save(trainer.args, trainer.state, TrainerControl())
 
     def resolve(self, resume: str | os.PathLike[str] | bool) -> str:
         """Return the directory that ``resume_from_checkpoint`` refers to."""
@@ -67,8 +72,8 @@ class Checkpoints:
             raise ValueError(f"cannot resume from {path}, which was saved before the first step; pass None to start")
         return path
 
-    def load(self, path: str, steps_per_epoch: int | None) -> None:
-        """Load the model, the optimizer and the trainer's state from a checkpoint."""
+    def load(self, path: str, steps_per_epoch: int | None) -> bool:
+        """Load the model, the optimizer and the trainer's state. Returns whether this submission wrote them."""
         trainer = self._trainer
         trainer._load_from_checkpoint(path)
         trainer._load_optimizer_and_scheduler(path)
@@ -83,6 +88,7 @@ class Checkpoints:
             self._progress.counters.position = divmod(loaded.global_step, steps_per_epoch)
         elif not supplement:
             self._progress.counters.position = int(loaded.epoch), round(loaded.epoch % 1 * loaded.max_steps)
+        return _SUBMISSION in os.environ and supplement.get("submission") == os.environ[_SUBMISSION]
 
     def finish(self) -> None:
         """After training, load the best model if that is requested, and apply ``save_total_limit=1``."""
@@ -110,7 +116,7 @@ class Checkpoints:
     def _write(self) -> None:
         trainer, path = self._trainer, Path(self._path(self._trainer.state.global_step))
         # The stock code appends to the entry of a class that occurs twice, and fails for one that was added later.
-        exportable = [one for one in trainer.callback_handler.callbacks if hasattr(one, "from_state")]
+        exportable = [one for one in trainer.callback_handler.callbacks if isinstance(one, ExportableState)]
         trainer.state.stateful_callbacks = TrainerState(
             stateful_callbacks=[*exportable, trainer.control]
         ).stateful_callbacks
@@ -123,7 +129,8 @@ class Checkpoints:
                 # The stock code has found the best checkpoint in the staging directory.
                 trainer.state.best_model_checkpoint = best
                 trainer.state.save_to_json(os.path.join(staging, path.name, _TRAINER_STATE_FILE))
-            Path(staging, path.name, _PROGRESS_FILE).write_bytes(dumps(self._progress.supplement()))
+            supplement = {**self._progress.supplement(), "submission": os.environ.get(_SUBMISSION)}
+            Path(staging, path.name, _PROGRESS_FILE).write_bytes(dumps(supplement))
             if path.exists():
                 path.rename(Path(staging, "replaced"))
             Path(staging, path.name).rename(path)

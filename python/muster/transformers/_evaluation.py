@@ -45,10 +45,10 @@ class TrainerEvaluator:
         self._sets: list[_ValidationSet] = []
         self._chunks: list[tuple[Batches, int]] = []
         self._dropped: set[str] = set()
-        if reason := self._divide():
+        # Without a strategy, only a callback can request an evaluation.
+        if trainer.args.eval_strategy != "no" and (reason := self._divide()):
             self._sets, self._chunks = [], []
-            if trainer.args.eval_strategy != "no":
-                warn(f"each evaluation runs on a single rank, because {reason}")
+            warn(f"each evaluation runs on a single rank, because {reason}")
         self.num_chunks = len(self._chunks) or 1
         self.num_samples = sum(one.batches.num_samples for one in self._sets) or 1
 
@@ -83,17 +83,12 @@ class TrainerEvaluator:
             batches = Batches(plain_loader(loader), trainer.args.seed)
             self._sets.append(_ValidationSet("" if key is None else f"{key}_", batches))
             self._chunks += [(batches, index) for index in range(len(batches))]
-        if isinstance(trainer, transformers.Seq2SeqTrainer):
-            settings = {
-                "max_length": trainer.args.generation_max_length,
-                "num_beams": trainer.args.generation_num_beams,
-            }
-            trainer._gen_kwargs = {name: value for name, value in settings.items() if value is not None}
         if trainer.compute_metrics is None or getattr(trainer.args, "predict_with_generate", False):
             return None
         trainer.model.eval()
         with torch.no_grad():
             size = max(len(dumps(self._predict(one.batches, 0))) for one in self._sets) * len(self._chunks)
+        trainer.model.train()
         if size > _MAX_ESTIMATED_BYTES:
             return (
                 f"compute_metrics needs about {size >> 20} MiB of outputs; reduce them in preprocess_logits_for_metrics"
@@ -102,6 +97,13 @@ class TrainerEvaluator:
 
     def _predict(self, batches: Batches, index: int) -> dict[str, Any]:
         trainer, inputs, starts = self._trainer, batches.read(index), batches.epoch(0).starts
+        if is_seq2seq := isinstance(trainer, transformers.Seq2SeqTrainer):
+            # `Seq2SeqTrainer.evaluate` passes its settings to `prediction_step` in this attribute.
+            settings = {
+                "max_length": trainer.args.generation_max_length,
+                "num_beams": trainer.args.generation_num_beams,
+            }
+            trainer._gen_kwargs = {name: value for name, value in settings.items() if value is not None}
         is_loss_only = trainer.compute_metrics is None or trainer.args.prediction_loss_only
         loss, logits, labels = trainer.prediction_step(
             trainer.model, inputs, is_loss_only, ignore_keys=self._ignore_keys
@@ -109,7 +111,6 @@ class TrainerEvaluator:
         if logits is not None and trainer.preprocess_logits_for_metrics is not None:
             logits = trainer.preprocess_logits_for_metrics(logits, labels)
         # The stock Seq2SeqTrainer counts a short last batch like a full one.
-        is_seq2seq = isinstance(trainer, transformers.Seq2SeqTrainer)
         count = trainer.args.eval_batch_size if is_seq2seq else starts[index + 1] - starts[index]
         has_inputs = "inputs" in trainer.args.include_for_metrics
         return {

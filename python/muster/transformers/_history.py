@@ -54,10 +54,10 @@ def checked_dumps(value: Any, owner: str) -> bytes:
         data = dumps(value)
         loads(data)
     except Exception as error:
+        problem = str(error).partition(";")[0]
         raise TypeError(
-            f"{owner} cannot be saved with the training state ({error}); keep only numbers, strings, tensors, lists and"
-            " dicts in it"
-        ) from error
+            f"{owner} cannot be saved ({problem}); use numbers, strings, tensors, lists and dicts"
+        ) from None
     return data
 
 

@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
+from transformers import TrainerControl
 from transformers.trainer_utils import TrainOutput, speed_metrics
 
 from muster._run import Run
@@ -26,6 +27,8 @@ class Loop:
     def __init__(self, trainer: Any, setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
         self._trainer, self._args, self._setup = trainer, trainer.args, setup
         self._resume, self._ignore_keys = resume, ignore_keys
+        # The work that this process has taken part in.
+        self._num_steps = self._num_samples = 0
         self._progress = Progress(trainer)
         self.checkpoints = Checkpoints(trainer, self._progress)
         if resume and self._args.ignore_data_skip:
@@ -55,17 +58,18 @@ class Loop:
             accumulate=batching.num_batches,
             micro_batch_size=batching.per_device,
         )
-        start, num_steps, num_samples = time.time(), 0, 0
+        start = time.time()
         for step in steps:
             self._compute(step)
-            if not num_steps and self._run.is_first:
+            if not self._num_steps and self._run.is_first:
                 self._announce(step)
-            num_steps, num_samples = num_steps + 1, num_samples + step.batch_size
+            self._num_steps += 1
+            self._num_samples += step.batch_size
             if paths := step.gathered.get("resume"):
                 self._load_checkpoint(paths[0])
             else:
                 self._apply(step)
-        return self._finish(speed_metrics("train", start, num_samples=num_samples, num_steps=num_steps))
+        return self._finish(speed_metrics("train", start, num_samples=self._num_samples, num_steps=self._num_steps))
 
     def _compute(self, step: Step) -> None:
         """Run the inner loop. A step that ends by loading a checkpoint computes nothing."""
@@ -97,9 +101,8 @@ class Loop:
         if trainer.state.global_step:
             # The previous step may have been the last one of a shorter run.
             trainer.control.should_training_stop = False
-        elif self._args.eval_on_start:
-            trainer.evaluate(ignore_keys=self._ignore_keys)
-            self._setup.model.train()
+        else:
+            self._evaluate_on_start()
         if step.begins_epoch:
             self._fire("on_epoch_begin")
         self._fire("on_step_begin")
@@ -177,18 +180,26 @@ class Loop:
     def _load_checkpoint(self, path: str) -> None:
         """Replace this step's update with a checkpoint. Every rank does so, even if its script found none."""
         trainer = self._trainer
-        self.checkpoints.load(path, self._setup.steps_per_epoch)
+        is_own = self.checkpoints.load(path, self._setup.steps_per_epoch)
         self._run._skip_to(trainer.state.global_step, *self._progress.counters.position)
-        trainer.control.should_training_stop = False
         if self._run.is_first:
             print(f"resuming from {path} at step {trainer.state.global_step}", file=sys.stderr, flush=True)
+        if is_own:
+            # All ranks were lost, and the script found this run's checkpoint. Finish the step that saved it.
+            self._respond(None)
+        else:
+            trainer.control = TrainerControl()
+            self._evaluate_on_start()
+
+    def _evaluate_on_start(self) -> None:
         if self._args.eval_on_start:
-            trainer.evaluate(ignore_keys=self._ignore_keys)
+            self._trainer.evaluate(ignore_keys=self._ignore_keys)
             self._setup.model.train()
 
     def _become_first(self) -> None:
-        self._trainer.callback_handler.become_first(self._args, self._trainer.state)
-        self.checkpoints.repair()
+        with self._progress.discarding_changes():
+            self._trainer.callback_handler.become_first(self._args, self._trainer.state)
+            self.checkpoints.repair()
 
     def _announce(self, step: Step) -> None:
         ranks = set(step.gathered.get("ranks", [None]))

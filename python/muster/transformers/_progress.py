@@ -1,8 +1,11 @@
 """The trainer's part of the training state. It must be identical on all ranks, so it holds no timings."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from muster._serialize import dumps, loads
 from muster.transformers import _trl
 from muster.transformers._history import PackedHistory
 
@@ -79,16 +82,21 @@ class Progress:
             trainer._total_train_tokens = state_dict["num_tokens"]
         self.num_loads += 1
 
+    @contextmanager
+    def discarding_changes(self) -> Iterator[None]:
+        """Undo the changes of code that runs on only one rank."""
+        saved, num_loads = dumps(self.state_dict()), self.num_loads
+        yield
+        self.load_state_dict(loads(saved))
+        self.num_loads = num_loads
+
     def resume(self, loaded: Any, supplement: dict[str, Any]) -> None:
         """Continue from the ``TrainerState`` of a checkpoint, and from its :meth:`supplement` if it has one."""
-        trainer = self._trainer
         self.load_state_dict({**self.state_dict(), **supplement, "history": b""})
         names = (*_STATE_FIELDS, "log_history", "stateful_callbacks")
-        vars(trainer.state).update({name: getattr(loaded, name) for name in names})
+        vars(self._trainer.state).update({name: getattr(loaded, name) for name in names})
         self.counters.saved_step = None
 
     def supplement(self) -> dict[str, Any]:
         """Return the values that a stock checkpoint lacks, and that a run needs in order to resume exactly."""
-        return {
-            key: value for key, value in self.state_dict().items() if key in ("callbacks", "counters", "num_tokens")
-        }
+        return {key: value for key, value in self.state_dict().items() if key not in ("state", "history")}

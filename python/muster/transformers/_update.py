@@ -10,6 +10,9 @@ from muster._step import Step
 from muster.transformers import _trl
 from muster.transformers._batches import count_labels
 
+# The value that `clip_grad_norm_` adds to the norm.
+_EPSILON = 1e-6
+
 
 def backward(trainer: Any, model: Any, run: Run, step: Step, batch: Any) -> None:
     """Compute the gradient of a micro-batch, weighted so that the step equals one large batch."""
@@ -28,13 +31,12 @@ def clip_gradients(trainer: Any) -> float:
     """Clip the step's gradients, and return their norm before that."""
     if trainer.accelerator.scaler is not None and _has_gradients(trainer):
         trainer.accelerator.scaler.unscale_(trainer.optimizer)
-    parameters = [parameter for parameter in trainer.model.parameters() if parameter.grad is not None]
-    norm = torch.nn.utils.get_total_norm([parameter.grad for parameter in parameters])
-    limit = trainer.args.max_grad_norm or 0
-    # Below the limit, clipping would multiply every element by 1.
-    if limit > 0 and math.isfinite(norm) and limit / (norm + 1e-6) < 1:
-        torch.nn.utils.clip_grads_with_norm_(parameters, limit, norm)
-    return float(norm)
+    gradients = [parameter.grad for parameter in trainer.model.parameters() if parameter.grad is not None]
+    norm = float(torch.stack(torch._foreach_norm(gradients)).norm()) if gradients else 0.0
+    # Unlike `clip_grad_norm_`, this saves a pass over gradients that are below the limit.
+    if math.isfinite(norm) and 0 < (trainer.args.max_grad_norm or 0) < norm + _EPSILON:
+        torch._foreach_mul_(gradients, trainer.args.max_grad_norm / (norm + _EPSILON))
+    return norm
 
 
 def step_optimizer(trainer: Any) -> bool:

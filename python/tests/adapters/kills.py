@@ -25,6 +25,7 @@ import sys
 import tempfile
 import threading
 import traceback
+import warnings
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -154,7 +155,11 @@ def _serve(descriptor, modules):
     with socket.socket(fileno=descriptor) as listener:
         while True:
             connection, _ = listener.accept()
-            if not os.fork():
+            # Only idle threads of native libraries exist, such as that of Arrow's allocator.
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore", DeprecationWarning)
+                is_child = not os.fork()
+            if is_child:
                 break
             connection.close()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
