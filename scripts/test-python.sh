@@ -28,8 +28,10 @@ if [ "${1:-}" = --install-only ]; then
     exit
 fi
 if [ -x "$tools/bin/ruff" ]; then
-    "$tools/bin/ruff" check --no-cache --config python/pyproject.toml python benches examples/pytorch
-    "$tools/bin/ruff" format --no-cache --config python/pyproject.toml --check python benches examples/pytorch
+    "$tools/bin/ruff" check --no-cache --config python/pyproject.toml python benches examples/pytorch \
+        examples/transformers examples/lightning
+    "$tools/bin/ruff" format --no-cache --config python/pyproject.toml --check python benches examples/pytorch \
+        examples/transformers examples/lightning
 else
     echo "SKIPPED: the linter is not there; --install-only fetches it"
 fi
