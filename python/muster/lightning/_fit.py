@@ -44,6 +44,8 @@ class Fit:
         if len(trainer.optimizers) != 1:
             refuse("training without an optimizer", "return one from configure_optimizers")
         limit = None if trainer.num_training_batches == math.inf else trainer.num_training_batches
+        # The last global step whose hooks have run in this process.
+        self._last_ended_step = -1
         self._is_stream = isinstance(loader.dataset, IterableDataset)
         source = IterableData if self._is_stream else IndexedData
         self._data: IndexedData | IterableData = source(loader, per_step, self._seed, limit)
@@ -143,7 +145,10 @@ class Fit:
                 raise SIGTERMException
         self._follow_first_rank()
         if not self._loop.done:
-            raise lone_stop_error()
+            if self._last_ended_step == trainer.global_step:
+                raise lone_stop_error()
+            # This process has loaded the state of a run that had stopped.
+            trainer.should_stop = True
 
     def _step(self, step: Step) -> None:
         num_requested = self._checkpoints.num_requested
@@ -195,6 +200,7 @@ class Fit:
         loop._save_loggers_on_train_batch_end()
         if loop._is_training_done or self._should_stop():
             self._end_epoch()
+        self._last_ended_step = self._trainer.global_step
 
     def _end_epoch(self) -> None:
         self._loop.on_advance_end()

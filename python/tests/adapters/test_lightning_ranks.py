@@ -78,6 +78,12 @@ class Ranks(unittest.TestCase):
             results.append(result)
         self.assertEqual(*results)
 
+    def test_run_that_has_stopped_early_ends_again_with_the_same_results(self):
+        for ranks, kills in [(1, [self.kill("after fit", 0)]), (2, [])]:
+            self.assertEqual(
+                self.train(self.folder(), ranks=ranks, kills=kills)[0]["metrics"], self.expected["metrics"]
+            )
+
     def test_stop_on_one_rank_is_an_error_and_the_run_can_resume(self):
         for when in ("batch", "epoch"):
             with self.subTest(when):
@@ -85,4 +91,6 @@ class Ranks(unittest.TestCase):
                 ended = self.server.run(folder, [SCRIPT, f"stop_alone={when}"], 2, ("--shards", "4"))
                 self.assertNotEqual(ended.code, 0, ended.output)
                 self.assertRegex(ended.output, "trainer.should_stop on another rank, but not on this one")
-                self.assertEqual(self.train(folder, "epochs=10", ranks=2)[0], self.expected)
+                self.assertNotIn("disagree", ended.output)
+                # The job may have failed before its first checkpoint was committed, and then starts another log folder.
+                self.assertEqual(self.train(folder, "epochs=10", ranks=2)[0]["weights"], self.expected["weights"])
