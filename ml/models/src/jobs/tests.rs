@@ -199,7 +199,7 @@ fn omitted_keys_get_defaults() {
                 max: 8,
                 spares: 0,
                 redundancy: Full,
-                partition: Whole,
+                partition: Unpartitioned,
                 device: Cpu,
             },
             CheckpointSpec {
