@@ -1,19 +1,24 @@
 """Deterministic assignment of samples to steps and shards, and batch loading.
 
-A shard is one micro-batch of a training step.
+A shard is one of the fixed number of parts that each batch is split into.
 """
 
 import hashlib
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
+from itertools import chain
 from typing import Any
 
 import torch
 from torch.utils.data import IterableDataset, Subset, TensorDataset, default_collate
 
 from muster._random import seed_for
+
+# The attributes through which PyTorch and Hugging Face Datasets wrap samplers and datasets.
+_WRAPPED = ("batch_sampler", "sampler", "dataset", "_ex_iterable", "ex_iterable")
+_WRAPPED_LISTS = ("datasets", "ex_iterables")
 
 
 @dataclass(frozen=True)
@@ -80,6 +85,10 @@ class Samples(IndexedDataset):
         """Return the sample indices of a shard. Steps take consecutive samples, and may span epoch boundaries."""
         return [index for _, index in self.positions(step, shard, num_shards)]
 
+    def parts(self, step: int, shard: int, num_shards: int) -> list[list[tuple[int, int]]]:
+        """Return the groups of a shard's positions that may be collated together."""
+        return [self.positions(step, shard, num_shards)]
+
     def positions(self, step: int, shard: int, num_shards: int) -> list[tuple[int, int]]:
         """Return the ``(epoch, index)`` pair of each sample in a shard."""
         size = self.batch_size // num_shards
@@ -127,6 +136,44 @@ def read_sample(dataset: Any, index: Any) -> Any:
 def share_of(length: int, number: int, count: int) -> slice:
     """Return one of ``count`` consecutive parts of a sequence, whose lengths differ by at most 1."""
     return slice(length * number // count, length * (number + 1) // count)
+
+
+def shard_of(length: int, shard: int, num_shards: int, full_length: int | None) -> slice:
+    """Return a shard of a batch. BatchNorm needs two samples, so a short batch may leave shards empty."""
+    if full_length and full_length >= 2 * num_shards:
+        num_shards = min(num_shards, max(1, length // 2))
+    return share_of(length, shard, num_shards) if shard < num_shards else slice(0, 0)
+
+
+def count_samples(batch: Any) -> int | None:
+    """Return the length of the first tensor or array in a collated batch, if it has one."""
+    if getattr(batch, "shape", ()):
+        return int(batch.shape[0])
+    if is_dataclass(batch):
+        batch = [getattr(batch, name) for name in batch.__dataclass_fields__]
+    parts = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else ()
+    return next((count for count in map(count_samples, parts) if count is not None), None)
+
+
+def with_wrapped(source: Any) -> list[Any]:
+    """Return a loader, sampler or dataset, followed by all those that it wraps."""
+    found, seen = [source], {id(source)}
+    for outer in found:
+        fields = getattr(outer, "__dict__", {})
+        lists = (fields[name] for name in _WRAPPED_LISTS if isinstance(fields.get(name), list | tuple))
+        for value in chain(map(fields.get, _WRAPPED), *lists):
+            if hasattr(value, "__dict__") and id(value) not in seen:
+                seen.add(id(value))
+                found.append(value)
+    return found
+
+
+def set_epoch(source: Any, epoch: int) -> None:
+    """Call ``set_epoch`` on a loader, sampler or dataset, and on those that it wraps."""
+    # The outermost object comes last, because it may pass another number on.
+    for part in reversed(with_wrapped(source)):
+        if hasattr(part, "set_epoch"):
+            part.set_epoch(epoch)
 
 
 def _collate(dataset: Any, indices: list[int], samples: list[Any]) -> Any:

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from muster._data import IndexedDataset
+from muster._data import IndexedDataset, count_samples
 from muster._loader import Batches
 from muster._rank import ShardResult
 from muster._results import Results, concatenate, means, to_exchanged
@@ -51,24 +51,27 @@ class DatasetEvaluator:
             self._starts = [*range(0, self._samples.length, batch_size), self._samples.length]
         self.num_chunks, self.num_samples = len(self._starts) - 1, self._starts[-1]
 
-    def compute(self, chunk: int) -> dict[str, Any]:
+    def compute(self, chunk: int) -> tuple[int, dict[str, Any]]:
         positions = [(0, sample) for sample in range(self._starts[chunk], self._starts[chunk + 1])]
-        outputs = self._measure(self._samples.read_at(positions))
+        batch = self._samples.read_at(positions)
+        is_batched = not isinstance(self._samples, Batches) or self._samples.loader.batch_sampler is not None
+        weight = len(positions) if is_batched else count_samples(batch) or 1
+        outputs = self._measure(batch)
         if self.compute_metrics is not None:
-            return {name: to_exchanged(name, value, allow_list=True) for name, value in outputs.items()}
+            return weight, {name: to_exchanged(name, value, allow_list=True) for name, value in outputs.items()}
         for name, value in outputs.items():
             if isinstance(value, torch.Tensor) and value.numel() != 1:
                 raise ValueError(
                     f"measure returned {name} with shape {list(value.shape)}; return its mean, or pass compute_metrics"
                     " to run.evaluate"
                 )
-        return {name: float(value) for name, value in outputs.items()}
+        return weight, {name: float(value) for name, value in outputs.items()}
 
     def combine(self, values: list[Any]) -> dict[str, float]:
         if self.compute_metrics is None:
-            chunks = zip(self._starts, self._starts[1:], values, strict=False)
-            return means([Results(end - start, metrics) for start, end, metrics in chunks])
-        return {name: float(value) for name, value in self.compute_metrics(concatenate(values)).items()}
+            return means([Results(weight, metrics) for weight, metrics in values])
+        metrics = self.compute_metrics(concatenate(outputs for _, outputs in values))
+        return {name: float(value) for name, value in metrics.items()}
 
     def finish(self, metrics: dict[str, float]) -> None:
         """Do nothing: the training loop reads ``Run.evaluation``."""

@@ -54,7 +54,7 @@ class Extra:
         """Replace the pickles and the description of the sample order."""
         if len(pickles) > self._capacity:
             raise RuntimeError(
-                f"run.state, the metrics and the state of schedulers grew to {len(pickles)} bytes, but only"
+                f"run.state, the metrics and the state of schedulers and streams grew to {len(pickles)} bytes, but only"
                 f" {self._capacity} are reserved; pass a larger reserve_bytes, or keep less"
             )
         # Clear the remains of a longer value, so that equal states have equal bytes.

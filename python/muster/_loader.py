@@ -1,18 +1,20 @@
 """A ``DataLoader`` as a function of the step and the shard, so that any rank can read any part of any batch.
 
-A shard is one micro-batch of a training step.
+A shard is one of the fixed number of parts that each batch is split into.
 """
 
 import hashlib
 from array import array
+from bisect import bisect_right
 from collections.abc import Iterator
-from itertools import islice
+from contextlib import contextmanager
+from itertools import groupby, islice
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from muster._data import Place, read_sample, share_of, single_threaded
+from muster._data import Place, read_sample, set_epoch, shard_of, single_threaded, with_wrapped
 from muster._random import seed_for
 
 
@@ -38,10 +40,15 @@ class Batches:
                 f"{type(loader.dataset).__name__} is an IterableDataset, whose batches cannot be divided among ranks by"
                 " index; pass a dataset with __len__ and __getitem__"
             )
-        self.loader, self._seed = loader, seed
+        self.loader, self.seed = loader, seed
         self._is_batched = loader.batch_sampler is not None
         self._sampler: Any = loader.batch_sampler if self._is_batched else loader.sampler
-        self._samplers = _nested_samplers(self._sampler)
+        self._samplers = with_wrapped(self._sampler)
+        if distributed := next((each for each in self._samplers if isinstance(each, DistributedSampler)), None):
+            raise TypeError(
+                f"{type(distributed).__name__} gives each rank its own samples, but Muster divides every batch among"
+                " the ranks itself; remove it, and pass shuffle=True and the global batch size to the DataLoader"
+            )
         generators = (getattr(sampler, "generator", None) for sampler in self._samplers)
         self._generators = [(each, each.initial_seed()) for each in generators if isinstance(each, torch.Generator)]
         self._lengths = _length(self._sampler), _length(loader.dataset)
@@ -57,9 +64,11 @@ class Batches:
         self._epochs: dict[int, Epoch] = {}
         first = self.epoch(0)
         if self._list(0).digest != first.digest:
+            sampler = loader.sampler if type(self._sampler) is BatchSampler else self._sampler
             raise ValueError(
-                f"{type(self._samplers[-1]).__name__} yields another order each time, which a restarted rank could not"
-                " reproduce; draw from the global generators of torch, random or numpy, or seed it in set_epoch(epoch)"
+                f"{type(sampler).__name__} yields another order each time, which a restarted rank could not reproduce;"
+                " shuffle a copy of its indices, with the global generators of torch, random or numpy, or with a seed"
+                " from set_epoch(epoch)"
             )
         self.num_samples = len(first.indices)
 
@@ -81,28 +90,28 @@ class Batches:
 
     def read_at(self, positions: list[tuple[int, int]]) -> Any:
         """Collate the samples at ``(epoch, offset)`` pairs of one epoch, identically in every process."""
-        indices, samples = self.epoch(positions[0][0]).indices, []
+        dataset, indices, samples = self.loader.dataset, self.epoch(positions[0][0]).indices, []
         with single_threaded():
-            for epoch, offset in positions:
-                seed_for(self._seed, epoch, offset)
-                samples.append(read_sample(self.loader.dataset, indices[offset]))
+            if self._is_batched and getattr(dataset, "__getitems__", None):
+                seed_for(self.seed, *positions[0])
+                samples = _read_together(dataset, [indices[offset] for _, offset in positions])
+            else:
+                for epoch, offset in positions:
+                    seed_for(self.seed, epoch, offset)
+                    samples.append(read_sample(dataset, indices[offset]))
             return self.loader.collate_fn(samples if self._is_batched else samples[0])
 
     def check_length(self) -> None:
-        """Raise an error if the sampler or the dataset has grown or shrunk."""
-        lengths = _length(self._sampler), _length(self.loader.dataset)
-        for unit, before, now in zip(("batches", "samples"), self._lengths, lengths, strict=True):
-            if before != now:
-                raise _length_error(f"{before} {unit}", now)
+        """Raise an error if the dataset has grown or shrunk. A sampler's length is checked once per epoch."""
+        if (length := _length(self.loader.dataset)) != self._lengths[1]:
+            raise _length_error(f"{self._lengths[1]} samples", length)
 
     def _list(self, number: int) -> Epoch:
         with torch.random.fork_rng([]):
-            seed_for(self._seed, number)
+            seed_for(self.seed, number)
             for generator, initial_seed in self._generators:
                 generator.manual_seed(initial_seed ^ torch.initial_seed())
-            for part in (*self._samplers, self.loader.dataset):
-                if hasattr(part, "set_epoch"):
-                    part.set_epoch(number)
+            set_epoch(self._sampler, number)
             # One more batch than expected reveals a sampler that is longer than it claims.
             batches = islice(self._sampler, self._num_batches + (self._num_batches == self._lengths[0]))
             epoch = Epoch([_plain(index) for index in (batch if self._is_batched else [batch])] for batch in batches)
@@ -119,12 +128,20 @@ class LoaderPlan:
         self._batches, self._accumulate = batches, accumulate
         self.steps_per_epoch = -(-len(batches) // accumulate)
         self.read_at = batches.read_at
+        self._epoch: int | None = None
 
     def place(self, step: int) -> Place:
         """Return the position of a step in its epoch."""
-        self._batches.check_length()
         epoch, index = divmod(step, self.steps_per_epoch)
         return Place(epoch, index, index + 1 == self.steps_per_epoch, len(self._offsets(epoch, index)))
+
+    def select(self, step: int) -> None:
+        """Prepare the dataset for reading a step."""
+        if (epoch := step // self.steps_per_epoch) != self._epoch:
+            self._epoch = epoch
+            seed_for(self._batches.seed, epoch, -1)
+            set_epoch(self._batches.loader.dataset, epoch)
+        self._batches.check_length()
 
     def order_digest(self, step: int) -> bytes:
         """Return a digest of the sample order in a step's epoch."""
@@ -134,7 +151,16 @@ class LoaderPlan:
         """Return the ``(epoch, offset)`` pair of each sample in a shard."""
         epoch, index = divmod(step, self.steps_per_epoch)
         offsets = self._offsets(epoch, index)
-        return [(epoch, offset) for offset in offsets[share_of(len(offsets), shard, num_shards)]]
+        full_length = self._accumulate * self._batches.epoch(epoch).starts[1]
+        return [(epoch, offset) for offset in offsets[shard_of(len(offsets), shard, num_shards, full_length)]]
+
+    def parts(self, step: int, shard: int, num_shards: int) -> list[list[tuple[int, int]]]:
+        """Return a shard's positions, grouped by batch: the samples of different batches may not fit together."""
+        starts, positions = (
+            self._batches.epoch(step // self.steps_per_epoch).starts,
+            self.positions(step, shard, num_shards),
+        )
+        return [list(part) for _, part in groupby(positions, lambda position: bisect_right(starts, position[1]))]
 
     def indices(self, step: int, shard: int, num_shards: int) -> list[Any]:
         """Return the dataset indices of a shard."""
@@ -149,23 +175,33 @@ class LoaderPlan:
 def initialize_worker(loader: DataLoader[Any], number: int, num_workers: int) -> None:
     """Call the loader's ``worker_init_fn`` in a prefetch process, with ``get_worker_info()`` set as it expects."""
     if loader.worker_init_fn is not None:
-        worker = torch.utils.data._utils.worker
-        worker._worker_info = worker.WorkerInfo(id=number, num_workers=num_workers, seed=0, dataset=loader.dataset)
+        _set_worker_info(loader, number, num_workers)
         loader.worker_init_fn(number)
 
 
-def _nested_samplers(sampler: Any) -> list[Any]:
-    """Return a sampler and those that it wraps. Rejects samplers that select the samples of one rank."""
-    found: list[Any] = []
-    while sampler is not None and all(sampler is not known for known in found):
-        if isinstance(sampler, DistributedSampler):
-            raise TypeError(
-                f"{type(sampler).__name__} gives each rank its own samples, but Muster divides every batch among the"
-                " ranks itself; remove the sampler, and pass shuffle=True and the global batch size to the DataLoader"
-            )
-        found.append(sampler)
-        sampler = getattr(sampler, "batch_sampler", getattr(sampler, "sampler", None))
-    return found
+@contextmanager
+def as_only_worker(loader: DataLoader[Any]) -> Iterator[None]:
+    """Make ``get_worker_info()`` describe this process as the loader's only worker, if it is meant to have workers."""
+    previous = torch.utils.data.get_worker_info()
+    if loader.num_workers:
+        _set_worker_info(loader, 0, 1)
+    try:
+        yield
+    finally:
+        torch.utils.data._utils.worker._worker_info = previous
+
+
+def _set_worker_info(loader: DataLoader[Any], number: int, num_workers: int) -> None:
+    worker = torch.utils.data._utils.worker
+    worker._worker_info = worker.WorkerInfo(id=number, num_workers=num_workers, seed=0, dataset=loader.dataset)
+
+
+def _read_together(dataset: Any, indices: list[Any]) -> Any:
+    try:
+        return dataset.__getitems__(indices)
+    except Exception as error:
+        name = type(dataset).__name__
+        raise RuntimeError(f"cannot read samples {indices} of {name}: {type(error).__name__}: {error}") from error
 
 
 def _length(value: Any) -> int | None:

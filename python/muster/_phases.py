@@ -12,8 +12,8 @@ from muster._loader import Batches
 from muster._sources import DatasetSource, IterableSource, LoaderSource, Source, StreamSource
 from muster._stream import Stream
 
-# The number of steps of a run whose length is unknown. The value is part of the wire protocol.
-UNKNOWN_STEPS = (1 << 64) - 1
+# A number of steps from this one on means that a run's length is unknown. The value is part of the wire protocol.
+UNKNOWN_STEPS = 1 << 63
 
 _TRAILER = struct.Struct("<8sQQq")
 
@@ -85,6 +85,7 @@ class Schedule:
     - ``phase``, ``start``: the current phase, and the step at which it began, which skipped batches make negative.
     - ``source``, ``cursor``: the description of its data, and the position in that data.
     - ``samples``, ``epochs``: the totals over all phases.
+    - ``stopped``: the total number of steps that was planned when the run was stopped at the end of a phase.
     """
 
     def __init__(self, position: dict[str, Any]) -> None:
@@ -98,8 +99,10 @@ class Schedule:
 
     @property
     def total_steps(self) -> int:
-        """The upper limit on the number of steps."""
-        return min(sum(phase.num_steps for phase in self.phases), UNKNOWN_STEPS)
+        """The upper limit on the number of steps. It changes with the length of any phase, even if that is unknown."""
+        if all(phase.num_batches is not None for phase in self.phases):
+            return sum(phase.num_steps for phase in self.phases)
+        return UNKNOWN_STEPS + sum(int(phase.num_batches or phase.epochs or 0) for phase in self.phases)
 
     @property
     def plain_dataset(self) -> DatasetSource | None:
@@ -146,6 +149,16 @@ class Schedule:
     def is_complete(self, step: int) -> bool:
         """Return whether the last phase is complete."""
         return self.number + 1 == len(self.phases) and self.is_phase_complete(step)
+
+    def may_begin_next_phase(self, step: int) -> bool:
+        """Return whether the current phase is complete, and the run continues with another."""
+        is_stopped = self._position.get("stopped") == self.total_steps
+        return self.number + 1 < len(self.phases) and self.is_phase_complete(step) and not is_stopped
+
+    def record_stop(self, step: int) -> None:
+        """Keep the next phase from beginning, if the run is stopped at the end of the current one."""
+        if self.may_begin_next_phase(step):
+            self._position["stopped"] = self.total_steps
 
     def begin_next_phase(self, step: int) -> None:
         """Make the next phase the current one, after ``step`` completed steps."""

@@ -1,5 +1,6 @@
 """The public training loop API: ``Run``, and its outer loop over steps."""
 
+import logging
 import os
 import signal
 import sys
@@ -27,6 +28,7 @@ from muster._rank import (
     Status,
     create_host,
 )
+from muster._sources import DatasetSource
 from muster._state import State, Unfreezable
 from muster._step import Driver, Step
 from muster._variables import LoopVariables
@@ -249,7 +251,7 @@ class Run:
     def _connect(self) -> None:
         """Describe the run to the host, and move the state into its memory or load it from there."""
         state, schedule = self._state, self._schedule
-        if plain := schedule.plain_dataset:
+        if isinstance(plain := schedule.phases[0].source, DatasetSource):
             # These keys are stored in checkpoints, and `State.load` quotes them in an error message.
             sizes = {"a dataset of length": plain.num_samples, "batch_size": plain.samples.batch_size}
             state.order = {**sizes, "seed": self._run_seed}
@@ -287,12 +289,12 @@ class Run:
             return
         schedule, step, host = self._schedule, self._current, self._host
         assert step is not None and host is not None
-        phase, is_last = schedule.phases[number], number + 1 == len(schedule.phases)
+        phase = schedule.phases[number]
         phase.source.open(phase.num_steps // len(phase.rounds), host.sockets)
         try:
             variables, first_step = LoopVariables(caller), None
             # A phase ends without a request, so the code before the next loop is part of its last update.
-            while schedule.number == number and (is_last or not schedule.is_phase_complete(self.step)):
+            while schedule.number == number and not schedule.may_begin_next_phase(self.step):
                 answer = self._ask(self._status(**self._status_fields))
                 self._status_fields = {}
                 if answer.action == LOAD_STATE:
@@ -360,6 +362,15 @@ class Run:
         if self._schedule.number > number and not self._is_skipping:
             self._is_skipping = True
             self._detach()
+            logging.getLogger("muster").warning(
+                "warning: this process resumed in phase %s, so the code between earlier loops runs again, and sees the"
+                " weights of step %s; pass any copy of a model that it makes to muster.Run",
+                self._schedule.number + 1,
+                self.step,
+            )
+        elif self._status_fields:
+            # If the program exits instead of entering the next loop, the host keeps this step.
+            self._report_leaving(self._status(**self._status_fields, left="after_update"))
         self._seed(-2)
 
     def _finish(self) -> None:
@@ -391,6 +402,8 @@ class Run:
             self._schedule.record_step(*step._progress)
             if self._evaluates_every_epoch and step.ends_epoch:
                 self.request_evaluation()
+            if self._is_stopping:
+                self._schedule.record_stop(self.step + 1)
         self._state.save()
         if not self._is_counted:
             step._monitor.end_step()
@@ -412,7 +425,7 @@ class Run:
         These look the same here. The rank waits for the program's exit code, and keeps the step only if that is 0.
         """
         step = self._current
-        assert step is not None and self._host is not None
+        assert step is not None
         step._monitor.unwatch()
         if step._is_open or step._gradients.was_refused:
             is_invalid = step._has_diverged or step._gradients.are_parameters_modified()
@@ -420,6 +433,10 @@ class Run:
         else:
             self._complete_step(step)
             status = self._status(**self._status_fields, left="after_update")
+        self._report_leaving(status)
+
+    def _report_leaving(self, status: Status) -> None:
+        assert self._host is not None
         self._detach()
         self._host.report_leaving(self.step, status)
 

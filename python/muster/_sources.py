@@ -1,20 +1,19 @@
 """The sources of training data: a dataset, a loader, streams, or nothing. Each gives any rank any shard of a batch."""
 
-import copy
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from socket import socket
 from typing import Any
 
 from torch.utils.data import DataLoader
 
-from muster._data import Place, Samples, digest, share_of, single_threaded
-from muster._loader import Batches, LoaderPlan, initialize_worker
+from muster._data import Place, Samples, count_samples, digest, shard_of, share_of, single_threaded
+from muster._loader import Batches, LoaderPlan, as_only_worker, initialize_worker
 from muster._prefetch import Prefetcher
 from muster._random import seed_for
-from muster._stream import START, Cursor, Reader, Stream, count_samples, digest_of
+from muster._stream import START, Cursor, Reader, Stream, copy_of, digest_of
 
 # A collated micro-batch, and its number of samples.
 MicroBatch = tuple[Any, int]
@@ -86,12 +85,13 @@ class Source:
 class _MicroBatches:
     """Reads each shard of a plan as a list of micro-batches."""
 
-    def __init__(self, plan: Samples | LoaderPlan, max_size: int | None) -> None:
-        self._plan, self._max_size, self.indices = plan, max_size, plan.indices
+    def __init__(self, plan: Samples | LoaderPlan, max_size: int | None, is_batched: bool = True) -> None:
+        """Without ``is_batched``, each element of the dataset is already a batch."""
+        self._plan, self._max_size, self._is_batched, self.indices = plan, max_size, is_batched, plan.indices
 
     def read(self, step: int, shard: int, num_shards: int) -> list[MicroBatch]:
-        parts = _split(self._plan.positions(step, shard, num_shards), self._max_size)
-        return [(self._plan.read_at(part), len(part)) for part in parts]
+        parts = [part for group in self._plan.parts(step, shard, num_shards) for part in _split(group, self._max_size)]
+        return [_counted(self._plan.read_at(part), len(part) if self._is_batched else None) for part in parts]
 
 
 class IndexedSource(Source):
@@ -102,12 +102,11 @@ class IndexedSource(Source):
         self._plan, self._workers = plan, workers
         self._micro_batches = _MicroBatches(plan, micro_batch_size)
         self._prefetcher: Prefetcher | None = None
+        self._prefetched_batches = range(0)
         self._initialize_worker: Callable[[int, int], None] | None = None
 
     def open(self, num_batches: int, sockets: Sequence[socket]) -> None:
-        if self._workers > 0:
-            arguments = self._workers, self.num_shards, num_batches, sockets, self._initialize_worker
-            self._prefetcher = Prefetcher(self._micro_batches, *arguments)
+        self._num_batches, self._sockets = num_batches, sockets
 
     def close(self) -> None:
         if self._prefetcher:
@@ -119,14 +118,33 @@ class IndexedSource(Source):
         return self._plan.place(number)
 
     def read(self, shard: int) -> ShardData:
-        if self._prefetcher:
-            micro_batches = self._prefetcher.read(self._number, shard)
+        if self._workers > 0:
+            micro_batches = self._start_workers().read(self._number, shard)
         else:
             micro_batches = self._micro_batches.read(self._number, shard, self.num_shards)
         return ShardData(micro_batches, digest(self._indices(shard)), self._report())
 
     def rows(self, shard: int) -> list[int]:
         return [index for index in self._indices(shard) if isinstance(index, int) and index >= 0]
+
+    def _start_workers(self) -> Prefetcher:
+        """Return the workers for the selected batch, after replacing those of another one."""
+        batches = self._batches_of_workers()
+        if self._prefetcher is None or batches != self._prefetched_batches:
+            self.close()
+            arguments = (
+                self._workers,
+                self.num_shards,
+                min(batches.stop, self._num_batches),
+                self._sockets,
+                self._initialize_worker,
+            )
+            self._prefetcher, self._prefetched_batches = Prefetcher(self._micro_batches, *arguments), batches
+        return self._prefetcher
+
+    def _batches_of_workers(self) -> range:
+        """Return the batches that the same worker processes read as the selected one."""
+        return range(self._num_batches)
 
     def _indices(self, shard: int) -> list[Any]:
         return self._plan.indices(self._number, shard, self.num_shards)
@@ -163,8 +181,9 @@ class LoaderSource(IndexedSource):
 
     def __init__(self, batches: Batches, accumulate: int, seed: int, micro_batch_size: int | None, workers: int):
         self._loader_plan = plan = LoaderPlan(batches, accumulate)
-        # Without automatic batching, each sample is already a batch.
-        super().__init__(plan, 1 if batches.loader.batch_sampler is None else micro_batch_size, workers)
+        super().__init__(plan, micro_batch_size, workers)
+        self._is_batched = batches.loader.batch_sampler is not None
+        self._micro_batches = _MicroBatches(plan, micro_batch_size, self._is_batched)
         self._initialize_worker = partial(initialize_worker, batches.loader)
         self.num_samples = batches.num_samples
         self.description = f"a DataLoader with {self.num_samples} samples in {plan.steps_per_epoch} steps, seed={seed}"
@@ -173,13 +192,14 @@ class LoaderSource(IndexedSource):
         return math.ceil(epochs * self._loader_plan.steps_per_epoch)
 
     def seek(self, number: int, cursor: Any) -> Place:
+        self._loader_plan.select(number)
         place = super().seek(number, cursor)
         if place.index and cursor != self._report():
             raise RuntimeError(
                 f"the DataLoader's order in epoch {place.epoch + 1} differs from the one that this run has started, so"
                 " samples would be repeated or skipped; restore the sampler and its seed, or start over with --fresh"
             )
-        return place
+        return place if self._is_batched else replace(place, batch_size=None)
 
     def advance(self, reports: Sequence[Any], place: Place) -> tuple[Any, bool]:
         if any(report != self._report() for report in reports):
@@ -191,6 +211,11 @@ class LoaderSource(IndexedSource):
 
     def cursor_at(self, number: int, epoch: int, index: int) -> Any:
         return self._loader_plan.order_digest(number)
+
+    def _batches_of_workers(self) -> range:
+        # As with a DataLoader, each epoch has new workers, which see the changes that the loop has made to the dataset.
+        first = self._number - self._number % self._loader_plan.steps_per_epoch
+        return range(first, first + self._loader_plan.steps_per_epoch)
 
     def _report(self) -> bytes:
         return self._loader_plan.order_digest(self._number)
@@ -219,8 +244,7 @@ class _SequentialSource(Source):
         return (place.epoch + 1, 0, None), True
 
     def _empty_error(self) -> RuntimeError:
-        advice = "it must start over each time that it is iterated" if self._epoch else "check that it found its files"
-        return RuntimeError(f"the stream has no batch in epoch {self._epoch + 1}; {advice}")
+        return RuntimeError(f"the stream has no batch in epoch {self._epoch + 1}; check that it found its files")
 
 
 class IterableSource(_SequentialSource):
@@ -234,7 +258,14 @@ class IterableSource(_SequentialSource):
         self.description = f"an IterableDataset in batches of {self.batch_size}, seed={seed}"
         # With drop_last, an epoch ends before the first incomplete batch of the loader.
         multiple = size if loader.drop_last else 1
-        self._reader = Reader(lambda: loader.dataset, size * accumulate, limit and limit * size, (seed,), multiple)
+        self._reader = Reader(
+            lambda: loader.dataset,
+            size * accumulate,
+            limit and limit * size,
+            (seed,),
+            multiple,
+            partial(as_only_worker, loader),
+        )
 
     def seek(self, number: int, cursor: Any) -> Place:
         index = super().seek(number, cursor).index
@@ -242,15 +273,16 @@ class IterableSource(_SequentialSource):
         if not self._samples:
             raise self._empty_error()
         self._index = index
-        return Place(self._epoch, index, not self._next[1], len(self._samples))
+        return Place(self._epoch, index, not self._next[1], len(self._samples) if self._loader.batch_size else None)
 
     def read(self, shard: int) -> ShardData:
-        samples, micro_batches = self._samples[share_of(len(self._samples), shard, self.num_shards)], []
+        size, micro_batches = self._loader.batch_size, []
+        samples = self._samples[shard_of(len(self._samples), shard, self.num_shards, size and self.batch_size)]
         seed_for(self._seed, self._epoch, self._index, shard)
         with single_threaded():
             # A shard may be computed again, after the program has changed its samples in place.
-            for part in _split(copy.deepcopy(samples), self._micro_batch_size):
-                micro_batches.append((self._loader.collate_fn(part if self._loader.batch_size else part[0]), len(part)))
+            for part in _split(copy_of(samples), self._micro_batch_size):
+                micro_batches.append(_counted(self._loader.collate_fn(part if size else part[0]), size and len(part)))
         return ShardData(micro_batches, digest_of(samples), self._report(shard))
 
     def _report(self, shard: int) -> Any:
@@ -285,13 +317,17 @@ class StreamSource(_SequentialSource):
             self._readers[shard] = Reader(open_stream, self._accumulate, self._limit, (self._seed, shard))
         batches, cursor = self._readers[shard].read(self._epoch, self._cursors[shard] if self._cursors else START)
         # A shard may be computed again, after the program has changed its batches in place.
-        micro_batches = [(copy.deepcopy(batch), count_samples(batch) or 1) for batch in batches]
+        micro_batches = [_counted(copy_of(batch), None) for batch in batches]
         return ShardData(micro_batches, digest_of(batches), (bool(batches), cursor))
 
     def advance(self, reports: Sequence[Any], place: Place) -> tuple[Any, bool]:
         if not any(has_batches for has_batches, _ in reports):
             raise self._empty_error()
         return self._advance([cursor for _, cursor in reports], place)
+
+
+def _counted(batch: Any, num_samples: int | None) -> MicroBatch:
+    return batch, num_samples or count_samples(batch) or 1
 
 
 def _split(items: list[Any], max_size: int | None) -> list[list[Any]]:

@@ -1,15 +1,17 @@
 """Data that can only be read in sequence. A cursor, saved with each step, lets any rank resume reading it."""
 
+import copy
 import hashlib
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
 from torch import Tensor
 
-from muster._data import single_threaded
+from muster._data import set_epoch, single_threaded, with_wrapped
 from muster._random import seed_for
 from muster._serialize import dumps, loads
 
@@ -17,6 +19,10 @@ from muster._serialize import dumps, loads
 # stream's serialized `state_dict`, or None. An epoch's first position has no digest, because it has not been seen yet.
 Cursor = tuple[int, bytes | None, bytes | None]
 START: Cursor = (0, None, None)
+
+_SCALARS = (int, float, str)
+# The number of nested objects of unknown types whose attributes are hashed, which also ends reference cycles.
+_MAX_DEPTH = 3
 
 
 @dataclass(frozen=True)
@@ -42,9 +48,16 @@ class Reader:
         limit: int | None,
         keys: tuple[int, ...],
         multiple: int = 1,
+        context: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
-        """An epoch has at most ``limit`` elements, rounded down to ``multiple``. ``keys`` seed the stream."""
-        self._multiple = multiple
+        """An epoch has at most ``limit`` elements, rounded down to ``multiple``.
+
+        ``keys`` seed the stream, but only the first one seeds ``open_stream``. Reading happens in ``context``.
+        """
+        self._multiple, self._context = multiple, context
+        # The epoch and digest of the first group that this process read from the start of an epoch.
+        self._first_group: tuple[int, bytes | None] | None = None
+        self._is_repeatable = False
         self._open_stream, self._group_size, self._limit, self._keys = open_stream, group_size, limit, keys
         self._stream: Any = None
         self._initial_state: bytes | None = None
@@ -82,10 +95,13 @@ class Reader:
         count, digest, state = cursor
         self._open(epoch, state)
         self._num_read = count
+        if not self._trusts_state:
+            self._epoch = -1
+            return False
         self._read_group()
         if self._groups[count][0][1] != digest:
             logging.getLogger("muster").warning(
-                "warning: the state_dict of %s does not restore its position exactly, as with a shuffle buffer;"
+                "warning: the state_dict of %s does not restore its position exactly;"
                 " reading and skipping %s batches instead",
                 type(self._stream).__name__,
                 count,
@@ -95,24 +111,48 @@ class Reader:
 
     def _replay(self, epoch: int, count: int) -> None:
         if epoch != self._epoch or count < self._num_read:
+            self._check_repeatable()
             self._open(epoch, None)
         while self._num_read < count:
-            self._next_group()
+            if self._num_read:
+                self._next_group(keep=False)
+            else:
+                self._read_group()
         self._read_group()
 
+    def _check_repeatable(self) -> None:
+        """Raise an error if an iteration has changed the stream, so that a new process would read other data."""
+        if self._first_group is None or self._is_repeatable:
+            return
+        epoch, digest = self._first_group
+        self._open(epoch, None)
+        self._read_group()
+        if self.digest(0) != digest:
+            raise RuntimeError(
+                f"{type(self._stream).__name__} cannot be resumed: it starts differently each time that it is iterated;"
+                " it must start over, shuffle only copies of its own lists, and vary its order through"
+                " set_epoch(epoch) or the global generators"
+            )
+        self._is_repeatable = True
+
     def _open(self, epoch: int, state: bytes | None) -> None:
-        seed_for(*self._keys, epoch)
+        seed_for(self._keys[0], epoch)
         previous, self._stream = self._stream, self._open_stream()
         if self._stream is not previous:
             self._initial_state = self._state()
+            # Hugging Face Datasets omits its shuffle buffer from the state, which one group may not reveal.
+            self._trusts_state &= not any(
+                "BufferShuffled" in type(part).__name__ for part in with_wrapped(self._stream)
+            )
         elif state is None:
             # An epoch must not depend on what this process happened to read before.
             state = self._initial_state
-        if hasattr(self._stream, "set_epoch"):
-            self._stream.set_epoch(epoch)
+        set_epoch(self._stream, epoch)
         if state is not None:
             self._stream.load_state_dict(loads(state))
-        self._elements, self._epoch, self._num_read, self._groups = iter(self._stream), epoch, 0, {}
+        seed_for(*self._keys, epoch, -1)
+        with self._context():
+            self._elements, self._epoch, self._num_read, self._groups = iter(self._stream), epoch, 0, {}
 
     def _state(self) -> bytes | None:
         if not (hasattr(self._stream, "state_dict") and hasattr(self._stream, "load_state_dict")):
@@ -128,19 +168,33 @@ class Reader:
     def _read_group(self) -> None:
         count = self._num_read
         state = self._state() if count else None
-        group = self._next_group()
+        group = self._next_group(keep=True)
         self._groups = {known: value for known, value in self._groups.items() if known == count - 1}
         self._groups[count] = (count, digest_of(group)[:8] if group else b"", state), group
+        if not count and self._first_group is None:
+            self._first_group = self._epoch, self.digest(0)
 
-    def _next_group(self) -> list[Any]:
+    def _next_group(self, keep: bool) -> list[Any]:
         size = self._group_size
         if self._limit is not None:
             size = max(0, min(size, self._limit - self._num_read * size))
         seed_for(*self._keys, self._epoch, self._num_read)
         self._num_read += 1
-        with single_threaded():
-            group = list(islice(self._elements, size))
+        with single_threaded(), self._context():
+            # A stream may reuse an element's memory for the next one.
+            group = [copy_of(element) if keep else None for element in islice(self._elements, size)]
         return group[: len(group) - len(group) % self._multiple]
+
+
+def copy_of(value: Any) -> Any:
+    """Return a deep copy of samples. ``copy.deepcopy`` would copy the whole storage of a tensor view."""
+    if isinstance(value, Tensor):
+        return value.clone()
+    if type(value) is dict:
+        return {key: copy_of(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(item if type(item) in _SCALARS else copy_of(item) for item in value)
+    return copy.deepcopy(value)
 
 
 def digest_of(value: Any) -> bytes:
@@ -151,29 +205,25 @@ def digest_of(value: Any) -> bytes:
     return digest.digest()
 
 
-def _contents(value: Any) -> Iterator[bytes]:
+def _contents(value: Any, depth: int = 0) -> Iterator[bytes]:
     if isinstance(value, Tensor):
         yield dumps(value.to_dense() if value.is_sparse else value)
     elif isinstance(value, Mapping):
-        yield from _contents(list(value.items()))
-    elif isinstance(value, list | tuple) and not all(type(item) in (int, float, str) for item in value):
+        yield from _contents(list(value.items()), depth)
+    elif isinstance(value, list | tuple) and not all(type(item) in _SCALARS for item in value):
         yield b"[%d" % len(value)
         for item in value:
-            yield from _contents(item)
+            yield from _contents(item, depth)
     elif isinstance(value, list | tuple | int | float | str | bytes):
         yield repr(value).encode()
     elif hasattr(value, "tobytes"):
         # A NumPy array or an image. An array of objects holds their addresses.
-        yield from _contents(value.tolist()) if getattr(value, "dtype", None) == "object" else [value.tobytes()]
+        yield from _contents(value.tolist(), depth) if getattr(value, "dtype", None) == "object" else [value.tobytes()]
     elif hasattr(value, "__dataclass_fields__"):
-        yield from _contents([getattr(value, name) for name in value.__dataclass_fields__])
+        yield from _contents([getattr(value, name) for name in value.__dataclass_fields__], depth)
     else:
         yield type(value).__name__.encode()
-
-
-def count_samples(batch: Any) -> int | None:
-    """Return the length of the first tensor or array in a collated batch, if it has one."""
-    if getattr(batch, "shape", ()):
-        return int(batch.shape[0])
-    parts = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else ()
-    return next((count for count in map(count_samples, parts) if count is not None), None)
+        if depth < _MAX_DEPTH:
+            # Private attributes may hold handles and addresses, which differ between processes.
+            public = {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+            yield from _contents(public, depth + 1)

@@ -6,6 +6,7 @@ A shard is one micro-batch of a training step.
 import copy
 import random
 import unittest
+from dataclasses import dataclass
 
 import muster
 import torch
@@ -14,7 +15,15 @@ from loops import DATA, INPUTS, LABELS, captured_warnings, classify, start, two_
 from pipelines import flat, run_program
 from torch import nn, optim
 from torch.nn.utils.rnn import pad_sequence
-from torch.utils.data import DataLoader, DistributedSampler, Sampler, WeightedRandomSampler, get_worker_info
+from torch.utils.data import (
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    Sampler,
+    Subset,
+    WeightedRandomSampler,
+    get_worker_info,
+)
 
 SEQUENCES = [(torch.arange(2 + row * 5 % 7) + row) % 8 for row in range(19)]
 
@@ -157,6 +166,64 @@ class LoaderTest(unittest.TestCase):
                 optimizer.step()
         self.assertEqual((model[0].running_mean.item(), model[0].num_batches_tracked.item()), (1, 1))
 
+    def test_short_last_batch_suits_batch_norm(self):
+        model, optimizer, run = start(model=nn.BatchNorm1d(4))
+        sizes = []
+        with captured_warnings():
+            for step in run.steps(DataLoader(INPUTS[:13], 8), epochs=1):
+                for x in step:
+                    sizes.append(len(x))
+                    model(x).square().mean().backward()
+                optimizer.step()
+        self.assertEqual(sizes, [2, 2, 2, 2, 2, 3])
+
+    def test_datasets_follow_the_epoch_in_every_phase_and_worker(self):
+        class Epochs(Dataset):
+            epoch = scale = 0
+
+            def set_epoch(self, epoch):
+                self.epoch = epoch
+
+            def __getitem__(self, _):
+                return self.epoch + self.scale
+
+        for workers in 0, 2:
+            dataset, seen, run = Epochs(), [], start()[2]
+            loader = DataLoader(Subset(dataset, [0, 1]), 1, num_workers=workers)
+            for phase in run.steps(loader, epochs=2), run.steps(loader, epochs=2):
+                for step in phase:
+                    dataset.scale = 10 * step.epoch
+                    seen += [int(batch) for batch in step]
+            self.assertEqual(seen, [0, 0, 11, 11] * 2)
+
+    def test_samples_of_different_batches_are_not_collated_together(self):
+        rows = [torch.zeros(length) for length in (1, 1, 1, 2, 2, 2)]
+        run = muster.Run(shards=1)
+        shapes = [batch.shape for step in run.steps(DataLoader(rows, 3), epochs=1, accumulate=2) for batch in step]
+        self.assertEqual(shapes, [(3, 1), (3, 2)])
+
+    def test_ready_made_batches_are_weighted_by_their_size(self):
+        @dataclass
+        class Batch:
+            values: torch.Tensor
+
+        batches = [Batch(torch.zeros(9)), Batch(torch.full([1], 10.0))]
+        loader = DataLoader(batches, None)
+        for data in loader, muster.Stream(lambda shard, _: batches[shard : shard + 1]):
+            run = muster.Run(shards=2)
+            run.evaluate(loader, lambda batch: {"mean": batch.values.mean()}, every=1)
+            for step in run.steps(data, epochs=1, accumulate=2):
+                for batch in step:
+                    run.log(mean=batch.values.mean())
+            self.assertEqual((run.means, run.evaluation), ({"mean": 1}, {"mean": 1}))
+
+    def test_getitems_reads_a_micro_batch_at_once(self):
+        class Together(list):
+            def __getitems__(self, rows):
+                return [max(rows)] * len(rows)
+
+        self.assertEqual(train(DataLoader(Together(range(8)), 8), epochs=1)[1][0][3], [1, 1, 3, 3, 5, 5, 7, 7])
+
     def test_evaluation_after_each_epoch(self):
         model, optimizer, run = start()
         losses, loader = [], DataLoader(DATA, 6)
@@ -196,7 +263,7 @@ class LoaderTest(unittest.TestCase):
             rows.append(0)
             return torch.tensor(batch)
 
-        with self.assertRaisesRegex(RuntimeError, "length changed from 4 batches to 5"):
+        with self.assertRaisesRegex(RuntimeError, "length changed from 16 samples to 20"):
             train(DataLoader(rows, 4, collate_fn=grow), epochs=1)
         for other, message in [
             (DataLoader(range(12), 4), "started with a DataLoader with 16 samples in 4 steps"),

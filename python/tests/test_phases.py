@@ -54,15 +54,28 @@ class PhaseTest(unittest.TestCase):
             self.assertEqual(events, ["head"] * num_head_steps + ["begin"] + ["everything"] * 3 + ["noise"] * 2)
             self.assertEqual(expected[0][1:], (0.005, num_head_steps + 5))
             found = run_program(lambda: three_phases(restarted_events, break_at), range(9))  # noqa: B023
-            self.assertEqual((found, restarted_events), (expected, events))
+            self.assertEqual((found[:2], restarted_events), (expected[:2], events))
+            self.assertEqual(expected[2], [])
+            self.assertIn("resumed in phase 2, so the code between earlier loops runs again", found[2][0])
 
     def test_stop_skips_later_phases(self):
-        _, _, run = start()
-        for phase in run.steps(count=3), run.steps(count=3):
-            for step in phase:
-                list(step)
-                run.stop()
-        self.assertEqual(run.step, 1)
+        for count in 1, 3:
+            _, _, run = start()
+            for phase in run.steps(count=count), run.steps(count=3, begin=self.fail):
+                for step in phase:
+                    list(step)
+                    run.stop()
+            self.assertEqual(run.step, 1)
+
+    def test_adding_a_phase_does_not_hide_changed_data(self):
+        def program(*batch_sizes):
+            _, _, run = start()
+            for phase in [run.steps(DATA, batch_size, 2) for batch_size in batch_sizes]:
+                for step in phase:
+                    list(step)
+
+        with self.assertRaisesRegex(RuntimeError, "started with batch_size 4, but the value is now 8"):
+            run_program(lambda: program(4), [2], lambda: program(8, 8))
 
     def test_misuse_is_explained(self):
         _, _, run = start()

@@ -11,7 +11,7 @@ import muster
 import torch
 from loops import INPUTS, LABELS, classify, start
 from pipelines import flat, run_program
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 
 class Rows(IterableDataset):
@@ -99,6 +99,39 @@ class StreamTest(unittest.TestCase):
                     self.assertEqual(found[:2], expected[:2])
                     self.assertTrue(kind is Buffered or not found[2], found[2])
 
+    def test_stream_may_reuse_its_memory_and_ask_for_its_worker_and_epoch(self):
+        class Reusing(IterableDataset):
+            def set_epoch(self, epoch):
+                self.epoch = epoch
+
+            def __iter__(self):
+                row = torch.tensor(0)
+                for number in range(4):
+                    yield row.fill_(number + 4 * self.epoch)
+
+        class ByWorker(Reusing):
+            def __iter__(self):
+                return itertools.islice(super().__iter__(), get_worker_info().id, None, get_worker_info().num_workers)
+
+        for data in (
+            DataLoader(ByWorker(), 2, num_workers=2),
+            muster.Stream(lambda shard, _: DataLoader(Rows([]) if shard else Reusing(), 1)),
+        ):
+            self.assertEqual([row for step in train(data, epochs=2)[1] for row in step[2]], list(range(8)))
+
+    def test_state_of_a_hugging_face_shuffle_buffer_is_not_used(self):
+        class BufferShuffledExamplesIterable:
+            pass
+
+        def stream():
+            rows = Resumable(range(16))
+            rows._ex_iterable = BufferShuffledExamplesIterable()
+            return DataLoader(rows, 2)
+
+        Rows.num_read = 0
+        run_program(lambda: train(stream(), epochs=1), [6])
+        self.assertEqual(Rows.num_read, 14 + 16)
+
     def test_stream_with_a_state_is_not_read_again(self):
         Rows.num_read = 0
         run_program(lambda: train(DataLoader(Resumable(range(16)), 2), epochs=1), [6])
@@ -119,10 +152,16 @@ class StreamTest(unittest.TestCase):
             def state_dict(self):
                 return {"open": lambda: None}
 
+        class InPlace(Rows):
+            def __iter__(self):
+                random.shuffle(self.rows)
+                return iter(self.rows)
+
         once = iter(torch.arange(16)[:, None])
         for data, options, message in [
             (DataLoader(Rows([]), 2), {"count": 1}, "no batch in epoch 1; check that"),
-            (muster.Stream(lambda *_: once), {"epochs": 2}, "no batch in epoch 2; it must start over"),
+            (muster.Stream(lambda *_: once), {"epochs": 2}, "it must start over"),
+            (DataLoader(InPlace(range(16)), 4), {"epochs": 2}, "InPlace cannot be resumed: it starts differently"),
             (DataLoader(Unsavable(range(4)), 2), {"count": 1}, "cannot save the state_dict of Unsavable"),
             (per_shard(Rows), {"epochs": 0.5}, "must be a whole number"),
             (Rows(range(4)), {"epochs": 1, "batch_size": 4}, "a DataLoader or a muster.Stream"),

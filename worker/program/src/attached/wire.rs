@@ -52,7 +52,7 @@ pub(super) struct Hello {
     /// The number of tensors that are parameters or buffers. Each shard (micro-batch) produces a
     /// gradient or a new value for these.
     pub(super) num_of_model: usize,
-    /// The upper limit on the number of steps, or `u64::MAX` if it is unknown.
+    /// The upper limit on the number of steps, or at least 2^63 if it is unknown.
     pub(super) total_steps: u64,
     /// The number of samples in a typical step.
     pub(super) batch_size: u32,

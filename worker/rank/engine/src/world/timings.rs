@@ -20,6 +20,9 @@ pub(crate) struct StepTimes {
     pub(super) rank_timings: Vec<RankTimings>,
 }
 
+/// A number of steps from this one on means that the job ends when its data does.
+const UNKNOWN_STEPS: u64 = 1 << 63;
+
 impl StepTimes {
     /// Returns empty timings, for a step that other ranks computed.
     pub(crate) fn empty(now: Duration) -> Self {
@@ -88,7 +91,7 @@ impl<P: Process> Work<P> {
             reduce_ms: millis(times.reduced - times.contributed),
             update_ms: millis(end - times.reduced),
             total_steps: match self.rules.total_steps {
-                u64::MAX => 0,
+                UNKNOWN_STEPS.. => 0,
                 total_steps => total_steps,
             },
             data_ms: data_us / f64::from(saturating_u32(times.rank_timings.len()).max(1)) / 1000.0,
