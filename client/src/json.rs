@@ -4,6 +4,8 @@
 //! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
 //! micro-batch of a training step. The ledger is a job's record of which ranks ran which steps. A
 //! job's history is an id that increases at each rollback or resubmission.
+//!
+//! An incarnation is one lifetime of a worker daemon.
 
 use muster_proto::event::{Event, RankTime};
 use muster_proto::v1;

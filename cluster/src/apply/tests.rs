@@ -4,6 +4,9 @@
 //! A world is a job's set of ranks at one time, and its generation is its number. A standby is a
 //! process that is waiting to join a job's ranks. A job's history is an id that increases at each
 //! rollback or resubmission.
+//!
+//! A shard is one micro-batch of a training step. An incarnation is one lifetime of a worker
+//! daemon.
 
 mod properties;
 mod submit;

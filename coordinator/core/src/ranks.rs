@@ -5,6 +5,9 @@
 //! A generation is the number of a world. A segment is one of 32 fixed slices of the training
 //! state. A standby is a process that is waiting to join a job's ranks. The trace is a running hash
 //! of the samples that a job has read. `arena_hash` is the hash of all parameters.
+//!
+//! A shard is one micro-batch of a training step. A rank's holdings are the partial gradient sums
+//! that it has. A job's history is an id that increases at each rollback or resubmission.
 
 use std::collections::BTreeMap;
 

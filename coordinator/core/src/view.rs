@@ -5,6 +5,9 @@
 //! micro-batch of a training step. An arrangement is a parallel layout: the layers and
 //! micro-batches that each rank computes. A job's history is an id that increases at each rollback
 //! or resubmission.
+//!
+//! An incarnation is one lifetime of a worker daemon. A job's identity is a fingerprint of the
+//! settings that affect its results.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -83,7 +83,7 @@ pub fn inspect_file(path: &Path, digest: &str, hints: &DataHints) -> Result<Insp
 /// is in [`Inspection::unusable_reason`].
 ///
 /// # Errors
-/// See [`inspection`].
+/// See [`inspect_file`].
 pub fn find(path: &Path, hints: &DataHints) -> Result<Inspection, DataError> {
     let (bytes, compression) = read_head(path)?;
     (hints.format.inspect)(

@@ -3,6 +3,8 @@
 //! on dedicated threads. [`muster_rank_engine::feed`] decides what each follower receives.
 //!
 //! A job's history is an id that increases at each rollback or resubmission.
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 pub(crate) mod wire;
 

@@ -3,6 +3,8 @@
 //! from the connection and reconnects for as long as it is needed.
 //!
 //! A job's history is an id that increases at each rollback or resubmission.
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 use std::io::{self, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};

@@ -3,6 +3,8 @@
 //! A world is a job's set of ranks at one time, and its generation is its number. The ledger is a
 //! job's record of which ranks ran which steps. A job's history is an id that increases at each
 //! rollback or resubmission.
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

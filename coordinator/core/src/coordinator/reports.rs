@@ -7,6 +7,8 @@
 //! A generation is the number of a world. A shard is one micro-batch of a training step. A standby
 //! is a process that is waiting to join a job's ranks. An incarnation is one lifetime of a worker
 //! daemon.
+//!
+//! An arrangement is a parallel layout: the layers and micro-batches that each rank computes.
 
 use muster_cluster::apply::Refusal;
 use muster_cluster::ids::{Generation, History, JobName, ProcessId, RankId, Step, WorkerName};

@@ -1,5 +1,7 @@
 //! Simulated feeds. A feed is the stream that replicates a rank's state and steps to a follower (a
 //! standby process that has not joined the job yet). Models `worker/rank/src/{feed,call}.rs`.
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

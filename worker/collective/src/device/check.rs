@@ -11,6 +11,8 @@
 //!
 //! A world is a job's set of ranks at one time, and its generation is its number. A shard is one
 //! micro-batch of a training step. A rank's holdings are the partial gradient sums that it has.
+//!
+//! A contribution is the gradient and metrics computed from one micro-batch.
 
 mod report;
 

@@ -1,6 +1,8 @@
 //! The last step that a rank applied, in a form that another process can replay. It is sent to
 //! ranks that are one step behind after a failure, and to followers (standby processes that
 //! replicate the state).
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 use muster_proto::v1;
 use muster_trainer::{ShardMetadata, Training};

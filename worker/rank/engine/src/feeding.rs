@@ -1,5 +1,7 @@
 //! Copies parts of a rank's state for its followers, the standby processes that replicate the state
 //! before they join. [`crate::feed`] decides which follower receives which part.
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 use crate::error::{RankError, fatal};
 use crate::feed::{OutgoingPart, Ticket};

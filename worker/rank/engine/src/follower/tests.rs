@@ -1,5 +1,7 @@
 //! Tests of a follower, a standby process that replicates the state of the running ranks: how it
 //! catches up, and how it recovers from lost connections.
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 use super::*;
 

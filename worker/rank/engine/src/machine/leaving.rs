@@ -55,7 +55,7 @@ impl RankMachine {
     }
 
     /// Whether this world stops training although the job is not finished. If so, completion is not
-    /// reported at [`NextAction::End`](super::Next::End).
+    /// reported at [`NextAction::End`](super::NextAction::End).
     #[must_use]
     pub fn is_suspended(&self) -> bool {
         self.leave_outcome == LeaveOutcome::Suspended
