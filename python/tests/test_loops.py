@@ -187,7 +187,7 @@ def train(
     If ``crash_at`` is set, simulate a crash during that step's update and return a host to resume from.
     """
     run = muster.Run(job.model, job.optimizer, *job.others, shards=shards)
-    with mock.patch("muster._run.create_host", return_value=host) if host else mock.MagicMock():
+    with mock.patch("muster._loop.create_host", return_value=host) if host else mock.MagicMock():
         for step in run.steps(DATA, batch_size=6, epochs=3):
             for words, values in step:
                 job.backward(words, values)
@@ -320,7 +320,7 @@ class MisuseTest(unittest.TestCase):
         assert isinstance(run._host, InProcessHost)
         run._host.step = 0
         with (
-            mock.patch("muster._run.create_host", return_value=run._host),
+            mock.patch("muster._loop.create_host", return_value=run._host),
             self.assertRaisesRegex(RuntimeError, "length 4, .* 3"),
         ):
             next(muster.Run(self.model, self.optimizer).steps(TensorDataset(torch.zeros(3, 1)), 2, 4))

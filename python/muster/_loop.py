@@ -1,0 +1,331 @@
+"""The outer training loop: carries out the host's instructions, and moves through the phases of a run."""
+
+import logging
+import os
+import signal
+from collections.abc import Generator
+from types import FrameType
+from typing import Any
+
+import torch
+
+from muster._evaluation import ON_REQUEST, DatasetEvaluator, Evaluation, Evaluator
+from muster._first_rank import FirstRank
+from muster._monitor import Warnings
+from muster._numerics import numerics
+from muster._phases import Schedule
+from muster._random import seed
+from muster._rank import (
+    COMBINE,
+    EVALUATE,
+    EVALUATED,
+    FINISH,
+    LOAD_STATE,
+    Answer,
+    Host,
+    ShardResult,
+    Status,
+    create_host,
+)
+from muster._sources import DatasetSource
+from muster._state import State
+from muster._step import Driver, Step
+from muster._variables import LoopVariables
+
+
+class OuterLoop:
+    """The implementation of :class:`muster.Run`, without its public methods."""
+
+    def __init__(self, state: State, seed: int, shards: int, not_finite: str) -> None:
+        self._state = state
+        self._schedule = Schedule(self._state.position)
+        self._run_seed, self._shards, self._not_finite = seed, shards, not_finite
+        self._host: Host | None = None
+        self._current: Step | None = None
+        self._warnings = Warnings()
+        self._first_rank = FirstRank(self._state, self._warnings)
+        self._is_stopping = False
+        # Whether the current step has been counted in `step`.
+        self._is_counted = True
+        # The number of phases whose loops the program has entered.
+        self._num_entered = 0
+        # Whether the program is skipping phases that the run completed before this process had its state.
+        self._is_skipping = False
+        self._has_finished = False
+        # The description of the last update, until it is sent to the host.
+        self._status_fields: dict[str, Any] = {}
+        self._evaluation: Evaluation | None = None
+        self._evaluates_every_epoch = False
+        self.step = 0
+        """The number of completed steps."""
+
+    def _request_stop(self) -> None:
+        self._is_stopping = True
+        if self._current is not None and self._current._results is not None:
+            # Passing the request on with the shard keeps it from being lost with this process.
+            self._current._results.stop = True
+
+    def _set_evaluator(self, evaluator: Evaluator, every: int = ON_REQUEST) -> None:
+        if self._evaluation is not None or self._host is not None:
+            raise RuntimeError("call run.evaluate only once, before run.steps; compute all metrics in one function")
+        self._evaluation = Evaluation(evaluator, every)
+
+    def _skip_to(self, batch: int, epoch: int, index: int) -> None:
+        """After the first step's inner loop, continue a loader at another batch, as a framework's checkpoint says."""
+        assert self._current is not None and not self._current._is_open and self.step == 0 < batch
+        cursor = self._schedule.skip_to(batch, epoch, index)
+        self._current._progress = (cursor, *self._current._progress[1:])
+
+    def _connect(self) -> None:
+        """Describe the run to the host, and move the state into its memory or load it from there."""
+        state, schedule = self._state, self._schedule
+        if isinstance(plain := schedule.phases[0].source, DatasetSource):
+            # These keys are stored in checkpoints, and `State.load` quotes them in an error message.
+            sizes = {"a dataset of length": plain.num_samples, "batch_size": plain.samples.batch_size}
+            state.order = {**sizes, "seed": self._run_seed}
+        state.describe_order = lambda: schedule.trailer(self._run_seed)
+        state.plan_layout()
+        hello = {
+            "tensors": state.tensors,
+            "num_of_model": state.num_model_tensors,
+            "total_steps": schedule.total_steps,
+            "batch_size": schedule.phases[0].source.batch_size or 1,
+            "num_with_gradient": len(state.parameters),
+            "num_samples": sum(phase.source.num_samples for phase in schedule.phases),
+            "numerics": numerics(state.parameters[0][1].device if state.parameters else torch.device("cpu")),
+            "evaluation": self._evaluation and self._evaluation.hello(),
+        }
+        host = self._host = create_host(hello, self._shards, state.num_elements, state.num_elements + state.length)
+        for phase in schedule.phases:
+            phase.source.check_shards(host.num_shards)
+        self._attach(host.step is not None)
+        self.step = host.step or 0
+        schedule.check_position(self.step)
+        parts = state, host, schedule, self._warnings, host.not_finite or self._not_finite
+        self._current = Step(Driver(*parts, lambda: self.step, self._seed, self._report_shard, self._request_stop))
+
+    def _attach(self, has_state: bool) -> None:
+        assert self._host is not None
+        self._state.attach(self._host.memory[self._state.num_elements :], has_state)
+
+    def _detach(self) -> None:
+        assert self._host is not None
+        self._state.detach(self._host.memory_file)
+
+    def _steps(self, number: int, caller: FrameType) -> Generator[Step, None, None]:
+        if not self._enter_phase(number):
+            return
+        schedule, step, host = self._schedule, self._current, self._host
+        assert step is not None and host is not None
+        phase = schedule.phases[number]
+        phase.source.open(phase.num_steps // len(phase.rounds), host.sockets)
+        try:
+            variables, first_step = LoopVariables(caller), None
+            # A phase ends without a request, so the code before the next loop is part of its last update.
+            while schedule.number == number and not schedule.may_begin_next_phase(self.step):
+                answer = self._ask(self._status(**self._status_fields))
+                self._status_fields = {}
+                if answer.action == LOAD_STATE:
+                    continue
+                if answer.action == FINISH:
+                    self._finish()
+                    return
+                self._print_notices()
+                first_step = self.step if first_step is None else first_step
+                step._begin(answer)
+                step._monitor.watch()
+                self._is_counted = False
+                # Random numbers drawn before the inner loop must also be the same on every rank.
+                self._seed(-1)
+                yield step
+                if step._is_open:
+                    raise RuntimeError("the inner loop must run to completion, but this step still has samples left")
+                if self._num_entered > number + 1:
+                    raise RuntimeError(f"phase {number + 1} cannot continue, because a later phase has begun")
+                self._complete_step(step)
+                step._gradients.end_step(keep_unused=len(phase.rounds) == 1)
+                if first_step:
+                    variables.warn_if_changed(first_step)
+        finally:
+            step._monitor.unwatch()
+            phase.source.close()
+        if schedule.number < number:
+            # The run went back to an earlier phase. Only a restart, which the rank performs, can return to its loop.
+            os.kill(os.getpid(), signal.SIGKILL)
+        self._leave_phase(number)
+
+    def _enter_phase(self, number: int) -> bool:
+        """Prepare the state for a phase's loop. Returns False if the run is already past that phase."""
+        if number != self._num_entered:
+            raise RuntimeError(
+                f"the loop over phase {number + 1} started before that over phase {self._num_entered + 1}; each call of"
+                " run.steps adds a phase, so iterate over all of them in order"
+            )
+        self._num_entered += 1
+        schedule = self._schedule
+        if self._has_finished:
+            return False
+        if number == 0:
+            self._connect()
+        elif schedule.number < number:
+            assert self._current is not None
+            if self._current._is_open:
+                raise RuntimeError("to end a phase early, leave its loop after the inner loop and optimizer.step()")
+            schedule.phases[number - 1].source.close()
+            self._current._gradients.end_step(keep_unused=False)
+            schedule.begin_next_phase(self.step)
+            if begin := schedule.phases[number].begin:
+                begin()
+            self._state.save()
+        elif schedule.number == number:
+            # Discard the changes that the code between the loops has made again.
+            self._attach(has_state=True)
+            self._is_skipping = False
+        if schedule.number > number:
+            self._leave_phase(number)
+        return schedule.number == number
+
+    def _leave_phase(self, number: int) -> None:
+        """Prepare for the code between two loops. If it has already run once, it only gets copies of the tensors."""
+        if self._schedule.number > number and not self._is_skipping:
+            self._is_skipping = True
+            self._detach()
+            logging.getLogger("muster").warning(
+                "warning: this process resumed in phase %s, so the code between earlier loops runs again, and sees the"
+                " weights of step %s; pass any copy of a model that it makes to muster.Run",
+                self._schedule.number + 1,
+                self.step,
+            )
+        elif self._status_fields:
+            # If the program exits instead of entering the next loop, the host keeps this step.
+            self._report_leaving(self._status(**self._status_fields, left="after_update"))
+        self._seed(-2)
+
+    def _finish(self) -> None:
+        assert self._host is not None
+        self._has_finished = True
+        self._detach()
+        self._seed(self._host.num_shards)
+        if self._state.notices:
+            self._warnings.warn(
+                "settings",
+                f"the optimizer's or scheduler's settings have changed, but the run had already ended at step"
+                f" {self.step}; raise epochs to continue it, or start over with --fresh",
+            )
+        for name, parameter in self._state.parameters:
+            if parameter.isnan().any():
+                self._warnings.warn("NaN", f"{name} contains NaN after the last step; lower the learning rate")
+
+    def _complete_step(self, step: Step) -> None:
+        """Save the state after an update."""
+        step._gradients.check_update()
+        if step._gradients.discarded:
+            self._warnings.warn(
+                "discarded",
+                f"an earlier gradient of {step._gradients.discarded} was discarded, because each step starts without"
+                " gradients; call optimizer.zero_grad() if that is intended, or raise batch_size and shards to"
+                " accumulate",
+            )
+        if not self._is_counted:
+            self._schedule.record_step(*step._progress)
+            if self._evaluates_every_epoch and step.ends_epoch:
+                self._state.position["evaluate"] = True
+            if self._is_stopping:
+                self._schedule.record_stop(self.step + 1)
+        self._state.save()
+        if not self._is_counted:
+            step._monitor.end_step()
+            self.step += 1
+            self._is_counted = True
+        self._status_fields = step._gradients.status()
+
+    def _status(self, **fields: Any) -> Status:
+        requests = {
+            "stop": self._is_stopping,
+            "evaluate": "evaluate" in self._state.position,
+            "exhausted": self._schedule.is_complete(self.step) and self.step < self._schedule.total_steps,
+        }
+        return Status(self._state.means, {**requests, **fields})
+
+    def _leave(self) -> None:
+        """Handle a loop that ends in the middle of an iteration: by ``break``, ``return`` or an exception.
+
+        These look the same here. The rank waits for the program's exit code, and keeps the step only if that is 0.
+        """
+        step = self._current
+        assert step is not None
+        step._monitor.unwatch()
+        if step._is_open or step._gradients.was_refused:
+            is_invalid = step._has_diverged or step._gradients.are_parameters_modified()
+            status = self._status(left="invalid" if is_invalid else "before_update")
+        else:
+            self._complete_step(step)
+            status = self._status(**self._status_fields, left="after_update")
+        self._report_leaving(status)
+
+    def _report_leaving(self, status: Status) -> None:
+        assert self._host is not None
+        self._detach()
+        self._host.report_leaving(self.step, status)
+
+    def _print_notices(self) -> None:
+        while self._state.notices:
+            notice = self._state.notices.pop(0)
+            self._warnings.warn(notice, f"resuming at step {self.step}: {notice}")
+
+    def _seed(self, shard: int, micro_batch: int = 0) -> None:
+        """Seed from the run's seed, the step and the shard. After the last shard, all ranks use the same seed."""
+        step = self.step + self._schedule.num_skipped
+        key = (self._run_seed * 1_000_003 + step) * 1_000_003 + shard + micro_batch * 2_654_435_761
+        seed(key % (1 << 62))
+
+    def _report_shard(self, result: ShardResult) -> Answer:
+        """Report a shard, and return the next action for the inner loop."""
+        assert self._current is not None
+        answer = self._ask(result)
+        while answer.action == LOAD_STATE:
+            answer = self._ask(self._status())
+            self._current._seek()
+        return answer
+
+    def _ask(self, done: ShardResult | Status) -> Answer:
+        """Return the next action for the training loop, after any evaluation. `LOAD_STATE` is already carried out."""
+        assert self._host is not None
+        while True:
+            answer = self._host.ask(self.step, done)
+            self._first_rank.on_answer(answer)
+            if answer.action in (EVALUATE, COMBINE):
+                done = self._evaluate(answer, self._host.num_shards)
+            elif answer.action == EVALUATED:
+                self._finish_evaluation(answer.metrics)
+                done = self._status()
+            else:
+                if answer.action == LOAD_STATE:
+                    self.step, self._is_stopping = answer.step, False
+                    self._state.load()
+                    self._schedule.check_position(self.step)
+                return answer
+
+    def _evaluate(self, answer: Answer, num_shards: int) -> ShardResult:
+        evaluation = self._evaluation
+        assert evaluation is not None and self._host is not None
+        self._seed(num_shards + 1 + answer.shard)
+        if answer.action == EVALUATE:
+            with self._state.protecting_parameters(self._host.memory_file):
+                return evaluation.chunk(answer.shard, self._state.modules)
+        metrics, evaluator = evaluation.combine(answer.payloads), evaluation.evaluator
+        if isinstance(evaluator, DatasetEvaluator) and evaluator.compute_metrics is None and evaluator.num_chunks > 1:
+            self._warnings.check_metric_names(metrics, "pass compute_metrics to run.evaluate")
+        return ShardResult(0, metrics=metrics)
+
+    def _finish_evaluation(self, metrics: dict[str, float]) -> None:
+        assert self._evaluation is not None
+        position = self._state.position
+        self._state.evaluation = metrics
+        # After a failure, the ranks that have already finished an evaluation repeat it with those that have not.
+        if self._evaluation.every == ON_REQUEST and position.get("evaluated") != self.step:
+            position["evaluated"] = self.step
+            self._seed(-3)
+            self._evaluation.evaluator.finish(metrics)
+        position.pop("evaluate", None)
+        self._state.save()
