@@ -13,6 +13,7 @@ In the script:
     kill_point("forward", step, is_first)
 """
 
+import gc
 import importlib
 import json
 import os
@@ -151,6 +152,8 @@ def _serve(descriptor, modules):
 
     # Creating the first optimizer imports about as much as torch itself.
     torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 0.1)
+    # A collection in a child would otherwise visit, and so copy, every object of the imported modules.
+    gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(fileno=descriptor) as listener:
         while True:

@@ -18,8 +18,7 @@ TIMINGS = ("_runtime", "_per_second", "_time")
 @functools.cache
 def server():
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
-    models = (f"transformers.models.{name}.modeling_{name}" for name in ("gpt2", "bert", "t5"))
-    started = ForkServer("torch", "transformers.trainer_seq2seq", *models, "peft", "trl.trainer.sft_trainer")
+    started = ForkServer("transformers_preload")
     atexit.register(started.close)
     return started
 
