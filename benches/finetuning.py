@@ -1,0 +1,161 @@
+"""Compare Muster with DDP under torchrun when fine-tuning distilgpt2 on two ranks.
+
+PYTHONPATH=python python benches/finetuning.py MUSTER {memory,speed,pause} [--api ...] [--method ...] [--rounds N]
+
+The loop is a muster.Run with one shard per rank. The trainer is muster.transformers.Trainer with its default shards,
+beside transformers.Trainer at the same global batch. The two systems alternate, and ratios are taken within a round.
+Memory is measured in separate runs, because sampling it slows them down.
+"""
+
+import argparse
+import itertools
+import os
+import re
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+SCRIPT = Path(__file__).resolve().with_name("finetuning_script.py")
+BATCH_SIZES = {"loop": 2, "trainer": 8}
+# The first steps allocate memory, and are not timed.
+WARM_UP_STEPS = 2
+KILL_AT_STEP = 5
+SAMPLING_INTERVAL_S = 0.05
+
+
+@dataclass(frozen=True)
+class Case:
+    """A configuration that both systems run."""
+
+    muster: str
+    api: str
+    method: str
+    batch_size: int
+    num_steps: int
+
+
+@dataclass(frozen=True)
+class Result:
+    """The measurements of one run. Times are by step, for the process that took part in every step."""
+
+    step_s: dict[int, float]
+    compute_s: dict[int, float]
+    peak_bytes: int
+
+
+def descendants(root: int) -> list[int]:
+    """Return a process and all processes below it."""
+    parents = {}
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):
+            parents[int(stat.parent.name)] = int(stat.read_text().rpartition(")")[2].split()[1])
+    found = [root]
+    for pid in found:
+        found += [child for child, parent in parents.items() if parent == pid]
+    return found
+
+
+def memory_bytes(root: int) -> int:
+    """Return the memory of a process tree. Shared pages count once, and memfd pages count even if unmapped."""
+    private, memfds = 0, {}
+    for pid in descendants(root):
+        with suppress(OSError):
+            sizes = re.findall(r"Pss_(?:Anon|File): +(\d+) kB", Path(f"/proc/{pid}/smaps_rollup").read_text())
+            private += 1024 * sum(map(int, sizes))
+            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+                with suppress(OSError):
+                    if os.readlink(descriptor).startswith("/memfd:"):
+                        stat = descriptor.stat()
+                        memfds[stat.st_ino] = 512 * stat.st_blocks
+    return private + sum(memfds.values())
+
+
+def run(case: Case, system: str, *, samples_memory: bool = False, kills: bool = False) -> Result:
+    """Run the script to completion under one of the two launchers."""
+    if system == "muster":
+        shards = ["--shards", "2"] if case.api == "loop" else []
+        launcher = [case.muster, "run", "--nproc", "2", *shards, "--", sys.executable]
+    else:
+        launcher = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
+    with tempfile.TemporaryDirectory() as folder:
+        command = [*launcher, str(SCRIPT), system, case.api, case.method, f"--folder={folder}"]
+        command += [f"--batch-size={case.batch_size}", f"--steps={case.num_steps}"]
+        command += [f"--kill-at={KILL_AT_STEP}"] if kills else []
+        paths = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
+        variables = {"MUSTER_STATE": f"{folder}/state", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
+        log, peak_bytes = Path(folder, "log"), 0
+        with log.open("w") as output:
+            process = subprocess.Popen(command, stdout=output, stderr=output, cwd=folder, env=os.environ | variables)
+        while samples_memory and process.poll() is None:
+            peak_bytes = max(peak_bytes, memory_bytes(process.pid))
+            time.sleep(SAMPLING_INTERVAL_S)
+        if process.wait() != 0 or kills != Path(folder, "killed").exists():
+            sys.exit(f"{' '.join(command)} failed:\n{log.read_text()}")
+        lines = re.findall(r"clock (\d+) (\d+) ([\d.]+) ([\d.]+)", log.read_text())
+    survivor = statistics.mode(pid for pid, *_ in lines)
+    times = {int(step): (float(end), float(compute)) for pid, step, end, compute in lines if pid == survivor}
+    steps = range(WARM_UP_STEPS + 1, case.num_steps + 1)
+    step_s = {step: times[step][0] - times[step - 1][0] for step in steps}
+    return Result(step_s, {step: times[step][1] for step in steps}, peak_bytes)
+
+
+def measure_memory(case: Case) -> dict[str, float]:
+    ddp, muster = (run(case, system, samples_memory=True).peak_bytes / 1e9 for system in ("ddp", "muster"))
+    return {"DDP GB": ddp, "Muster GB": muster, "ratio": muster / ddp}
+
+
+def measure_speed(case: Case) -> dict[str, float]:
+    ddp, muster = (
+        case.batch_size / statistics.median(run(case, system).step_s.values()) for system in ("ddp", "muster")
+    )
+    return {"DDP samples/s": ddp, "Muster samples/s": muster, "ratio": muster / ddp}
+
+
+def measure_pause(case: Case) -> dict[str, float]:
+    """Kill the second rank's program after a backward pass. A pause is the time that a step takes beyond the usual."""
+    result = run(case, "muster", kills=True)
+    before = range(WARM_UP_STEPS + 1, KILL_AT_STEP)
+    usual = statistics.median(result.step_s[step] for step in before)
+    compute = statistics.median(result.compute_s[step] for step in before)
+    pause = result.step_s[KILL_AT_STEP] - usual
+    later = max(seconds for step, seconds in result.step_s.items() if step > KILL_AT_STEP) - usual
+    return {
+        "pause s": pause,
+        "lost compute s": compute,
+        "difference s": pause - compute,
+        "longest later pause s": later,
+    }
+
+
+def main() -> None:
+    measures = {"memory": measure_memory, "speed": measure_speed, "pause": measure_pause}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("muster", type=os.path.abspath)
+    parser.add_argument("measure", choices=list(measures))
+    parser.add_argument("--api", nargs="+", choices=list(BATCH_SIZES), default=list(BATCH_SIZES))
+    parser.add_argument("--method", nargs="+", choices=["full", "lora"], default=["full", "lora"])
+    parser.add_argument("--batch-size", type=int, help=f"the global batch size; default: {BATCH_SIZES}")
+    parser.add_argument("--steps", type=int, default=8)
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    min_steps = 1 + (KILL_AT_STEP if options.measure == "pause" else WARM_UP_STEPS)
+    if options.steps < min_steps or options.rounds < 1:
+        parser.error(f"{options.measure} needs at least {min_steps} steps and one round")
+    for api, method in itertools.product(options.api, options.method):
+        case = Case(options.muster, api, method, options.batch_size or BATCH_SIZES[api], options.steps)
+        rounds = [measures[options.measure](case) for _ in range(options.rounds)]
+        columns = {name: [figures[name] for figures in rounds] for name in rounds[0]}
+        cells = (
+            f"{name} {statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
+            for name, values in columns.items()
+        )
+        print(f"{api}, {method}:", ", ".join(cells), flush=True)
+
+
+if __name__ == "__main__":
+    main()
