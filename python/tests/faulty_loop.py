@@ -5,6 +5,7 @@ import json
 import math
 import os
 import signal
+import time
 
 import muster
 import torch
@@ -51,6 +52,9 @@ def main():
         for x, y in step:
             if once("kill"):
                 os.kill(os.getpid(), signal.SIGKILL)
+            if due("kill-all") and not os.path.exists(marker := f"killed-{run.is_first}"):
+                os.mkdir(marker)
+                os.kill(os.getpid(), signal.SIGKILL)
             if once("raise"):
                 raise OSError("a sample is unreadable")
             loss = F.cross_entropy(model(x), y, weights)
@@ -82,6 +86,8 @@ def compute_metrics(outputs):
     return {"step": run.step, "classes": len(outputs["y"].unique())}
 
 
+if "slow-start" in FAULTS:
+    time.sleep(2.1)
 torch.manual_seed(0)
 data, weights = TensorDataset(torch.randn(32, 4) + 1, torch.randint(3, (32,))), torch.tensor([1.0, 0.3, 4.0])
 model = Centered()

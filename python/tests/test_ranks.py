@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -61,8 +62,8 @@ class RanksTest(unittest.TestCase):
         self.addCleanup(folder.cleanup)
         self.folder = Path(folder.name)
 
-    def run_job(self, faults="", code=0, nproc="2:2", **settings):
-        options = ["--json", "--detect-ms", "10000", "--nproc", nproc, "--shards", "4", "--"]
+    def run_job(self, faults="", code=0, nproc="2:2", options=(), **settings):
+        options = [*options, "--json", "--detect-ms", "10000", "--nproc", nproc, "--shards", "4", "--"]
         outcome = launch(self.folder, [Path(MUSTER).resolve(), "run", *options], faults, **settings)
         self.assertEqual(outcome.code, code, outcome.output)
         return outcome
@@ -72,6 +73,30 @@ class RanksTest(unittest.TestCase):
         self.assertTrue((self.folder / "kill").exists() and (self.folder / "kill-in-update").exists())
         self.assertEqual((outcome.end(), (self.folder / "best.safetensors").read_bytes()), single_process())
         self.assertEqual(outcome.end()["state"], {"best": 0, "count": 96})
+
+    def test_other_rank_does_not_wait_for_a_killed_program_that_starts_slowly(self):
+        outcome = self.run_job("slow-start kill", nproc="2")
+        self.assertIn((1, 6), [(world["world_size"], world["from_step"]) for world in outcome.named("generation")])
+        self.assertEqual((outcome.steps(), outcome.end()), (list(range(1, 13)), single_process()[0]))
+
+    def test_ranks_keep_the_state_if_all_their_programs_are_killed(self):
+        outcome = self.run_job("slow-start kill-all", nproc="2")
+        self.assertEqual(len(list(self.folder.glob("killed-*"))), 2)
+        self.assertEqual((outcome.steps(), outcome.end()), (list(range(1, 13)), single_process()[0]))
+
+    def test_checkpoints_written_in_place_equal_those_written_from_a_copy(self):
+        files = []
+        for setting in ("always", "never"):
+            outcome = self.run_job(options=["--copy-state", setting], epochs=26)
+            self.assertEqual(outcome.steps("checkpoint"), [100, 104])
+            files.append({path.name: path.read_bytes() for path in self.folder.glob("state/**/step-*.safetensors")})
+            shutil.rmtree(self.folder / "state")
+        self.assertEqual((len(files[0]), files[0]), (4, files[1]))
+
+    def test_without_a_copy_an_exception_in_an_update_saves_nothing(self):
+        first = self.run_job("raise-in-update", code=1, options=["--copy-state", "never"])
+        self.assertIn("KeyError", first.named("finished")[0]["reason"])
+        self.assertEqual(first.steps("checkpoint"), [])
 
     def test_exception_saves_a_checkpoint_before_the_job_fails(self):
         first = self.run_job("raise", code=1)

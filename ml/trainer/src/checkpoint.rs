@@ -66,5 +66,27 @@ pub fn restore_flat_params(
     Ok((reader.progress(), reader.parameters(0..layout.len())?))
 }
 
+/// Like [`restore_flat_params`], but passes the vector to `write` in consecutive parts, each with its
+/// offset. Only one part is in memory at a time.
+///
+/// # Errors
+/// Returns the same errors as [`restore_flat_params`], possibly after some parts have been written.
+pub fn restore_flat_params_in_parts(
+    files: &Files,
+    layout: &Layout,
+    identity: &str,
+    mut write: impl FnMut(usize, &[f32]),
+) -> Result<Progress, CheckpointError> {
+    const PART_LEN: usize = 1 << 22;
+    let reader = Reader::new(files, layout, identity)?;
+    for start in (0..layout.len()).step_by(PART_LEN) {
+        write(
+            start,
+            &reader.parameters(start..layout.len().min(start + PART_LEN))?,
+        );
+    }
+    Ok(reader.progress())
+}
+
 #[cfg(test)]
 mod tests;

@@ -12,6 +12,7 @@ use crate::best::Score;
 use crate::checkpoint::ModelCard;
 use crate::flat_params::Layout;
 use crate::optimizer::State;
+use crate::shared_values::SharedValues;
 use crate::{segments, trace};
 
 const _: () = assert!(
@@ -26,7 +27,7 @@ pub struct Snapshot {
     pub(crate) trace: [u8; 32],
     pub(crate) layout: Layout,
     /// The parameters; `None` if only optimizer state was copied.
-    pub(crate) flat_params: Option<Vec<f32>>,
+    pub(crate) flat_params: Option<SharedValues>,
     /// For a partitioned model: the parameters of the copied segments. In that case, `arena_hash`
     /// holds the hash of the whole model's parameters.
     pub(crate) partitioned: BTreeMap<u32, Vec<f32>>,
@@ -48,6 +49,16 @@ impl Snapshot {
         progress: Progress,
         layout: Layout,
         flat_params: Option<Vec<f32>>,
+    ) -> Self {
+        Self::from_shared_values(progress, layout, flat_params.map(SharedValues::new))
+    }
+
+    /// Like [`Self::from_flat_params`], for values that may be borrowed from their trainer.
+    #[must_use]
+    pub fn from_shared_values(
+        progress: Progress,
+        layout: Layout,
+        flat_params: Option<SharedValues>,
     ) -> Self {
         let segments = segments::all().map(|segment| (segment, Vec::new()));
         Self {

@@ -18,6 +18,7 @@ use crate::learner::{Batch, Metrics};
 use crate::metadata::ShardMetadata;
 use crate::sequential::{PartHook, SequentialModel};
 use crate::shard_pass::ShardSamples;
+use crate::shared_values::SharedValues;
 use crate::sums::SegmentSums;
 use crate::trainer::{Error, Progress, SectionProfile, Snapshot, StepReport, Trainer};
 use crate::vector::{DeviceError, Vector, View};
@@ -54,6 +55,15 @@ pub trait Training: std::fmt::Debug {
         _on_gradient: PartHook<'_>,
     ) -> Result<ShardMetadata, Error> {
         self.contribute(shard, out)
+    }
+    /// Like [`Self::contribute`], but lends the trainer's own memory instead of copying it. Returns
+    /// `None`, without computing, if the trainer has no such memory. The next contribution or
+    /// update waits until the values are dropped.
+    fn contribute_in_place(
+        &mut self,
+        _shard: ShardId,
+    ) -> Result<Option<(SharedValues, ShardMetadata)>, Error> {
+        Ok(None)
     }
     fn apply(&mut self, reduced: View<'_>, metadata: &[ShardMetadata])
     -> Result<StepReport, Error>;
@@ -111,6 +121,14 @@ pub trait Training: std::fmt::Debug {
         None
     }
 
+    /// Whether the program was killed in this step and has not been restarted, because that is
+    /// slow. Its contributions are then placeholders.
+    fn is_interrupted(&self) -> bool {
+        false
+    }
+    /// Lets the next contribution restart the program after [`Self::is_interrupted`].
+    fn resume(&mut self) {}
+
     fn num_state_values(&self) -> usize;
     fn values(&self, range: Range<usize>) -> Result<Vec<f32>, DeviceError>;
     fn load_state(&mut self, progress: Progress, parts: &[Vec<f32>]) -> Result<(), Error>;
@@ -120,6 +138,11 @@ pub trait Training: std::fmt::Debug {
         with_parameters: bool,
         requested: &BTreeSet<u32>,
     ) -> Result<Snapshot, DeviceError>;
+    /// Whether snapshots borrow the state instead of copying it, so that training must wait until
+    /// they are dropped.
+    fn snapshots_in_place(&self) -> bool {
+        false
+    }
     /// Whether the state should be saved after an [`Error::Program`]: it is that of a completed
     /// step.
     fn is_state_intact(&self) -> bool {

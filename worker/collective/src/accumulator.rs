@@ -8,7 +8,7 @@ use std::sync::Arc;
 use muster_cluster::ShardId;
 use muster_cluster::tree::{self, IndexRange};
 
-use crate::values::{Pool, Subtree, Summand};
+use crate::values::{Pool, Subtree, Summand, add_to};
 
 /// Sums a rank's shards along the canonical tree: the binary tree over `0..num_shards` that fixes
 /// the order of additions. Keeps one partial sum for each largest complete subtree.
@@ -69,6 +69,42 @@ impl Accumulator {
     pub fn buffer(&self) -> Vec<f32> {
         self.pool.take(self.num_elements)
     }
+
+    /// Returns whether the contribution of `shard` would be added to a sum at once, instead of
+    /// being stored by itself.
+    #[must_use]
+    pub fn holds_sibling_of(&self, shard: ShardId) -> bool {
+        self.sibling_index(shard).is_some()
+    }
+
+    /// Like [`Self::push`], but copies `values` only if they cannot be added to a sum in place.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::push`].
+    pub fn push_slice(&mut self, shard: ShardId, values: &[f32]) -> Result<(), PushError> {
+        self.check(shard, values.len())?;
+        if let Some(index) = self.sibling_index(shard)
+            && let Subtree { run, values: sum } = &mut self.sums[index]
+            && let Some(sum) = Arc::get_mut(sum)
+        {
+            // Addition is commutative, so it does not matter which child is the left one.
+            add_to(sum, values);
+            *run = IndexRange::new(run.start.min(shard.0), run.end.max(shard.0 + 1));
+            self.merge_siblings(index);
+            return Ok(());
+        }
+        let mut copy = self.buffer();
+        copy.copy_from_slice(values);
+        self.push(shard, copy)
+    }
+
+    fn sibling_index(&self, shard: ShardId) -> Option<usize> {
+        let leaf = IndexRange::new(shard.0, shard.0.checked_add(1)?);
+        self.sums.iter().position(|sum| {
+            let (left, right) = (leaf.min(sum.run), leaf.max(sum.run));
+            self.are_children_of_one_node(left, right)
+        })
+    }
 }
 
 impl<V: Summand> Accumulator<V> {
@@ -95,22 +131,7 @@ impl<V: Summand> Accumulator<V> {
     /// Returns an error, and adds nothing, if the shard is out of range or was already pushed, or
     /// if `values` has the wrong length.
     pub fn push(&mut self, shard: ShardId, values: V) -> Result<(), PushError> {
-        let num_shards = self.num_shards;
-        if shard.0 >= num_shards {
-            return Err(PushError::OutOfRange { shard, num_shards });
-        }
-        let index = self.insertion_index(shard).map_err(|index| {
-            let subtree = self.sums[index].run;
-            PushError::Duplicate { shard, subtree }
-        })?;
-        let (len, expected) = (values.num_elements(), self.num_elements);
-        if len != expected {
-            return Err(PushError::Length {
-                shard,
-                len,
-                expected,
-            });
-        }
+        let index = self.check(shard, values.num_elements())?;
         let leaf = Subtree {
             run: IndexRange::new(shard.0, shard.0 + 1),
             values: Arc::new(values),
@@ -118,6 +139,26 @@ impl<V: Summand> Accumulator<V> {
         self.sums.insert(index, leaf);
         self.merge_siblings(index);
         Ok(())
+    }
+
+    /// Validates a contribution of `len` values, and returns the index at which to insert it.
+    fn check(&self, shard: ShardId, len: usize) -> Result<usize, PushError> {
+        let (num_shards, expected) = (self.num_shards, self.num_elements);
+        if shard.0 >= num_shards {
+            return Err(PushError::OutOfRange { shard, num_shards });
+        }
+        let index = self.insertion_index(shard).map_err(|index| {
+            let subtree = self.sums[index].run;
+            PushError::Duplicate { shard, subtree }
+        })?;
+        if len != expected {
+            return Err(PushError::Length {
+                shard,
+                len,
+                expected,
+            });
+        }
+        Ok(index)
     }
 
     /// Returns whether the contribution of `shard` is included in the sums.
@@ -185,8 +226,13 @@ impl<V: Summand> Accumulator<V> {
         let Some([left, right]) = self.sums.get(index..index + 2) else {
             return false;
         };
-        let parent = IndexRange::new(left.run.start, right.run.end);
-        tree::split(parent) == Some((left.run, right.run))
+        self.are_children_of_one_node(left.run, right.run)
+    }
+
+    fn are_children_of_one_node(&self, left: IndexRange, right: IndexRange) -> bool {
+        let parent = IndexRange::new(left.start, right.end);
+        parent.end <= self.num_shards
+            && tree::split(parent) == Some((left, right))
             && tree::subtrees(self.num_shards, parent) == [parent]
     }
 }
@@ -231,13 +277,22 @@ mod tests {
             num_elements in 0usize..50,
             shared_after in any::<u64>(),
             returned_after in any::<u64>(),
+            as_slice in any::<u64>(),
         ) {
             let shards = order.into_iter().filter(|shard| *shard < num_shards);
             let mut accumulator = Accumulator::new(num_shards, num_elements, Pool::default());
             let mut held = Vec::new();
             let mut shared = Vec::new();
             for shard in shards.take(num_pushes) {
-                push_shard(&mut accumulator, shard);
+                let num_sums = accumulator.sums.len();
+                let has_sibling = accumulator.holds_sibling_of(ShardId(shard));
+                if as_slice >> shard & 1 == 1 {
+                    let values = shard_values(shard, num_elements);
+                    prop_assert_eq!(accumulator.push_slice(ShardId(shard), &values), Ok(()));
+                } else {
+                    push_shard(&mut accumulator, shard);
+                }
+                prop_assert_eq!(accumulator.sums.len() <= num_sums, has_sibling);
                 held = tree::union(&[held, vec![IndexRange::new(shard, shard + 1)]].concat());
                 prop_assert_eq!(&accumulator.shards(), &held);
                 for shard in 0..num_shards {

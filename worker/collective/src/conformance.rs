@@ -3,6 +3,7 @@
 //! Tests wait for states, never for fixed times. Every operation that should succeed or fail
 //! immediately gets the long [`TIMEOUT`]. An immediate failure must occur well before it expires.
 
+mod borrowing;
 mod device;
 mod overlap;
 mod peer_failures;
@@ -86,6 +87,7 @@ conformance!(
     step_mismatch_is_detected,
     invalid_operation_leaves_the_group_usable,
     ranks_may_hold_no_shard,
+    borrowed_shard_is_summed_and_then_released,
     sending_early_does_not_change_the_result,
     early_send_errors_are_reported_by_the_operation,
     survivors_reuse_their_sums_after_a_crash,
@@ -105,6 +107,7 @@ conformance!(
     kernel_failure_is_a_device_error,
 );
 
+use borrowing::borrowed_shard_is_summed_and_then_released;
 use device::{
     buckets_may_be_started_one_by_one_and_ranks_may_be_slow,
     device_rank_crash_in_any_phase_is_reported_and_recovered,

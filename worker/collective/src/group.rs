@@ -7,6 +7,7 @@
 //! In every operation, each rank sends all others its metadata (opaque bytes). A rank that leaves
 //! sends a final *goodbye* frame with the reason, so that peers do not mistake it for a crash.
 
+mod collectives;
 mod counters;
 mod messages;
 mod on_sent;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use muster_cluster::tree::IndexRange;
 use muster_cluster::{RankId, Step};
 
 use crate::error::{Error, LossReason};
@@ -30,7 +32,7 @@ use crate::frame::{Body, Cause, Frame, Reassembler, Refusal};
 use crate::membership::Membership;
 use crate::queue::{PushError, TakeStatus, WhenFull};
 use crate::reduction::{Input, Operation, Output, Reduced, Reduction};
-use crate::values::Pool;
+use crate::values::{Pool, Values};
 
 pub use counters::Counters;
 pub use on_sent::OnSent;
@@ -162,59 +164,6 @@ impl Group {
         self.on_sent = Some(on_sent);
     }
 
-    /// Sums vectors over all logical shards in a fixed order, and exchanges the metadata of all
-    /// ranks.
-    ///
-    /// # Errors
-    /// Returns any kind of [`Error`]. After [`Error::Invalid`], the group remains usable.
-    pub fn all_reduce(
-        &mut self,
-        operation: Operation,
-        timeout: Duration,
-    ) -> Result<Reduced, Error> {
-        self.run(operation, timeout)
-    }
-
-    /// Sends `bytes` to all ranks, and returns every rank's bytes in rank order.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`Self::all_reduce`].
-    pub fn all_gather(&mut self, bytes: Vec<u8>, timeout: Duration) -> Result<Vec<Vec<u8>>, Error> {
-        Ok(self.run(Operation::exchange(bytes), timeout)?.all_metadata)
-    }
-
-    /// Sends the `bytes` of `root` to all ranks; other ranks' `bytes` are ignored. Like every
-    /// collective operation, it returns only after all ranks have started it.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`Self::all_reduce`].
-    pub fn broadcast(
-        &mut self,
-        root: RankId,
-        bytes: Vec<u8>,
-        timeout: Duration,
-    ) -> Result<Vec<u8>, Error> {
-        if root.0 >= self.membership.size {
-            return Err(self.no_such_rank(root));
-        }
-        let bytes = if root == self.membership.rank {
-            bytes
-        } else {
-            Vec::new()
-        };
-        let mut all_metadata = self.run(Operation::exchange(bytes), timeout)?.all_metadata;
-        Ok(all_metadata.swap_remove(Membership::index(root)))
-    }
-
-    /// Blocks until every rank has called this method.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`Self::all_reduce`].
-    pub fn barrier(&mut self, timeout: Duration) -> Result<(), Error> {
-        self.run(Operation::exchange(Vec::new()), timeout)
-            .map(|_| ())
-    }
-
     /// Closes the group without blocking. Sends the goodbye frame, then drops the group on a
     /// background thread, which waits for the queued frames to be delivered.
     ///
@@ -236,14 +185,25 @@ impl Group {
         error
     }
 
-    fn run(&mut self, operation: Operation, timeout: Duration) -> Result<Reduced, Error> {
+    fn run(
+        &mut self,
+        operation: Operation,
+        borrowed: Option<(IndexRange, Values)>,
+        timeout: Duration,
+    ) -> Result<Reduced, Error> {
         self.check_usable()?;
         let machine = match self.overlap.take() {
             Some(overlap) => overlap
                 .machine
-                .complete(operation)
+                .complete(operation, borrowed)
                 .map_err(|error| self.fail(error))?,
-            None => Reduction::new(self.membership, self.sequence, operation, &self.pool)?,
+            None => Reduction::without_local_input(
+                self.membership,
+                self.sequence,
+                &operation,
+                &self.pool,
+            )?
+            .with_local_input(operation, borrowed)?,
         };
         let deadline = Instant::now().checked_add(timeout);
         self.is_running = true;

@@ -36,7 +36,7 @@ use crate::chunks::Chunks;
 use crate::error::{Error, LossReason};
 use crate::frame::{Body, Frame, Part, Reassembler};
 use crate::membership::Membership;
-use crate::values::{Subtree, Values};
+use crate::values::Values;
 
 pub(crate) use operation::holders;
 pub use operation::{MAX_METADATA_BYTES, Operation};
@@ -109,7 +109,7 @@ pub struct Reduction {
     chunks: Chunks,
     /// Every rank's subtrees in tree order, each with the rank that holds it.
     leaves: Vec<(IndexRange, RankId)>,
-    local_sums: Vec<Subtree>,
+    local_sums: Vec<(IndexRange, Values)>,
     metadata: Bytes,
     /// For each stripe, whether this rank's sums have been sent.
     is_sent: Vec<bool>,

@@ -80,6 +80,8 @@ enum Storage {
     Vector(Arc<Vec<f32>>),
     /// A shared memory slot that a rank on the same host has filled.
     Slot(Arc<SlotGuard>),
+    /// Memory that the caller owns.
+    Borrowed(Arc<dyn AsRef<[f32]> + Send + Sync>),
 }
 
 impl Drop for Values {
@@ -100,6 +102,15 @@ impl Values {
         Self {
             storage: Storage::Vector(Arc::new(values)),
             range,
+            pool: None,
+        }
+    }
+
+    /// Wraps values without copying them. `owner` is dropped once nothing reads them any more.
+    pub fn borrowed(owner: impl AsRef<[f32]> + Send + Sync + 'static) -> Self {
+        Self {
+            range: 0..owner.as_ref().len(),
+            storage: Storage::Borrowed(Arc::new(owner)),
             pool: None,
         }
     }
@@ -158,7 +169,7 @@ impl Values {
     fn as_unique_mut(&mut self) -> Option<&mut [f32]> {
         match &mut self.storage {
             Storage::Vector(storage) => Some(&mut Arc::get_mut(storage)?[self.range.clone()]),
-            Storage::Slot(_) => None,
+            Storage::Slot(_) | Storage::Borrowed(_) => None,
         }
     }
 }
@@ -170,13 +181,14 @@ impl Deref for Values {
         let storage: &[f32] = match &self.storage {
             Storage::Vector(storage) => storage,
             Storage::Slot(slot) => bytemuck::cast_slice(slot.payload()),
+            Storage::Borrowed(owner) => (**owner).as_ref(),
         };
         &storage[self.range.clone()]
     }
 }
 
 /// Computes `sum += other` with the CPU's widest SIMD instructions, which round like scalar ones.
-fn add_to(sum: &mut [f32], other: &[f32]) {
+pub(crate) fn add_to(sum: &mut [f32], other: &[f32]) {
     Arch::new().dispatch(
         #[inline(always)]
         || {

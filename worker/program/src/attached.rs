@@ -9,12 +9,14 @@
 //! ```
 //!
 //! The program writes a shard's contribution to the gradient area, and later reads the mean over
-//! all shards from the same area.
+//! all shards from the same area. The rank sums, sends and hashes this memory in place.
 //!
 //! The program always sends a request and waits for the reply, so its state changes only during an
-//! update. A program that is killed is restarted and resumes at the same step. Only an interrupted
-//! update leaves the state invalid. This file handles the calls to the program and its exits.
+//! update. A program that is killed is restarted and resumes at the same step, unless it starts so
+//! slowly that other ranks should take over. Only an interrupted update leaves the state invalid.
+//! This file handles the calls to the program and its exits.
 
+mod copies;
 mod extra;
 mod memory;
 mod process;
@@ -22,12 +24,15 @@ mod training;
 mod wire;
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
+use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
 use muster_trainer::{EarlyEnd, Error, Layout, Progress, Step};
 
 use crate::jobs::ProgramSpec;
+use copies::Copies;
 use memory::Memory;
 use process::{Exit, Process};
 use wire::{Hello, Left, Reply, Request, Welcome};
@@ -44,12 +49,16 @@ pub struct ProgramTrainer {
     progress: Progress,
     /// The job's `train.not_finite`, which the program enforces.
     not_finite: Option<String>,
+    copies: Copies,
     /// A copy of the state before an update.
     undo: Vec<f32>,
     is_undo_current: bool,
     /// Whether the state is that of `progress` although the program has failed.
     is_state_intact: bool,
-    is_only_rank: bool,
+    /// The number of ranks, or 0 until this process has joined a world.
+    world_size: u32,
+    /// The number of ranks without which the job cannot continue.
+    min_ranks: u32,
     is_rank_zero: bool,
     /// Whether the program was told that it is on rank 0 in its last reply.
     was_rank_zero: bool,
@@ -61,6 +70,11 @@ pub struct ProgramTrainer {
     is_exhausted: bool,
     is_evaluation_requested: bool,
     last_batch_size: u64,
+    /// Whether the program was killed in this step, and other ranks may take over its shards.
+    is_interrupted: bool,
+    /// The time spent computing shards in this step, and in the previous one.
+    compute_time: Duration,
+    last_compute_time: Duration,
 }
 
 /// The point at which the program is waiting for a reply.
@@ -127,7 +141,9 @@ impl ProgramTrainer {
                  {error}"
             ))
         })?;
+        let setting = spec.work.table.get("program.copy_state");
         let mut attached = Self {
+            copies: Copies::new(setting, layout.len() * size_of::<f32>()),
             process,
             memory,
             layout,
@@ -139,7 +155,8 @@ impl ProgramTrainer {
             undo: Vec::new(),
             is_undo_current: false,
             is_state_intact: false,
-            is_only_rank: true,
+            world_size: 0,
+            min_ranks: spec.workers.min.max(1),
             is_rank_zero,
             position: Position::BetweenSteps,
             was_rank_zero: is_rank_zero,
@@ -148,6 +165,9 @@ impl ProgramTrainer {
             is_exhausted: false,
             is_evaluation_requested: false,
             last_batch_size: 0,
+            is_interrupted: false,
+            compute_time: Duration::ZERO,
+            last_compute_time: Duration::ZERO,
         };
         attached.send_welcome(None)?;
         Ok(attached)
@@ -168,6 +188,16 @@ impl ProgramTrainer {
 
     fn state_start(&self) -> usize {
         self.hello.num_elements()
+    }
+
+    /// Returns the position in shared memory of a range of the state.
+    fn state_range(&self, range: Range<usize>) -> Range<usize> {
+        self.state_start() + range.start..self.state_start() + range.end
+    }
+
+    /// Waits until nothing reads the state in place, so that the program may run.
+    fn reclaim_state(&self) {
+        self.memory.reclaim(self.state_range(0..self.layout.len()));
     }
 
     /// Returns the position of the record of an early end in shared memory.
@@ -227,6 +257,10 @@ impl ProgramTrainer {
     /// Replies to the program and waits for its next request.
     fn exchange(&mut self, reply: Reply<'_>) -> Result<Request, CallError> {
         self.prepare_for(reply)?;
+        self.reclaim_state();
+        if matches!(reply, Reply::Compute(_)) {
+            self.memory.reclaim(0..self.state_start());
+        }
         let changes_state = matches!(reply, Reply::Update(_) | Reply::Evaluated(_));
         if changes_state {
             self.save_undo_state();
@@ -281,8 +315,8 @@ impl ProgramTrainer {
                     point.map_or(!changes_state, |point| point == Left::BeforeUpdate);
                 self.is_state_intact = is_unchanged || changes_state && self.restore_undo_state();
                 if let Error::Program { was_killed, .. } = &mut error {
-                    // Rank 0 can undo the update. If its program fails too, it saves a checkpoint
-                    // and then fails the job; otherwise the job continues without this process.
+                    // If the program of rank 0 fails too, that rank fails the job, after a
+                    // checkpoint if it can undo the update. Otherwise only this process is lost.
                     *was_killed |= !self.is_state_intact && !self.is_rank_zero;
                 }
                 CallError::Other(error)
@@ -302,11 +336,13 @@ impl ProgramTrainer {
             ));
         }
         self.hello = hello;
+        self.reclaim_state();
         self.send_welcome(Some(self.progress.step))
     }
 
     /// Makes a call that does not change the state, and repeats it if the program is killed.
-    /// Returns `None` if the program left its training loop instead, and has exited.
+    /// Returns `None` if the program left its training loop instead and has exited, or if other
+    /// ranks may take over the shard.
     fn compute(&mut self, index: u32, reply: Reply<'_>) -> Result<Option<Request>, Error> {
         loop {
             match self.exchange(reply) {
@@ -318,6 +354,12 @@ impl ProgramTrainer {
                          {computed_shard:?}: do not leave the loop over a step early"
                     )));
                 }
+                Err(CallError::Killed)
+                    if matches!(reply, Reply::Compute(_)) && self.should_hand_over() =>
+                {
+                    self.is_interrupted = true;
+                    return Ok(None);
+                }
                 Err(CallError::Killed) => {}
                 Err(CallError::Left(_)) => return Ok(None),
                 Err(CallError::Other(error)) => return Err(error),
@@ -325,10 +367,17 @@ impl ProgramTrainer {
         }
     }
 
-    /// Copies the current state, in case the program exits while changing it. In a world of several
-    /// ranks, only rank 0 keeps such a copy.
+    /// Whether other ranks should take over the shards of a killed program. After a crash, which
+    /// usually recurs, the program is restarted here so that the failing shard can be reported.
+    fn should_hand_over(&self) -> bool {
+        self.world_size > self.min_ranks
+            && !self.process.has_crashed()
+            && self.process.is_restart_slow(self.last_compute_time)
+    }
+
+    /// Copies the current state, in case the program exits while changing it.
     fn save_undo_state(&mut self) {
-        if !self.is_only_rank && !self.is_rank_zero {
+        if !self.copies.keeps_undo(self.world_size, self.is_rank_zero) {
             (self.undo, self.is_undo_current) = (Vec::new(), false);
         } else if !std::mem::replace(&mut self.is_undo_current, true) {
             self.undo.resize(self.layout.len(), 0.0);
@@ -348,22 +397,21 @@ impl ProgramTrainer {
     /// state, they continue instead of waiting for a restart. After a crash, they may have crashed
     /// too.
     fn undo_update(&mut self) -> Result<(), Error> {
-        match (self.is_only_rank || self.process.has_crashed()) && self.restore_undo_state() {
+        match (self.world_size <= 1 || self.process.has_crashed()) && self.restore_undo_state() {
             true => Ok(()),
+            false if self.world_size == 1 => Err(unavailable(
+                "the program was killed during an update, and program.copy_state is \"never\"",
+            )),
             false => Err(unavailable(
                 "the program was killed during an update; other ranks have the state",
             )),
         }
     }
 
-    /// Writes a new state to shared memory and asks the program to load it.
-    fn replace_state(&mut self, progress: Progress, parts: &[Vec<f32>]) -> Result<(), Error> {
-        let mut offset = self.state_start();
-        for part in parts {
-            self.memory.write(offset, part);
-            offset += part.len();
-        }
+    /// Asks the program to load the new state that has been written to shared memory.
+    fn adopt_state(&mut self, progress: Progress) -> Result<(), Error> {
         (self.progress, self.is_undo_current) = (progress, false);
+        self.is_interrupted = false;
         match self.exchange(Reply::LoadState(progress.step.0)) {
             Ok(_) => {}
             Err(CallError::Killed | CallError::Left(_)) => self.restart()?,

@@ -43,7 +43,7 @@ pub struct ProgramSpec {
 /// The default of `program.shutdown_timeout_s`, which is also torchrun's.
 const DEFAULT_SHUTDOWN_TIMEOUT_S: u64 = 30;
 
-const PROGRAM_KEYS: [Key; 8] = [
+const PROGRAM_KEYS: [Key; 9] = [
     Key::of("command", Kind::Texts, "[\"python\", \"train.py\"]")
         .affects(Affects::Steps)
         .about(
@@ -92,6 +92,18 @@ const PROGRAM_KEYS: [Key; 8] = [
             "Python modules to import once instead of at every start; default: torch, if \
              the script imports it.",
         ),
+    Key::choice(
+        "copy_state",
+        "program.copy_state policy",
+        &["auto", "always", "never"],
+        "\"auto\"",
+    )
+    .optional()
+    .affects(Affects::Nothing)
+    .about(
+        "Whether ranks copy the state of muster.Run to undo a failed update and to write \
+             checkpoints in the background; default: \"auto\", which does so up to 256 MiB.",
+    ),
 ];
 
 const SHARDS_PATH: &str = "train.logical_shards";

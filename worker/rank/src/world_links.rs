@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use muster_cluster::ids::{RankId, ShardId};
-use muster_collective::{Error, Group, Operation};
+use muster_collective::{Error, Group, Operation, Values};
 use muster_rank_engine::process::{self, ReducedStep, StepSum};
 use muster_rank_engine::{PartialSums, ReducedVector};
 
@@ -40,7 +40,12 @@ impl WorldLinks {
             metadata: sum.metadata,
         };
         group.set_pool(sum.pool.clone());
-        let reduced = group.all_reduce(operation, timeout)?;
+        let reduced = match sum.borrowed {
+            Some((shard, values)) => {
+                group.all_reduce_borrowing(operation, shard, Values::borrowed(values), timeout)?
+            }
+            None => group.all_reduce(operation, timeout)?,
+        };
         Ok((ReducedVector::Host(reduced.vector), reduced.all_metadata))
     }
 }

@@ -67,6 +67,10 @@ pub(crate) struct Run {
     /// mentions it]
     #[arg(long, value_name = "MODULE", value_delimiter = ',')]
     preload: Option<Vec<String>>,
+    /// For a program that trains with muster.Run: whether ranks copy its state to undo a failed
+    /// update and to write checkpoints in the background [default: auto, up to 256 MiB of state]
+    #[arg(long, value_name = "WHEN", value_parser = ["auto", "always", "never"])]
+    copy_state: Option<String>,
     /// Also set this framework's environment variables for each rank
     #[arg(long, value_name = "FRAMEWORK", value_parser = clap::builder::PossibleValuesParser::new(Framework::NAMES))]
     env: Option<String>,
@@ -102,6 +106,7 @@ impl Run {
             is_fresh: self.fresh,
             threads: self.threads,
             preload: self.preload,
+            copy_state: self.copy_state,
             framework: self.env,
             visible_ranks: self.ranks,
             local: self.local,

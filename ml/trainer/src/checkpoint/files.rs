@@ -100,7 +100,7 @@ pub(super) fn publish_as(
         .and_then(|()| link_new(&temporary, &path));
     let removed = fs::remove_file(&temporary);
     if !linked? {
-        read_checked(folder, file, read_to_memory)?;
+        read_checked(folder, file, map_file)?;
     }
     if let Err(error) = removed
         && error.kind() != io::ErrorKind::NotFound

@@ -16,6 +16,7 @@ use muster_cluster::ids::{History, JobName};
 use muster_data::table::TableStats;
 
 use super::*;
+use crate::SharedValues;
 use crate::flat_params::{Group, Layout};
 use crate::optimizer::State;
 use crate::segments::{self, SegmentLayout};
@@ -47,7 +48,7 @@ fn snapshot() -> Snapshot {
         step: Step(7),
         // The trace is the running hash of the samples read. Any 32 bytes work here.
         trace: *blake3::hash(b"a trace").as_bytes(),
-        flat_params: Some(numbers(0.25)),
+        flat_params: Some(SharedValues::new(numbers(0.25))),
         optimizer: build_state(&layout, numbers),
         layout,
         table_stats: TableStats::default(),
@@ -131,7 +132,10 @@ fn assert_matches_snapshot(restored: &RestoredState) {
         (restored.progress.step, restored.progress.trace),
         (expected.step, expected.trace)
     );
-    assert_eq!(Some(&restored.flat_params), expected.flat_params.as_ref());
+    assert_eq!(
+        Some(&restored.flat_params[..]),
+        expected.flat_params.as_deref()
+    );
     assert_eq!(restored.segments, expected.optimizer.segments);
 }
 
@@ -190,10 +194,10 @@ fn large_snapshot() -> Snapshot {
     let numbers = |scale: f32| {
         (0..layout.len())
             .map(|i| (i % 977) as f32 * scale)
-            .collect()
+            .collect::<Vec<_>>()
     };
     Snapshot {
-        flat_params: Some(numbers(0.25)),
+        flat_params: Some(SharedValues::new(numbers(0.25))),
         optimizer: build_state(&layout, numbers),
         layout,
         ..snapshot()
@@ -227,7 +231,7 @@ fn per_segment_files_hold_the_same_state_as_a_single_file() {
         for files in [&per_segment, &single_file] {
             let read = decode_segments(files, &snapshot.layout, &state).expect("complete files");
             assert_eq!(read.segments, state.segments);
-            assert_eq!(Some(&read.flat_params), snapshot.flat_params.as_ref());
+            assert_eq!(Some(&read.flat_params[..]), snapshot.flat_params.as_deref());
         }
     }
 }
@@ -256,7 +260,7 @@ fn partitioned_checkpoint_round_trips_and_each_segment_is_readable_alone() {
         decode_segments(&files, &snapshot.layout, &snapshot.optimizer).expect("complete files");
     assert_eq!(
         (&read.flat_params, &read.segments),
-        (&flat_params, &snapshot.optimizer.segments)
+        (&flat_params.to_vec(), &snapshot.optimizer.segments)
     );
 
     files.retain(|name, _| ["head", "segment.17"].contains(&name.as_str()));

@@ -12,6 +12,7 @@ use super::parameters::Storage;
 use crate::checkpoint::{CheckpointError, Files, ModelCard, Reader};
 use crate::optimizer::State;
 use crate::segments;
+use crate::shared_values::SharedValues;
 use crate::snapshot::Snapshot;
 use crate::vector::DeviceError;
 
@@ -67,7 +68,7 @@ impl Trainer {
             step: self.step,
             trace: self.trace,
             layout: self.layout.clone(),
-            flat_params: flat_params.map(Cow::into_owned),
+            flat_params: flat_params.map(Cow::into_owned).map(SharedValues::new),
             partitioned,
             arena_hash: None,
             optimizer: State {

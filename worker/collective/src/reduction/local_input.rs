@@ -30,7 +30,7 @@ impl Reduction {
         pool: &Pool,
     ) -> Result<Self, Error> {
         Self::without_local_input(membership, sequence, &operation, pool)?
-            .with_local_input(operation)
+            .with_local_input(operation, None)
     }
 
     /// Like [`Self::new`], but without this rank's sums and metadata. Supply them with
@@ -106,7 +106,12 @@ impl Reduction {
     }
 
     /// Supplies the full operation to a state machine created by [`Self::without_local_input`].
-    pub(crate) fn complete(self, operation: Operation) -> Result<Self, Error> {
+    /// `borrowed` is one of this rank's sums, in addition to those in `operation`.
+    pub(crate) fn complete(
+        self,
+        operation: Operation,
+        borrowed: Option<(IndexRange, Values)>,
+    ) -> Result<Self, Error> {
         let leaves = operation::leaves(&self.membership, &operation).map_err(invalid)?;
         if (operation.step, operation.num_elements, &leaves)
             != (self.step, self.chunks.num_elements, &self.leaves)
@@ -115,14 +120,22 @@ impl Reduction {
                 "a different operation was started early".to_owned(),
             ));
         }
-        self.with_local_input(operation)
+        self.with_local_input(operation, borrowed)
     }
 
-    fn with_local_input(mut self, operation: Operation) -> Result<Self, Error> {
-        operation::check_local_input(&operation, &self.local_runs()).map_err(invalid)?;
+    pub(crate) fn with_local_input(
+        mut self,
+        operation: Operation,
+        borrowed: Option<(IndexRange, Values)>,
+    ) -> Result<Self, Error> {
+        let owned = operation.local_sums.iter();
+        let owned = owned.map(|sum| (sum.run, Values::slice(&sum.values, 0..sum.values.len())));
+        self.local_sums = owned.chain(borrowed).collect();
+        operation::check_local_input(&operation, &self.local_sums, &self.local_runs())
+            .map_err(invalid)?;
         self.all_metadata[Membership::index(self.membership.rank)] =
             MetadataState::Complete(operation.metadata.clone());
-        (self.local_sums, self.metadata) = (operation.local_sums, operation.metadata.into());
+        self.metadata = operation.metadata.into();
         Ok(self)
     }
 
@@ -150,12 +163,9 @@ impl Reduction {
             }
         }
         for stripe in 0..self.is_sent.len() {
-            let sums = self.local_sums.iter().map(|subtree| {
-                (
-                    subtree.run,
-                    Values::slice(&subtree.values, self.chunks.stripe(stripe)),
-                )
-            });
+            let sums = self.local_sums.iter();
+            let sums =
+                sums.map(|(run, values)| (*run, values.subrange(self.chunks.stripe(stripe))));
             self.send_stripe(stripe, &sums.collect::<Vec<_>>(), outputs);
         }
     }

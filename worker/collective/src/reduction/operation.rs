@@ -5,7 +5,7 @@ use muster_cluster::{RankId, Step};
 
 use crate::chunks::PIECE_ELEMENTS;
 use crate::membership::Membership;
-use crate::values::Subtree;
+use crate::values::{Subtree, Values};
 
 /// The maximum length of a rank's metadata for an operation, in bytes.
 pub const MAX_METADATA_BYTES: usize = 1 << 30;
@@ -63,10 +63,13 @@ pub(super) fn leaves(
 }
 
 /// Validates this rank's metadata, and checks that its sums are exactly those of `held`.
-pub(super) fn check_local_input(operation: &Operation, held: &[IndexRange]) -> Result<(), String> {
+pub(super) fn check_local_input(
+    operation: &Operation,
+    local_sums: &[(IndexRange, Values)],
+    held: &[IndexRange],
+) -> Result<(), String> {
     let Operation {
         num_elements,
-        local_sums,
         metadata,
         ..
     } = operation;
@@ -76,21 +79,20 @@ pub(super) fn check_local_input(operation: &Operation, held: &[IndexRange]) -> R
             metadata.len()
         ));
     }
-    let mut supplied: Vec<IndexRange> = local_sums.iter().map(|subtree| subtree.run).collect();
+    let mut supplied: Vec<IndexRange> = local_sums.iter().map(|(run, _)| *run).collect();
     supplied.sort_unstable();
     if held != supplied {
         return Err(format!(
             "this rank supplied the sums of {supplied:?}: expected its holdings {held:?}"
         ));
     }
-    if let Some(subtree) = local_sums
+    if let Some((run, values)) = local_sums
         .iter()
-        .find(|subtree| subtree.values.len() != *num_elements)
+        .find(|(_, values)| values.len() != *num_elements)
     {
-        let len = subtree.values.len();
+        let len = values.len();
         return Err(format!(
-            "the sum of {} has {len} elements: expected {num_elements}",
-            subtree.run
+            "the sum of {run} has {len} elements: expected {num_elements}"
         ));
     }
     Ok(())

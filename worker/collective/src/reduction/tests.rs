@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::testing::{bits, tree_sum};
-use crate::values::Pool;
+use crate::values::{Pool, Subtree};
 
 fn world(rank: u32, size: u32) -> Membership {
     Membership {
@@ -177,7 +177,7 @@ fn many_pieces_give_identical_results_in_any_order() {
 #[test]
 fn single_rank_with_the_full_sum_does_not_copy() {
     let mut machine = machines(&[vec![IndexRange::new(0, 4)]], 4, 100).remove(0);
-    let address = machine.local_sums[0].values.as_ptr();
+    let address = machine.local_sums[0].1.as_ptr();
     let mut outputs = Vec::new();
     machine.handle(Input::Start, &mut outputs);
     assert_eq!(outputs, [Output::Done]);

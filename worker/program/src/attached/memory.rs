@@ -7,17 +7,34 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd as _;
-use std::ptr;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::{ptr, slice};
 
 use memmap2::{MmapOptions, MmapRaw};
+use muster_trainer::SharedValues;
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags, fallocate, fcntl_add_seals, memfd_create};
 
 /// A shared array of f32 values.
 #[derive(Debug)]
 pub(super) struct Memory {
     file: File,
+    mapping: Arc<Mapping>,
+}
+
+/// The mapped memory, which its loans keep alive.
+#[derive(Debug)]
+struct Mapping {
     map: MmapRaw,
     len: usize,
+    /// The ranges that are being read in place.
+    loans: Mutex<Vec<Range<usize>>>,
+    returned: Condvar,
+}
+
+/// A range that is not written until this is dropped.
+struct Loan {
+    mapping: Arc<Mapping>,
+    range: Range<usize>,
 }
 
 impl Memory {
@@ -34,7 +51,13 @@ impl Memory {
         fcntl_add_seals(&file, SealFlags::SHRINK)?;
         let file = File::from(file);
         let map = MmapOptions::new().populate().map_raw(&file)?;
-        Ok(Self { file, map, len })
+        let mapping = Arc::new(Mapping {
+            map,
+            len,
+            loans: Mutex::default(),
+            returned: Condvar::new(),
+        });
+        Ok(Self { file, mapping })
     }
 
     /// Returns the path that another process can open.
@@ -43,7 +66,7 @@ impl Memory {
     }
 
     pub(super) fn read(&self, start: usize, values: &mut [f32]) {
-        let from = self.pointer(start, values.len());
+        let from = self.mapping.pointer(start, values.len());
         // SAFETY: `pointer` has checked the bounds. Every bit pattern is a valid f32, so a program
         // that writes out of turn corrupts only its own results.
         unsafe { ptr::copy_nonoverlapping(from, values.as_mut_ptr(), values.len()) }
@@ -55,10 +78,33 @@ impl Memory {
         values
     }
 
-    pub(super) fn write(&self, start: usize, values: &[f32]) {
-        let to = self.pointer(start, values.len());
-        // SAFETY: as in `read`; no reference to this memory is ever created.
+    /// Writes `values`, after waiting for the loans that overlap them.
+    pub(super) fn write(&mut self, start: usize, values: &[f32]) {
+        let to = self.mapping.pointer(start, values.len());
+        self.reclaim(start..start + values.len());
+        // SAFETY: as in `read`. Only loans refer to this memory, and none overlaps the range.
         unsafe { ptr::copy_nonoverlapping(values.as_ptr(), to, values.len()) }
+    }
+
+    /// Returns `range` without copying it. Call [`Self::reclaim`] before the program may write it.
+    pub(super) fn lend(&self, range: Range<usize>) -> SharedValues {
+        self.mapping.loans().push(range.clone());
+        let mapping = Arc::clone(&self.mapping);
+        SharedValues::new(Loan { mapping, range })
+    }
+
+    /// Waits until no loan overlaps `range`. Links return a gradient when they have sent it or are
+    /// closed, and the checkpoint writer returns the state when it has finished or given up.
+    pub(super) fn reclaim(&self, range: Range<usize>) {
+        let overlaps = |loan: &Range<usize>| loan.start < range.end && range.start < loan.end;
+        let Mapping { returned, .. } = &*self.mapping;
+        drop(returned.wait_while(self.mapping.loans(), |loans| loans.iter().any(overlaps)));
+    }
+}
+
+impl Mapping {
+    fn loans(&self) -> MutexGuard<'_, Vec<Range<usize>>> {
+        self.loans.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns a pointer to `len` values at index `start`, after checking the bounds.
@@ -70,5 +116,50 @@ impl Memory {
         );
         // The mapping is page-aligned, so it is also aligned for f32.
         self.map.as_mut_ptr().cast::<f32>().wrapping_add(start)
+    }
+}
+
+impl AsRef<[f32]> for Loan {
+    fn as_ref(&self) -> &[f32] {
+        let start = self.mapping.pointer(self.range.start, self.range.len());
+        // SAFETY: `pointer` has checked the bounds, and the mapping outlives the loan. The rank
+        // reclaims a range before it writes there or lets the program do so.
+        unsafe { slice::from_raw_parts(start, self.range.len()) }
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        let mut loans = self.mapping.loans();
+        if let Some(index) = loans.iter().position(|loan| *loan == self.range) {
+            loans.swap_remove(index);
+        }
+        self.mapping.returned.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn write_waits_only_for_loans_that_it_overlaps() {
+        let mut memory = Memory::new(8).unwrap();
+        memory.write(0, &[1.0; 4]);
+        let loan = memory.lend(0..4);
+        memory.write(4, &[2.0; 4]);
+        let writer = thread::spawn(move || {
+            memory.write(3, &[3.0]);
+            memory.read_range(2..5)
+        });
+        for _ in 0..1000 {
+            thread::yield_now();
+            assert_eq!(*loan, [1.0; 4]);
+        }
+        assert!(!writer.is_finished());
+        drop(loan);
+        assert_eq!(writer.join().unwrap(), [1.0, 3.0, 2.0]);
     }
 }

@@ -27,6 +27,10 @@ const MAX_CRASHES: u32 = 2;
 /// The maximum time to wait for a killed program to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A program that starts faster is always restarted in place, because replacing its rank costs a
+/// transfer of the state.
+const MIN_SLOW_STARTUP: Duration = Duration::from_secs(2);
+
 /// A connection from the program, or its exit.
 #[derive(Debug)]
 enum Event {
@@ -52,6 +56,8 @@ pub(super) struct Process {
     /// The number of those kills that were crashes.
     num_crashes: u32,
     log_start: u64,
+    /// The time from the program's last start to its hello.
+    startup_time: Duration,
 }
 
 /// Listens for programs on an abstract Unix socket, which has no file system path.
@@ -130,6 +136,7 @@ impl Process {
             num_kills: 0,
             num_crashes: 0,
             log_start: 0,
+            startup_time: Duration::ZERO,
         };
         let hello = process.launch_and_wait_for_hello(is_rank_zero)?;
         Ok((process, hello))
@@ -149,7 +156,7 @@ impl Process {
             match self.events.recv() {
                 Ok(Event::Connected(mut stream)) => {
                     let hello = Hello::read(&mut stream);
-                    self.stream = stream;
+                    (self.stream, self.startup_time) = (stream, self.program.age());
                     match hello {
                         Ok(hello) => return Ok(hello),
                         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -183,6 +190,12 @@ impl Process {
     /// Whether the program has crashed since it last responded.
     pub(super) fn has_crashed(&self) -> bool {
         self.num_crashes > 0
+    }
+
+    /// Whether restarting the program would delay the other ranks more than computing its shards,
+    /// which takes `compute_time`.
+    pub(super) fn is_restart_slow(&self, compute_time: Duration) -> bool {
+        self.startup_time > compute_time.max(MIN_SLOW_STARTUP)
     }
 
     pub(super) fn stream(&mut self) -> &mut UnixStream {

@@ -3,15 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use muster_trainer::best::BestStatus;
-use muster_trainer::checkpoint::{self, CheckpointError, FileKind, Files, restore_flat_params};
+use muster_trainer::checkpoint::{
+    self, CheckpointError, FileKind, Files, restore_flat_params_in_parts,
+};
 use muster_trainer::{
     DeviceError, EarlyEnd, Error, Metrics, ProgramFingerprint, Progress, ShardId, ShardMetadata,
-    Snapshot, Step, StepReport, Training, Vector, View, clip,
+    SharedValues, Snapshot, Step, StepReport, Training, Vector, View, clip,
 };
 
+use super::copies::Copies;
 use super::wire::{Left, Reply};
 use super::{CallError, Position, ProgramTrainer, extra, unavailable};
 use crate::order::{Order, TRAILER_BYTES};
@@ -21,7 +24,7 @@ const MAX_LISTED_SAMPLES: usize = 16;
 
 impl ProgramTrainer {
     /// Writes the mean of the contributions to shared memory. Returns the gradient norm.
-    fn write_mean(&self, sums: &[f32]) -> f64 {
+    fn write_mean(&mut self, sums: &[f32]) -> f64 {
         // The block is small enough to still be in the CPU cache when it is read again.
         let (mut block, mut sum_of_squares, mut offset) = ([0.0; 1 << 12], 0.0, 0);
         let num_gradients = self.hello.num_gradients();
@@ -57,12 +60,37 @@ impl ProgramTrainer {
         error
     }
 
-    /// Reads a checkpoint. Its space for Python objects may differ from the program's.
+    /// Has the program compute a shard, and returns the contribution in shared memory.
+    fn compute_shard(&mut self, shard: ShardId) -> Result<(SharedValues, ShardMetadata), Error> {
+        let start = Instant::now();
+        let request = match self.requested_end == Some(EarlyEnd::Left) || self.is_interrupted {
+            true => None,
+            false => self
+                .compute(shard.0, Reply::Compute(shard.0))
+                .map_err(|error| self.with_samples(error, shard))?,
+        };
+        self.compute_time += start.elapsed();
+        // The other ranks learn of a missing shard in the all-reduce, and discard its result.
+        if request.is_none() && !self.is_interrupted {
+            self.requested_end = Some(EarlyEnd::Left);
+        }
+        let empty = || ShardMetadata::from_metrics(shard, Metrics::default());
+        let metadata = request.map_or_else(empty, |request| request.into_metadata(shard));
+        Ok((self.memory.lend(0..self.num_elements()), metadata))
+    }
+
+    /// Returns the hash of a range of the state.
+    fn hash(&self, range: Range<usize>) -> String {
+        self.memory.lend(self.state_range(range)).hash()
+    }
+
+    /// Reads a checkpoint into shared memory. Its space for Python objects may differ from the
+    /// program's.
     fn read_checkpoint(
-        &self,
+        &mut self,
         files: &Files,
         identity: &str,
-    ) -> Result<(Progress, [Vec<f32>; 2]), CheckpointError> {
+    ) -> Result<Progress, CheckpointError> {
         let file = FileKind::Params.to_string();
         let params = files
             .get(&file)
@@ -72,9 +100,16 @@ impl ProgramTrainer {
         if let Some((_, shape)) = stored.tensors.last_mut() {
             *shape = vec![stored_len];
         }
-        let (progress, mut values) = restore_flat_params(files, &stored.layout(), identity)?;
-        let mut objects = values.split_off(values.len().saturating_sub(stored_len));
-        let len = self.layout.len().saturating_sub(values.len());
+        let (stored, start) = (stored.layout(), self.state_start());
+        let (objects_start, mut objects) = (stored.len().saturating_sub(stored_len), Vec::new());
+        let progress = restore_flat_params_in_parts(files, &stored, identity, |offset, values| {
+            let num_before = objects_start.saturating_sub(offset).min(values.len());
+            let (tensors, rest) = values.split_at(num_before);
+            self.memory
+                .write(start + offset.min(objects_start), tensors);
+            objects.extend_from_slice(rest);
+        })?;
+        let len = self.layout.len().saturating_sub(objects_start);
         if len != stored_len {
             objects = extra::resize(objects, len).ok_or_else(|| CheckpointError::Malformed {
                 file,
@@ -83,7 +118,8 @@ impl ProgramTrainer {
                     .to_owned(),
             })?;
         }
-        Ok((progress, [values, objects]))
+        self.memory.write(start + objects_start, &objects);
+        Ok(progress)
     }
 }
 
@@ -113,22 +149,16 @@ impl Training for ProgramTrainer {
     }
 
     fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardMetadata, Error> {
-        let request = match self.requested_end == Some(EarlyEnd::Left) {
-            true => None,
-            false => self
-                .compute(shard.0, Reply::Compute(shard.0))
-                .map_err(|error| self.with_samples(error, shard))?,
-        };
-        let mut values = std::mem::replace(out, Vector::Host(Vec::new())).into_host()?;
-        values.resize(self.num_elements(), 0.0);
-        self.memory.read(0, &mut values);
-        *out = Vector::Host(values);
-        if request.is_none() {
-            // The other ranks learn of this in the all-reduce, and discard its result.
-            self.requested_end = Some(EarlyEnd::Left);
-        }
-        let empty = || ShardMetadata::from_metrics(shard, Metrics::default());
-        Ok(request.map_or_else(empty, |request| request.into_metadata(shard)))
+        let (values, metadata) = self.compute_shard(shard)?;
+        *out = Vector::Host(values.to_vec());
+        Ok(metadata)
+    }
+
+    fn contribute_in_place(
+        &mut self,
+        shard: ShardId,
+    ) -> Result<Option<(SharedValues, ShardMetadata)>, Error> {
+        self.compute_shard(shard).map(Some)
     }
 
     fn apply(
@@ -137,6 +167,8 @@ impl Training for ProgramTrainer {
         metadata: &[ShardMetadata],
     ) -> Result<StepReport, Error> {
         let sums = reduced.host()?;
+        self.last_compute_time = std::mem::take(&mut self.compute_time);
+        self.is_interrupted = false;
         let (norm, request) = loop {
             // Write the mean again on each attempt, because the program may have clipped it in
             // place.
@@ -291,6 +323,14 @@ impl Training for ProgramTrainer {
         Some(self.last_batch_size as f64)
     }
 
+    fn is_interrupted(&self) -> bool {
+        self.is_interrupted
+    }
+
+    fn resume(&mut self) {
+        self.is_interrupted = false;
+    }
+
     fn is_state_intact(&self) -> bool {
         self.is_state_intact
     }
@@ -300,10 +340,7 @@ impl Training for ProgramTrainer {
     }
 
     fn values(&self, range: Range<usize>) -> Result<Vec<f32>, DeviceError> {
-        let start = self.state_start();
-        Ok(self
-            .memory
-            .read_range(start + range.start..start + range.end))
+        Ok(self.memory.read_range(self.state_range(range)))
     }
 
     fn load_state(&mut self, progress: Progress, parts: &[Vec<f32>]) -> Result<(), Error> {
@@ -315,12 +352,17 @@ impl Training for ProgramTrainer {
                 found,
             });
         }
-        self.replace_state(progress, parts)
+        let mut offset = self.state_start();
+        for part in parts {
+            self.memory.write(offset, part);
+            offset += part.len();
+        }
+        self.adopt_state(progress)
     }
 
     fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
-        let (progress, parts) = self.read_checkpoint(files, identity)?;
-        let result = self.replace_state(progress, &parts);
+        let progress = self.read_checkpoint(files, identity)?;
+        let result = self.adopt_state(progress);
         result.map_err(|error| CheckpointError::Malformed {
             file: "params".to_owned(),
             reason: error.to_string(),
@@ -332,35 +374,40 @@ impl Training for ProgramTrainer {
         with_parameters: bool,
         _wanted: &BTreeSet<u32>,
     ) -> Result<Snapshot, DeviceError> {
-        let values = with_parameters.then(|| self.values(0..self.num_state_values()));
-        Ok(Snapshot::from_flat_params(
+        let range = self.state_range(0..self.num_state_values());
+        let values = with_parameters.then(|| match self.snapshots_in_place() {
+            true => self.memory.lend(range),
+            false => SharedValues::new(self.memory.read_range(range)),
+        });
+        Ok(Snapshot::from_shared_values(
             self.progress,
             self.layout.clone(),
-            values.transpose()?,
+            values,
         ))
     }
 
+    fn snapshots_in_place(&self) -> bool {
+        self.copies != Copies::All
+    }
+
     fn arena_hash(&self) -> Result<String, DeviceError> {
-        let values = self.values(0..self.num_elements())?;
-        Ok(Vector::Host(values).hash()?.to_hex().to_string())
+        Ok(self.hash(0..self.num_elements()))
     }
 
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError> {
-        let values = self.values(self.num_elements()..self.num_state_values())?;
-        Ok(Some(Vector::Host(values).hash()?.to_hex().to_string()))
+        Ok(Some(
+            self.hash(self.num_elements()..self.num_state_values()),
+        ))
     }
 
     fn on_world_joined(&mut self, rank: u32, size: u32) {
-        self.is_only_rank = size == 1;
+        self.world_size = size;
         self.is_rank_zero = rank == 0;
     }
 
     fn origin(&self) -> Result<Option<ProgramFingerprint>, DeviceError> {
         let state = match self.progress.step {
-            Step(0) => {
-                let state = self.values(0..self.num_state_values())?;
-                Vector::Host(state).hash()?.to_hex().to_string()
-            }
+            Step(0) => self.hash(0..self.num_state_values()),
             _ => String::new(),
         };
         Ok(Some(ProgramFingerprint {
@@ -371,10 +418,11 @@ impl Training for ProgramTrainer {
     }
 
     fn finish(&mut self, stopped: bool) -> Result<(), Error> {
+        let has_run_to_end = !self.is_interrupted && (self.was_rank_zero || !self.is_rank_zero);
         match (self.position, stopped) {
             // If this rank has replaced a failed rank 0, the code after the loop must run again,
             // because only the first rank writes the results.
-            (Position::Exited, _) if stopped || self.was_rank_zero || !self.is_rank_zero => {
+            (Position::Exited, _) if stopped || has_run_to_end => {
                 return Ok(());
             }
             (_, true) => {

@@ -5,9 +5,10 @@ use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal};
 
@@ -22,6 +23,8 @@ pub struct Program {
     requests: ChildStdin,
     /// The process group of the running program, or 0.
     group: Arc<AtomicI32>,
+    /// The time at which the last program started.
+    started_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Program {
@@ -47,12 +50,19 @@ impl Program {
         let (requests, events) = requests.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;
         let group = Arc::new(AtomicI32::new(0));
         let thread_group = Arc::clone(&group);
+        let started_at = Arc::new(Mutex::new(None));
+        let thread_started_at = Arc::clone(&started_at);
         thread::Builder::new()
             .name("keeper".to_owned())
             .spawn(move || {
                 for line in BufReader::new(events).lines() {
                     match line.and_then(|line| Ok(serde_json::from_str(&line)?)) {
-                        Ok(Report::Started(pid)) => thread_group.store(pid, Ordering::SeqCst),
+                        Ok(Report::Started(pid)) => {
+                            *thread_started_at
+                                .lock()
+                                .unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+                            thread_group.store(pid, Ordering::SeqCst);
+                        }
                         Ok(Report::Exited(exit_reason)) => {
                             thread_group.store(0, Ordering::SeqCst);
                             on_exit(Ok(exit_reason));
@@ -66,6 +76,7 @@ impl Program {
             keeper,
             requests,
             group,
+            started_at,
         })
     }
 
@@ -94,6 +105,16 @@ impl Program {
     /// Returns an error if the keeper has exited.
     pub fn run(&mut self, launch: Launch) -> io::Result<()> {
         self.send(&Request::Run(launch))
+    }
+
+    /// Returns the time since the last program started, which excludes imports made in advance.
+    #[must_use]
+    pub fn age(&self) -> Duration {
+        let started_at = *self
+            .started_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        started_at.map_or(Duration::ZERO, |time| time.elapsed())
     }
 
     /// Whether the program is running and has installed a handler for a signal.

@@ -248,6 +248,12 @@ impl<S, T: Clone> Feed<S, T> {
         }
     }
 
+    /// Drops the last step if there are no followers, and returns whether that is the case.
+    pub(crate) fn forget_last_if_unfollowed(&mut self) -> bool {
+        self.last.take_if(|_| self.followers.is_empty());
+        self.followers.is_empty()
+    }
+
     /// Queues a step that this rank has applied or is about to apply. Drops the followers with too
     /// many queued steps, and returns their connections for the caller to close.
     pub fn push_step(&mut self, step: u64, data: &T) -> Vec<u64> {

@@ -70,6 +70,21 @@ impl PartialSums {
         }
     }
 
+    /// Like [`Self::push`], for values in host memory that the caller keeps.
+    pub fn push_slice(&mut self, shard: ShardId, values: &[f32]) -> Result<(), HeldError> {
+        match self {
+            PartialSums::Host(sums) => Ok(sums.push_slice(shard, values)?),
+            PartialSums::Device(_) => self.push(shard, Vector::Host(values.to_vec())),
+        }
+    }
+
+    /// Returns whether the gradient of `shard` would be stored by itself in host memory, instead of
+    /// being added to a sum.
+    #[must_use]
+    pub fn would_store(&self, shard: ShardId) -> bool {
+        matches!(self, PartialSums::Host(sums) if !sums.holds_sibling_of(shard))
+    }
+
     /// Returns the summed shards as a minimal, ordered list of ranges.
     pub fn shards(&self) -> Vec<IndexRange> {
         match self {

@@ -137,6 +137,7 @@ async fn prepare<P: Process>(
     Ok(Work {
         held: PartialSums::new(spec.num_shards, num_elements, pool.clone(), on_device),
         pool,
+        borrowed: None,
         metadata: Vec::new(),
         audited: None,
         sums: None,

@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! step    = flags: u8 (1 stop, 2 pause, 4 contributes the audited shard, 8 audits it, 16 tickets,
-//!           32 leaving; the top two bits are the early end), acked step: u64,
-//!           acked evaluation: u8, timings, the pause reason (u16 length, UTF-8) if pausing,
+//!           32 leaving; the top two bits are the early end, or 3 if interrupted),
+//!           acked step: u64, acked evaluation: u8, timings,
+//!           the pause reason (u16 length, UTF-8) if pausing,
 //!           32 bytes for each hash of the audited shard,
 //!           tickets (u16 count) if there are any, shard metadata
 //! timings = the six u32 fields of RankTimings, in order
@@ -24,6 +25,8 @@ pub(crate) struct StepMetadata {
     pub(crate) stop: bool,
     /// The request of a rank's program to end training without applying this step.
     pub(crate) early_end: Option<EarlyEnd>,
+    /// The number of ranks whose program was killed, so that the step's sum is invalid.
+    pub(crate) num_interrupted: u32,
     /// The reason to close the process group after this step, if a rank was ordered to close it.
     pub(crate) pause: Option<String>,
     /// The number of ranks that were asked to exit; 0 or 1 in a single rank's metadata.
@@ -72,6 +75,7 @@ const AUDIT_FLAGS: [u8; 2] = [4, 8];
 const TICKETS_FLAG: u8 = 16;
 const LEAVING_FLAG: u8 = 32;
 const EARLY_END_SHIFT: u8 = 6;
+const INTERRUPTED_CODE: u8 = 3;
 
 impl StepMetadata {
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -82,7 +86,11 @@ impl StepMetadata {
         }
         flags += u8::from(!self.tickets.is_empty()) * TICKETS_FLAG;
         flags += u8::from(self.num_leaving > 0) * LEAVING_FLAG;
-        flags += EarlyEnd::encode(self.early_end) << EARLY_END_SHIFT;
+        let code = match self.early_end {
+            None if self.num_interrupted > 0 => INTERRUPTED_CODE,
+            early_end => EarlyEnd::encode(early_end),
+        };
+        flags += code << EARLY_END_SHIFT;
         let mut out = vec![flags];
         out.extend(self.acked.0.to_le_bytes());
         out.push(u8::from(self.acked.1));
@@ -125,6 +133,7 @@ impl StepMetadata {
         let mut metadata = Self {
             stop: flags & STOP_FLAG != 0,
             early_end: EarlyEnd::decode(flags >> EARLY_END_SHIFT),
+            num_interrupted: u32::from(flags >> EARLY_END_SHIFT == INTERRUPTED_CODE),
             num_leaving: u32::from(flags & LEAVING_FLAG != 0),
             acked: (step, evaluated != 0),
             rank_timings: vec![RankTimings::decode(&mut bytes)?],
@@ -170,6 +179,7 @@ impl StepMetadata {
             merged.stop |= metadata.stop;
             merged.early_end = merged.early_end.max(metadata.early_end);
             merged.pause = merged.pause.or(metadata.pause);
+            merged.num_interrupted += metadata.num_interrupted;
             merged.num_leaving += metadata.num_leaving;
             merged.acked = merged.acked.max(metadata.acked);
             merged.rank_timings.extend(metadata.rank_timings);
@@ -256,6 +266,7 @@ mod tests {
             parts: 2,
         };
         let first = StepMetadata {
+            num_interrupted: 1,
             acked: (7, true),
             rank_timings: vec![timings(1)],
             audit: [Some([3; 32]), None],
@@ -266,6 +277,7 @@ mod tests {
         let second = StepMetadata {
             stop: true,
             early_end: Some(EarlyEnd::Left),
+            num_interrupted: 0,
             pause: Some("w12 is being drained".to_owned()),
             num_leaving: 1,
             acked: (7, false),
@@ -279,6 +291,7 @@ mod tests {
         let expected = StepMetadata {
             stop: true,
             early_end: second.early_end,
+            num_interrupted: 1,
             pause: second.pause.clone(),
             num_leaving: 1,
             acked: (7, true),

@@ -17,7 +17,7 @@ use muster_collective::{Error, Pool};
 use muster_proto::v1;
 use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind};
 use muster_trainer::sums::SegmentSums;
-use muster_trainer::{Training, Vector};
+use muster_trainer::{SharedValues, Training, Vector};
 
 use crate::applied_step::AppliedStep;
 use crate::control::Control;
@@ -219,6 +219,8 @@ pub struct StepSum<'a> {
     pub holdings: Vec<Vec<IndexRange>>,
     /// The sums that this rank contributes.
     pub held: &'a PartialSums,
+    /// One more shard that this rank contributes, which is in the trainer's memory.
+    pub borrowed: Option<(ShardId, SharedValues)>,
     /// The pool that provides and recycles vectors.
     pub pool: &'a Pool,
     /// The step metadata that this rank sends to all others.

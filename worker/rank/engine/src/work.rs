@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::ids::RankId;
+use muster_cluster::ids::{RankId, ShardId};
 use muster_cluster::job::JobSpec;
 use muster_cluster::partition::{Link, Timings};
 use muster_collective::Pool;
 use muster_proto::v1;
 use muster_trainer::recipe::TrainSpec;
 use muster_trainer::sums::SegmentSums;
-use muster_trainer::{ShardMetadata, Training};
+use muster_trainer::{ShardMetadata, SharedValues, Training};
 
 use crate::applied_step::AppliedStep;
 use crate::audit::Hash;
@@ -32,12 +32,15 @@ pub(crate) struct Work<P: Process> {
     pub(crate) pool: Pool,
     /// The gradient sums for the next step, kept with their metadata until the step is applied.
     pub(crate) held: PartialSums,
+    /// The newest gradient, if it is still in the trainer's memory instead of in `held`.
+    pub(crate) borrowed: Option<(ShardId, SharedValues)>,
     pub(crate) metadata: Vec<ShardMetadata>,
     /// The hash of the gradient that another rank will recompute as a check, if this rank holds it.
     pub(crate) audited: Option<Hash>,
     /// For a partitioned model, the sums of the next step, once they are complete on this rank.
     pub(crate) sums: Option<SegmentSums>,
     pub(crate) measurements: Measurements,
+    /// The last applied step, for ranks and followers that lag behind.
     pub(crate) last: Option<Arc<AppliedStep>>,
     /// The first step in which this rank announced that it is leaving.
     pub(crate) leave_announced_step: Option<u64>,

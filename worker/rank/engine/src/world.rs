@@ -278,6 +278,7 @@ impl<P: Process> Work<P> {
             let metadata = StepMetadata {
                 stop: control.is_stopped(),
                 early_end,
+                num_interrupted: self.trainer.is_interrupted().into(),
                 pause: control.pause_reason(),
                 num_leaving: u32::from(control.leave_requested_at().is_some()),
                 acked: control.machine().last_acked(),
@@ -306,6 +307,9 @@ impl<P: Process> Work<P> {
         if let Some(end) = all_metadata.early_end {
             self.end_early(end);
             return Ok(());
+        }
+        if all_metadata.num_interrupted > 0 {
+            return self.on_interruption(vector, all_metadata.num_interrupted == world.plan.size);
         }
         if self.rules.is_partitioned {
             shard_pass::merge_metadata(&mut all_metadata.shards);
@@ -375,6 +379,7 @@ impl<P: Process> Work<P> {
             num_shards,
             holdings: assigned.map(|runs| tree::cover(num_shards, runs)).collect(),
             held: &self.held,
+            borrowed: self.borrowed.clone(),
             pool: &self.pool,
             metadata,
             trainer: &*self.trainer,
@@ -410,6 +415,8 @@ impl<P: Process> Work<P> {
                 last.step
             )));
         }
+        // The update overwrites the trainer's gradient memory.
+        self.discard_contributions();
         let last = Arc::new(last);
         // Standby processes apply the step concurrently.
         self.feed_step(&last);
@@ -427,13 +434,7 @@ impl<P: Process> Work<P> {
         };
         let report = report.map_err(|error| rank_error(&error))?;
         self.process.reach(LifecyclePoint::Updated).await;
-        self.discard_contributions();
-        if let Some(previous) = self.last.replace(last)
-            && let Ok(previous) = Arc::try_unwrap(previous)
-            && let ReducedVector::Host(vector) = previous.vector
-        {
-            self.pool.recycle_shared(vector);
-        }
+        self.replace_last_step(Some(last));
         let record = self.build_step_record(report, times, key);
         if times.is_measured_locally() {
             self.process.on_step_computed(&record);
@@ -443,6 +444,16 @@ impl<P: Process> Work<P> {
             machine.finish_apply(stop, pause);
         });
         Ok(())
+    }
+
+    /// Sets the last applied step, and recycles the vector of the previous one.
+    fn replace_last_step(&mut self, last: Option<Arc<AppliedStep>>) {
+        if let Some(previous) = std::mem::replace(&mut self.last, last)
+            && let Ok(previous) = Arc::try_unwrap(previous)
+            && let ReducedVector::Host(vector) = previous.vector
+        {
+            self.pool.recycle_shared(vector);
+        }
     }
 
     /// Queues a step for the standby processes that replicate this rank.

@@ -33,6 +33,7 @@ pub(super) struct JobOptions {
     pub(super) is_fresh: bool,
     pub(super) threads: Option<NonZero<u32>>,
     pub(super) preload: Option<Vec<String>>,
+    pub(super) copy_state: Option<String>,
     pub(super) framework: Option<String>,
     pub(super) visible_ranks: Vec<u32>,
     pub(super) local: LocalOptions,
@@ -207,6 +208,9 @@ impl<'a> Launch<'a> {
         }
         if let Some(framework) = &options.framework {
             keys.push(("program.env", quoted(framework)));
+        }
+        if let Some(setting) = &options.copy_state {
+            keys.push(("program.copy_state", quoted(setting)));
         }
         if let Some(modules) = &options.preload {
             let modules: Vec<String> = modules.iter().map(|module| quoted(module)).collect();

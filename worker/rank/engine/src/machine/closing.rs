@@ -41,6 +41,14 @@ impl RankMachine {
         }
     }
 
+    /// Removes the previous step's reduced vector from the holdings. Returns `false` if it is too
+    /// late, because closing the world has reported them.
+    pub(crate) fn drop_reduced_vector(&mut self) -> bool {
+        let is_open = self.phase == Phase::Open;
+        self.holdings.has_reduced_vector &= !is_open;
+        is_open
+    }
+
     /// Ends the work without another step. All ranks of the world must do the same.
     pub(crate) fn stop(&mut self) {
         self.is_stopping = true;

@@ -12,7 +12,7 @@ pub(super) struct Holdings {
     /// The shards (micro-batches) of the step that this rank has computed or is computing.
     shards: Vec<IndexRange>,
     /// Whether the rank has the previous step's all-reduced gradient vector.
-    has_reduced_vector: bool,
+    pub(super) has_reduced_vector: bool,
     /// Whether the evaluation after the last applied step is done.
     pub(super) is_evaluated: bool,
     /// The segments (slices) of the optimizer state that this rank holds, if that state is sharded.

@@ -2,12 +2,16 @@
 //! rank's program may request.
 //!
 //! The ranks exchange their requests at every step boundary, before they evaluate or take a
-//! snapshot. A request that is made while shards are being computed travels in the step metadata.
+//! snapshot. A request that is made while shards are being computed travels in the step metadata,
+//! and so does the news that a program was killed.
 
 use muster_trainer::EarlyEnd;
 
 use crate::control::ActivityKind;
 use crate::error::RankError;
+use crate::feed::Feed;
+use crate::held::ReducedVector;
+use crate::machine::RankMachine;
 use crate::process::Process;
 use crate::work::Work;
 
@@ -28,6 +32,7 @@ impl<P: Process> Work<P> {
             self.trainer.is_evaluation_requested().into(),
         ];
         let requests = self.all_gather_words(links, &words).await?;
+        self.release_last_step();
         let is_evaluation_requested = requests.iter().any(|words| words.get(1) == Some(&1));
         if is_evaluation_requested {
             self.trainer.request_evaluation();
@@ -38,6 +43,41 @@ impl<P: Process> Work<P> {
         if let Some(end) = ends.max() {
             self.end_early(end);
         }
+        Ok(())
+    }
+
+    /// Recycles the last step's reduced vector, which all ranks are known to have applied. It is
+    /// kept if a follower may lack it, or if the coordinator has been told that this rank has it.
+    fn release_last_step(&mut self) {
+        if self.process.feed(Feed::forget_last_if_unfollowed)
+            && self.machine(RankMachine::drop_reduced_vector)
+        {
+            self.replace_last_step(None);
+        }
+    }
+
+    /// Discards the sum of a step in which programs were killed. Their ranks exit, so that the
+    /// others continue without waiting for a restart. If no other rank is left to hold the state,
+    /// they restart their programs instead.
+    pub(super) fn on_interruption(
+        &mut self,
+        sum: ReducedVector,
+        affects_all_ranks: bool,
+    ) -> Result<(), RankError> {
+        if let ReducedVector::Host(values) = sum {
+            self.pool.recycle_shared(values);
+        }
+        if !self.trainer.is_interrupted() {
+            return Ok(());
+        }
+        if !affects_all_ranks {
+            return Err(RankError::Fault(
+                "the program was killed; other ranks continue while it starts again".to_owned(),
+            ));
+        }
+        self.trainer.resume();
+        self.discard_contributions();
+        self.machine(RankMachine::drop_contributions);
         Ok(())
     }
 

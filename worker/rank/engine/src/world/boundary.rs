@@ -13,7 +13,7 @@ use crate::control::ActivityKind;
 use crate::error::{RankError, fatal, rank_error};
 use crate::machine::RankMachine;
 use crate::process::task::Purpose;
-use crate::process::{LifecyclePoint, Links as _, Process};
+use crate::process::{LifecyclePoint, Links as _, Process, wait_for};
 use crate::work::Work;
 
 impl<P: Process> Work<P> {
@@ -47,8 +47,12 @@ impl<P: Process> Work<P> {
             };
             self.write(snapshot, files, purpose).await?;
         }
-        self.time_spent.snapshot += self.process.now() - start;
         self.machine(RankMachine::on_snapshot_taken);
+        // The code after a program's loop leaves the state unchanged, so it need not wait.
+        if self.trainer.snapshots_in_place() && !is_last {
+            wait_for(&self.process, |control| control.poll_write_finished()).await?;
+        }
+        self.time_spent.snapshot += self.process.now() - start;
         Ok(())
     }
 

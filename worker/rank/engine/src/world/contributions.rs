@@ -27,14 +27,14 @@ impl<P: Process> Work<P> {
         if self.trainer.step().0 >= self.rules.total_steps {
             return Ok(());
         }
-        let held = self.held.shards();
+        let held = self.held_shards();
         if !tree::difference(&held, assigned).is_empty() {
             // Some held shards were reassigned to other ranks, and a sum cannot be split again.
             self.discard_contributions();
             self.machine(RankMachine::drop_contributions);
         }
         let start = self.process.now();
-        let missing = tree::difference(assigned, &self.held.shards());
+        let missing = tree::difference(assigned, &self.held_shards());
         // For an audited shard, exactly the hashed values must be summed.
         let last_shard = missing
             .last()
@@ -56,6 +56,9 @@ impl<P: Process> Work<P> {
                 self.provide_state(range)?;
             }
             self.process.reach(LifecyclePoint::Compute(shard)).await;
+            if self.contribute_in_place(ShardId(shard))? {
+                continue;
+            }
             let links = overlap
                 .take_if(|_| last_shard == Some(shard))
                 .map(|(links, world)| {
@@ -78,12 +81,52 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
+    /// Returns the shards whose contributions this rank has.
+    fn held_shards(&self) -> Vec<IndexRange> {
+        let mut shards = self.held.shards();
+        let borrowed = self.borrowed.iter();
+        shards.extend(borrowed.map(|(shard, _)| IndexRange::new(shard.0, shard.0 + 1)));
+        tree::union(&shards)
+    }
+
+    /// Computes a contribution in the trainer's own memory, and returns whether the trainer can do
+    /// so. The values stay there unless they can be added to a sum, so a rank with one shard never
+    /// copies its gradient.
+    fn contribute_in_place(&mut self, shard: ShardId) -> Result<bool, RankError> {
+        self.store_borrowed()?;
+        if self.audited_shard() == Some(shard.0) {
+            return Ok(false);
+        }
+        let computed = self.trainer.contribute_in_place(shard);
+        let Some((values, metadata)) = computed.map_err(|error| rank_error(&error))? else {
+            return Ok(false);
+        };
+        self.borrowed = Some((shard, values));
+        // The only shard is also the reduced vector, which must outlive the update.
+        if self.spec.num_shards == 1 || !self.held.would_store(shard) {
+            self.store_borrowed()?;
+        }
+        self.metadata.push(metadata);
+        self.time_spent.num_contributed += 1.0;
+        Ok(true)
+    }
+
+    /// Moves the contribution in the trainer's memory, if there is one, to the partial sums.
+    fn store_borrowed(&mut self) -> Result<(), RankError> {
+        let Some((shard, values)) = self.borrowed.take() else {
+            return Ok(());
+        };
+        let pushed = self.held.push_slice(shard, &values);
+        pushed.map_err(|error| fatal(&error))
+    }
+
     /// Computes a shard's contribution to the next step.
     pub(super) fn compute(
         &mut self,
         shard: ShardId,
         mut overlap: Option<&mut P::Links>,
     ) -> Result<(Vector, ShardMetadata), RankError> {
+        self.store_borrowed()?;
         let mut values = self.held.buffer();
         let mut on_gradient = |offset, part: &[f32]| {
             if let Some(links) = &mut overlap {
@@ -105,6 +148,7 @@ impl<P: Process> Work<P> {
     /// Discards the contributions to the next step.
     pub(super) fn discard_contributions(&mut self) {
         self.held.clear();
+        self.borrowed = None;
         self.metadata.clear();
         self.audited = None;
     }

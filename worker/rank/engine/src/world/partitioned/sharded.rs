@@ -96,6 +96,7 @@ impl<P: Process> WorkloadRunner<'_, P> {
         work.process.reach(LifecyclePoint::Sum).await;
         let workloads = self.agreed.arrangement.workloads.iter();
         let sum = StepSum {
+            borrowed: None,
             step: work.trainer.step(),
             num_shards,
             holdings: workloads

@@ -1,0 +1,49 @@
+//! Read-only f32 values that several threads can hold without copying them.
+
+use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
+
+/// Values in host memory, whose owner is dropped with the last clone. The owner is a vector, or a
+/// loan of memory that stays unchanged until then.
+#[derive(Clone)]
+pub struct SharedValues(Arc<dyn AsRef<[f32]> + Send + Sync>);
+
+impl SharedValues {
+    /// Shares the values of `owner`.
+    pub fn new(owner: impl AsRef<[f32]> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(owner))
+    }
+
+    /// Returns the BLAKE3 hash of the little-endian values, in hex.
+    #[must_use]
+    pub fn hash(&self) -> String {
+        blake3::hash(bytemuck::cast_slice(self)).to_string()
+    }
+}
+
+impl Deref for SharedValues {
+    type Target = [f32];
+
+    fn deref(&self) -> &[f32] {
+        (*self.0).as_ref()
+    }
+}
+
+impl AsRef<[f32]> for SharedValues {
+    fn as_ref(&self) -> &[f32] {
+        self
+    }
+}
+
+impl PartialEq for SharedValues {
+    fn eq(&self, other: &Self) -> bool {
+        **self == **other
+    }
+}
+
+impl fmt::Debug for SharedValues {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SharedValues({} elements)", self.len())
+    }
+}

@@ -1,0 +1,57 @@
+//! The copies of a program's state that a rank may keep, as set by `program.copy_state`.
+//!
+//! An *undo copy* restores the state after an interrupted update. A *checkpoint copy* lets training
+//! continue while a checkpoint is written. Each takes as much memory as the state.
+
+/// The size up to which a state is copied by default.
+const MAX_AUTO_BYTES: usize = 256 << 20;
+
+/// The purposes for which the state is copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Copies {
+    All,
+    /// Only the undo copy of a job's only rank, whose state no other rank could replace.
+    OnlyRankUndo,
+    None,
+}
+
+impl Copies {
+    /// Interprets the value of `program.copy_state` for a state of `num_bytes`.
+    pub(super) fn new(setting: Option<&str>, num_bytes: usize) -> Self {
+        match setting {
+            Some("always") => Self::All,
+            Some("never") => Self::None,
+            _ if num_bytes <= MAX_AUTO_BYTES => Self::All,
+            _ => Self::OnlyRankUndo,
+        }
+    }
+
+    /// Whether a process keeps an undo copy. `world_size` is 0 for a standby process.
+    pub(super) fn keeps_undo(self, world_size: u32, is_rank_zero: bool) -> bool {
+        match self {
+            Self::All => world_size <= 1 || is_rank_zero,
+            Self::OnlyRankUndo => world_size == 1,
+            Self::None => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_state_is_copied_by_default_only_on_a_lone_rank() {
+        // A lone rank, the first of two, and the second of two.
+        let keeps = |setting, num_bytes| {
+            let copies = Copies::new(setting, num_bytes);
+            [(1, true), (2, true), (2, false)]
+                .map(|(size, is_first)| copies.keeps_undo(size, is_first))
+        };
+        assert_eq!(keeps(None, 256 << 20), [true, true, false]);
+        assert_eq!(keeps(None, 257 << 20), [true, false, false]);
+        assert_eq!(keeps(Some("auto"), 257 << 20), [true, false, false]);
+        assert_eq!(keeps(Some("always"), 257 << 20), [true, true, false]);
+        assert_eq!(keeps(Some("never"), 4), [false; 3]);
+    }
+}
