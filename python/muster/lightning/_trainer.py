@@ -11,6 +11,7 @@ from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.trainer import call
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_only
+from lightning.pytorch.utilities.argparse import _parse_env_variables
 from lightning.pytorch.utilities.combined_loader import _SUPPORTED_MODES, CombinedLoader
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
@@ -37,6 +38,8 @@ class Trainer(pl.Trainer):
             reserve_bytes: The space for outputs and metric states that are collected during a training epoch. The
                 default is 16 MiB if the module or a callback has a list, a dict or a large metric.
         """
+        # Lightning finds the names of its PL_TRAINER_* variables in the signature, which here has only `kwargs`.
+        kwargs = {**vars(_parse_env_variables(pl.Trainer)), **kwargs}
         check_placement(kwargs)
         if shards is not None and shards < 1:
             raise ValueError(f"shards must be at least 1, got {shards}")
