@@ -1,18 +1,18 @@
 """Training data as Lightning sees it: a step has ``accumulate_grad_batches`` batches, and no micro-batch spans two."""
 
-import copy
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Any
 
+from torch import nn
 from torch.utils.data import DataLoader
 
-from muster._data import share_of, single_threaded
+from muster._data import count_samples, shard_of, share_of, single_threaded
 from muster._loader import Batches, LoaderPlan
 from muster._random import seed_for
 from muster._sources import IterableSource, LoaderSource, MicroBatch, ShardData
-from muster._stream import digest_of
+from muster._stream import copy_of, digest_of
 
 
 @dataclass(frozen=True)
@@ -20,25 +20,40 @@ class Layout:
     """The division of a step's batches among shards."""
 
     batches_per_step: int
-    num_shards: int
+    # The number of samples in a full batch, unless a batch sampler decides it. A ready-made batch counts as one sample.
+    batch_size: int | None
+    # The number of samples below which a micro-batch is not split further.
+    min_size: int
 
-    @property
-    def num_parts(self) -> int:
-        """The number of micro-batches per batch. Batches stay whole unless each can have two shards."""
-        return max(1, self.num_shards // self.batches_per_step)
+    @staticmethod
+    def of(loader: DataLoader[Any], batches_per_step: int, module: nn.Module) -> "Layout":
+        """Return the layout for a loader. ``BatchNorm1d`` cannot normalize a single sample."""
+        needs_pairs = any(isinstance(part, nn.BatchNorm1d) for part in module.modules())
+        return Layout(batches_per_step, 1 if loader.batch_sampler is None else loader.batch_size, 1 + needs_pairs)
 
-    def parts(self, batches: Sequence[range], shard: int) -> list[tuple[int, range]]:
+    def num_parts(self, num_shards: int) -> int:
+        """Return the number of micro-batches per full batch. Batches stay whole unless each can have two shards."""
+        count = num_shards // self.batches_per_step
+        return max(1, min(count, self.batch_size // self.min_size) if self.batch_size else count)
+
+    def parts(self, batches: Sequence[range], shard: int, num_shards: int) -> list[tuple[int, range]]:
         """Return the batch number and the rows of each micro-batch of a shard."""
+        count = self.num_parts(num_shards)
+        full_length = self.batch_size or self.min_size * count
         parts = [
-            (number, rows[share_of(len(rows), part, self.num_parts)])
+            (number, rows[shard_of(len(rows), part, count, full_length)])
             for number, rows in enumerate(batches)
-            for part in range(self.num_parts)
+            for part in range(count)
         ]
-        return [(number, rows) for number, rows in parts[share_of(len(parts), shard, self.num_shards)] if rows]
+        return [(number, rows) for number, rows in parts[share_of(len(parts), shard, num_shards)] if rows]
 
 
 class _Plan(LoaderPlan):
     """A loader's steps. Each micro-batch is a pair of the batch's number in the step and the collated samples."""
+
+    def __init__(self, batches: Batches, layout: Layout) -> None:
+        super().__init__(batches, layout.batches_per_step)
+        self._layout = layout
 
     def batches(self, step: int) -> tuple[int, list[range]]:
         """Return the epoch of a step, and the offsets of each of its batches."""
@@ -48,22 +63,24 @@ class _Plan(LoaderPlan):
 
     def positions(self, step: int, shard: int, num_shards: int) -> list[tuple[int, int]]:
         epoch, batches = self.batches(step)
-        parts = Layout(self._accumulate, num_shards).parts(batches, shard)
-        return [(epoch, offset) for _, rows in parts for offset in rows]
+        return [(epoch, offset) for _, rows in self._layout.parts(batches, shard, num_shards) for offset in rows]
 
     def read(self, step: int, shard: int, num_shards: int) -> list[MicroBatch]:
         epoch, batches = self.batches(step)
-        parts = Layout(self._accumulate, num_shards).parts(batches, shard)
-        return [((number, self.read_at([(epoch, row) for row in rows])), len(rows)) for number, rows in parts]
+        return [
+            _micro_batch(self._batches.loader, number, self.read_at([(epoch, row) for row in rows]), rows)
+            for number, rows in self._layout.parts(batches, shard, num_shards)
+        ]
 
 
 class IndexedData(LoaderSource):
     """A map-style loader."""
 
-    def __init__(self, loader: DataLoader[Any], per_step: int, seed: int, limit: int | None) -> None:
+    def __init__(self, loader: DataLoader[Any], layout: Layout, seed: int, limit: int | None) -> None:
+        self.layout = layout
         batches = Batches(loader, seed, limit)
-        super().__init__(batches, per_step, seed, None, loader.num_workers)
-        self._steps = _Plan(batches, per_step)
+        super().__init__(batches, layout.batches_per_step, seed, None, loader.num_workers)
+        self._steps = _Plan(batches, layout)
         self._plan = self._micro_batches = self._steps  # type: ignore[assignment]
 
     def sizes(self) -> list[int]:
@@ -79,9 +96,9 @@ class IndexedData(LoaderSource):
 class IterableData(IterableSource):
     """A loader over an ``IterableDataset``."""
 
-    def __init__(self, loader: DataLoader[Any], per_step: int, seed: int, limit: int | None) -> None:
-        super().__init__(loader, per_step, seed, None, limit)
-        self._per_step = per_step
+    def __init__(self, loader: DataLoader[Any], layout: Layout, seed: int, limit: int | None) -> None:
+        super().__init__(loader, layout.batches_per_step, seed, None, limit)
+        self.layout = layout
 
     def sizes(self) -> list[int]:
         """Return the number of samples in each batch of the selected step."""
@@ -89,8 +106,8 @@ class IterableData(IterableSource):
         return [min(size, total - start) for start in range(0, total, size)]
 
     def read(self, shard: int) -> ShardData:
-        parts = Layout(self._per_step, self.num_shards).parts(self._batches(), shard)
-        micro_batches = [((number, self._collate(rows)), len(rows)) for number, rows in parts]
+        parts = self.layout.parts(self._batches(), shard, self.num_shards)
+        micro_batches = [_micro_batch(self._loader, number, self._collate(rows), rows) for number, rows in parts]
         digest = digest_of([self._samples[row] for _, rows in parts for row in rows])
         return ShardData(micro_batches, digest, self._report(shard))
 
@@ -103,6 +120,11 @@ class IterableData(IterableSource):
 
     def _collate(self, rows: range) -> Any:
         seed_for(self._seed, self._epoch, self._index, rows.start)
-        samples = copy.deepcopy(self._samples[rows.start : rows.stop])
+        samples = copy_of(self._samples[rows.start : rows.stop])
         with single_threaded():
             return self._loader.collate_fn(samples if self._loader.batch_size else samples[0])
+
+
+def _micro_batch(loader: DataLoader[Any], number: int, batch: Any, rows: range) -> MicroBatch:
+    """Return a micro-batch with its number of samples. With ``batch_size=None``, one row is a whole batch."""
+    return (number, batch), len(rows) if loader.batch_sampler is not None else count_samples(batch) or 1

@@ -48,7 +48,8 @@ class Fit:
         self._last_ended_step = -1
         self._is_stream = isinstance(loader.dataset, IterableDataset)
         source = IterableData if self._is_stream else IndexedData
-        self._data: IndexedData | IterableData = source(loader, per_step, self._seed, limit)
+        layout = Layout.of(loader, per_step, trainer.lightning_module)
+        self._data: IndexedData | IterableData = source(loader, layout, self._seed, limit)
 
     def run(self) -> None:
         """Train until a limit is reached or a callback stops the run."""
@@ -221,15 +222,19 @@ class Fit:
     def _announce(self, step: Step) -> None:
         """Print the global batch size, once the number of shards is known."""
         trainer, per_step = self._trainer, self._trainer.accumulate_grad_batches
-        num_parts = Layout(per_step, step.num_shards).num_parts
+        num_parts = self._data.layout.num_parts(step.num_shards)
         omit_false_warnings(step, is_split=num_parts > 1)
         size = trainer.train_dataloader.batch_size or self._data.sizes()[0]
         division = f"each batch is split into {num_parts} micro-batches" if num_parts > 1 else "batches stay whole"
+        if per_step * num_parts < step.num_shards:
+            division += f", so at most {per_step * num_parts} of the ranks can have work"
+        unit = "" if trainer.train_dataloader.batch_sampler is not None else " of the dataset's own batches"
         if self._run.is_first:
             logging.getLogger("muster").warning(
-                f"global batch size: {size * per_step} (batch_size={size} x accumulate_grad_batches={per_step}) on any"
-                f" number of ranks; with {step.num_shards} shards, {division}. DDP on N devices would use"
-                f" {size * per_step} x N; to match it, set accumulate_grad_batches={per_step} x N"
+                f"global batch size: {size * per_step}{unit} (batch_size={None if unit else size} x"
+                f" accumulate_grad_batches={per_step}) on any number of ranks; with {step.num_shards} shards,"
+                f" {division}. DDP on N devices would use {size * per_step} x N; to match it, set"
+                f" accumulate_grad_batches={per_step} x N"
             )
         interval = trainer.val_check_batch
         is_epoch_end = interval in (math.inf, trainer.num_training_batches) and trainer.check_val_every_n_epoch

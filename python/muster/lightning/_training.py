@@ -14,7 +14,7 @@ from muster._run import Run
 from muster._serialize import dumps, loads
 from muster._step import Step
 from muster.lightning._attributes import Snapshot
-from muster.lightning._data import IndexedData, IterableData, Layout
+from muster.lightning._data import IndexedData, IterableData
 from muster.lightning._effects import Effects, Record
 from muster.lightning._hooks import any_hook_uses, call_hooks, to_device
 from muster.lightning._logs import Entry
@@ -108,7 +108,7 @@ class TrainingStep:
     def _weigh(self, step: Step, number: int, denominator: float | Tensor | None) -> float:
         """Set the weight of a micro-batch in the gradient. Returns its weight within its batch."""
         per_step, size = self._trainer.accumulate_grad_batches, step.num_samples
-        is_split = Layout(per_step, step.num_shards).num_parts > 1
+        is_split = self._data.layout.num_parts(step.num_shards) > 1
         if is_split and per_step == 1:
             weight = float(size if denominator is None else denominator)
             step.weigh(weight)
@@ -119,7 +119,7 @@ class TrainingStep:
                 f" accumulated batches, whose totals are then unknown; use {per_step} shards, which keep them whole"
             )
         # Every batch counts equally, whatever its size.
-        step.weigh(size * self._sizes[0] / self._sizes[number])
+        step.weigh(size * self._sizes[0] / self._sizes[number] if is_split else self._sizes[0])
         return size
 
     def _end_batch(self, records: list[Record]) -> list[float]:

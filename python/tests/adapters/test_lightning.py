@@ -11,6 +11,7 @@ import torchmetrics
 from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, ModelCheckpoint
 from lightning.pytorch.plugins import MixedPrecision
 from lightning_case import (
+    NUM_TAGS,
     LightningTest,
     Tagger,
     checkpoint_names,
@@ -160,6 +161,29 @@ class StockComparison(LightningTest):
 
         self.compare(train=stream, validation=lambda: [validation_loader(), stream()], accumulate_grad_batches=2)
         self.compare(train=stream, limit_train_batches=3)
+
+    def test_ready_made_batches_stay_whole(self):
+        for per_step in (1, 2):
+            self.compare(train=lambda: DataLoader(list(loader()), None), accumulate_grad_batches=per_step)
+        self.assertRegex(self.messages[0], "1 of the dataset's own batches .* stay whole, so at most 1 of the ranks")
+
+    def test_batch_norm_gets_two_samples_from_short_and_small_batches(self):
+        class Normalized(Tagger):
+            def __init__(self):
+                super().__init__()
+                self.norm = torch.nn.BatchNorm1d(NUM_TAGS)
+
+            def training_step(self, batch):
+                sizes.append(len(batch[0]))
+                return self.norm(self.layers(batch[0][:, 0])).square().mean()
+
+            def on_train_epoch_end(self):
+                pass
+
+        for count, batch_size, expected in [(23, 16, [2] * 10 + [3]), (5, 5, [2, 3])]:
+            sizes = []
+            self.fit(Normalized(), loader(count, batch_size), max_epochs=1)
+            self.assertEqual(sizes, expected)
 
     def test_other_collections_and_metrics_match(self):
         class Collecting(Tagger):
