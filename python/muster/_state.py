@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from muster._buffers import Buffers
 from muster._export import describe_weights
 from muster._extra import Extra
+from muster._journal import Journal
 from muster._memory import is_on_device, map_file, num_values, release_freed_memory, split
 from muster._optimizers import UNFREEZE_ADVICE, OptimizerState, parameters_of, require_no_optimizer
 from muster._serialize import dumps, loads, require_serializable
@@ -53,6 +54,8 @@ class State:
                 raise TypeError(
                     f"{type(part).__name__} has no state_dict: pass models, optimizers and schedulers to muster.Run"
                 )
+        journals = (getattr(part, "journal", None) for part in self.others)
+        self._journal = next((journal for journal in journals if isinstance(journal, Journal)), None)
         device = next(
             (parameter.device for module in self.modules for parameter in module.parameters()), torch.device("cpu")
         )
@@ -115,7 +118,7 @@ class State:
         self._was_trainable = [parameter.requires_grad for _, parameter in self.parameters]
         self._num_lambdas = self._count_lambdas()
         description = describe_weights([*self.parameters, *self.buffers.named], self.weights())
-        self._extra = Extra(len(self._serialize({})), description, self._reserve_bytes)
+        self._extra = Extra(len(self._serialize({})), description, 0 if self._journal else self._reserve_bytes)
         model = [(name, tensor.shape, torch.float32) for name, tensor in [*self.parameters, *self.buffers.named]]
         slots = [
             (f"optimizer.{number}.{self._name_of(id(slot.parameter))}.{slot.key}", slot.shape, slot.dtype)
@@ -126,6 +129,7 @@ class State:
         self.tensors = [
             *((name, list(shape)) for name, shape, _ in model),
             *((name, [num_values(shape, dtype)]) for name, shape, dtype in slots),
+            *([("journal", [self._reserve_bytes // 4])] if self._journal else []),
             ("rest", [self._extra.num_values]),
         ]
         self.num_model_tensors = len(model)
@@ -139,7 +143,10 @@ class State:
     def attach(self, memory: Tensor, has_state: bool) -> None:
         """Move the state into ``memory``, or load it from there if ``has_state`` is true."""
         self._offset = memory.storage_offset()
-        self._extra.attach(memory[self.length - self._extra.num_values : self.length])
+        start = self.length - self._extra.num_values
+        self._extra.attach(memory[start : self.length])
+        if self._journal:
+            self._journal.attach(memory[start - self._reserve_bytes // 4 : start])
         views = iter(split(memory, self._layout))
         for weight in self._weights:
             weight.attach(next(views))

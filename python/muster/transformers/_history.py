@@ -21,10 +21,10 @@ class PackedHistory:
     """The entries of a log without their timings. Each is serialized only once."""
 
     def __init__(self) -> None:
-        self._packed, self._num_entries = b"", 0
+        self._packed, self._num_entries = bytearray(), 0
 
-    def pack(self, entries: list[dict[str, Any]]) -> bytes:
-        """Return the serialized form of a log that has grown since the last call."""
+    def pack(self, entries: list[dict[str, Any]]) -> bytearray:
+        """Return the serialized form of a log that has grown since the last call. It is extended in place."""
         if len(entries) != self._num_entries:
             self._packed += b"".join(_serialize(entry) for entry in entries[self._num_entries :])
             self._num_entries = len(entries)
@@ -36,10 +36,10 @@ class PackedHistory:
             stream = io.BytesIO(self._packed)
             while len(self._packed) - stream.tell() > MAX_BYTES // 2:
                 load(stream)
-            self._packed = stream.read()
+            self._packed = bytearray(stream.read())
         return self._packed
 
-    def unpack(self, packed: bytes) -> list[dict[str, Any]]:
+    def unpack(self, packed: bytearray) -> list[dict[str, Any]]:
         """Reverse :meth:`pack`, and continue from the result."""
         stream, entries = io.BytesIO(packed), []
         while stream.tell() < len(packed):

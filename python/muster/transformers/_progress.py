@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from muster._journal import Journal
 from muster._serialize import dumps, loads
 from muster.transformers import _trl
 from muster.transformers._history import PackedHistory
@@ -58,14 +59,14 @@ class Progress:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._history = trainer, PackedHistory()
-        self.counters = Counters()
+        self.journal, self.counters = Journal(), Counters()
         self.num_loads = 0
 
     def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
         return {
             "state": {name: getattr(trainer.state, name) for name in _STATE_FIELDS},
-            "history": self._history.pack(trainer.state.log_history),
+            "history": self.journal.write(self._history.pack(trainer.state.log_history)),
             "control": vars(trainer.control),
             "callbacks": trainer.callback_handler.state_dict(),
             "counters": vars(self.counters),
@@ -74,7 +75,8 @@ class Progress:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         trainer = self._trainer
-        vars(trainer.state).update(state_dict["state"], log_history=self._history.unpack(state_dict["history"]))
+        history = self._history.unpack(self.journal.read(state_dict["history"]))
+        vars(trainer.state).update(state_dict["state"], log_history=history)
         vars(trainer.control).update(state_dict["control"])
         trainer.callback_handler.load_state_dict(state_dict["callbacks"])
         self.counters = Counters(**state_dict["counters"])
@@ -92,7 +94,7 @@ class Progress:
 
     def resume(self, loaded: Any, supplement: dict[str, Any]) -> None:
         """Continue from the ``TrainerState`` of a checkpoint, and from its :meth:`supplement` if it has one."""
-        self.load_state_dict({**self.state_dict(), **supplement, "history": b""})
+        self.load_state_dict({**self.state_dict(), **supplement, "history": (0, 0)})
         names = (*_STATE_FIELDS, "log_history", "stateful_callbacks")
         vars(self._trainer.state).update({name: getattr(loaded, name) for name in names})
         self.counters.saved_step = None

@@ -1,0 +1,45 @@
+"""A part of the training state that grows by appending, and whose cost per step does not grow with it."""
+
+import zlib
+
+import torch
+from torch import Tensor
+
+# The length and the checksum of the contents.
+Mark = tuple[int, int]
+
+
+class Journal:
+    """Bytes that are saved incrementally. A part of a run has one as its attribute ``journal``.
+
+    The journal gets the run's ``reserve_bytes``. The part keeps the result of :meth:`write` in its ``state_dict``.
+    """
+
+    def __init__(self) -> None:
+        self._memory: memoryview | None = None
+        self._source, self._length, self._checksum = bytearray(), 0, 0
+
+    def attach(self, memory: Tensor) -> None:
+        """Use ``memory``, which may hold saved contents."""
+        self._memory = memory.view(torch.uint8).numpy().data
+
+    def write(self, data: bytearray) -> Mark:
+        """Save ``data``. If it is the same object as before, it must only have been appended to."""
+        if self._memory is None:
+            return 0, 0
+        if data is not self._source:
+            # Equal states must have equal bytes.
+            self._memory[: self._length] = bytes(self._length)
+            self._source, self._length, self._checksum = data, 0, 0
+        added = data[self._length :]
+        self._memory[self._length : len(data)] = added
+        self._length, self._checksum = len(data), zlib.crc32(added, self._checksum)
+        return self._length, self._checksum
+
+    def read(self, mark: Mark) -> bytearray:
+        """Return the contents that had been saved when :meth:`write` returned ``mark``, and discard any later ones."""
+        assert self._memory is not None
+        length, self._checksum = mark
+        self._memory[length:] = bytes(len(self._memory) - length)
+        self._source, self._length = bytearray(self._memory[:length]), length
+        return self._source
