@@ -3,16 +3,19 @@
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
+import torch
+from lightning.fabric.utilities.data import AttributeDict
 from lightning.pytorch import LightningDataModule, LightningModule, Trainer
 from lightning.pytorch.callbacks import ProgressBar
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 from torchmetrics import Metric, MetricCollection
 
-from muster._serialize import loads
+from muster._serialize import dumps, loads
+from muster._structure import probe
 from muster.lightning._code import is_library, is_rank_local_attribute, mentions, reads_collection
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import ListPacker, pack, unpack_list
@@ -20,10 +23,13 @@ from muster.lightning._packing import ListPacker, pack, unpack_list
 # Containers are compared by their length and this many items, down to this depth.
 _MAX_ITEMS, _MAX_DEPTH = 64, 4
 
+# The contents of tensors are sampled from this many items at each end of a container, and from this many in all.
+_NUM_END_ITEMS, _MAX_PROBES = 8, 32
+
 _SCALARS = (type(None), bool, int, float, str, bytes)
 
 # The attributes that Lightning and PyTorch manage.
-_MANAGED = {*vars(LightningModule()), *vars(LightningDataModule()), "_hparams", "_hparams_name", "log", "log_dict"}
+_MANAGED = {*vars(LightningModule()), *vars(LightningDataModule()), "_hparams_name", "log", "log_dict"}
 
 # The owner's name, the attribute's name, and keys within its value.
 Path = tuple[Any, ...]
@@ -73,6 +79,8 @@ class Attributes:
         others = [part for part in (trainer.datamodule, *trainer.callbacks) if not isinstance(part, ProgressBar)]
         self.owners: dict[str, Any] = {}
         for owner in (module, *(part for part in others if not is_library(type(part)))):
+            # Lightning creates the dict on first use, which may happen on the first rank only.
+            getattr(owner, "hparams", None)
             name = type(owner).__name__
             self.owners[f"{name} {len(self.owners)}" if name in self.owners else name] = owner
         # Other attributes of submodules are usually caches.
@@ -82,7 +90,10 @@ class Attributes:
             if name and not isinstance(part, Metric)
             if (keys := [key for key, value in vars(part).items() if type(value) is list and not value])
         }
+        # The run itself saves these, and restores them in place.
+        self._model_ids = set(map(id, chain(module.modules(), module.parameters(), module.buffers())))
         self._baseline = self.snapshot()
+        self._probes = {slot: self._probe(value) for slot, value in self._slots()}
         self._saved: set[Path] = set()
         self._unsaved: set[Path] = set()
         self._packers: dict[Path, ListPacker] = defaultdict(ListPacker)
@@ -95,8 +106,8 @@ class Attributes:
         return sorted(map(_describe, self._saved))
 
     def can_grow(self) -> bool:
-        """Return whether an attribute looks like a place to collect outputs."""
-        return any(isinstance(value, list | dict) for _, value in self._slots())
+        """Return whether an attribute looks like a place to collect outputs, or a copy of the model."""
+        return any(isinstance(value, list | dict | nn.Module) for slot, value in self._slots() if slot[1] != "_hparams")
 
     def values(self) -> Iterator[tuple[str, Any]]:
         """Yield the name and value of each attribute, and of the items in it."""
@@ -158,7 +169,7 @@ class Attributes:
         """Return the attributes that have changed since training began."""
         values: dict[Path, bytes | list[bytes]] = {}
         for slot, value in self._slots():
-            if slot not in self._saved and slot not in self._unsaved and any(_changes(self._baseline, slot, value)):
+            if slot not in self._saved and slot not in self._unsaved and self._has_changed(slot, value):
                 self._start_saving(slot, value)
             if slot not in self._saved:
                 continue
@@ -171,7 +182,10 @@ class Attributes:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore attributes. Containers are filled in place, because other objects may refer to them."""
-        values, self._is_per_sample = dict(state["values"]), dict(state["is_per_sample"])
+        # A resumed program may have dropped a callback.
+        owners = {*self.owners, *self._submodule_lists}
+        values = {slot: data for slot, data in state["values"] if slot[0] in owners}
+        self._is_per_sample = dict(state["is_per_sample"])
         self._saved = set(values)
         for slot, data in values.items():
             owner, value = self._owner(slot[0]), unpack_list(data) if isinstance(data, list) else loads(data)
@@ -181,21 +195,31 @@ class Attributes:
             elif isinstance(current, dict) and isinstance(value, dict):
                 current.clear()
                 current.update(value)
+            elif isinstance(current, nn.Module):
+                current.load_state_dict(value)
             elif isinstance(current, Tensor) and isinstance(value, Tensor):
                 vars(owner)[slot[1]] = value.to(current.device)
             else:
                 vars(owner)[slot[1]] = value
 
-    def warn_about_models(self) -> None:
-        """Warn about models in callbacks, such as a moving average, whose changes would go unnoticed."""
-        for slot, value in self._slots():
-            is_model = isinstance(value, nn.Module) and not isinstance(value, Metric | MetricCollection)
-            if is_model and not isinstance(value, LightningModule) and not self._is_in_own_state(slot):
-                self._warn_unsaved(slot, "it is a model outside the LightningModule")
+    def _has_changed(self, slot: Path, value: Any) -> bool:
+        return any(_changes(self._baseline, slot, value)) or self._probe(value) != self._probes[slot]
+
+    def _probe(self, value: Any) -> bytes:
+        """Return a few elements of the tensors in a value. A change through ``.data`` leaves no other trace."""
+        tensors = (each for each in _tensors(value) if id(each) not in self._model_ids)
+        readable = (each for each in tensors if each.layout is torch.strided and not each.is_meta)
+        return dumps([probe(each) for each in islice(readable, _MAX_PROBES)])
 
     def _start_saving(self, slot: Path, value: Any) -> None:
-        if self._is_in_own_state(slot):
+        is_of_model = [id(each) in self._model_ids for each in _tensors(value)]
+        # Loading would replace references to the model's tensors with copies.
+        if self._is_in_own_state(slot) or (is_of_model and all(is_of_model)):
             self._unsaved.add(slot)
+        elif isinstance(value, nn.Module) and (slot not in self._baseline or self._baseline[slot].value is not value):
+            self._warn_unsaved(slot, "it is a model that was created after on_train_start")
+        elif any(is_of_model) and not isinstance(value, nn.Module):
+            self._warn_unsaved(slot, "it holds both the model's tensors and others")
         elif is_rank_local_attribute(type(self._owner(slot[0])), slot[1]):
             self._warn_unsaved(slot, "it seems to depend on the clock or the rank")
         else:
@@ -278,9 +302,22 @@ def _contents(value: Any) -> Any:
 
 
 def _saved_form(value: Any) -> Any:
-    contents = _contents(value)
+    contents = value.state_dict() if isinstance(value, nn.Module) else _contents(value)
     # The factory of a defaultdict is often a lambda.
-    return dict(contents) if isinstance(contents, defaultdict) and contents.default_factory is not list else contents
+    has_factory = isinstance(contents, defaultdict) and contents.default_factory is not list
+    return dict(contents) if has_factory or isinstance(contents, AttributeDict) else contents
+
+
+def _tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
+    """Yield the tensors near both ends of a model or a container."""
+    if isinstance(value, Tensor):
+        yield value
+    elif depth < _MAX_DEPTH and not isinstance(value, Metric | MetricCollection):
+        contents = [*value.parameters(), *value.buffers()] if isinstance(value, nn.Module) else _contents(value)
+        if isinstance(contents, dict | list | tuple | deque):
+            items: Any = contents.values() if isinstance(contents, dict) else contents
+            for item in chain(islice(items, _NUM_END_ITEMS), islice(reversed(items), _NUM_END_ITEMS)):
+                yield from _tensors(item, depth + 1)
 
 
 def _items(value: Any) -> Iterator[tuple[Any, Any]]:

@@ -25,6 +25,8 @@ _READING = re.compile(r"CALL|JUMP|TO_BOOL|UNARY_NOT|GET_ITER")
 
 _UNFREEZING = re.compile(r"requires_grad_|freeze|trainable")
 
+_AVERAGING = re.compile(r"(mul|lerp)_$|(^|_)(ema|momentum|update_parameters)($|_)")
+
 _MUTATING_METHODS = {"append", "extend", "update", "add", "setdefault"}
 
 
@@ -84,6 +86,12 @@ def may_unfreeze(owner: Any) -> bool:
         for hook in hooks
         for code in _codes(hook)
     )
+
+
+def may_average(module: Any) -> bool:
+    """Return whether a hook after the optimizer's step seems to update a moving average of the weights."""
+    hooks = (getattr(module, name) for name in ("on_train_batch_end", "optimizer_step"))
+    return any(any(map(_AVERAGING.search, code.co_names)) for hook in hooks for code in _codes(hook))
 
 
 def mentions(function: Any, name: str) -> bool:

@@ -11,6 +11,7 @@ from typing import Any
 from lightning.pytorch import Trainer
 
 from muster.lightning._attributes import Attributes
+from muster.lightning._datasets import DatasetSettings
 from muster.lightning._logs import Entry, Logs, merge_entries
 from muster.lightning._merge import Merger
 from muster.lightning._metrics import Metrics
@@ -25,6 +26,7 @@ class Effects:
     def __init__(self, trainer: Trainer, warn: Callable[[str, str], None]) -> None:
         self._trainer, module = trainer, trainer.lightning_module
         self.attributes = Attributes(trainer, warn)
+        self.datasets = DatasetSettings(trainer, warn)
         self.metrics = Metrics([(type(module).__name__, module), *self.attributes.values()])
         # The names of logged values that differ between ranks, such as timings.
         self.rank_local_names: set[str] = set()

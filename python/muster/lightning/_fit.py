@@ -17,7 +17,7 @@ from muster._run import Run
 from muster._serialize import loads
 from muster._step import Step
 from muster.lightning._checkpoints import Checkpoints
-from muster.lightning._code import may_unfreeze
+from muster.lightning._code import may_average, may_unfreeze, mentions
 from muster.lightning._data import IndexedData, IterableData, Layout
 from muster.lightning._effects import Effects
 from muster.lightning._outputs import Outputs
@@ -112,15 +112,16 @@ class Fit:
             unfreeze=self._unfrozen_later(),
         )
         translate_advice(run._warnings)
-        effects.attributes.warn_about_models()
         if self._validation:
             run._set_evaluator(self._validation)
         run.on_first(self._become_first)
         self._training = TrainingStep(trainer, run, self._data, effects)
 
     def _unfrozen_later(self) -> list[torch.nn.Parameter]:
-        """Return the frozen parameters that may become trainable. Declaring them all would waste memory on LoRA."""
+        """Return the frozen parameters that may change. Declaring them all would waste memory on LoRA."""
         trainer = self._trainer
+        if may_average(trainer.lightning_module):
+            return [parameter for parameter in trainer.lightning_module.parameters() if not parameter.requires_grad]
         if not any(map(may_unfreeze, [trainer.lightning_module, *trainer.callbacks])):
             return []
         groups = trainer.optimizers[0].param_groups
@@ -174,7 +175,8 @@ class Fit:
     def _begin_epoch(self, step: Step) -> None:
         loop = self._epoch_loop
         self._set_epoch(step.epoch)
-        self._loop.on_advance_start()
+        with self._effects.datasets.watch():
+            self._loop.on_advance_start()
         for progress in (loop.batch_progress, loop.scheduler_progress, loop.automatic_optimization.optim_progress):
             progress.reset_on_run()
         loop.val_loop.batch_progress.total.reset()
@@ -204,7 +206,8 @@ class Fit:
         self._last_ended_step = self._trainer.global_step
 
     def _end_epoch(self) -> None:
-        self._loop.on_advance_end()
+        with self._effects.datasets.watch():
+            self._loop.on_advance_end()
         self._progress.is_in_epoch = False
         if self._should_stop():
             self._run.stop()
@@ -236,6 +239,19 @@ class Fit:
                 f" {division}. DDP on N devices would use {size * per_step} x N; to match it, set"
                 f" accumulate_grad_batches={per_step} x N"
             )
+        self._warn_about_steps()
+
+    def _warn_about_steps(self) -> None:
+        """Warn about validation that is delayed, and about steps that bypass ``self.log``."""
+        trainer, per_step = self._trainer, self._trainer.accumulate_grad_batches
+        for name in ("training_step", "validation_step"):
+            method = getattr(trainer.lightning_module, name)
+            if mentions(method, "logger") or mentions(method, "loggers"):
+                self._run._warnings.warn(
+                    f"logger in {name}",
+                    f"{name} uses the logger directly, so it records only the data that the first rank happens to"
+                    " compute; use self.log, or call the logger in a hook at the end of the batch or the epoch",
+                )
         interval = trainer.val_check_batch
         is_epoch_end = interval in (math.inf, trainer.num_training_batches) and trainer.check_val_every_n_epoch
         if self._validation and not is_epoch_end and interval % per_step:

@@ -26,6 +26,7 @@ class Progress:
         self._trainer, self._effects, self._validation = trainer, effects, validation
         self._parts: dict[str, Any] = {
             "attributes": effects.attributes,
+            "datasets": effects.datasets,
             "metrics": effects.metrics,
             "checkpoints": checkpoints,
         }

@@ -136,7 +136,8 @@ class Validation:
                     loop.batch_progress.is_last_batch = chunk + 1 == self.num_chunks and record is records[-1]
                     self._replay(record, batch, index, loader)
             loop._store_dataloader_outputs()
-            loop.on_run_end()
+            with self._effects.datasets.watch():
+                loop.on_run_end()
         trainer.training, connector._first_loop_iter, self.modes = True, position_in_epoch, None
         self._then()
 

@@ -1,5 +1,6 @@
 """Trains a `Tagger` with dropout, and writes its results. The arguments name variations."""
 
+import copy
 import hashlib
 import json
 import os
@@ -15,7 +16,8 @@ from kills import kill_point
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.plugins import TorchCheckpointIO
-from lightning_case import Tagger, loader, validation_loader
+from lightning_case import Tagger, collate, loader, sequences, validation_loader
+from torch.utils.data import DataLoader
 
 VARIATIONS = dict(argument.partition("=")[::2] for argument in sys.argv[1:])
 
@@ -56,6 +58,53 @@ class Model(Tagger):
             scheduler.optimizer.param_groups[0]["lr"] *= 1 + sum(float(logged[name]) for name in names) / 1000
 
 
+class Averaged(Model):
+    """Has a frozen moving average of its layers, and a hyperparameter and a dataset that change in every epoch."""
+
+    def __init__(self, dropout):
+        super().__init__(dropout)
+        self.average = copy.deepcopy(self.layers).requires_grad_(False)
+        self.hparams.decay = 0.5
+
+    def on_train_epoch_start(self):
+        self.hparams.decay *= 0.9
+        self.trainer.train_dataloader.dataset.max_length += 1
+
+    def on_train_batch_end(self, *_):
+        for average, parameter in zip(self.average.parameters(), self.layers.parameters(), strict=True):
+            average.data.lerp_(parameter.data, self.hparams.decay)
+
+
+class MovingAverages(L.Callback):
+    """Keeps averages in a list and in a model, and updates them through `.data` from references to the weights."""
+
+    def on_train_start(self, _, module):
+        self.weights = list(module.layers.parameters())
+        self.listed, self.model = [weight.detach().clone() for weight in self.weights], Tagger()
+
+    def on_train_batch_end(self, *_):
+        for weight, listed, copied in zip(self.weights, self.listed, self.model.parameters(), strict=True):
+            listed.data.lerp_(weight.data, 0.1)
+            copied.data.lerp_(weight.data, 0.2)
+
+    def on_train_end(self, *_):
+        for weight, listed, copied in zip(self.weights, self.listed, self.model.parameters(), strict=True):
+            weight.data.copy_(listed + copied)
+
+
+class Curriculum:
+    def __init__(self):
+        self.rows, self.max_length, self.num_reads = sequences(47, 0), 2, 0
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        # This differs between ranks, so it must stay out of the state.
+        self.num_reads += 1
+        return self.rows[index][: self.max_length]
+
+
 class Data(L.LightningDataModule):
     def prepare_data(self):
         with open("prepared", "a") as file:
@@ -63,6 +112,8 @@ class Data(L.LightningDataModule):
 
     def train_dataloader(self):
         assert Path("prepared").exists()
+        if "averages" in VARIATIONS:
+            return DataLoader(Curriculum(), 10, collate_fn=collate)
         return loader(shuffle=True, num_workers=int(VARIATIONS.get("workers", 0)))
 
     def val_dataloader(self):
@@ -119,7 +170,10 @@ trainer = L.Trainer(
     enable_model_summary=False,
     shards=4,
 )
-trainer.fit(Model(dropout=0.2), Data(), ckpt_path="last" if "last" in VARIATIONS else None)
+if VARIATIONS.get("averages") == "all":
+    trainer.callbacks.insert(0, MovingAverages())
+model = (Averaged if "averages" in VARIATIONS else Model)(dropout=0.2)
+trainer.fit(model, Data(), ckpt_path="last" if "last" in VARIATIONS else None)
 files = {str(path): torch.load(path) for path in sorted(Path().rglob("*.ckpt"))}
 result = {
     "weights": digest(trainer.model.state_dict()),

@@ -149,6 +149,24 @@ class Warnings(LightningTest):
         self.fit(Plain(), max_steps=1)
         self.assertRegex(self.messages[1], 'mean over .* return {"loss": loss, "loss_denominator": n}')
 
+    def test_step_that_uses_the_logger_directly_is_reported(self):
+        class Direct(Tagger):
+            def validation_step(self, batch, batch_idx):
+                self.logger.log_metrics({"index": batch_idx})
+                super().validation_step(batch, batch_idx)
+
+        self.fit(Direct(), max_steps=1)
+        self.assertRegex(self.messages[1], "validation_step uses the logger directly.*use self.log")
+
+    def test_dataset_setting_that_cannot_be_saved_is_reported(self):
+        class Rows(list):
+            transform = None
+
+        rows = Rows(sequences(20, 0))
+        module = with_hook("on_train_epoch_start", lambda _: setattr(rows, "transform", lambda row: row))
+        self.fit(module, DataLoader(rows, 10, collate_fn=collate))
+        self.assertRegex(self.messages[1], "a hook changed Rows.transform, which cannot be saved")
+
     def test_attribute_that_cannot_be_saved_is_reported_once(self):
         class Timing(L.Callback):
             def on_train_epoch_start(self, *_):

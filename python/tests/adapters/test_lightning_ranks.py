@@ -60,6 +60,14 @@ class Ranks(unittest.TestCase):
         # Only the row of the step in which the first rank died may be missing.
         self.assertLessEqual(set(range(15)) - {5}, self.logged_steps(folder))
 
+    def test_moving_averages_hyperparameters_and_dataset_settings_survive_a_restart(self):
+        expected, _ = self.train(self.folder("plain"), "averages=all", "epochs=2")
+        result, ended = self.train(self.folder(), "averages=all", "epochs=2", ranks=2, kills=[self.kill("forward", 7)])
+        self.assertEqual((result, ended.num_kills), (expected, 1), ended.output)
+        self.assertNotRegex(ended.output, r"MovingAverages\.\w+ is not saved")
+        # The run continues without the callback whose attributes it has saved.
+        self.assertEqual(self.train(self.folder(), "averages=module", "epochs=3", ranks=1)[0]["step"], 15)
+
     def test_resumed_run_keeps_its_folder_and_fresh_run_gets_the_next(self):
         folder = self.folder()
         self.train(folder, "epochs=1", ranks=2)
