@@ -1,4 +1,7 @@
-"""The outer training loop: carries out the host's instructions, and moves through the phases of a run."""
+"""The outer training loop: carries out the host's instructions, and moves through the phases of a run.
+
+A shard is one micro-batch of a training step.
+"""
 
 import logging
 import os

@@ -1,4 +1,7 @@
-"""Tests that bfloat16 and float16 parameters train like a plain loop with explicit float32 master weights."""
+"""Tests that bfloat16 and float16 parameters train like a plain loop with explicit float32 master weights.
+
+A shard is one micro-batch of a training step.
+"""
 
 import copy
 import unittest

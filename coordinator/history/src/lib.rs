@@ -1,8 +1,8 @@
 //! The metrics store: time series ("curves") for jobs and machines, kept in sled. Recent data has
 //! full resolution and older data is downsampled. This crate uses no network or clock.
 //!
-//! 1. [`MetricsStore`]: the store. A job's curves are derived from its events, and are rebuilt from them
-//!    if they are missing or corrupt.
+//! 1. [`MetricsStore`]: the store. A job's curves are derived from its events, and are rebuilt from
+//!    them if they are missing or corrupt.
 //! 2. `curve_set`: the curves of one job or worker, which are updated together.
 //! 3. `job_events` and `machine_samples`: the values that job events and machine usage samples add
 //!    to curves.

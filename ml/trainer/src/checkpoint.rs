@@ -53,7 +53,7 @@ pub fn tensor(params: &[u8], name: &str) -> Result<Vec<u8>, CheckpointError> {
 }
 
 /// Reads training state that is stored as a single vector, as in
-/// [`Snapshot::from_flat_params`](crate::Snapshot::from_arena).
+/// [`Snapshot::from_flat_params`](crate::Snapshot::from_flat_params).
 ///
 /// # Errors
 /// Returns the same errors as [`Trainer::restore`](crate::Trainer::restore).
@@ -66,8 +66,8 @@ pub fn restore_flat_params(
     Ok((reader.progress(), reader.parameters(0..layout.len())?))
 }
 
-/// Like [`restore_flat_params`], but passes the vector to `write` in consecutive parts, each with its
-/// offset. Only one part is in memory at a time.
+/// Like [`restore_flat_params`], but passes the vector to `write` in consecutive parts, each with
+/// its offset. Only one part is in memory at a time.
 ///
 /// # Errors
 /// Returns the same errors as [`restore_flat_params`], possibly after some parts have been written.

@@ -1,10 +1,10 @@
 //! The training computation of a rank, without networking or job control. Clocks are used only for
 //! timing measurements.
 //!
-//! 1. [`learner`]: the trait that a model implements. [`sequential`]: the trait for models that can be
-//!    partitioned.
-//! 2. [`flat_params`]: all parameters of a model as one flat [`vector`], and the layout that names its
-//!    tensors.
+//! 1. [`learner`]: the trait that a model implements. [`sequential`]: the trait for models that can
+//!    be partitioned.
+//! 2. [`flat_params`]: all parameters of a model as one flat [`vector`], and the layout that names
+//!    its tensors.
 //! 3. [`trainer`]: a job's training state and the training step. For a partitioned model,
 //!    [`shard_pass`] runs a shard (micro-batch) through some of the layers. [`sums`] holds a rank's
 //!    part of the gradient sum, and [`arena_hash`] computes the hash of all parameters.
@@ -27,6 +27,9 @@
 //! - Results do not depend on the number of ranks, on threads or on timing.
 //! - A gradient with NaN or infinite values never changes the parameters or the optimizer state.
 //!   Every rank learns from the metadata which shard produced it (`finite`).
+//!
+//! A segment is one of 32 fixed slices of the training state. A learner is a model as the trainer
+//! sees it: it computes gradients and metrics. `arena_hash` is the hash of all parameters.
 
 pub mod arena_hash;
 pub mod best;

@@ -1,7 +1,7 @@
 //! A copy of the training state at a step boundary ([`Snapshot`]), and the progress of its run
 //! ([`Progress`]).
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Creates a snapshot of state that is stored as a single vector. With `arena = None`, it
+    /// Creates a snapshot of state that is stored as a single vector. With `flat_params = None`, it
     /// records only the position.
     #[must_use]
     pub fn from_flat_params(
@@ -96,8 +96,8 @@ impl Snapshot {
         hex(self.trace)
     }
 
-    /// Returns the BLAKE3 hash of the arena in hex, or `None` if the arena was not copied and no
-    /// hash was set.
+    /// Returns the BLAKE3 hash of the parameter buffer in hex, or `None` if the parameter buffer
+    /// was not copied and no hash was set.
     #[must_use]
     pub fn arena_hash(&self) -> Option<String> {
         self.flat_params
@@ -157,7 +157,7 @@ pub(crate) fn hex(bytes: [u8; 32]) -> String {
     blake3::Hash::from(bytes).to_hex().to_string()
 }
 
-/// Returns the BLAKE3 hash of an arena's little-endian values, in hex.
+/// Returns the BLAKE3 hash of a parameter buffer's little-endian values, in hex.
 pub(crate) fn arena_hash(values: &[f32]) -> String {
     blake3::hash(bytemuck::cast_slice(values))
         .to_hex()

@@ -1,7 +1,9 @@
 //! The [`Training`] trait: a rank's interface to its training state. It is implemented by built-in
 //! models ([`Trainer`]) and by programs that run in a separate process.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer.
+//!
+//! A shard is one micro-batch of a training step. `arena_hash` is the hash of all parameters.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,6 +2,10 @@
 //!
 //! Tests wait for states, never for fixed times. Every operation that should succeed or fail
 //! immediately gets the long [`TIMEOUT`]. An immediate failure must occur well before it expires.
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
+//! micro-batch of a training step. A contribution is the gradient and metrics computed from one
+//! micro-batch.
 
 mod borrowing;
 mod device;

@@ -21,6 +21,9 @@
 //!
 //! The state machine has no clock or socket, and does not fence generations. Its caller validates
 //! frames ([`crate::frame`]) and matches them to operations ([`crate::group`]).
+//!
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
+//! micro-batch of a training step.
 
 mod local_input;
 mod operation;

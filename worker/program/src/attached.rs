@@ -15,6 +15,8 @@
 //! update. A program that is killed is restarted and resumes at the same step, unless it starts so
 //! slowly that other ranks should take over. Only an interrupted update leaves the state invalid.
 //! This file handles the calls to the program and its exits.
+//!
+//! A shard is one micro-batch of a training step.
 
 mod copies;
 mod extra;

@@ -1,6 +1,9 @@
 //! The implementation of [`process::Links`] for a real process: a rank's connections to the other
 //! ranks of its world (process group). Messages go through the host. Reductions run directly
 //! between devices if the devices are connected.
+//!
+//! A shard is one micro-batch of a training step. A rank's holdings are the partial gradient sums
+//! that it has.
 
 use std::time::Duration;
 

@@ -4,6 +4,8 @@
 //! 1. `flags` and `torchrun`: torchrun's command line.
 //! 2. `program` and `ranks`: the command, and the number of its copies.
 //! 3. `launch`: the job.
+//!
+//! A shard is one micro-batch of a training step.
 
 mod flags;
 mod launch;

@@ -1,8 +1,8 @@
 //! Tests of the checkpoint format. Saved state must load back unchanged, and an invalid file must
 //! be rejected with an error that names the file.
 //!
-//! The parameters are one flat buffer, the arena. A sharded checkpoint has one file per segment
-//! (one of 32 slices of the state).
+//! The parameters are one flat buffer. A sharded checkpoint has one file per segment (one of 32
+//! slices of the state).
 
 mod folder;
 mod partitioned;
@@ -243,7 +243,7 @@ fn partitioned_checkpoint_round_trips_and_each_segment_is_readable_alone() {
         snapshot
             .flat_params
             .take()
-            .expect("the snapshot has an arena"),
+            .expect("the snapshot has parameters"),
         segments::SegmentLayout::new(snapshot.layout.len()),
     );
     snapshot.partitioned = segments::all()

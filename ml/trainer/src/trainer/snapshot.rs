@@ -1,7 +1,7 @@
 //! Takes snapshots of a trainer for asynchronous checkpointing, and restores a trainer from
 //! checkpoint files.
 //!
-//! The arena is the flat parameter buffer, and a segment is a fixed, contiguous slice of it.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,8 +26,8 @@ impl Trainer {
     }
 
     /// Copies each optimizer state segment that is in `requested` and is held by this rank. Also
-    /// copies the arena if `with_parameters` is set. Segments of a partitioned model include their
-    /// parameters.
+    /// copies the parameter buffer if `with_parameters` is set. Segments of a partitioned model
+    /// include their parameters.
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.

@@ -1,4 +1,6 @@
 //! Tests of reductions that read a shard from the caller's memory.
+//!
+//! A shard is one micro-batch of a training step.
 
 use super::*;
 use crate::values::Values;

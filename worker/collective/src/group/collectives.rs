@@ -1,4 +1,6 @@
 //! The collective operations of a [`Group`]: all-reduce, all-gather, broadcast and barrier.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
 //! A rank's input to an all-reduce, and its validation.
+//!
+//! A shard is one micro-batch of a training step.
 
 use muster_cluster::tree::{self, IndexRange};
 use muster_cluster::{RankId, Step};

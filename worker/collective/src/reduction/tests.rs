@@ -1,5 +1,8 @@
 //! Tests of the all-reduce state machine without IO. They cover any number of ranks, shard
 //! assignment and arrival order, and every protocol violation.
+//!
+//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. A
+//! rank's holdings are the partial gradient sums that it has.
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,9 @@
 //! The [`Training`] interface of an attached program: each operation of a rank becomes a call to
 //! the program, or an access to the shared memory.
+//!
+//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
+//! computed from one micro-batch. A job's identity is a fingerprint of the settings that affect its
+//! results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -9,6 +9,8 @@
 //!
 //! Ranks never wait for a follower. A follower with too many queued steps is dropped and starts
 //! over.
+//!
+//! A standby is a process that is waiting to join a job's ranks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,5 +1,9 @@
 //! A rank's lifecycle from its first assignment to dismissal. After an optional standby phase, the
 //! rank trains in a sequence of worlds (process groups), keeping the same trainer throughout.
+//!
+//! A segment is one of 32 fixed slices of the training state. A standby is a process that is
+//! waiting to join a job's ranks. A job's history is an id that increases at each rollback or
+//! resubmission.
 
 use std::sync::Arc;
 

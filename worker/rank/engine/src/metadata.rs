@@ -11,6 +11,8 @@
 //! ticket  = process: u64, attempt: u64, part: u8, parts: u8
 //! ```
 //! All numbers are little-endian.
+//!
+//! A contribution is the gradient and metrics computed from one micro-batch.
 
 use crate::audit::Hash;
 use crate::feed::Ticket;

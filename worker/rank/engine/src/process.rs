@@ -1,6 +1,9 @@
 //! The interface between a rank's engine and its process: time, threads, connections and files.
 //! Every operation that takes time is a future. In a real process, these futures block the thread
 //! and complete on the first poll. In a simulation, they complete according to the virtual clock.
+//!
+//! A shard is one micro-batch of a training step. A standby is a process that is waiting to join a
+//! job's ranks. A contribution is the gradient and metrics computed from one micro-batch.
 
 pub(crate) mod task;
 

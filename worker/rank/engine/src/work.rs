@@ -1,5 +1,7 @@
 //! The state that a rank's main task keeps from one world (process group) to the next. The methods
 //! that drive it are in `world`, `rendezvous`, `checkpoints` and `feeding`.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::sync::Arc;
 use std::time::Duration;

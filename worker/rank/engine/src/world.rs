@@ -1,6 +1,9 @@
 //! A rank's main loop in one world (the job's current process group). It runs and times the steps,
 //! evaluations and checkpoints that the state machine requests. A contribution is the gradient of
 //! one shard (micro-batch).
+//!
+//! A generation is the number of a world. A segment is one of 32 fixed slices of the training
+//! state. A standby is a process that is waiting to join a job's ranks.
 
 mod agreement;
 pub(crate) mod arrangement;

@@ -1,6 +1,8 @@
 //! Builds and runs the job of `muster run`. Without `--shards`, the program starts as a torchrun
 //! script. If it then reports that it trains with `muster.Run`, that job is discarded, and the
 //! program starts again with the reported number of shards.
+//!
+//! A shard is one micro-batch of a training step.
 
 use std::num::NonZero;
 use std::path::Path;

@@ -1,5 +1,7 @@
 //! Closes a rank's world (its current process group, numbered by a generation) and builds the
 //! resulting report. If a step is being applied, the close is deferred until that step is done.
+//!
+//! A rank's holdings are the partial gradient sums that it has.
 
 use muster_proto::v1;
 

@@ -4,6 +4,9 @@
 //! The ranks exchange their requests at every step boundary, before they evaluate or take a
 //! snapshot. A request that is made while shards are being computed travels in the step metadata,
 //! and so does the news that a program was killed.
+//!
+//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
+//! computed from one micro-batch.
 
 use muster_trainer::EarlyEnd;
 

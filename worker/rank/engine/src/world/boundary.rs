@@ -1,4 +1,8 @@
 //! The actions between steps: evaluation, checkpointing and finishing the job.
+//!
+//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. A
+//! segment is one of 32 fixed slices of the training state. `arena_hash` is the hash of all
+//! parameters.
 
 use std::collections::BTreeMap;
 
