@@ -6,8 +6,9 @@
 //! state. A standby is a process that is waiting to join a job's ranks. The trace is a running hash
 //! of the samples that a job has read. `arena_hash` is the hash of all parameters.
 //!
-//! A shard is one micro-batch of a training step. A rank's holdings are the partial gradient sums
-//! that it has. A job's history is an id that increases at each rollback or resubmission.
+//! A shard is one micro-batch of a training step. A rank's holdings are the training state and the
+//! partial gradient sums that it has. A job's history is an id that increases at each rollback or
+//! resubmission.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,7 @@ pub struct WorldTracker {
     pub busy: BusyReports,
     /// The duration of the stall in this world's latest `stalled` event; 0 if there is none.
     pub published_stall_ms: u64,
-    /// The assignment of work to ranks, if the model is partitioned.
+    /// The parallel layout, if the model is partitioned. Each of its `fields` is one rank's work.
     pub arrangement: Option<v1::Arrangement>,
     /// Hosts with a failure that may be transient, because the world had already run steps. The
     /// value is the generation and step of the failure.
@@ -62,7 +63,7 @@ pub struct WorldTracker {
 }
 
 impl WorldTracker {
-    /// Creates a watch with no observations.
+    /// Creates a tracker with no observations.
     #[must_use]
     pub fn new(generation: Generation) -> Self {
         Self {
@@ -248,7 +249,7 @@ impl WorldTracker {
         }
     }
 
-    /// Records that a rank closed the world, and which parts of the job's state it holds.
+    /// Records that a rank has stopped working in the world, and which parts of the job's state it holds.
     ///
     /// # Errors
     /// Returns an error if the report is malformed. Nothing is recorded in that case.

@@ -72,8 +72,8 @@ fn gpt_forward_and_gradient_agree_with_pytorch() {
         inputs: Inputs::Tokens(recorded_integers("gpt.tokens")),
         labels: recorded_integers("gpt.next"),
     };
-    // Gradients of up to 1 sum tens of products in a different order through two blocks, which
-    // gives an error of a few dozen times 2^-24.
+    // Each gradient is at most 1 and is a sum of tens of products. The summation order differs from
+    // PyTorch's in both blocks, which gives an error of a few dozen times 2^-24.
     assert_step_matches(&mut *learner, &batch, "gpt", 2e-6);
 }
 

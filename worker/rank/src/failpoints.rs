@@ -77,7 +77,7 @@ pub(crate) fn hit(shared: &Shared, failpoint: &str) {
     }
 }
 
-/// Returns the name of the failpoint that follows an order, if it has one.
+/// Returns the name of the failpoint that is hit after a coordinator command, if it has one.
 pub(crate) fn after_order(message: &Message) -> Option<&'static str> {
     listener()?;
     let Message::Order(order) = message else {

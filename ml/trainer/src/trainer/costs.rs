@@ -1,6 +1,8 @@
 //! Profiles a model's sections (indivisible groups of layers) for partition planning. The model
 //! reports their sizes. Times are measured on synthetic values, once for all sections with the same
 //! shapes. Profiling needs no training state and holds only one section in memory.
+//!
+//! A shard is one micro-batch of a training step, not a part of the parameters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;

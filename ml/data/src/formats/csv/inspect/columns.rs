@@ -154,8 +154,8 @@ fn contains_rows(text: &str, separator: Separator, width: usize) -> bool {
 }
 
 impl Table {
-    /// Returns the last column that is neither a constant string nor empty, as trailing separators
-    /// leave it.
+    /// Returns the last column that is neither a constant string nor empty. Trailing separators
+    /// produce empty columns.
     pub(super) fn last_varying_column(&self) -> usize {
         let is_varying = |column: &ColumnProfile| !column.is_empty() && !column.is_constant_text();
         self.columns.iter().rposition(is_varying).unwrap_or(0)
