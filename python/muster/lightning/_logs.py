@@ -134,7 +134,8 @@ def merge_entries(
             value = reduce(first, values, sizes if is_weighted_by_size else [weight for _, weight in group])
             merger.learn(values, value)
             dtype = first.value.dtype if first.value.is_floating_point() else torch.get_default_dtype()
-            first = first._replace(value=torch.tensor(value, dtype=dtype), batch_size=sum(sizes))
+            size = sizes[0] if first.is_size_stated and set(sizes) == {merger.full_size} else sum(sizes)
+            first = first._replace(value=torch.tensor(value, dtype=dtype), batch_size=size)
         merged.append(first)
     return merged
 

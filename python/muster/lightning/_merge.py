@@ -16,8 +16,9 @@ class UnmergeableError(ValueError):
 class Merger:
     """Merges values of the micro-batches that have these numbers of samples."""
 
-    def __init__(self, sizes: Sequence[int]) -> None:
-        self.sizes = list(sizes)
+    def __init__(self, sizes: Sequence[int], full_size: int | None = None) -> None:
+        """``full_size`` is the loader's ``batch_size``."""
+        self.sizes, self.full_size = list(sizes), full_size
         self._scalars: dict[tuple[float, ...], float] = {}
 
     def learn(self, values: Sequence[float], merged: float) -> None:

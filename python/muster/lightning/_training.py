@@ -125,7 +125,7 @@ class TrainingStep:
     def _end_batch(self, records: list[Record]) -> list[float]:
         """Run the rest of a batch's hooks. Returns its loss, if it has one."""
         trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector
-        merger = Merger([record["size"] for record in records])
+        merger = Merger([record["size"] for record in records], self._data.layout.batch_size)
         with_loss, output, losses = [record for record in records if record["loss"] is not None], {}, []
         if with_loss:
             values = [float(record["loss"]) for record in with_loss]

@@ -162,6 +162,14 @@ class StockComparison(LightningTest):
         self.compare(train=stream, validation=lambda: [validation_loader(), stream()], accumulate_grad_batches=2)
         self.compare(train=stream, limit_train_batches=3)
 
+    def test_logging_with_the_size_of_the_loader_weights_a_short_batch_fully(self):
+        class Constant(Tagger):
+            def training_step(self, batch, batch_idx):
+                self.log("index", float(batch_idx), on_epoch=True, batch_size=10)
+                return super().training_step(batch, batch_idx)
+
+        self.compare(Constant)
+
     def test_ready_made_batches_stay_whole(self):
         for per_step in (1, 2):
             self.compare(train=lambda: DataLoader(list(loader()), None), accumulate_grad_batches=per_step)
