@@ -24,6 +24,9 @@ _NOT_A_MEAN = re.compile(
     re.IGNORECASE,
 )
 
+# The topics of the warnings about the splitting of a batch.
+SPLIT_TOPICS = ("weights", "sum", "nonlinear", "mixing", "batch norm")
+
 # The vectors of spectral normalization, which depend only on the weights.
 _POWER_ITERATION = re.compile(r"(^|_)[uv]$")
 
@@ -34,11 +37,15 @@ class Warnings:
     def __init__(self) -> None:
         self.is_printing = True
         self.topics: set[str] = set()
+        # The advice that replaces the last clause of a topic's warning, in the terms of a framework.
+        self.advice: dict[str, str] = {}
         self._checked_names: set[str] = set()
 
     def warn(self, topic: str, message: str) -> None:
         """Print a warning, unless one was printed on this topic or this is not the first rank."""
         if topic not in self.topics and self.is_printing:
+            if topic in self.advice:
+                message = f"{message.rpartition('; ')[0]}; {self.advice[topic]}"
             logging.getLogger("muster").warning("warning: %s", message)
         self.topics.add(topic)
 

@@ -2,7 +2,7 @@
 
 from torchmetrics import Metric, MetricCollection
 
-from muster._monitor import Warnings
+from muster._monitor import SPLIT_TOPICS, Warnings
 from muster._step import Step
 
 _WHOLE = "keep batches whole, with as many shards as accumulate_grad_batches"
@@ -21,18 +21,10 @@ _ADVICE = {
     "attribute": "unless it is a cache, make it a persistent buffer or an attribute of the LightningModule",
 }
 
-# The warnings about the splitting of a batch.
-_SPLIT_TOPICS = ("weights", "sum", "nonlinear", "mixing", "batch norm")
-
 
 def translate_advice(warnings: Warnings) -> None:
     """Make the warnings name Lightning's hooks and options."""
-    warn = warnings.warn
-
-    def translated(topic: str, message: str) -> None:
-        warn(topic, f"{message.rpartition('; ')[0]}; {_ADVICE[topic]}" if topic in _ADVICE else message)
-
-    warnings.warn = translated  # type: ignore[method-assign]
+    warnings.advice = _ADVICE
     # The modes of all submodules are saved.
     warnings.topics.add("mode")
 
@@ -41,7 +33,7 @@ def omit_false_warnings(step: Step, is_split: bool) -> None:
     """Turn off the warnings about batches that stay whole, and about attributes that the trainer saves."""
     monitor = step._monitor
     if not is_split:
-        monitor._warnings.topics.update(_SPLIT_TOPICS)
+        monitor._warnings.topics.update(SPLIT_TOPICS)
     saved = {
         id(vars(part)) for name, part in monitor._modules if not name or isinstance(part, Metric | MetricCollection)
     }
