@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from muster._data import Place, read_sample, set_epoch, shard_of, single_threaded, with_wrapped
+from muster._data import Place, read_sample, set_epoch, shard_of, share_of, single_threaded, with_wrapped
 from muster._random import seed_for
 
 
@@ -124,8 +124,9 @@ class Batches:
 class LoaderPlan:
     """The assignment of a loader's samples to steps and shards. A step takes ``accumulate`` consecutive batches."""
 
-    def __init__(self, batches: Batches, accumulate: int) -> None:
-        self._batches, self._accumulate = batches, accumulate
+    def __init__(self, batches: Batches, accumulate: int, keep_whole: bool = False) -> None:
+        """With ``keep_whole``, batches are split only if there are more shards than ``accumulate``."""
+        self._batches, self._accumulate, self._keep_whole = batches, accumulate, keep_whole
         self.steps_per_epoch = -(-len(batches) // accumulate)
         self.read_at = batches.read_at
         self._epoch: int | None = None
@@ -150,6 +151,11 @@ class LoaderPlan:
     def positions(self, step: int, shard: int, num_shards: int) -> list[tuple[int, int]]:
         """Return the ``(epoch, offset)`` pair of each sample in a shard."""
         epoch, index = divmod(step, self.steps_per_epoch)
+        if self._keep_whole and num_shards <= self._accumulate:
+            first = index * self._accumulate
+            starts = self._batches.epoch(epoch).starts[first : first + self._accumulate + 1]
+            share = share_of(len(starts) - 1, shard, num_shards)
+            return [(epoch, offset) for offset in range(starts[share.start], starts[share.stop])]
         offsets = self._offsets(epoch, index)
         full_length = self._accumulate * self._batches.epoch(epoch).starts[1]
         return [(epoch, offset) for offset in offsets[shard_of(len(offsets), shard, num_shards, full_length)]]

@@ -28,8 +28,13 @@ def create_source(
     accumulate: int | None,
     micro_batch_size: int | None,
     batches_per_epoch: int | None,
+    *,
+    keep_whole: bool = False,
 ) -> Source:
-    """Return the source for the arguments of ``Run.steps``. Rejects those that do not apply to ``data``."""
+    """Return the source for the arguments of ``Run.steps``. Rejects those that do not apply to ``data``.
+
+    With ``keep_whole``, a loader's batches are split only if there are more shards than ``accumulate``.
+    """
 
     def reject(kind: str, **options: int | None) -> None:
         for name, value in options.items():
@@ -42,9 +47,9 @@ def create_source(
         reject("a DataLoader, whose own batch size is the global one", batch_size=batch_size)
         if isinstance(data.dataset, IterableDataset):
             reject("an IterableDataset, which is read in the training process", workers=workers)
-            return IterableSource(data, accumulate or 1, seed, micro_batch_size, batches_per_epoch)
+            return IterableSource(data, accumulate or 1, seed, micro_batch_size, batches_per_epoch, keep_whole)
         batches, workers = Batches(data, seed, batches_per_epoch), data.num_workers if workers is None else workers
-        return LoaderSource(batches, accumulate or 1, seed, micro_batch_size, workers)
+        return LoaderSource(batches, accumulate or 1, seed, micro_batch_size, workers, keep_whole)
     if isinstance(data, Stream):
         reject("a muster.Stream", batch_size=batch_size, workers=workers, micro_batch_size=micro_batch_size)
         return StreamSource(data, accumulate or 1, seed, batches_per_epoch)

@@ -188,7 +188,7 @@ class Run(OuterLoop):
         if begin and not number:
             raise TypeError("begin applies to later phases; prepare the first phase before its loop")
         # Phases on the same data must not repeat its order.
-        source = create_source(dataset, self._run_seed + (number << 20), batch_size, workers, **sizes)
+        source = create_source(dataset, self._run_seed + (number << 20), batch_size, workers, *sizes.values())
         limits = [count, None if epochs is None else source.num_batches(epochs)]
         num_batches = min((limit for limit in limits if limit is not None), default=None)
         self._schedule.phases.append(Phase(source, epochs, num_batches, rounds, begin))

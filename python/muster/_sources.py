@@ -179,8 +179,16 @@ class DatasetSource(IndexedSource):
 class LoaderSource(IndexedSource):
     """A map-style ``DataLoader``, with its sampler and ``collate_fn``."""
 
-    def __init__(self, batches: Batches, accumulate: int, seed: int, micro_batch_size: int | None, workers: int):
-        self._loader_plan = plan = LoaderPlan(batches, accumulate)
+    def __init__(
+        self,
+        batches: Batches,
+        accumulate: int,
+        seed: int,
+        micro_batch_size: int | None,
+        workers: int,
+        keep_whole: bool = False,
+    ):
+        self._loader_plan = plan = LoaderPlan(batches, accumulate, keep_whole)
         super().__init__(plan, micro_batch_size, workers)
         self._is_batched = batches.loader.batch_sampler is not None
         self._micro_batches = _MicroBatches(plan, micro_batch_size, self._is_batched)
@@ -250,10 +258,18 @@ class _SequentialSource(Source):
 class IterableSource(_SequentialSource):
     """A ``DataLoader`` over an ``IterableDataset``. Every rank reads all samples, and collates those of its shards."""
 
-    def __init__(self, loader: DataLoader[Any], accumulate: int, seed: int, micro: int | None, limit: int | None):
+    def __init__(
+        self,
+        loader: DataLoader[Any],
+        accumulate: int,
+        seed: int,
+        micro: int | None,
+        limit: int | None,
+        keep_whole: bool = False,
+    ):
         size = loader.batch_size or 1
         super().__init__(size * accumulate)
-        self._loader, self._seed = loader, seed
+        self._loader, self._seed, self._accumulate, self._keep_whole = loader, seed, accumulate, keep_whole
         self._micro_batch_size = micro if loader.batch_size else 1
         self.description = f"an IterableDataset in batches of {self.batch_size}, seed={seed}"
         # With drop_last, an epoch ends before the first incomplete batch of the loader.
@@ -277,11 +293,17 @@ class IterableSource(_SequentialSource):
 
     def read(self, shard: int) -> ShardData:
         size, micro_batches = self._loader.batch_size, []
-        samples = self._samples[shard_of(len(self._samples), shard, self.num_shards, size and self.batch_size)]
+        if size and self._keep_whole and self.num_shards <= self._accumulate:
+            batches = [self._samples[start : start + size] for start in range(0, len(self._samples), size)]
+            parts = batches[share_of(len(batches), shard, self.num_shards)]
+            samples = [sample for part in parts for sample in part]
+        else:
+            samples = self._samples[shard_of(len(self._samples), shard, self.num_shards, size and self.batch_size)]
+            parts = _split(samples, self._micro_batch_size)
         seed_for(self._seed, self._epoch, self._index, shard)
         with single_threaded():
             # A shard may be computed again, after the program has changed its samples in place.
-            for part in _split(copy_of(samples), self._micro_batch_size):
+            for part in copy_of(parts):
                 micro_batches.append(_counted(self._loader.collate_fn(part if size else part[0]), size and len(part)))
         return ShardData(micro_batches, digest_of(samples), self._report(shard))
 

@@ -1,4 +1,4 @@
-"""The global batch, its division into shards, and the weight of each micro-batch."""
+"""The global batch, and its division into shards."""
 
 import os
 from collections.abc import Mapping
@@ -47,6 +47,10 @@ class Batching:
     def default_shards(self) -> int:
         """One shard per batch. A single batch is split, so that several ranks can share it."""
         return self.num_batches if self.num_batches > 1 else min(_SHARDS_OF_ONE_BATCH, self.per_device)
+
+    def is_split(self, num_shards: int) -> bool:
+        """Return whether a micro-batch is only a part of a batch of the stock trainer."""
+        return num_shards > self.num_batches
 
     def describe(self, num_shards: int, num_processes: int | None) -> str:
         """Return the notice at the start of training."""

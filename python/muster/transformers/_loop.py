@@ -9,6 +9,8 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import TrainerControl
 from transformers.trainer_utils import TrainOutput, speed_metrics
 
+from muster._monitor import SPLIT_TOPICS
+from muster._phases import create_source
 from muster._run import Run
 from muster._step import Step
 from muster.transformers import _history, _trl, _update
@@ -43,7 +45,10 @@ class Loop:
             shards=setup.num_shards,
             not_finite=setup.not_finite,
             reserve_bytes=_history.MAX_BYTES,
+            unfreeze=setup.unfreeze,
         )
+        whole = f"pass shards={setup.batching.num_batches} to the trainer, so that it matches the stock one"
+        self._run._warnings.advice = dict.fromkeys(SPLIT_TOPICS, whole)
         set_run(self._run)
         self._run.on_first(self._become_first)
         if trainer.eval_dataset is not None:
@@ -52,14 +57,13 @@ class Loop:
     def train(self) -> TrainOutput:
         """Run the remaining steps."""
         trainer, batching = self._trainer, self._setup.batching
-        steps = self._run.steps(
-            self._setup.loader,
-            count=trainer.state.max_steps,
-            accumulate=batching.num_batches,
-            micro_batch_size=batching.per_device,
+        source = create_source(
+            self._setup.loader, self._args.seed, None, None, batching.num_batches, None, None, keep_whole=True
         )
         start = time.time()
-        for step in steps:
+        for step in self._run.steps(source, count=trainer.state.max_steps):
+            if not batching.is_split(step.num_shards):
+                self._run._warnings.topics.update(SPLIT_TOPICS)
             self._compute(step)
             if not self._num_steps and self._run.is_first:
                 self._announce(step)
@@ -82,7 +86,7 @@ class Loop:
                 if run.step == 0:
                     step.gather(ranks=[os.environ.get("MUSTER_RANK_PROCESS")], resume=[resume] if resume else [])
                 if not resume:
-                    _update.backward(trainer, self._setup.model, run, step, batch)
+                    _update.backward(trainer, self._setup.model, run, step, batch, self._setup.batching)
                     if step.shard + 1 < step.num_shards and self._setup.batching.num_batches > 1:
                         self._fire("on_substep_end")
         except RuntimeError:
@@ -110,7 +114,12 @@ class Loop:
     def _apply(self, step: Step) -> None:
         """Update the model, and then log, evaluate and save."""
         trainer, state, counters = self._trainer, self._trainer.state, self._progress.counters
-        norm = _update.clip_gradients(trainer)
+        scale = _update.stock_scale(step, self._setup.batching)
+        # The job's events report the same loss and gradient norm as the trainer's log.
+        step._gradients._scale *= scale
+        if "loss" in self._run.means:
+            self._run.means["loss"] *= scale
+        norm = _update.clip_gradients(trainer, scale)
         self._fire("on_pre_optimizer_step")
         has_stepped = _update.step_optimizer(trainer)
         self._fire("on_optimizer_step")
@@ -125,7 +134,7 @@ class Loop:
         state.num_input_tokens_seen += int(step.sums["input_tokens"])
         state.global_step += 1
         counters.position = (step.epoch + 1, 0) if step.ends_epoch else (step.epoch, step.index + 1)
-        state.epoch = self._setup.epoch_at(*counters.position, state.max_steps)
+        state.epoch = self._setup.epoch_at(step.epoch, step.index + 1, state.max_steps)
         counters.ends_epoch = step.ends_epoch
         self._fire("on_step_end")
         trainer.callback_handler.warn_about_unsaved_state()
@@ -197,8 +206,15 @@ class Loop:
             self._setup.model.train()
 
     def _become_first(self) -> None:
+        trainer, run = self._trainer, self._run
+        assert run._host is not None
+        flags = [(parameter, parameter.requires_grad) for parameter in trainer.model.parameters()]
         with self._progress.discarding_changes():
-            self._trainer.callback_handler.become_first(self._args, self._trainer.state)
+            # `on_train_begin` may freeze or initialize layers, which must not happen again on one rank.
+            with run._state.protecting_parameters(run._host.memory_file):
+                trainer.callback_handler.become_first(self._args, trainer.state)
+            for parameter, flag in flags:
+                parameter.requires_grad_(flag)
             self.checkpoints.repair()
 
     def _announce(self, step: Step) -> None:
@@ -226,6 +242,11 @@ class Loop:
     def _fire(self, event: str, *values: Any) -> None:
         trainer = self._trainer
         trainer.control = getattr(trainer.callback_handler, event)(self._args, trainer.state, trainer.control, *values)
+        if name := next((name for name, parameter in self._run._state._frozen if parameter.requires_grad), None):
+            raise RuntimeError(
+                f"{name} was frozen when training began, but is now trainable; pass it or its module to the trainer as"
+                " unfreeze=[...], so that memory is reserved for it"
+            )
 
 
 def _follows_metric(scheduler: Any) -> bool:

@@ -18,6 +18,8 @@ class Setup:
     batching: Batching
     num_shards: int
     not_finite: str
+    # The modules and parameters that callbacks may freeze and unfreeze.
+    unfreeze: list[Any]
     loader: DataLoader[Any]
     # None if the dataset has no length.
     steps_per_epoch: int | None
@@ -25,13 +27,13 @@ class Setup:
     model: Any
 
     def epoch_at(self, epoch: int, index: int, max_steps: int) -> float:
-        """Return ``TrainerState.epoch`` before the step with this index in its epoch."""
+        """Return ``TrainerState.epoch`` after ``index`` steps of an epoch."""
         if self.steps_per_epoch is None:
             return epoch + index / max_steps
-        return epoch + index * self.batching.num_batches / len(self.loader)
+        return epoch + min(1.0, index * self.batching.num_batches / len(self.loader))
 
 
-def prepare(trainer: Any, batching: Batching, num_shards: int, not_finite: str) -> Setup:
+def prepare(trainer: Any, batching: Batching, num_shards: int, not_finite: str, unfreeze: list[Any]) -> Setup:
     """Prepare ``trainer`` for one call of ``train``."""
     args = trainer.args
     trainer.accelerator.free_memory()
@@ -51,13 +53,13 @@ def prepare(trainer: Any, batching: Batching, num_shards: int, not_finite: str) 
     # Transformers 5 has done this in `train`.
     if args.gradient_checkpointing and not getattr(trainer.model, "is_gradient_checkpointing", True):
         trainer.model.gradient_checkpointing_enable(gradient_checkpointing_kwargs=args.gradient_checkpointing_kwargs)
-    if trainer._created_lr_scheduler:
+    if trainer._created_lr_scheduler and trainer.lr_scheduler is not None:
+        # The run would warn about any other scheduler of its optimizer.
+        trainer.lr_scheduler.optimizer = None
         trainer.lr_scheduler, trainer._created_lr_scheduler = None, False
     trainer.create_optimizer_and_scheduler(num_training_steps=max_steps)
     model = trainer.model_wrapped = trainer.accelerator.prepare_model(trainer.model)
     model.train()
-    # `training_step` divides by this. The run averages the micro-batches itself.
-    trainer.current_gradient_accumulation_steps = 1
 
     trainer.state, trainer.control = TrainerState(train_batch_size=batching.per_device), TrainerControl()
     trainer.state.compute_steps(args, max_steps)
@@ -66,4 +68,5 @@ def prepare(trainer: Any, batching: Batching, num_shards: int, not_finite: str) 
     for name in ("model", "optimizer", "lr_scheduler"):
         setattr(trainer.callback_handler, name, getattr(trainer, name))
     trainer.callback_handler.train_dataloader = prepared
-    return Setup(batching, num_shards, not_finite, loader, steps_per_epoch, model)
+    trainable = [parameter for parameter in trainer.model.parameters() if parameter.requires_grad]
+    return Setup(batching, num_shards, not_finite, unfreeze + trainable, loader, steps_per_epoch, model)

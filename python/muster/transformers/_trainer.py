@@ -1,11 +1,15 @@
 """The trainer classes."""
 
 import inspect
+from collections.abc import Iterable
 from typing import Any
 
+import torch
 import transformers
 from transformers.trainer_utils import TrainOutput
 
+from muster._rank import Rank
+from muster._state import Unfreezable
 from muster.transformers._batches import Batching
 from muster.transformers._callbacks import Callbacks
 from muster.transformers._loop import Loop
@@ -23,6 +27,7 @@ class TrainerMixin(transformers.Trainer):
             ``per_device_train_batch_size * gradient_accumulation_steps``.
         shards: The number of parts that each global batch is split into, unless ``muster run --shards`` sets it.
         not_finite: The action for a NaN or infinite gradient, as in :class:`muster.Run`.
+        unfreeze: The modules or parameters that are frozen when ``train`` is called, and that a callback unfreezes.
         *args, **kwargs: The arguments of the stock trainer.
     """
 
@@ -32,12 +37,14 @@ class TrainerMixin(transformers.Trainer):
         global_batch_size: int | None = None,
         shards: int | None = None,
         not_finite: str = "stop",
+        unfreeze: Unfreezable | Iterable[Unfreezable] = (),
         **kwargs: Any,
     ) -> None:
         check_class(type(self))
         if shards is not None and shards < 1:
             raise ValueError(f"shards must be at least 1, got {shards}")
         self._global_batch_size, self._shards, self._not_finite = global_batch_size, shards, not_finite
+        self._unfreeze = [unfreeze] if isinstance(unfreeze, Unfreezable) else list(unfreeze)
         self._loop: Loop | None = None
         given = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
         if isinstance(given.get("args"), transformers.TrainingArguments):
@@ -59,17 +66,25 @@ class TrainerMixin(transformers.Trainer):
         self, *_: Any, trial: Any = None, ignore_keys_for_eval: list[str] | None = None, **__: Any
     ) -> TrainOutput:
         check_training(self, trial)
+        if Rank.is_connected:
+            raise RuntimeError(
+                "train() can be called only once under `muster run`; run each stage or fold as a job of its own, and"
+                " pass the weights on with save_model and from_pretrained"
+            )
         batching = Batching.choose(self.args, self._global_batch_size)
         num_shards = self._shards or batching.default_shards
         leave_torchrun_mode(num_shards)
         # Samplers, trackers and model cards derive the global batch from this.
         self.args.gradient_accumulation_steps = batching.num_batches
-        setup = prepare(self, batching, num_shards, self._not_finite)
+        setup = prepare(self, batching, num_shards, self._not_finite, self._unfreeze)
+        initial_seed = torch.initial_seed()
         self._loop = Loop(self, setup, self._resume_from_checkpoint, ignore_keys_for_eval)
         try:
             output = self._loop.train()
         finally:
             self._loop, self.is_in_train = None, False
+        # Accelerate derives the sample order of the next call from this.
+        torch.manual_seed(initial_seed)
         self._finish_current_push()
         if self.neftune_noise_alpha is not None:
             self.neftune_hook_handle.remove()

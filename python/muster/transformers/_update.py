@@ -8,34 +8,84 @@ import torch
 from muster._run import Run
 from muster._step import Step
 from muster.transformers import _trl
-from muster.transformers._batches import count_labels
+from muster.transformers._batches import Batching, count_labels
 
 # The value that `clip_grad_norm_` adds to the norm.
 _EPSILON = 1e-6
 
 
-def backward(trainer: Any, model: Any, run: Run, step: Step, batch: Any) -> None:
-    """Compute the gradient of a micro-batch, weighted so that the step equals one large batch."""
-    (batch,), num_items = trainer.get_batch_samples(iter([batch]), 1, trainer.args.device)
-    weight = count_labels(batch) if num_items is None else float(num_items)
-    if weight is not None:
-        step.weigh(weight)
+class _Divisor(torch.Tensor):
+    """A number that records whether anything was computed from it."""
+
+    is_used = False
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.Tensor.to and isinstance(args[0], cls):
+            # It is already on the trainer's device.
+            return args[0]
+        if func.__name__ != "__get__":
+            for value in (*args, *(kwargs or {}).values()):
+                if isinstance(value, cls):
+                    value.is_used = True
+        with torch._C.DisableTorchFunctionSubclass():
+            return func(*args, **(kwargs or {}))
+
+
+def backward(trainer: Any, model: Any, run: Run, step: Step, batch: Any, batching: Batching) -> None:
+    """Compute and weigh the gradient of a micro-batch.
+
+    The stock trainer adds up the batches of a step. Each may be divided by the step's number of labels, by its number
+    of batches, or by neither. No signature tells which, so both divisors record their use for :func:`stock_scale`.
+    """
+    (batch,), count = trainer.get_batch_samples(iter([batch]), 1, trainer.args.device)
     step.add(flos=float(trainer.floating_point_ops(batch)), input_tokens=_count_input_tokens(trainer, batch))
-    if weight != 0:
+    step.add(micro_batches=1)
+    if (num_labels := count_labels(batch)) == 0:
+        step.weigh(0)
+        return
+    num_items = None if count is None else torch.as_tensor(count, device=trainer.args.device).as_subclass(_Divisor)
+    num_batches = torch.ones((), dtype=torch.long, device=trainer.args.device).as_subclass(_Divisor)
+    trainer.current_gradient_accumulation_steps = num_batches
+    try:
         with _trl.counting_tokens(trainer, step):
             loss = trainer.training_step(model, batch, num_items)
-        run.log(loss=loss, **_trl.take_metrics(trainer, "train"))
+    finally:
+        trainer.current_gradient_accumulation_steps = 1
+    run.log(loss=loss, **_trl.take_metrics(trainer, "train"))
+    is_mean = num_items is None or not num_items.is_used
+    if trainer.label_smoother is not None and not (is_mean and _is_causal(trainer.model)):
+        # Its sum over the vocabulary looks like one over samples. Transformers 4 miscounts a causal model's labels.
+        run._warnings.topics.update(("sum", "weights"))
+    step.add(losses=1, means=int(is_mean), divided=int(num_batches.is_used))
+    if is_mean and not batching.is_split(step.num_shards):
+        step.weigh(batching.per_device)
+    elif weight := num_labels if count is None else float(count):
+        step.weigh(weight)
+    elif not is_mean:
+        step.weigh(0)
 
 
-def clip_gradients(trainer: Any) -> float:
-    """Clip the step's gradients, and return their norm before that."""
+def stock_scale(step: Step, batching: Batching) -> float:
+    """Return the factor that turns the mean over a step's micro-batches into the stock trainer's loss."""
+    sums = step.sums
+    num_batches, num_losses = float(sums.get("micro_batches", 1)), float(sums.get("losses", 1))
+    if batching.is_split(step.num_shards):
+        num_batches = num_losses = min(batching.num_batches, math.ceil(step.batch_size / batching.per_device))
+    return (num_losses if sums.get("means") else 1) / (num_batches if sums.get("divided") else 1)
+
+
+def clip_gradients(trainer: Any, scale: float) -> float:
+    """Multiply the step's gradients by ``scale`` and clip them. Returns their norm before clipping."""
     if trainer.accelerator.scaler is not None and _has_gradients(trainer):
         trainer.accelerator.scaler.unscale_(trainer.optimizer)
     gradients = [parameter.grad for parameter in trainer.model.parameters() if parameter.grad is not None]
-    norm = float(torch.stack(torch._foreach_norm(gradients)).norm()) if gradients else 0.0
+    norm = scale * float(torch.stack(torch._foreach_norm(gradients)).norm()) if gradients else 0.0
     # Unlike `clip_grad_norm_`, this saves a pass over gradients that are below the limit.
     if math.isfinite(norm) and 0 < (trainer.args.max_grad_norm or 0) < norm + _EPSILON:
-        torch._foreach_mul_(gradients, trainer.args.max_grad_norm / (norm + _EPSILON))
+        scale *= trainer.args.max_grad_norm / (norm + _EPSILON)
+    if gradients and scale != 1:
+        torch._foreach_mul_(gradients, scale)
     return norm
 
 
@@ -49,6 +99,10 @@ def step_optimizer(trainer: Any) -> bool:
     scaler.step(trainer.optimizer)
     scaler.update()
     return scaler.get_scale() >= scale
+
+
+def _is_causal(model: Any) -> bool:
+    return hasattr(model, "can_generate") and model.can_generate() and not model.config.is_encoder_decoder
 
 
 def _has_gradients(trainer: Any) -> bool:

@@ -4,7 +4,7 @@ import shutil
 
 from transformers_case import TransformersTest, checkpoints
 
-# One batch of the same size as two of the script's. The adapter computes the gradient of the whole batch.
+# One batch of the same size as two of the script's, which the adapter splits.
 ONE_BATCH = {"per_device_train_batch_size": 8, "gradient_accumulation_steps": 1}
 BEST = {"load_best_model_at_end": True, "greater_is_better": True, "metric_for_best_model": "loss"}
 
@@ -52,11 +52,40 @@ class StockTest(TransformersTest):
         found, stock = self.compare(model="lora", args={**BEST, "save_total_limit": 1})
         self.assertEqual((found.best, checkpoints(found.folder)), (stock.best, [4]))
 
-    def test_classifier_matches_one_large_batch(self):
-        self.compare(model="bert", stock_args=ONE_BATCH, ignore=["epoch"])
+    def test_classifier_matches(self):
+        for args in ({}, ONE_BATCH):
+            self.compare(model="bert", args=args)
 
-    def test_translation_with_generation_matches_one_large_batch(self):
-        found, _ = self.compare(model="t5", stock_args=ONE_BATCH, ignore=["epoch"])
+    def test_translation_with_generation_matches(self):
+        for settings in (
+            {},
+            {"args": ONE_BATCH},
+            {"args": {"gradient_accumulation_steps": 3}, "trainer": {"shards": 2}},
+        ):
+            with self.subTest(**settings):
+                found, _ = self.compare(model="t5", **settings)
+                self.assertNotIn("warning:", found.output)
+
+    def test_class_weights_match_unless_a_warning_names_the_shards(self):
+        weighted = {"model": "bert", "variations": ["class weights"]}
+        self.assertNotIn("warning:", self.compare(**weighted)[0].output)
+        self.assertIn("pass shards=1 to the trainer", self.train(args=ONE_BATCH, **weighted).output)
+        self.compare(args=ONE_BATCH, trainer={"shards": 1}, **weighted)
+
+    def test_stream_keeps_the_batches_of_a_short_step_whole(self):
+        self.compare(model="bert", variations=["stream", "class weights"], args={"max_steps": 8, "eval_strategy": "no"})
+
+    def test_label_smoothing_matches(self):
+        found, _ = self.compare(model="bert", args={**ONE_BATCH, "label_smoothing_factor": 0.1})
+        self.assertNotIn("warning:", found.output)
+
+    def test_callbacks_freeze_and_unfreeze_layers(self):
+        # Adam's first step for a layer magnifies the rounding error of a gradient near zero.
+        self.compare(callbacks=["Freezes", "Unfreezes"], args={"optim": "sgd", "learning_rate": 0.3})
+        self.compare(callbacks=["Unfreezes"], variations=["frozen", "declared"])
+
+    def test_second_call_of_train_matches(self):
+        found, _ = self.compare(variations=["twice"], args={"max_steps": 4})
         self.assertNotIn("warning:", found.output)
 
     def test_sft_trainer_matches(self):

@@ -63,6 +63,13 @@ class BadInputTest(TransformersTest):
         self.assert_fails("out has no checkpoint", train={"resume_from_checkpoint": True})
         self.assert_fails("cannot resume from nowhere", train={"resume_from_checkpoint": "nowhere"})
 
+    def test_undeclared_unfreezing_is_refused(self):
+        self.assert_fails("to the trainer as unfreeze=[", callbacks=["Unfreezes"], variations=["frozen"])
+
+    @unittest.skipUnless(MUSTER, "MUSTER is not set")
+    def test_second_call_of_train_is_refused_on_ranks(self):
+        self.assert_fails("train() can be called only once", ranks=1, options=["--shards", "2"], variations=["twice"])
+
     def test_stopping_an_epoch_is_refused(self):
         self.assert_fails("control.should_epoch_stop in the middle of an epoch", callbacks=["StopsEpoch"])
 

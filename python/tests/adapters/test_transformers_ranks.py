@@ -67,7 +67,7 @@ class RanksTest(TransformersTest):
         self.assertEqual(num_files[0], num_files[1])
 
     def test_metrics_reach_the_events_of_the_job(self):
-        found = self.train(ranks=2, options=["--shards", "2", "--json"])
+        found = self.train(ranks=2, options=["--shards", "2", "--json"], model="bert")
         events = [json.loads(line) for line in found.output.splitlines() if line.startswith('{"')]
         steps = [(event["loss"], event["learning_rate"]) for event in events if event["event"] == "step"]
         self.assertEqual(steps, [(entry["loss"], entry["learning_rate"]) for entry in found.history if "loss" in entry])
@@ -86,6 +86,15 @@ class RanksTest(TransformersTest):
                         {path.name for path in one.folder.glob(f"out/checkpoint-{step}/*")} for one in (found, expected)
                     ]
                     self.assertEqual(*files)
+
+    def test_new_first_rank_discards_the_changes_of_on_train_begin(self):
+        settings = {"callbacks": ["Freezes", "Unfreezes"]}
+        expected = self.train(**settings)
+        for kills in ([kill("update", 6, True)], [kill("forward", 6, True)], [kill("update", 2), kill("update", 6)]):
+            with self.subTest(kills):
+                found = self.train(ranks=2, options=["--shards", "2"], kills=kills, **settings)
+                self.assertEqual(found.num_kills, len(kills))
+                self.assert_identical(found, expected)
 
     def test_code_after_training_survives_the_first_rank(self):
         found = self.train(ranks=2, options=["--shards", "2"], kills=[kill("after", 1, True)])

@@ -168,6 +168,19 @@ class ExportsPath(transformers.TrainerCallback, ExportableState):
         return {"args": {}, "attributes": {"path": self.path}}
 
 
+class Freezes(transformers.TrainerCallback):
+    def on_train_begin(self, args, state, control, model, **_):
+        model.transformer.h.requires_grad_(False)
+        with torch.no_grad():
+            model.transformer.wpe.weight.mul_(0.5)
+
+
+class Unfreezes(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, model, **_):
+        if state.global_step == 3:
+            model.requires_grad_(True)
+
+
 def EarlyStopping():
     return transformers.EarlyStoppingCallback(3, early_stopping_threshold=9.0)
 
@@ -237,13 +250,17 @@ if "finds checkpoint" in variations and os.path.isdir("out"):
 
 
 class Instrumented(base):
-    def compute_loss(self, model, *args, **kwargs):
+    def compute_loss(self, model, inputs, **kwargs):
         kill_point(
             "forward" if model.training else "evaluation",
             self.state.global_step + model.training,
             self.is_world_process_zero(),
         )
-        return super().compute_loss(model, *args, **kwargs)
+        if "class weights" in variations:
+            outputs = model(inputs["input_ids"], inputs["attention_mask"])
+            loss = torch.nn.functional.cross_entropy(outputs.logits, inputs["labels"], torch.tensor([1.0, 9.0]))
+            return (loss, outputs) if kwargs.get("return_outputs") else loss
+        return super().compute_loss(model, inputs, **kwargs)
 
     def _save_optimizer_and_scheduler(self, output_dir):
         kill_point("save", self.state.global_step)
@@ -261,8 +278,13 @@ class Instrumented(base):
 
 
 callbacks = [Kills(), *(globals()[name]() for name in options.callbacks)]
+model = create_model()
+if "frozen" in variations:
+    model.transformer.h.requires_grad_(False)
+if "declared" in variations and not options.stock:
+    arguments["unfreeze"] = [model.transformer.h]
 trainer = Instrumented(
-    create_model(),
+    model,
     args,
     train_dataset=train,
     eval_dataset=validation,
@@ -273,6 +295,8 @@ trainer = Instrumented(
 if "scaler" in variations:
     # Accelerate creates one only for GPUs. The first updates overflow at this scale.
     trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127, backoff_factor=2.0**-8)
+if "twice" in variations:
+    trainer.train()
 output = trainer.train(**options.train)
 kill_point("after", trainer.state.global_step, args.should_save)
 history = list(trainer.state.log_history)
