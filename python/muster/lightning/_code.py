@@ -89,8 +89,8 @@ def may_unfreeze(owner: Any) -> bool:
 
 
 def may_average(module: Any) -> bool:
-    """Return whether a hook after the optimizer's step seems to update a moving average of the weights."""
-    hooks = (getattr(module, name) for name in ("on_train_batch_end", "optimizer_step"))
+    """Return whether a hook around the optimizer's step seems to update a moving average of the weights."""
+    hooks = (getattr(module, name) for name in ("on_before_zero_grad", "optimizer_step", "on_train_batch_end"))
     return any(any(map(_AVERAGING.search, code.co_names)) for hook in hooks for code in _codes(hook))
 
 

@@ -14,8 +14,9 @@ from torch.utils.data import DataLoader, IterableDataset
 from muster._phases import UNKNOWN_STEPS, Steps
 from muster._rank import EVALUATE, Answer
 from muster._run import Run
-from muster._serialize import loads
+from muster._serialize import dumps, loads
 from muster._step import Step
+from muster._structure import probe
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._code import may_average, may_unfreeze, mentions
 from muster.lightning._data import IndexedData, IterableData, Layout
@@ -154,6 +155,7 @@ class Fit:
 
     def _step(self, step: Step) -> None:
         num_requested = self._checkpoints.num_requested
+        weights = self._probe_weights(step)
         if not self._progress.is_in_epoch:
             self._begin_epoch(step)
         if self._should_stop():
@@ -162,6 +164,13 @@ class Fit:
                 step.weigh(0)
             self._end_epoch()
             return
+        self._training.begin(step)
+        if weights != self._probe_weights(step):
+            self._run._warnings.warn(
+                "early change",
+                "a hook at the start of an epoch or a batch changed parameters, which would be repeated if the step is"
+                " interrupted; change them in on_train_batch_end or on_train_epoch_end",
+            )
         self._training.compute(step)
         self._follow_first_rank()
         # The first rank has taken part in this step, so it has written the files of the previous one.
@@ -171,6 +180,11 @@ class Fit:
             self._run.request_evaluation()
         else:
             self._end_step()
+
+    def _probe_weights(self, step: Step) -> bytes:
+        """Return a few elements of each parameter early in an epoch, to reveal changes through ``.data``."""
+        parameters = self._trainer.lightning_module.parameters() if step.index < 2 else ()
+        return dumps([probe(parameter) for parameter in parameters])
 
     def _begin_epoch(self, step: Step) -> None:
         loop = self._epoch_loop

@@ -43,11 +43,14 @@ class TrainingStep:
         self._sizes: list[int] = []
         self._batch: Any = None
 
-    def compute(self, step: Step) -> None:
-        """Start the first batch, and compute the gradient of the step."""
+    def begin(self, step: Step) -> None:
+        """Start the first batch."""
         self._sizes = self._data.sizes()
         self._begin_batch(step, 0)
-        self._optimization._make_zero_grad_fn(0, self._trainer.optimizers[0])()
+
+    def compute(self, step: Step) -> None:
+        """Compute the gradient of the step."""
+        self._optimization._optimizer_zero_grad(0, self._trainer.optimizers[0])
         first_index, progress = self._loop.batch_idx, self._loop.batch_progress
         for number, batch in step:
             progress.is_last_batch = self._is_last_batch(step, number)
@@ -59,6 +62,8 @@ class TrainingStep:
         """Replay and end all batches, with the optimizer's step in the last one. Returns whether to validate."""
         records, should_validate = [loads(data) for data in step.gathered["records"]], False
         losses = []
+        # As in Lightning, this follows the forward pass. An earlier change of the weights could be repeated.
+        self._optimization._on_before_zero_grad(self._trainer.optimizers[0])
         for number in range(len(self._sizes)):
             if number:
                 self._begin_batch(step, number)

@@ -1,5 +1,6 @@
 """Compares `muster.lightning.Trainer` with Lightning's own, in one process and without dropout."""
 
+import copy
 import sys
 from collections import defaultdict
 from unittest import mock
@@ -12,6 +13,7 @@ from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, Mode
 from lightning.pytorch.plugins import MixedPrecision
 from lightning_case import (
     NUM_TAGS,
+    PADDING,
     LightningTest,
     Tagger,
     checkpoint_names,
@@ -246,6 +248,22 @@ class StockComparison(LightningTest):
         )
         self.assert_close(ours.model.state_dict(), stock.model.state_dict())
         self.assertEqual(ours.scaler.state_dict(), stock.scaler.state_dict())
+
+    def test_frozen_average_that_on_before_zero_grad_updates_matches(self):
+        class SelfTaught(Tagger):
+            def __init__(self):
+                super().__init__()
+                self.teacher = copy.deepcopy(self.layers).requires_grad_(False)
+
+            def forward(self, batch):
+                loss, logits, tags = super().forward(batch)
+                return loss + (logits * self.teacher(batch[0])[batch[1] != PADDING]).mean(), logits, tags
+
+            def on_before_zero_grad(self, _):
+                for average, weight in zip(self.teacher.parameters(), self.layers.parameters(), strict=True):
+                    average.data.lerp_(weight.data, 0.5)
+
+        self.compare(SelfTaught, gradient_clip_val=0.3)
 
     def test_layer_that_a_hook_unfreezes_matches(self):
         class Gradual(Tagger):

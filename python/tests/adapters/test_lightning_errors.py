@@ -149,6 +149,11 @@ class Warnings(LightningTest):
         self.fit(Plain(), max_steps=1)
         self.assertRegex(self.messages[1], 'mean over .* return {"loss": loss, "loss_denominator": n}')
 
+    def test_weights_changed_through_data_before_the_step_are_reported(self):
+        module = with_hook("on_train_batch_start", lambda module, *_: module.layers[2].bias.data.mul_(0.9))
+        self.fit(module, max_steps=1)
+        self.assertRegex(self.messages[1], "changed parameters, which would be repeated.*on_train_batch_end")
+
     def test_step_that_uses_the_logger_directly_is_reported(self):
         class Direct(Tagger):
             def validation_step(self, batch, batch_idx):
