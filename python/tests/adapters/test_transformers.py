@@ -1,5 +1,6 @@
 """Compares `muster.transformers` in a plain process with the stock trainers."""
 
+import re
 import shutil
 
 from transformers_case import TransformersTest, checkpoints
@@ -131,6 +132,10 @@ class StockTest(TransformersTest):
     def test_overridden_evaluate_is_used(self):
         found = self.train(variations=["own evaluate"], args={"max_steps": 4})
         self.assertEqual(found.history[-2], {**self.train(args={"max_steps": 4}).history[-2], "eval_own": 1.0})
+
+    def test_checkpoint_is_pushed_from_its_final_directory(self):
+        output = self.train(variations=["pushes"], args={"max_steps": 4}).output
+        self.assertEqual(re.findall("PUSH.*", output), ["PUSH out/checkpoint-4 True"])
 
     def test_scaler_skips_overflowing_updates(self):
         found = self.train(variations=["scaler"], args={"lr_scheduler_type": "constant_with_warmup"})

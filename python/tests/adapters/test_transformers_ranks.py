@@ -74,6 +74,12 @@ class RanksTest(TransformersTest):
         losses = [event["metrics"]["loss"] for event in events if event["event"] == "evaluated"]
         self.assertEqual(losses, [entry["eval_loss"] for entry in found.history if "eval_loss" in entry])
 
+    def test_validation_batches_are_divided_among_the_ranks(self):
+        found = self.train(ranks=2, options=["--shards", "2"], variations=["counts batches"], args={"max_steps": 4})
+        # There are five batches, and each rank measures the outputs of one before training.
+        counts = Counter(re.findall(r"VALIDATION BATCH on (\d)", found.output))
+        self.assertEqual(sorted(counts.values()), [3, 4], found.output)
+
     def test_no_checkpoint_is_lost_with_the_first_rank(self):
         expected = self.train()
         for ranks, kills in ((1, [kill("save", 4)]), (2, [kill("save", 4, True)]), (3, [kill("save", 14, True)])):

@@ -251,6 +251,9 @@ if "finds checkpoint" in variations and os.path.isdir("out"):
 
 class Instrumented(base):
     def compute_loss(self, model, inputs, **kwargs):
+        assert len(inputs["input_ids"]) <= self.args.per_device_train_batch_size
+        if "counts batches" in variations and self.is_in_train and not model.training:
+            print("VALIDATION BATCH on", self.args.process_index)
         kill_point(
             "forward" if model.training else "evaluation",
             self.state.global_step + model.training,
@@ -297,7 +300,12 @@ if "scaler" in variations:
     trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127, backoff_factor=2.0**-8)
 if "twice" in variations:
     trainer.train()
+if "pushes" in variations:
+    # Enabling this only now keeps the trainer from creating a repository.
+    args.push_to_hub = True
+    transformers.Trainer._push_from_checkpoint = lambda _, path: print("PUSH", path, os.path.isdir(path))
 output = trainer.train(**options.train)
+args.push_to_hub = False
 kill_point("after", trainer.state.global_step, args.should_save)
 history = list(trainer.state.log_history)
 weights = {name: value.detach().float() for name, value in trainer.model.state_dict().items()}
