@@ -1,6 +1,7 @@
 """Compares `muster.lightning.Trainer` with Lightning's own, in one process and without dropout."""
 
 import copy
+import os
 import sys
 from collections import defaultdict
 from unittest import mock
@@ -124,6 +125,10 @@ class StockComparison(LightningTest):
         ]:
             with self.subTest(**options):
                 self.compare(**options)
+
+    def test_options_from_the_environment_apply(self):
+        with mock.patch.dict(os.environ, PL_TRAINER_LIMIT_TRAIN_BATCHES="2"):
+            self.assertEqual(self.compare()[1].global_step, 4)
 
     def test_plateau_scheduler_and_early_stopping_match(self):
         for options in [{}, {"val_check_interval": 2, "min_epochs": 2}]:
