@@ -229,7 +229,7 @@ class Loop:
         if state.global_step < state.max_steps and not trainer.control.should_training_stop:
             raise RuntimeError(
                 f"a callback stopped training after step {state.global_step} on another rank, but not on this one;"
-                f" {_ALIKE}"
+                f" {_ALIKE}. If this recurs once that is fixed, run with --fresh and resume_from_checkpoint"
             )
         loss = counters.total_loss / max(counters.num_losses, 1)
         metrics.update(total_flos=state.total_flos, train_loss=loss)
