@@ -10,7 +10,7 @@ import muster
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader
 
 LATENT_SIZE = 16
 
@@ -20,8 +20,10 @@ with gzip.open(Path(__file__).parent / "../digits/digits.csv.gz", "rt") as table
 
 generator = nn.Sequential(nn.Linear(LATENT_SIZE, 128), nn.ReLU(), nn.Linear(128, 64), nn.Tanh())
 discriminator = nn.Sequential(nn.Linear(64, 128), nn.LeakyReLU(0.2), nn.Linear(128, 1))
-generator_optimizer = torch.optim.Adam(generator.parameters(), 1e-3, betas=(0.5, 0.999))
-discriminator_optimizer = torch.optim.Adam(discriminator.parameters(), 1e-3, betas=(0.5, 0.999))
+optimizers = {
+    "generator": torch.optim.Adam(generator.parameters(), 1e-3, betas=(0.5, 0.999)),
+    "discriminator": torch.optim.Adam(discriminator.parameters(), 1e-3, betas=(0.5, 0.999)),
+}
 
 
 def discriminator_loss(batch: torch.Tensor, is_real: float) -> torch.Tensor:
@@ -30,23 +32,18 @@ def discriminator_loss(batch: torch.Tensor, is_real: float) -> torch.Tensor:
     return F.binary_cross_entropy_with_logits(logits, torch.full_like(logits, is_real))
 
 
-run = muster.Run(generator, discriminator, generator_optimizer, discriminator_optimizer)
-for step in run.steps(TensorDataset(images), batch_size=64, epochs=20):
-    for (real,) in step:
-        fake = generator(torch.randn(len(real), LATENT_SIZE))
-        # Freeze the discriminator, so that the generator's loss produces gradients only for the
-        # generator.
-        for parameter in discriminator.parameters():
-            parameter.requires_grad_(False)
-        g_loss = discriminator_loss(fake, 1.0)
-        g_loss.backward()
-        for parameter in discriminator.parameters():
-            parameter.requires_grad_(True)
-        d_loss = discriminator_loss(real, 1.0) + discriminator_loss(fake.detach(), 0.0)
-        d_loss.backward()
-        run.log(generator=g_loss, discriminator=d_loss)
-    generator_optimizer.step()
-    discriminator_optimizer.step()
+run = muster.Run(generator, discriminator, *optimizers.values())
+# Each batch has two rounds, so that the generator learns from the updated discriminator.
+for step in run.steps(DataLoader(images, 64, shuffle=True), epochs=20, rounds=("discriminator", "generator")):
+    for real in step:
+        fake = generator(torch.randn(len(real), NOISE))
+        if step.round == "discriminator":
+            loss = discriminator_loss(real, 1.0) + discriminator_loss(fake.detach(), 0.0)
+        else:
+            loss = discriminator_loss(fake, 1.0)
+        loss.backward()
+        run.log(**{step.round: loss})
+    optimizers[step.round].step()
 
 if run.is_first:
     for row in generator(torch.randn(1, LATENT_SIZE)).reshape(8, 8):

@@ -1,6 +1,6 @@
 """Module buffers, such as running means. Every shard starts from the same values, and their results are averaged.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,6 +1,6 @@
 """The part of the shared memory that holds a shard's gradient, and later the mean over all shards.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import math

@@ -1,6 +1,6 @@
 """Detects a training loop that was launched like a torchrun script, in which every process would train alone.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import json

@@ -1,6 +1,6 @@
 """The outer training loop: carries out the host's instructions, and moves through the phases of a run.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import logging

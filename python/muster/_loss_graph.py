@@ -3,7 +3,7 @@
 That holds if each term of the loss is a mean over independent samples. The analysis is a heuristic that only reads the
 graph. It cannot see compiled regions, custom functions, or tensors without gradients.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import math

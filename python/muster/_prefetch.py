@@ -3,7 +3,7 @@
 Only the rank knows which shards come next. They are almost always the same as in the previous step, so the readers
 prefetch those.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import atexit

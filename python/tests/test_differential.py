@@ -3,7 +3,7 @@
 Each loop must agree within rounding and print nothing, unless it has a feature that cannot agree. Then it must get
 that feature's warning or refusal. SEEDS selects other seeds, such as SEEDS=200:5000.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import os

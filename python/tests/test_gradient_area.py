@@ -1,6 +1,6 @@
 """Tests of gradients that are moved to the shared memory during the backward pass.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import copy

@@ -1,6 +1,6 @@
 """Tests ``run.steps`` with a ``DataLoader``, against plain PyTorch and across restarts.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import copy

@@ -1,6 +1,6 @@
 """Tests that common PyTorch training techniques match a plain loop bitwise, even after a crash during an update.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 from __future__ import annotations

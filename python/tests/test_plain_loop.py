@@ -1,6 +1,6 @@
 """Tests that a loop under ``muster.Run`` computes what the plain loop computes, or says that it does not.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import unittest

@@ -1,6 +1,6 @@
 """Tests that bfloat16 and float16 parameters train like a plain loop with explicit float32 master weights.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import copy

@@ -1,6 +1,6 @@
 """Tests that prefetching returns the same samples as reading directly, and that readers exit with their parent.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 SIGNAL_ROUNDS sets the number of times that the job is signaled, and SIGNAL_SEED the choice of signals and moments.
 HANG_PHASE sets where the program hangs: shard, update or evaluation.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import json

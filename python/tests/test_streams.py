@@ -1,6 +1,6 @@
 """Tests that streams resume at their committed cursor.
 
-A shard is one micro-batch of a training step.
+A shard is one of the parts of a step's batch.
 """
 
 import itertools

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 /// Values in host memory, whose owner is dropped with the last clone. The owner is a vector, or a
-/// loan of memory that stays unchanged until then.
+/// borrow of memory that stays unchanged until then.
 #[derive(Clone)]
 pub struct SharedValues(Arc<dyn AsRef<[f32]> + Send + Sync>);
 

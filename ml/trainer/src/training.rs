@@ -41,7 +41,7 @@ pub struct ProgramFingerprint {
 /// rank.
 pub trait Training: std::fmt::Debug {
     fn step(&self) -> Step;
-    /// The number of steps, or `u64::MAX` if training ends when its data does.
+    /// The number of steps, or at least 2^63 if training ends when its data does.
     fn total_steps(&self) -> u64;
     fn identity(&self) -> &str;
     fn trace(&self) -> String;
@@ -58,7 +58,7 @@ pub trait Training: std::fmt::Debug {
     ) -> Result<ShardMetadata, Error> {
         self.contribute(shard, out)
     }
-    /// Like [`Self::contribute`], but lends the trainer's own memory instead of copying it. Returns
+    /// Like [`Self::contribute`], but borrows the trainer's memory instead of copying it. Returns
     /// `None`, without computing, if the trainer has no such memory. The next contribution or
     /// update waits until the values are dropped.
     fn contribute_in_place(

@@ -16,7 +16,7 @@
 //! slowly that other ranks should take over. Only an interrupted update leaves the state invalid.
 //! This file handles the calls to the program and its exits.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is one of the parts of a step's batch.
 
 mod copies;
 mod extra;

@@ -2,7 +2,7 @@
 //! that a job's trace (the running hash of the samples read) can be recomputed without running the
 //! program.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is one of the parts of a step's batch.
 
 use muster_trainer::Progress;
 use rand_mt::Mt;

@@ -21,18 +21,18 @@ pub(super) struct Memory {
     mapping: Arc<Mapping>,
 }
 
-/// The mapped memory, which its loans keep alive.
+/// The mapped memory, which its borrows keep alive.
 #[derive(Debug)]
 struct Mapping {
     map: MmapRaw,
     len: usize,
     /// The ranges that are being read in place.
-    loans: Mutex<Vec<Range<usize>>>,
+    borrows: Mutex<Vec<Range<usize>>>,
     returned: Condvar,
 }
 
 /// A range that is not written until this is dropped.
-struct Loan {
+struct BorrowedRange {
     mapping: Arc<Mapping>,
     range: Range<usize>,
 }
@@ -54,7 +54,7 @@ impl Memory {
         let mapping = Arc::new(Mapping {
             map,
             len,
-            loans: Mutex::default(),
+            borrows: Mutex::default(),
             returned: Condvar::new(),
         });
         Ok(Self { file, mapping })
@@ -78,33 +78,35 @@ impl Memory {
         values
     }
 
-    /// Writes `values`, after waiting for the loans that overlap them.
+    /// Writes `values`, after waiting for the borrows that overlap them.
     pub(super) fn write(&mut self, start: usize, values: &[f32]) {
         let to = self.mapping.pointer(start, values.len());
         self.reclaim(start..start + values.len());
-        // SAFETY: as in `read`. Only loans refer to this memory, and none overlaps the range.
+        // SAFETY: as in `read`. Only borrows refer to this memory, and none overlaps the range.
         unsafe { ptr::copy_nonoverlapping(values.as_ptr(), to, values.len()) }
     }
 
     /// Returns `range` without copying it. Call [`Self::reclaim`] before the program may write it.
-    pub(super) fn lend(&self, range: Range<usize>) -> SharedValues {
-        self.mapping.loans().push(range.clone());
+    pub(super) fn borrow_range(&self, range: Range<usize>) -> SharedValues {
+        self.mapping.borrows().push(range.clone());
         let mapping = Arc::clone(&self.mapping);
-        SharedValues::new(Loan { mapping, range })
+        SharedValues::new(BorrowedRange { mapping, range })
     }
 
-    /// Waits until no loan overlaps `range`. Links return a gradient when they have sent it or are
+    /// Waits until no borrow overlaps `range`. Links return a gradient when they have sent it or are
     /// closed, and the checkpoint writer returns the state when it has finished or given up.
     pub(super) fn reclaim(&self, range: Range<usize>) {
-        let overlaps = |loan: &Range<usize>| loan.start < range.end && range.start < loan.end;
+        let overlaps = |borrow: &Range<usize>| borrow.start < range.end && range.start < borrow.end;
         let Mapping { returned, .. } = &*self.mapping;
-        drop(returned.wait_while(self.mapping.loans(), |loans| loans.iter().any(overlaps)));
+        drop(returned.wait_while(self.mapping.borrows(), |borrows| {
+            borrows.iter().any(overlaps)
+        }));
     }
 }
 
 impl Mapping {
-    fn loans(&self) -> MutexGuard<'_, Vec<Range<usize>>> {
-        self.loans.lock().unwrap_or_else(PoisonError::into_inner)
+    fn borrows(&self) -> MutexGuard<'_, Vec<Range<usize>>> {
+        self.borrows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns a pointer to `len` values at index `start`, after checking the bounds.
@@ -119,20 +121,20 @@ impl Mapping {
     }
 }
 
-impl AsRef<[f32]> for Loan {
+impl AsRef<[f32]> for BorrowedRange {
     fn as_ref(&self) -> &[f32] {
         let start = self.mapping.pointer(self.range.start, self.range.len());
-        // SAFETY: `pointer` has checked the bounds, and the mapping outlives the loan. The rank
+        // SAFETY: `pointer` has checked the bounds, and the mapping outlives the borrow. The rank
         // reclaims a range before it writes there or lets the program do so.
         unsafe { slice::from_raw_parts(start, self.range.len()) }
     }
 }
 
-impl Drop for Loan {
+impl Drop for BorrowedRange {
     fn drop(&mut self) {
-        let mut loans = self.mapping.loans();
-        if let Some(index) = loans.iter().position(|loan| *loan == self.range) {
-            loans.swap_remove(index);
+        let mut borrows = self.mapping.borrows();
+        if let Some(index) = borrows.iter().position(|borrow| *borrow == self.range) {
+            borrows.swap_remove(index);
         }
         self.mapping.returned.notify_all();
     }
@@ -145,10 +147,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_waits_only_for_loans_that_it_overlaps() {
+    fn write_waits_only_for_borrows_that_it_overlaps() {
         let mut memory = Memory::new(8).unwrap();
         memory.write(0, &[1.0; 4]);
-        let loan = memory.lend(0..4);
+        let borrow = memory.borrow_range(0..4);
         memory.write(4, &[2.0; 4]);
         let writer = thread::spawn(move || {
             memory.write(3, &[3.0]);
@@ -156,10 +158,10 @@ mod tests {
         });
         for _ in 0..1000 {
             thread::yield_now();
-            assert_eq!(*loan, [1.0; 4]);
+            assert_eq!(*borrow, [1.0; 4]);
         }
         assert!(!writer.is_finished());
-        drop(loan);
+        drop(borrow);
         assert_eq!(writer.join().unwrap(), [1.0, 3.0, 2.0]);
     }
 }

@@ -1,7 +1,7 @@
 //! The [`Training`] interface of an attached program: each operation of a rank becomes a call to
 //! the program, or an access to the shared memory.
 //!
-//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
+//! A shard is one of the parts of a step's batch. A contribution is the gradient and metrics
 //! computed from one micro-batch. A job's identity is a fingerprint of the settings that affect its
 //! results.
 
@@ -80,12 +80,12 @@ impl ProgramTrainer {
         }
         let empty = || ShardMetadata::from_metrics(shard, Metrics::default());
         let metadata = request.map_or_else(empty, |request| request.into_metadata(shard));
-        Ok((self.memory.lend(0..self.num_elements()), metadata))
+        Ok((self.memory.borrow_range(0..self.num_elements()), metadata))
     }
 
     /// Returns the hash of a range of the state.
     fn hash(&self, range: Range<usize>) -> String {
-        self.memory.lend(self.state_range(range)).hash()
+        self.memory.borrow_range(self.state_range(range)).hash()
     }
 
     /// Reads a checkpoint into shared memory. Its space for Python objects may differ from the
@@ -380,7 +380,7 @@ impl Training for ProgramTrainer {
     ) -> Result<Snapshot, DeviceError> {
         let range = self.state_range(0..self.num_state_values());
         let values = with_parameters.then(|| match self.snapshots_in_place() {
-            true => self.memory.lend(range),
+            true => self.memory.borrow_range(range),
             false => SharedValues::new(self.memory.read_range(range)),
         });
         Ok(Snapshot::from_shared_values(
