@@ -54,6 +54,8 @@ class State:
                 raise TypeError(
                     f"{type(part).__name__} has no state_dict: pass models, optimizers and schedulers to muster.Run"
                 )
+        if self.optimizers and not self.modules:
+            raise TypeError("muster.Run needs a model and its optimizer: muster.Run(model, optimizer)")
         journals = (getattr(part, "journal", None) for part in self.others)
         self._journal = next((journal for journal in journals if isinstance(journal, Journal)), None)
         device = next(

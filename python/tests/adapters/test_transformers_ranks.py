@@ -71,7 +71,8 @@ class RanksTest(TransformersTest):
         events = [json.loads(line) for line in found.output.splitlines() if line.startswith('{"')]
         steps = [(event["loss"], event["learning_rate"]) for event in events if event["event"] == "step"]
         self.assertEqual(steps, [(entry["loss"], entry["learning_rate"]) for entry in found.history if "loss" in entry])
-        losses = [event["metrics"]["loss"] for event in events if event["event"] == "evaluated"]
+        # Every job has this event at its last step, without metrics if the program did not evaluate.
+        losses = [event["metrics"]["loss"] for event in events if event["event"] == "evaluated" and event["metrics"]]
         self.assertEqual(losses, [entry["eval_loss"] for entry in found.history if "eval_loss" in entry])
 
     def test_validation_batches_are_divided_among_the_ranks(self):
