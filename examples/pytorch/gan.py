@@ -36,7 +36,7 @@ run = muster.Run(generator, discriminator, *optimizers.values())
 # Each batch has two rounds, so that the generator learns from the updated discriminator.
 for step in run.steps(DataLoader(images, 64, shuffle=True), epochs=20, rounds=("discriminator", "generator")):
     for real in step:
-        fake = generator(torch.randn(len(real), NOISE))
+        fake = generator(torch.randn(len(real), LATENT_SIZE))
         if step.round == "discriminator":
             loss = discriminator_loss(real, 1.0) + discriminator_loss(fake.detach(), 0.0)
         else:
