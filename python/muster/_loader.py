@@ -5,10 +5,9 @@ A shard is one of the fixed number of parts that each batch is split into.
 
 import hashlib
 from array import array
-from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import groupby, islice
+from itertools import islice, pairwise
 from typing import Any
 
 import torch
@@ -126,7 +125,7 @@ class LoaderPlan:
 
     def __init__(self, batches: Batches, accumulate: int, keep_whole: bool = False) -> None:
         """With ``keep_whole``, batches are split only if there are more shards than ``accumulate``."""
-        self._batches, self._accumulate, self._keep_whole = batches, accumulate, keep_whole
+        self.batches, self._accumulate, self._keep_whole = batches, accumulate, keep_whole
         self.steps_per_epoch = -(-len(batches) // accumulate)
         self.read_at = batches.read_at
         self._epoch: int | None = None
@@ -134,48 +133,50 @@ class LoaderPlan:
     def place(self, step: int) -> Place:
         """Return the position of a step in its epoch."""
         epoch, index = divmod(step, self.steps_per_epoch)
-        return Place(epoch, index, index + 1 == self.steps_per_epoch, len(self._offsets(epoch, index)))
+        return Place(epoch, index, index + 1 == self.steps_per_epoch, sum(map(len, self.offsets(step))))
 
     def select(self, step: int) -> None:
         """Prepare the dataset for reading a step."""
         if (epoch := step // self.steps_per_epoch) != self._epoch:
             self._epoch = epoch
-            seed_for(self._batches.seed, epoch, -1)
-            set_epoch(self._batches.loader.dataset, epoch)
-        self._batches.check_length()
+            seed_for(self.batches.seed, epoch, -1)
+            set_epoch(self.batches.loader.dataset, epoch)
+        self.batches.check_length()
 
     def order_digest(self, step: int) -> bytes:
         """Return a digest of the sample order in a step's epoch."""
-        return self._batches.epoch(step // self.steps_per_epoch).digest
+        return self._epoch_of(step).digest
 
-    def positions(self, step: int, shard: int, num_shards: int) -> list[tuple[int, int]]:
-        """Return the ``(epoch, offset)`` pair of each sample in a shard."""
-        epoch, index = divmod(step, self.steps_per_epoch)
+    def offsets(self, step: int) -> list[range]:
+        """Return, for each batch of a step, the offsets of its samples in their epoch."""
+        first = step % self.steps_per_epoch * self._accumulate
+        starts = self._epoch_of(step).starts[first : first + self._accumulate + 1]
+        return [range(start, stop) for start, stop in pairwise(starts)]
+
+    def divide(self, step: int, shard: int, num_shards: int) -> list[range]:
+        """Return a shard's offsets, grouped by batch: the samples of different batches may not fit together."""
+        batches = self.offsets(step)
         if self._keep_whole and num_shards <= self._accumulate:
-            first = index * self._accumulate
-            starts = self._batches.epoch(epoch).starts[first : first + self._accumulate + 1]
-            share = share_of(len(starts) - 1, shard, num_shards)
-            return [(epoch, offset) for offset in range(starts[share.start], starts[share.stop])]
-        offsets = self._offsets(epoch, index)
-        full_length = self._accumulate * self._batches.epoch(epoch).starts[1]
-        return [(epoch, offset) for offset in offsets[shard_of(len(offsets), shard, num_shards, full_length)]]
+            return batches[share_of(len(batches), shard, num_shards)]
+        whole, full_length = (
+            range(batches[0].start, batches[-1].stop),
+            self._accumulate * self._epoch_of(step).starts[1],
+        )
+        own = whole[shard_of(len(whole), shard, num_shards, full_length)]
+        return [range(max(batch.start, own.start), min(batch.stop, own.stop)) for batch in batches]
 
     def parts(self, step: int, shard: int, num_shards: int) -> list[list[tuple[int, int]]]:
-        """Return a shard's positions, grouped by batch: the samples of different batches may not fit together."""
-        starts, positions = (
-            self._batches.epoch(step // self.steps_per_epoch).starts,
-            self.positions(step, shard, num_shards),
-        )
-        return [list(part) for _, part in groupby(positions, lambda position: bisect_right(starts, position[1]))]
+        """Return the ``(epoch, offset)`` pairs of each group of :meth:`divide` that has samples."""
+        epoch = step // self.steps_per_epoch
+        return [[(epoch, offset) for offset in part] for part in self.divide(step, shard, num_shards) if part]
 
     def indices(self, step: int, shard: int, num_shards: int) -> list[Any]:
         """Return the dataset indices of a shard."""
-        indices = self._batches.epoch(step // self.steps_per_epoch).indices
-        return [indices[offset] for _, offset in self.positions(step, shard, num_shards)]
+        indices = self._epoch_of(step).indices
+        return [indices[offset] for part in self.divide(step, shard, num_shards) for offset in part]
 
-    def _offsets(self, epoch: int, index: int) -> range:
-        starts, first = self._batches.epoch(epoch).starts, index * self._accumulate
-        return range(starts[first], starts[min(first + self._accumulate, len(self._batches))])
+    def _epoch_of(self, step: int) -> Epoch:
+        return self.batches.epoch(step // self.steps_per_epoch)
 
 
 def initialize_worker(loader: DataLoader[Any], number: int, num_workers: int) -> None:

@@ -74,10 +74,12 @@ class OuterLoop:
         self._evaluation = Evaluation(evaluator, every)
 
     def _skip_to(self, batch: int, epoch: int, index: int) -> None:
-        """After the first step's inner loop, continue a loader at another batch, as a framework's checkpoint says."""
-        assert self._current is not None and not self._current._is_open and self.step == 0 < batch
-        cursor = self._schedule.skip_to(batch, epoch, index)
-        self._current._progress = (cursor, *self._current._progress[1:])
+        """Continue a loader at the batch of a framework's checkpoint: before the loop, or in its first update."""
+        step = self._current
+        assert self.step == 0 < batch and not (step and step._is_open)
+        cursor = self._schedule.skip_to(0 if step is None else 1, batch, epoch, index)
+        if step is not None:
+            step._progress = (cursor, *step._progress[1:])
 
     def _connect(self) -> None:
         """Describe the run to the host, and move the state into its memory or load it from there."""

@@ -8,7 +8,7 @@ from typing import Any, Generic, TypeVar
 from torch.utils.data import DataLoader, IterableDataset
 
 from muster._data import Place
-from muster._loader import Batches
+from muster._loader import Batches, LoaderPlan
 from muster._sources import DatasetSource, IterableSource, LoaderSource, Source, StreamSource
 from muster._stream import Stream
 
@@ -48,8 +48,8 @@ def create_source(
         if isinstance(data.dataset, IterableDataset):
             reject("an IterableDataset, which is read in the training process", workers=workers)
             return IterableSource(data, accumulate or 1, seed, micro_batch_size, batches_per_epoch, keep_whole)
-        batches, workers = Batches(data, seed, batches_per_epoch), data.num_workers if workers is None else workers
-        return LoaderSource(batches, accumulate or 1, seed, micro_batch_size, workers, keep_whole)
+        plan = LoaderPlan(Batches(data, seed, batches_per_epoch), accumulate or 1, keep_whole)
+        return LoaderSource(plan, micro_batch_size, data.num_workers if workers is None else workers)
     if isinstance(data, Stream):
         reject("a muster.Stream", batch_size=batch_size, workers=workers, micro_batch_size=micro_batch_size)
         return StreamSource(data, accumulate or 1, seed, batches_per_epoch)
@@ -120,15 +120,11 @@ class Schedule:
         """The number of batches that :meth:`skip_to` has skipped."""
         return max(0, -self._start)
 
-    def skip_to(self, batch: int, epoch: int, index: int) -> Any:
-        """Make the second step read ``batch``, which has ``index`` in ``epoch``. Returns the cursor before it."""
-        self._position["start"] = 1 - batch
-        return self.phases[0].source.cursor_at(batch, epoch, index)
-
-    def start_at(self, batch: int, epoch: int, index: int) -> None:
-        """Like :meth:`skip_to`, but for the first step, if the batch is known before the run connects."""
+    def skip_to(self, step: int, batch: int, epoch: int, index: int) -> Any:
+        """After ``step`` steps, read ``batch``, which has ``index`` in ``epoch``. Returns the cursor before it."""
         cursor = self.phases[0].source.cursor_at(batch, epoch, index)
-        self._position.update(start=-batch, source=self.phases[0].description, cursor=cursor)
+        self._position.update(start=step - batch, source=self.phases[0].description, cursor=cursor)
+        return cursor
 
     def check_position(self, step: int) -> None:
         """Raise an error if a loaded state does not belong to these phases."""

@@ -10,7 +10,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from muster._data import Place, Samples, count_samples, digest, shard_of, share_of, single_threaded
-from muster._loader import Batches, LoaderPlan, as_only_worker, initialize_worker
+from muster._loader import LoaderPlan, as_only_worker, initialize_worker
 from muster._prefetch import Prefetcher
 from muster._random import seed_for
 from muster._stream import START, Cursor, Reader, Stream, copy_of, digest_of
@@ -179,16 +179,8 @@ class DatasetSource(IndexedSource):
 class LoaderSource(IndexedSource):
     """A map-style ``DataLoader``, with its sampler and ``collate_fn``."""
 
-    def __init__(
-        self,
-        batches: Batches,
-        accumulate: int,
-        seed: int,
-        micro_batch_size: int | None,
-        workers: int,
-        keep_whole: bool = False,
-    ):
-        self._loader_plan = plan = LoaderPlan(batches, accumulate, keep_whole)
+    def __init__(self, plan: LoaderPlan, micro_batch_size: int | None, workers: int) -> None:
+        self._loader_plan, batches, seed = plan, plan.batches, plan.batches.seed
         super().__init__(plan, micro_batch_size, workers)
         self._is_batched = batches.loader.batch_sampler is not None
         self._micro_batches = _MicroBatches(plan, micro_batch_size, self._is_batched)

@@ -1,7 +1,7 @@
 """Training data as Lightning sees it: a step has ``accumulate_grad_batches`` batches, and no micro-batch spans two."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -49,48 +49,38 @@ class Layout:
 
 
 class _Plan(LoaderPlan):
-    """A loader's steps. Each micro-batch is a pair of the batch's number in the step and the collated samples."""
+    """A loader's steps, divided by a :class:`Layout`."""
 
     def __init__(self, batches: Batches, layout: Layout) -> None:
         super().__init__(batches, layout.batches_per_step)
         self._layout = layout
 
-    def batches(self, step: int) -> tuple[int, list[range]]:
-        """Return the epoch of a step, and the offsets of each of its batches."""
-        epoch, index = divmod(step, self.steps_per_epoch)
-        starts = self._batches.epoch(epoch).starts[index * self._accumulate : (index + 1) * self._accumulate + 1]
-        return epoch, [range(start, end) for start, end in pairwise(starts)]
-
-    def positions(self, step: int, shard: int, num_shards: int) -> list[tuple[int, int]]:
-        epoch, batches = self.batches(step)
-        return [(epoch, offset) for _, rows in self._layout.parts(batches, shard, num_shards) for offset in rows]
-
-    def read(self, step: int, shard: int, num_shards: int) -> list[MicroBatch]:
-        epoch, batches = self.batches(step)
-        return [
-            _micro_batch(self._batches.loader, number, self.read_at([(epoch, row) for row in rows]), rows)
-            for number, rows in self._layout.parts(batches, shard, num_shards)
-        ]
+    def divide(self, step: int, shard: int, num_shards: int) -> list[range]:
+        return [rows for _, rows in self._layout.parts(self.offsets(step), shard, num_shards)]
 
 
 class IndexedData(LoaderSource):
-    """A map-style loader."""
+    """A map-style loader. Each micro-batch is a pair of the batch's number in the step and the collated samples."""
 
     def __init__(self, loader: DataLoader[Any], layout: Layout, seed: int, limit: int | None) -> None:
+        super().__init__(_Plan(Batches(loader, seed, limit), layout), None, loader.num_workers)
         self.layout = layout
-        batches = Batches(loader, seed, limit)
-        super().__init__(batches, layout.batches_per_step, seed, None, loader.num_workers)
-        self._steps = _Plan(batches, layout)
-        self._plan = self._micro_batches = self._steps  # type: ignore[assignment]
 
     def sizes(self) -> list[int]:
         """Return the number of samples in each batch of the selected step."""
-        return [len(rows) for rows in self._steps.batches(self._number)[1]]
+        return [len(rows) for rows in self._loader_plan.offsets(self._number)]
+
+    def read(self, shard: int) -> ShardData:
+        data = super().read(shard)
+        parts = self.layout.parts(self._loader_plan.offsets(self._number), shard, self.num_shards)
+        pairs = zip(parts, data.micro_batches, strict=True)
+        return replace(data, micro_batches=[((number, batch), size) for (number, _), (batch, size) in pairs])
 
     def read_batch(self, number: int) -> Any:
         """Return a whole batch of the selected step."""
-        epoch, batches = self._steps.batches(self._number)
-        return self._steps.read_at([(epoch, offset) for offset in batches[number]])
+        plan = self._loader_plan
+        epoch = self._number // plan.steps_per_epoch
+        return plan.read_at([(epoch, offset) for offset in plan.offsets(self._number)[number]])
 
 
 class IterableData(IterableSource):

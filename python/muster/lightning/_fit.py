@@ -77,7 +77,7 @@ class Fit:
         count = first + max(0, trainer.max_steps - trainer.global_step) if trainer.max_steps >= 0 else UNKNOWN_STEPS
         steps = self._run.steps(self._data, epochs=trainer.max_epochs if trainer.max_epochs >= 0 else None, count=count)
         if first:
-            self._run._schedule.start_at(first, epoch, index)
+            self._run._skip_to(first, epoch, index)
         return steps
 
     def _start(self) -> None:
