@@ -6,7 +6,7 @@ A shard is one of the parts of a step's batch.
 import logging
 import os
 import signal
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from types import FrameType
 from typing import Any
 
@@ -48,6 +48,8 @@ class OuterLoop:
         self._warnings = Warnings()
         self._first_rank = FirstRank(self._state, self._warnings)
         self._is_stopping = False
+        # Returns whether a framework's trainer has been told to stop, which may take effect only later.
+        self._is_stop_pending: Callable[[], bool] = lambda: False
         # Whether the current step has been counted in `step`.
         self._is_counted = True
         # The number of phases whose loops the program has entered.
@@ -235,8 +237,8 @@ class OuterLoop:
             self._schedule.record_step(*step._progress)
             if self._evaluates_every_epoch and step.ends_epoch:
                 self._state.position["evaluate"] = True
-            if self._is_stopping:
-                self._schedule.record_stop(self.step + 1)
+            if self._is_stopping and self._schedule.may_begin_next_phase(self.step + 1):
+                self._schedule.record_stop()
         self._state.save()
         if not self._is_counted:
             step._monitor.end_step()
@@ -246,7 +248,9 @@ class OuterLoop:
 
     def _status(self, **fields: Any) -> Status:
         requests = {
-            "stop": self._is_stopping,
+            "stop": self._is_stopping or self._schedule.is_stopped,
+            "stop_pending": self._is_stop_pending(),
+            "checksum": self._state.checksum,
             "evaluate": "evaluate" in self._state.position,
             "exhausted": self._schedule.is_complete(self.step) and self.step < self._schedule.total_steps,
         }

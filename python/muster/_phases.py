@@ -90,7 +90,8 @@ class Schedule:
     - ``phase``, ``start``: the current phase, and the step at which it began, which skipped batches make negative.
     - ``source``, ``cursor``: the description of its data, and the position in that data.
     - ``samples``, ``epochs``: the totals over all phases.
-    - ``stopped``: the total number of steps that was planned when the run was stopped at the end of a phase.
+    - ``stopped``: the total number of steps that was planned when the run was stopped. ``Run.stop`` sets it only at
+      the end of a phase, because one rank alone may call it elsewhere.
     """
 
     def __init__(self, position: dict[str, Any]) -> None:
@@ -114,6 +115,11 @@ class Schedule:
         """The source, if the step alone determines its samples. Such a run needs no position."""
         source, is_single = self.phases[0].source, len(self.phases) == len(self.phases[0].rounds) == 1
         return source if is_single and isinstance(source, DatasetSource) else None
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the state records a stop, and the number of steps is still the same."""
+        return self._position.get("stopped") == self.total_steps
 
     @property
     def num_skipped(self) -> int:
@@ -153,13 +159,11 @@ class Schedule:
 
     def may_begin_next_phase(self, step: int) -> bool:
         """Return whether the current phase is complete, and the run continues with another."""
-        is_stopped = self._position.get("stopped") == self.total_steps
-        return self.number + 1 < len(self.phases) and self.is_phase_complete(step) and not is_stopped
+        return self.number + 1 < len(self.phases) and self.is_phase_complete(step) and not self.is_stopped
 
-    def record_stop(self, step: int) -> None:
-        """Keep the next phase from beginning, if the run is stopped at the end of the current one."""
-        if self.may_begin_next_phase(step):
-            self._position["stopped"] = self.total_steps
+    def record_stop(self) -> None:
+        """Make a stop part of the state, so that it applies to every process that loads the state."""
+        self._position["stopped"] = self.total_steps
 
     def begin_next_phase(self, step: int) -> None:
         """Make the next phase the current one, after ``step`` completed steps."""
@@ -168,6 +172,7 @@ class Schedule:
 
     def seek(self, step: int) -> tuple[Phase, Place, int]:
         """Select the batch after ``step`` completed steps. Returns its phase and place, and the round on it."""
+        self._position.pop("stopped", None)
         phase = self.phases[self.number]
         batch, round_number = divmod(step - self._start, len(phase.rounds))
         return phase, phase.source.seek(batch, self._cursor), round_number

@@ -74,7 +74,7 @@ def main():
         if abs(run.step - 6) < run.state["best"]:
             run.state["best"] = abs(run.step - 6)
             run.export("best.safetensors")
-        if due("stop-on-one") and not run.is_first:
+        if due("stop") or (due("stop-on-one") and not run.is_first):
             run.stop()
         if due("break"):
             break

@@ -121,8 +121,18 @@ class RanksTest(unittest.TestCase):
             [record["learning_rate"] for record in second.named("step")], [0.04 / 2**n for n in range(6, 12)]
         )
 
-    def test_stop_on_one_rank_completes_the_job_until_it_gets_more_steps(self):
-        first = self.run_job("stop-on-one")
+    def test_stop_on_one_rank_needs_equal_states_and_a_rerun_continues(self):
+        refused = self.run_job("stop-on-one diverge", code=1)
+        self.assertIn("only rank 1 of 2 stopped training after step 7", refused.named("finished")[0]["reason"])
+        self.assertEqual((refused.steps("checkpoint"), refused.named("end")), ([6], []))
+        stopped = self.run_job("stop-on-one")
+        self.assertEqual((stopped.steps(), stopped.end()["evaluation"]), ([7], {"classes": 3, "step": 7}))
+        self.assertIn("run.stop() after step 7", stopped.named("finished")[0]["reason"])
+        corrected = self.run_job(nproc="1")
+        self.assertEqual((corrected.steps(), corrected.end()), (list(range(8, 13)), single_process()[0]))
+
+    def test_stop_on_all_ranks_completes_the_job_until_it_gets_more_steps(self):
+        first = self.run_job("stop")
         self.assertEqual((first.steps("checkpoint"), first.end()["evaluation"]), ([7], {"classes": 3, "step": 7}))
         self.assertIn("run.stop() after step 7", first.named("finished")[0]["reason"])
         self.assertEqual(self.run_job(nproc="1").steps(), [])

@@ -10,6 +10,17 @@ pub enum EarlyEnd {
     Left = 2,
 }
 
+/// One rank's view of a stop at a step boundary. Ranks compare theirs before the stop takes effect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StopVote {
+    /// Whether this rank's own program requests a stop, now or for later.
+    pub is_stopping: bool,
+    /// Whether the program has evaluated since its update, which may have changed its state.
+    pub is_evaluated: bool,
+    /// A checksum of the state, without weights and optimizer tensors.
+    pub checksum: u32,
+}
+
 impl EarlyEnd {
     /// Returns the number that represents `end` in messages and in checkpoints.
     #[must_use]

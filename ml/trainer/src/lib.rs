@@ -70,7 +70,7 @@ pub use muster_data::permutation;
 pub use muster_tensor::{num_threads, use_threads};
 
 pub use data::{DataError, Dataset};
-pub use early_end::EarlyEnd;
+pub use early_end::{EarlyEnd, StopVote};
 pub use finite::{NonFiniteCause, NonFiniteKind, NotFinite};
 pub use flat_params::{Entry, FlatParams, Group, Layout};
 pub use learner::{Batch, Inputs, Learner, LearnerError, Metrics};

@@ -15,7 +15,7 @@ use muster_cluster::{ShardId, Step};
 
 use crate::best::BestStatus;
 use crate::checkpoint::{CheckpointError, Files};
-use crate::early_end::EarlyEnd;
+use crate::early_end::{EarlyEnd, StopVote};
 use crate::learner::{Batch, Metrics};
 use crate::metadata::ShardMetadata;
 use crate::sequential::{PartHook, SequentialModel};
@@ -112,6 +112,17 @@ pub trait Training: std::fmt::Debug {
     }
     /// Records that all ranks have agreed to end training at the current step.
     fn end_early(&mut self, _end: EarlyEnd) {}
+    /// Returns this rank's view of a stop, or `None` if it has only loaded the current state.
+    fn stop_vote(&self) -> Option<StopVote> {
+        None
+    }
+    /// Marks the state as stopped, so that a run that resumes from it trains no further.
+    fn record_stop(&mut self) {}
+    /// Returns to the state before the last update or evaluation, for a checkpoint before the job
+    /// fails. Returns `false` if there is no copy of that state.
+    fn revert_last_change(&mut self) -> bool {
+        false
+    }
     /// Whether this rank requests an evaluation at the current step, in addition to the schedule.
     fn is_evaluation_requested(&self) -> bool {
         false

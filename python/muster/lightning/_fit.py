@@ -23,7 +23,7 @@ from muster.lightning._data import IndexedData, IterableData, Layout
 from muster.lightning._effects import Effects
 from muster.lightning._outputs import Outputs
 from muster.lightning._progress import Progress
-from muster.lightning._support import lone_stop_error, refuse
+from muster.lightning._support import refuse
 from muster.lightning._training import TrainingStep
 from muster.lightning._validation import Validation
 from muster.lightning._warnings import omit_false_warnings, translate_advice
@@ -45,8 +45,6 @@ class Fit:
         if len(trainer.optimizers) != 1:
             refuse("training without an optimizer", "return one from configure_optimizers")
         limit = None if trainer.num_training_batches == math.inf else trainer.num_training_batches
-        # The last global step whose hooks have run in this process.
-        self._last_ended_step = -1
         self._is_stream = isinstance(loader.dataset, IterableDataset)
         source = IterableData if self._is_stream else IndexedData
         layout = Layout.of(loader, per_step, trainer.lightning_module)
@@ -115,6 +113,7 @@ class Fit:
         translate_advice(run._warnings)
         if self._validation:
             run._set_evaluator(self._validation)
+        run._is_stop_pending = lambda: bool(trainer.should_stop)
         run.on_first(self._become_first)
         self._training = TrainingStep(trainer, run, self._data, effects)
 
@@ -147,21 +146,21 @@ class Fit:
             if trainer.received_sigterm:
                 raise SIGTERMException
         self._follow_first_rank()
-        if not self._loop.done:
-            if self._last_ended_step == trainer.global_step:
-                raise lone_stop_error()
-            # This process has loaded the state of a run that had stopped.
-            trainer.should_stop = True
 
     def _step(self, step: Step) -> None:
         num_requested = self._checkpoints.num_requested
         weights = self._probe_weights(step)
+        if self._progress.has_stopped:
+            # The run continues with other limits.
+            self._trainer.should_stop = self._progress.has_stopped = False
         if not self._progress.is_in_epoch:
             self._begin_epoch(step)
         if self._should_stop():
             # The stop was requested after the run had begun this step, which therefore changes no weights.
             for _ in step:
                 step.weigh(0)
+                step.gather(stops=[True])
+            self._require_alike(step, "records")
             self._end_epoch()
             return
         self._training.begin(step)
@@ -172,6 +171,7 @@ class Fit:
                 " interrupted; change them in on_train_batch_end or on_train_epoch_end",
             )
         self._training.compute(step)
+        self._require_alike(step, "stops")
         self._follow_first_rank()
         # The first rank has taken part in this step, so it has written the files of the previous one.
         self._checkpoints.forget(num_requested)
@@ -180,6 +180,15 @@ class Fit:
             self._run.request_evaluation()
         else:
             self._end_step()
+
+    def _require_alike(self, step: Step, name: str) -> None:
+        """Raise an error if other ranks have gathered ``name``, and so disagree with this one on a stop."""
+        if name in step.gathered:
+            raise RuntimeError(
+                f"only some ranks stopped training before step {self._trainer.global_step + 1}; hooks must set"
+                " trainer.should_stop alike on every rank, so decide from logged values, not from the rank, the clock"
+                " or a file. Fix this and run the job again to resume"
+            )
 
     def _probe_weights(self, step: Step) -> bytes:
         """Return a few elements of each parameter early in an epoch, to reveal changes through ``.data``."""
@@ -217,14 +226,14 @@ class Fit:
         loop._save_loggers_on_train_batch_end()
         if loop._is_training_done or self._should_stop():
             self._end_epoch()
-        self._last_ended_step = self._trainer.global_step
 
     def _end_epoch(self) -> None:
         with self._effects.datasets.watch():
             self._loop.on_advance_end()
         self._progress.is_in_epoch = False
         if self._should_stop():
-            self._run.stop()
+            self._progress.has_stopped = True
+            self._run._schedule.record_stop()
 
     def _should_stop(self) -> bool:
         return bool(self._trainer.should_stop and self._loop._can_stop_early)

@@ -43,6 +43,8 @@ class Progress:
             self._stateful[type(trainer.datamodule).__name__] = trainer.datamodule
         self._monitored = _monitored_names(trainer)
         self.is_in_epoch = False
+        # Whether `trainer.should_stop` has taken effect.
+        self.has_stopped = False
 
     @property
     def is_validating(self) -> bool:
@@ -65,9 +67,8 @@ class Progress:
             **{name: part.state_dict() for name, part in self._parts.items()},
             "counters": [counter.state_dict() for counter in self._counters],
             "num_logged_steps": loop._batches_that_stepped,
-            # The rank records a stop that has taken effect. Leaving it out keeps the final checkpoint valid even if
-            # only one rank has stopped, and lets a run with other limits continue.
-            "should_stop": bool(trainer.should_stop) and (self.is_in_epoch or not trainer.fit_loop._can_stop_early),
+            "should_stop": bool(trainer.should_stop),
+            "has_stopped": self.has_stopped,
             "is_in_epoch": self.is_in_epoch,
             "is_first_batch": trainer._logger_connector._first_loop_iter,
             "modes": [module.training for module in trainer.lightning_module.modules()],
@@ -109,7 +110,7 @@ class Progress:
         for counter, values in zip(self._counters, state["counters"], strict=True):
             counter.load_state_dict(values)
         loop._batches_that_stepped, self.is_in_epoch = state["num_logged_steps"], state["is_in_epoch"]
-        trainer.should_stop = state["should_stop"]
+        trainer.should_stop, self.has_stopped = state["should_stop"], state.get("has_stopped", False)
         for part, is_training in zip(module.modules(), state["modes"], strict=False):
             part.training = is_training
         begun, loop.val_loop._module_mode.mode, loop.val_loop._has_run, num_seen = state["validation"]

@@ -38,14 +38,6 @@ def refuse(what: str, reason: str) -> NoReturn:
     raise NotImplementedError(f"muster.lightning does not support {what}: {reason}. Remove it, {_TORCHRUN_MODE}")
 
 
-def lone_stop_error() -> RuntimeError:
-    """Return the error for a rank that finds training stopped by another."""
-    return RuntimeError(
-        "a hook set trainer.should_stop on another rank, but not on this one; decide from logged values, not from the"
-        " time or the rank. If the job then counts as finished, raise max_epochs or max_steps to continue it"
-    )
-
-
 def check_placement(options: Mapping[str, Any]) -> None:
     """Refuse the arguments with which Lightning would start or connect processes itself."""
     strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")

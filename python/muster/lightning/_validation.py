@@ -20,7 +20,7 @@ from muster.lightning._logs import Entry, reduce
 from muster.lightning._merge import Merger
 from muster.lightning._metrics import isolated
 from muster.lightning._packing import pack
-from muster.lightning._support import lone_stop_error, refuse
+from muster.lightning._support import refuse
 
 
 class Validation:
@@ -142,9 +142,11 @@ class Validation:
         self._then()
 
     def _require_begun(self) -> None:
-        # Only a stop makes one rank validate when the others would not.
         if self.step != self._trainer.global_step:
-            raise lone_stop_error()
+            raise RuntimeError(
+                f"only some ranks validate after step {self._trainer.global_step}; hooks must change the validation"
+                " schedule alike on every rank"
+            )
 
     def _replay(self, record: Record, batch: Any, index: int, loader: int) -> None:
         trainer, loop, connector = self._trainer, self._loop, self._trainer._logger_connector

@@ -50,6 +50,7 @@ class Loop:
         whole = f"pass shards={setup.batching.num_batches} to the trainer, so that it matches the stock one"
         self._run._warnings.advice = dict.fromkeys(SPLIT_TOPICS, whole)
         set_run(self._run)
+        self._run._is_stop_pending = lambda: bool(trainer.control.should_training_stop)
         self._run.on_first(self._become_first)
         if trainer.eval_dataset is not None:
             self._run._set_evaluator(TrainerEvaluator(trainer, ignore_keys, self._finish_evaluation))
@@ -167,7 +168,7 @@ class Loop:
                 " support; set should_training_stop, or shorten the dataset"
             )
         if is_stopping and trainer.state.global_step < trainer.state.max_steps:
-            self._run.stop()
+            self._run._schedule.record_stop()
 
     def _finish_evaluation(self, metrics: dict[str, float]) -> None:
         self._respond(
@@ -226,11 +227,6 @@ class Loop:
 
     def _finish(self, metrics: dict[str, float]) -> TrainOutput:
         trainer, state, counters = self._trainer, self._trainer.state, self._progress.counters
-        if state.global_step < state.max_steps and not trainer.control.should_training_stop:
-            raise RuntimeError(
-                f"a callback stopped training after step {state.global_step} on another rank, but not on this one;"
-                f" {_ALIKE}. If this recurs once that is fixed, run with --fresh and resume_from_checkpoint"
-            )
         loss = counters.total_loss / max(counters.num_losses, 1)
         metrics.update(total_flos=state.total_flos, train_loss=loss)
         trainer._memory_tracker.stop_and_update_metrics(metrics)

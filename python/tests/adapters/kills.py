@@ -79,6 +79,14 @@ class Ended:
     output: str
     num_kills: int
 
+    def events(self, name):
+        """Return the events with this name, from a run with ``--json``."""
+        events = (json.loads(line) for line in self.output.splitlines() if line.startswith('{"'))
+        return [event for event in events if event["event"] == name]
+
+    def steps(self, name):
+        return [event["step"] for event in self.events(name)]
+
 
 class ForkServer:
     """A process that has imported ``modules``. They must not include ``muster``, which reads variables on import."""

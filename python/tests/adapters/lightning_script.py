@@ -139,15 +139,15 @@ class Timing(L.Callback):
 
 
 class StopAlone(L.Callback):
-    def on_train_batch_end(self, trainer, *_):
-        self._stop(trainer, "batch")
+    """Stops one rank. `stop_alone=HOOK:STEP:RANK` says where."""
 
-    def on_train_epoch_end(self, trainer, _):
-        self._stop(trainer, "epoch")
-
-    def _stop(self, trainer, when):
-        if VARIATIONS.get("stop_alone") == when and trainer.is_global_zero and trainer.global_step >= 7:
+    def _stop(self, trainer, hook):
+        if VARIATIONS.get("stop_alone") == f"{hook}:{trainer.global_step}:{int(not trainer.is_global_zero)}":
             trainer.should_stop = True
+
+
+for hook in ("train_epoch_start", "train_batch_end", "validation_end", "train_epoch_end"):
+    setattr(StopAlone, f"on_{hook}", lambda self, trainer, *_, hook=hook: self._stop(trainer, hook))
 
 
 def digest(state):
@@ -161,6 +161,7 @@ if "last" in VARIATIONS:
     best.dirpath = os.path.realpath("kept")
 trainer = L.Trainer(
     max_epochs=int(VARIATIONS.get("epochs", 9)),
+    min_epochs=int(VARIATIONS.get("min_epochs", 0)),
     gradient_clip_val=0.5,
     # Stops after the third epoch, at step 15.
     callbacks=[best, periodic, EarlyStopping("val_loss", mode="max", patience=2), Timing(), StopAlone()],

@@ -92,13 +92,26 @@ class Ranks(unittest.TestCase):
                 self.train(self.folder(), ranks=ranks, kills=kills)[0]["metrics"], self.expected["metrics"]
             )
 
-    def test_stop_on_one_rank_is_an_error_and_the_run_can_resume(self):
-        for when in ("batch", "epoch"):
-            with self.subTest(when):
-                folder = self.folder(when)
-                ended = self.server.run(folder, [SCRIPT, f"stop_alone={when}"], 2, ("--shards", "4"))
-                self.assertNotEqual(ended.code, 0, ended.output)
-                self.assertRegex(ended.output, "trainer.should_stop on another rank, but not on this one")
-                self.assertNotIn("disagree", ended.output)
-                # The job may have failed before its first checkpoint was committed, and then starts another log folder.
-                self.assertEqual(self.train(folder, "epochs=10", ranks=2)[0]["weights"], self.expected["weights"])
+    def test_run_that_has_stopped_early_continues_with_more_epochs(self):
+        self.train(self.folder(), ranks=2)
+        # Early stopping has not forgotten its count, so it ends the next epoch.
+        self.assertEqual(self.train(self.folder(), "epochs=10", ranks=2)[0]["step"], 20)
+
+    def test_stop_on_one_rank_is_an_error_and_the_corrected_run_resumes(self):
+        # An epoch has five steps. The hooks from validation_end on follow the update of step 10.
+        for where, message, saved_step, *others in [
+            ("train_batch_end:7:0", "only rank 0 of 2 stopped training after step 7", 6),
+            ("train_batch_end:7:1", "only rank 1 of 2 stopped training after step 7", 6),
+            ("train_batch_end:7:0", "only rank 0 of 2 stopped training after step 7", 6, "min_epochs=3"),
+            ("train_batch_end:10:0", "only rank 0 of 2 stopped training after step 10", 9),
+            ("validation_end:10:1", "only rank 1 of 2 stopped training after step 10", 10),
+            ("train_epoch_end:10:0", "only rank 0 of 2 stopped training after step 10", 10),
+            ("train_epoch_start:5:0", "only some ranks stopped training before step 6", 5),
+            ("train_epoch_start:5:1", "only some ranks stopped training before step 6", 5),
+        ]:
+            with self.subTest(where, others=others):
+                folder, options = self.folder(f"{where}{others}"), ("--shards", "4", "--json")
+                ended = self.server.run(folder, [SCRIPT, f"stop_alone={where}", *others], 2, options)
+                self.assertEqual((ended.code, ended.steps("checkpoint")), (1, [saved_step]), ended.output)
+                self.assertIn(message, ended.events("finished")[0]["reason"])
+                self.assertEqual(self.train(folder, *others, ranks=2)[0], self.expected)

@@ -95,7 +95,25 @@ class BadCallbackTest(TransformersTest):
         self.assertEqual(self.train(folder, **ranks).digest, expected.digest)
 
     def test_callback_that_stops_one_rank(self):
-        self.assert_fails_without_damage("StopsFirstRank", "a callback stopped training after step 5 on")
+        self.assert_fails_without_damage("StopsFirstRank", "only rank 0 of 2 stopped training after step 5")
+
+    def test_corrected_callback_repeats_only_the_part_that_stopped_one_rank(self):
+        ranks = {"ranks": 2, "options": ["--shards", "2", "--json"]}
+        for callback, message, saved_step, corrected in [
+            ("StopsFirstRank", "only rank 0 of 2 stopped training after step 5", 4, ["StopsAllRanks"]),
+            ("StopsSecondRankAfterEvaluation", "only rank 1 of 2 stopped training after step 8", 8, []),
+        ]:
+            with self.subTest(callback):
+                folder = self.folder()
+                ended = self.assert_fails(message, folder, callbacks=[callback], **ranks)
+                self.assertEqual(ended.steps("checkpoint"), [saved_step], ended.output)
+                self.assert_identical(self.train(folder, callbacks=corrected, **ranks), self.train(callbacks=corrected))
+
+    def test_stop_on_one_rank_saves_nothing_without_a_copy_of_the_state(self):
+        folder, ranks = self.folder(), {"ranks": 2, "options": ["--shards", "2", "--json", "--copy-state", "never"]}
+        ended = self.assert_fails("only rank 0 of 2 stopped training", folder, callbacks=["StopsFirstRank"], **ranks)
+        self.assertEqual(ended.steps("checkpoint"), [], ended.output)
+        self.assert_identical(self.train(folder, **ranks), self.train())
 
     def test_callback_that_logs_on_one_rank(self):
         self.assert_fails_without_damage("LogsOnFirstRank", "the ranks disagree on the trainer's state after step 5")

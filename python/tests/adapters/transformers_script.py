@@ -140,6 +140,16 @@ class StopsFirstRank(transformers.TrainerCallback):
         control.should_training_stop |= state.is_world_process_zero and state.global_step == 5
 
 
+class StopsSecondRankAfterEvaluation(transformers.TrainerCallback):
+    def on_evaluate(self, args, state, control, **_):
+        control.should_training_stop |= not state.is_world_process_zero and state.global_step == 8
+
+
+class StopsAllRanks(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_training_stop |= state.global_step == 5
+
+
 class LogsOnFirstRank(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         if state.is_world_process_zero and state.global_step == 5:

@@ -31,7 +31,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_cluster::job::JobSpec;
-use muster_trainer::{EarlyEnd, Error, Layout, Progress, Step};
+use muster_trainer::{EarlyEnd, Error, Layout, Progress, Step, StopVote};
 
 use crate::jobs::ProgramSpec;
 use copies::Copies;
@@ -55,6 +55,8 @@ pub struct ProgramTrainer {
     /// A copy of the state before an update.
     undo: Vec<f32>,
     is_undo_current: bool,
+    /// The progress of `undo`, while it holds the state before the last completed change.
+    revertible: Option<Progress>,
     /// Whether the state is that of `progress` although the program has failed.
     is_state_intact: bool,
     /// The number of ranks, or 0 until this process has joined a world.
@@ -68,6 +70,10 @@ pub struct ProgramTrainer {
     requested_end: Option<EarlyEnd>,
     /// The early end that all ranks have agreed on.
     agreed_end: Option<EarlyEnd>,
+    /// Whether this rank's own program has requested a stop. The request outlives a restart.
+    has_requested_stop: bool,
+    /// The program's view of a stop, or `None` if it has not changed the state since loading it.
+    vote: Option<StopVote>,
     /// Whether the program's data has ended, which ends training like a requested stop.
     is_exhausted: bool,
     is_evaluation_requested: bool,
@@ -156,6 +162,7 @@ impl ProgramTrainer {
             not_finite: spec.work.table.get("train.not_finite").map(str::to_owned),
             undo: Vec::new(),
             is_undo_current: false,
+            revertible: None,
             is_state_intact: false,
             world_size: 0,
             min_ranks: spec.workers.min.max(1),
@@ -164,6 +171,8 @@ impl ProgramTrainer {
             was_rank_zero: is_rank_zero,
             requested_end: None,
             agreed_end: None,
+            has_requested_stop: false,
+            vote: None,
             is_exhausted: false,
             is_evaluation_requested: false,
             last_batch_size: 0,
@@ -238,10 +247,23 @@ impl ProgramTrainer {
     fn record_requests(&mut self, request: &Request) {
         let end = request.status.stop.then_some(EarlyEnd::Requested);
         self.requested_end = self.requested_end.max(end);
+        self.has_requested_stop |= request.status.stop;
         if request.computed_shard.is_none() {
             self.is_exhausted = request.status.exhausted;
             self.is_evaluation_requested = request.status.evaluate;
         }
+    }
+
+    /// Records that the program has changed its state in response to `reply`.
+    fn record_change(&mut self, reply: Reply<'_>, request: &Request) {
+        let has_copy = std::mem::take(&mut self.is_undo_current);
+        self.revertible = (has_copy && self.requested_end.is_none()).then_some(self.progress);
+        let status = &request.status;
+        self.vote = Some(StopVote {
+            is_stopping: self.has_requested_stop || status.stop || status.stop_pending,
+            is_evaluated: matches!(reply, Reply::Evaluated(_)),
+            checksum: status.checksum,
+        });
     }
 
     /// Restarts the program unless it is waiting at a point where it can carry out `reply`.
@@ -285,7 +307,9 @@ impl ProgramTrainer {
                         Reply::Compute(_) => Position::InStep,
                         _ => Position::BetweenSteps,
                     };
-                    self.is_undo_current &= !changes_state;
+                    if changes_state {
+                        self.record_change(reply, &request);
+                    }
                     self.record_requests(&request);
                     return Ok(request);
                 }
@@ -379,6 +403,7 @@ impl ProgramTrainer {
 
     /// Copies the current state, in case the program exits while changing it.
     fn save_undo_state(&mut self) {
+        self.revertible = None;
         if !self.copies.keeps_undo(self.world_size, self.is_rank_zero) {
             (self.undo, self.is_undo_current) = (Vec::new(), false);
         } else if !std::mem::replace(&mut self.is_undo_current, true) {
@@ -413,19 +438,21 @@ impl ProgramTrainer {
     /// Asks the program to load the new state that has been written to shared memory.
     fn adopt_state(&mut self, progress: Progress) -> Result<(), Error> {
         (self.progress, self.is_undo_current) = (progress, false);
-        self.is_interrupted = false;
+        (self.is_interrupted, self.revertible) = (false, None);
+        (self.requested_end, self.has_requested_stop, self.vote) = (None, false, None);
         match self.exchange(Reply::LoadState(progress.step.0)) {
             Ok(_) => {}
             Err(CallError::Killed | CallError::Left(_)) => self.restart()?,
             Err(CallError::Other(error)) => return Err(error),
         }
-        self.requested_end = (self.hello.version > 0)
+        let recorded = (self.hello.version > 0)
             .then(|| {
                 let start = self.end_record_start();
                 let record = self.memory.read_range(start..start + extra::END_LEN);
                 extra::recorded_end(&record, progress.step.0, self.hello.total_steps)
             })
             .flatten();
+        self.requested_end = self.requested_end.max(recorded);
         Ok(())
     }
 }

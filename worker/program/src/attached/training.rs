@@ -15,7 +15,7 @@ use muster_trainer::checkpoint::{
 };
 use muster_trainer::{
     DeviceError, EarlyEnd, Error, Metrics, ProgramFingerprint, Progress, ShardId, ShardMetadata,
-    SharedValues, Snapshot, Step, StepReport, Training, Vector, View, clip,
+    SharedValues, Snapshot, Step, StepReport, StopVote, Training, Vector, View, clip,
 };
 
 use super::copies::Copies;
@@ -305,14 +305,30 @@ impl Training for ProgramTrainer {
 
     fn end_early(&mut self, end: EarlyEnd) {
         (self.requested_end, self.agreed_end) = (Some(end), Some(end));
-        // Leaving the loop is not recorded. It may be due to a time limit, a signal handler or a
-        // caught exception, so the next run continues. Nor is the end of the data, which the next
-        // run may extend.
-        if end == EarlyEnd::Requested && !self.is_exhausted {
-            let record = extra::end_record(self.progress.step.0, self.hello.total_steps, end);
+    }
+
+    fn stop_vote(&self) -> Option<StopVote> {
+        self.vote
+    }
+
+    fn record_stop(&mut self) {
+        // The end of the data is not recorded, because the next run may extend it.
+        if !self.is_exhausted {
+            let (step, total_steps) = (self.progress.step.0, self.hello.total_steps);
+            let record = extra::end_record(step, total_steps, EarlyEnd::Requested);
             self.memory.write(self.end_record_start(), &record);
             self.is_undo_current = false;
         }
+    }
+
+    fn revert_last_change(&mut self) -> bool {
+        let Some(progress) = self.revertible.take() else {
+            return false;
+        };
+        self.reclaim_state();
+        self.memory.write(self.state_start(), &self.undo);
+        (self.progress, self.is_state_intact) = (progress, true);
+        true
     }
 
     fn is_evaluation_requested(&self) -> bool {

@@ -116,6 +116,10 @@ pub(super) struct Request {
 pub(super) struct Status {
     /// Whether the program requests that training end at this step.
     pub(super) stop: bool,
+    /// Whether the program intends to stop later, for example after the evaluation that it requests.
+    pub(super) stop_pending: bool,
+    /// A checksum of the Python objects in the state.
+    pub(super) checksum: u32,
     /// Whether the program's data has ended before the number of steps in its hello.
     pub(super) exhausted: bool,
     /// Whether the program requests an evaluation at this step.

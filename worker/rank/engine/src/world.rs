@@ -145,7 +145,7 @@ impl<P: Process> Work<P> {
             self.run_actions(links, actions).await?;
         }
         world.agreed = self.arrange(links, world).await?;
-        self.agree_on_requests(links).await?;
+        self.agree_on_requests(links, world).await?;
         loop {
             let next = self.process.update(|control| {
                 control.check()?;
@@ -160,11 +160,11 @@ impl<P: Process> Work<P> {
                         world.agreed = self.arrange(links, world).await?;
                     }
                     self.step(links, world).await?;
-                    self.agree_on_requests(links).await?;
+                    self.agree_on_requests(links, world).await?;
                 }
                 NextAction::Evaluate => {
                     self.evaluate(links, world).await?;
-                    self.agree_on_requests(links).await?;
+                    self.agree_on_requests(links, world).await?;
                 }
                 NextAction::Checkpoint { is_last } => {
                     self.checkpoint(links, world, is_last).await?;

@@ -5,18 +5,57 @@
 //! snapshot. A request that is made while shards are being computed travels in the step metadata,
 //! and so does the news that a program was killed.
 //!
+//! One rank may stop all of them, but only if its state is the same as theirs. Otherwise it has
+//! acted on the stop alone, as a framework's trainer does, and the job fails.
+//!
 //! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
 //! computed from one micro-batch.
 
-use muster_trainer::EarlyEnd;
+use muster_trainer::{EarlyEnd, StopVote};
 
+use super::assignment::WorldPlan;
 use crate::control::ActivityKind;
 use crate::error::RankError;
 use crate::feed::Feed;
 use crate::held::ReducedVector;
 use crate::machine::RankMachine;
-use crate::process::Process;
+use crate::process::{Process, wait_for};
 use crate::work::Work;
+
+/// The outcome of comparing the ranks' views of a stop.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    /// Some ranks are not stopping, or none is.
+    NotUnanimous,
+    Unanimous,
+    /// The ranks in `stopping` are stopping, and the states of the ranks differ.
+    Diverged {
+        stopping: Vec<usize>,
+    },
+}
+
+impl Verdict {
+    /// Compares the votes of all ranks. A rank without one has a copy of another rank's state.
+    fn of(votes: &[Option<StopVote>]) -> Self {
+        let cast = || votes.iter().flatten();
+        let Some(first) = cast().find(|vote| vote.is_stopping) else {
+            return Self::NotUnanimous;
+        };
+        // After a failure, only some ranks may have evaluated. They vote again once all have.
+        let differs = |vote: &StopVote| {
+            vote.is_evaluated == first.is_evaluated && vote.checksum != first.checksum
+        };
+        if cast().any(differs) {
+            let is_stopping = |rank: &usize| votes[*rank].is_some_and(|vote| vote.is_stopping);
+            let stopping = (0..votes.len()).filter(is_stopping).collect();
+            Self::Diverged { stopping }
+        } else if cast().all(|vote| vote.is_stopping) {
+            Self::Unanimous
+        } else {
+            Self::NotUnanimous
+        }
+    }
+}
 
 impl<P: Process> Work<P> {
     /// Ends training or schedules an evaluation at this step, if the program of any rank has
@@ -24,6 +63,7 @@ impl<P: Process> Work<P> {
     pub(super) async fn agree_on_requests(
         &mut self,
         links: &mut P::Links,
+        world: &WorldPlan,
     ) -> Result<(), RankError> {
         if !self.trainer.can_end_early() {
             return Ok(());
@@ -33,6 +73,7 @@ impl<P: Process> Work<P> {
         let words = [
             EarlyEnd::encode(self.trainer.requested_end()).into(),
             self.trainer.is_evaluation_requested().into(),
+            encode_vote(self.trainer.stop_vote()),
         ];
         let requests = self.all_gather_words(links, &words).await?;
         self.release_last_step();
@@ -43,10 +84,46 @@ impl<P: Process> Work<P> {
         self.machine(|machine| machine.set_evaluation_requested(is_evaluation_requested));
         let ends = requests.iter().filter_map(|words| words.first());
         let ends = ends.filter_map(|code| EarlyEnd::decode(u8::try_from(*code).ok()?));
-        if let Some(end) = ends.max() {
+        let end = ends.max();
+        let votes = requests.iter().map(|words| decode_vote(*words.get(2)?));
+        let verdict = match end {
+            // Leaving the loop may be due to a time limit, a signal handler or a caught exception,
+            // so the next run continues.
+            Some(EarlyEnd::Left) => Verdict::NotUnanimous,
+            _ => Verdict::of(&votes.collect::<Vec<_>>()),
+        };
+        match verdict {
+            Verdict::Diverged { stopping } => return self.fail_diverged(&stopping, world).await,
+            Verdict::Unanimous if end.is_some() => self.trainer.record_stop(),
+            _ => {}
+        }
+        if let Some(end) = end {
             self.end_early(end);
         }
         Ok(())
+    }
+
+    /// Fails the job because the ranks have different states at a stop. None of those states may
+    /// be saved, but rank 0 may have a copy of the one before.
+    async fn fail_diverged(
+        &mut self,
+        stopping: &[usize],
+        world: &WorldPlan,
+    ) -> Result<(), RankError> {
+        if world.plan.rank != 0 {
+            // A failure of this rank would end the job before rank 0 has saved its checkpoint.
+            return wait_for(&self.process, |control| control.poll_closed()).await;
+        }
+        let message = describe_divergence(stopping, world.plan.size, self.trainer.step().0);
+        if self.trainer.revert_last_change() {
+            let step = self.trainer.step().0;
+            self.machine(|machine| machine.on_state_received(step));
+        }
+        Err(RankError::Program {
+            message,
+            exit_code: 1,
+            was_killed: false,
+        })
     }
 
     /// Recycles the last step's reduced vector, which all ranks are known to have applied. It is
@@ -96,5 +173,66 @@ impl<P: Process> Work<P> {
                 machine.on_evaluated(machine.metrics().clone());
             }
         });
+    }
+}
+
+fn encode_vote(vote: Option<StopVote>) -> u64 {
+    vote.map_or(0, |vote| {
+        let flags = 1 | u64::from(vote.is_stopping) << 1 | u64::from(vote.is_evaluated) << 2;
+        u64::from(vote.checksum) << 32 | flags
+    })
+}
+
+fn decode_vote(word: u64) -> Option<StopVote> {
+    (word & 1 != 0).then_some(StopVote {
+        is_stopping: word & 2 != 0,
+        is_evaluated: word & 4 != 0,
+        checksum: (word >> 32) as u32,
+    })
+}
+
+fn describe_divergence(stopping: &[usize], num_ranks: u32, step: u64) -> String {
+    let who = match stopping {
+        [rank] => format!("only rank {rank} of {num_ranks}"),
+        _ if stopping.len() == num_ranks as usize => "all ranks".to_owned(),
+        _ => format!("only {} of {num_ranks} ranks", stopping.len()),
+    };
+    format!(
+        "{who} stopped training after step {step}, and the ranks' states differ; a callback, hook \
+         or loop must act alike on every rank, so decide from logged values, not from the rank, \
+         the clock or a file. Fix this and run the job again to resume"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn vote(is_stopping: bool, is_evaluated: bool, checksum: u32) -> Option<StopVote> {
+        decode_vote(encode_vote(Some(StopVote {
+            is_stopping,
+            is_evaluated,
+            checksum,
+        })))
+    }
+
+    #[test]
+    fn stop_is_unanimous_only_if_every_voting_rank_requests_it() {
+        let (stops, continues) = (vote(true, false, 7), vote(false, false, 7));
+        let loaded = decode_vote(encode_vote(None));
+        assert_eq!(Verdict::of(&[stops, loaded, stops]), Verdict::Unanimous);
+        assert_eq!(Verdict::of(&[stops, continues]), Verdict::NotUnanimous);
+        assert_eq!(Verdict::of(&[loaded, loaded]), Verdict::NotUnanimous);
+    }
+
+    #[test]
+    fn stop_with_another_state_is_refused_unless_an_evaluation_explains_it() {
+        let behind = vote(false, false, u32::MAX);
+        assert_eq!(
+            Verdict::of(&[behind, None, vote(true, false, 7)]),
+            Verdict::Diverged { stopping: vec![2] }
+        );
+        let evaluated = vote(true, true, 7);
+        assert_eq!(Verdict::of(&[behind, evaluated]), Verdict::NotUnanimous);
     }
 }
