@@ -7,7 +7,9 @@ use std::io;
 use std::path::Path;
 
 use muster_cluster::device::NumericsClass;
-use object::{Object as _, ReadCache};
+use object::elf::{ELF_NOTE_GNU, FileHeader64, NT_GNU_BUILD_ID};
+use object::read::elf::{FileHeader as _, ProgramHeader as _};
+use object::{Endianness, ReadCache};
 
 /// The executable of this process. The kernel keeps it accessible even if the file is replaced or
 /// deleted.
@@ -44,12 +46,27 @@ pub fn probe(canary: fn() -> String) -> io::Result<String> {
 /// executable, which delays the start of every rank.
 fn build_id(program: &Path) -> io::Result<String> {
     let file = ReadCache::new(fs::File::open(program)?);
-    let parsed = object::File::parse(&file).ok();
-    let id = parsed.as_ref().and_then(|parsed| parsed.build_id().ok()?);
-    match id {
+    match build_id_note(&file) {
         Some(id) => Ok(blake3::hash(id).to_hex().to_string()),
         None => digest(program),
     }
+}
+
+/// Finds the build id of a 64-bit executable through its program headers. `object::File::parse`
+/// would also read the symbol table, which has megabytes.
+fn build_id_note(file: &ReadCache<fs::File>) -> Option<&[u8]> {
+    let header = FileHeader64::<Endianness>::parse(file).ok()?;
+    let endian = header.endian().ok()?;
+    let segments = header.program_headers(endian, file).ok()?;
+    segments.iter().find_map(|segment| {
+        let mut notes = segment.notes(endian, file).ok()??;
+        while let Some(note) = notes.next().ok()? {
+            if note.name() == ELF_NOTE_GNU && note.n_type(endian) == NT_GNU_BUILD_ID {
+                return Some(note.desc());
+            }
+        }
+        None
+    })
 }
 
 fn digest(path: &Path) -> io::Result<String> {
@@ -143,7 +160,16 @@ fn features() -> Vec<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use object::Object as _;
+
     use super::*;
+
+    #[test]
+    fn build_id_in_the_program_headers_equals_that_in_the_sections() {
+        let file = ReadCache::new(fs::File::open(CURRENT_EXE).unwrap());
+        let expected = object::File::parse(&file).unwrap().build_id().unwrap();
+        assert_eq!(build_id_note(&file), expected);
+    }
 
     #[test]
     fn class_identifies_the_running_executable() {
