@@ -1,5 +1,5 @@
 //! The breakdown of step time into gradient computation, all-reduce, optimizer update, and protocol
-//! overhead (step records, orders to ranks, checkpoint snapshots).
+//! overhead (step records, directives to ranks, checkpoint snapshots).
 //!
 //! A contribution is the gradient and metrics computed from one micro-batch.
 

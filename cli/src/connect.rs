@@ -80,7 +80,7 @@ impl ClusterArguments {
 
     /// Like [`Self::client`], but skips temporary local clusters that exit with their job.
     pub(crate) fn client_for_persistent_cluster(&self) -> Result<Client, Failure> {
-        self.client_for(Purpose::Lasting, false)
+        self.client_for(Purpose::LongRunning, false)
     }
 
     fn client_for(&self, purpose: Purpose<'_>, allows_stale: bool) -> Result<Client, Failure> {
@@ -137,8 +137,8 @@ impl ReadArguments {
     /// Returns a client for a long-running cluster, if there is one. Temporary single-job clusters
     /// are ignored.
     pub(crate) fn persistent_client(&self) -> Result<Option<Client>, Failure> {
-        self.has_cluster(Purpose::Lasting)
-            .then(|| self.cluster.client_for(Purpose::Lasting, self.stale))
+        self.has_cluster(Purpose::LongRunning)
+            .then(|| self.cluster.client_for(Purpose::LongRunning, self.stale))
             .transpose()
     }
 

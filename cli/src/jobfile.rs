@@ -76,8 +76,8 @@ pub(crate) fn prepare_local(
     workers: impl FnOnce(&WorkersSpec) -> Result<Option<u32>, Failure>,
 ) -> Result<JobRequest, Failure> {
     let request = prepare_text(&read_text(&arguments.file)?, arguments, runs_dir, workers)?;
-    for remark in &request.job.remarks {
-        eprint_line(remark);
+    for notice in &request.job.notices {
+        eprint_line(notice);
     }
     Ok(request)
 }
@@ -115,8 +115,8 @@ pub(crate) fn prepare_text(
     let mut job = checked.prepare()?;
     if let Some(other) = name_owner {
         let other = other.display();
-        let remark = format!("using job name {name}, because the default name is taken by {other}");
-        job.remarks.insert(0, remark);
+        let notice = format!("using job name {name}, because the default name is taken by {other}");
+        job.notices.insert(0, notice);
     }
     Ok(JobRequest {
         job,

@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 
 use muster_client::json;
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 
 use crate::connect::ReadArguments;
 use crate::failure::Failure;
@@ -127,7 +127,7 @@ impl Steps {
 
     fn record(&mut self, event: &Event) {
         match &event.what {
-            What::Submitted { from_step, .. } | What::Generation { from_step, .. }
+            EventKind::Submitted { from_step, .. } | EventKind::Generation { from_step, .. }
                 if event.history > self.history =>
             {
                 // The history id increases at each rollback or resubmission. Discard all steps
@@ -135,8 +135,9 @@ impl Steps {
                 self.history = event.history;
                 self.rows.retain(|row| row.step <= *from_step);
             }
-            What::Step { .. } | What::Evaluated { .. } if event.history < self.history => {}
-            What::Step {
+            EventKind::Step { .. } | EventKind::Evaluated { .. }
+                if event.history < self.history => {}
+            EventKind::Step {
                 step,
                 loss,
                 metrics,
@@ -175,7 +176,7 @@ impl Steps {
                     self.insert(*step, event.time, column, *value);
                 }
             }
-            What::Evaluated { step, metrics } => {
+            EventKind::Evaluated { step, metrics } => {
                 for (name, value) in metrics {
                     self.insert(*step, event.time, &format!("held_out_{name}"), *value);
                 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::time::Duration;
 
-use muster_proto::event::What;
+use muster_proto::event::EventKind;
 use muster_proto::{leader, v1};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Streaming};
@@ -323,7 +323,7 @@ impl Client {
         loop {
             if let Some(record) = &last
                 && let Some(event) = json::event(record)
-                && let What::Finished { state, reason, .. } = event.what
+                && let EventKind::Finished { state, reason, .. } = event.what
             {
                 let json = record.json.clone();
                 return Ok(JobEnd {

@@ -53,14 +53,21 @@ impl std::fmt::Display for LocalCluster {
 }
 
 /// The kind of cluster that a command looks for when it has no coordinator address.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose<'a> {
     /// Any cluster is suitable.
     Any,
     /// The command refers to this job.
     Job(&'a str),
     /// The command has a lasting effect, so it needs a long-running cluster.
-    Lasting,
+    LongRunning,
+}
+
+impl Purpose<'_> {
+    /// Deprecated name of [`Purpose::LongRunning`].
+    #[deprecated(note = "renamed to `LongRunning`")]
+    #[expect(non_upper_case_globals, reason = "stands in for a variant")]
+    pub const Lasting: Self = Self::LongRunning;
 }
 
 /// A guard that keeps a cluster discoverable until it is dropped.
@@ -143,7 +150,7 @@ fn find_in(folder: &Path, purpose: Purpose<'_>) -> Vec<LocalCluster> {
     let mut clusters: Vec<LocalCluster> = local_entries
         .filter_map(|entry| read(&entry.path()))
         .collect();
-    if let Purpose::Lasting = purpose {
+    if let Purpose::LongRunning = purpose {
         clusters.retain(LocalCluster::is_persistent);
     }
     clusters.sort_by_key(|cluster| {
@@ -236,6 +243,6 @@ mod tests {
         );
         let for_job_a = find_commands(folder.path(), Purpose::Job("a"));
         assert_eq!(for_job_a, ["train a", "up", "train b"]);
-        assert_eq!(find_commands(folder.path(), Purpose::Lasting), ["up"]);
+        assert_eq!(find_commands(folder.path(), Purpose::LongRunning), ["up"]);
     }
 }

@@ -23,23 +23,23 @@ use crate::state::{
     SuspectShards, World,
 };
 
-pub use crate::answer::{Answer, Effect, Refusal};
+pub use crate::response::{CommandResult, Effect, Refusal};
 
 impl ClusterState {
-    /// Applies one command. If its request was already answered, returns the same answer and
+    /// Applies one command. If its request was already answered, returns the same response and
     /// changes nothing.
-    pub fn apply(&mut self, stamped: Stamped) -> Answer {
+    pub fn apply(&mut self, stamped: Stamped) -> CommandResult {
         self.advance_clock(stamped.stamp_ms);
         if let Some(request) = stamped.request
-            && let Some(answer) = self.answer_to(request)
+            && let Some(response) = self.response_to(request)
         {
-            return answer;
+            return response;
         }
-        let answer = self.apply_command(stamped.command);
+        let response = self.apply_command(stamped.command);
         if let Some(request) = stamped.request {
-            self.answered.insert(request, &answer, self.stamp_ms);
+            self.responses.insert(request, &response, self.stamp_ms);
         }
-        answer
+        response
     }
 
     /// Advances the state's clock to the timestamp of a log entry. The clock never moves backwards.
@@ -47,10 +47,10 @@ impl ClusterState {
         self.stamp_ms = self.stamp_ms.max(stamp_ms);
     }
 
-    /// Returns the cached answer to a request, if any.
+    /// Returns the cached response to a request, if any.
     #[must_use]
-    pub fn answer_to(&self, request: RequestId) -> Option<Answer> {
-        self.answered.answer_to(request)
+    pub fn response_to(&self, request: RequestId) -> Option<CommandResult> {
+        self.responses.response_to(request)
     }
 
     /// Iterates over the jobs that have not ended, ordered by name.
@@ -82,10 +82,10 @@ impl ClusterState {
         }
     }
 
-    fn apply_command(&mut self, command: Command) -> Answer {
+    fn apply_command(&mut self, command: Command) -> CommandResult {
         match command {
             Command::Submit { submission, spec } => self.submit(submission, spec),
-            Command::Stop { job, why: reason } => self.stop(&job, reason),
+            Command::Stop { job, reason } => self.stop(&job, reason),
             Command::RegisterWorker { worker, node } => {
                 let job_state = self.nodes.get(&worker);
                 if job_state.is_some_and(|job_state| job_state.incarnation > node.incarnation) {
@@ -169,7 +169,7 @@ impl ClusterState {
             .ok_or_else(|| Refusal::UnknownJob(name.to_string()))
     }
 
-    fn stop(&mut self, name: &JobName, reason: StopReason) -> Answer {
+    fn stop(&mut self, name: &JobName, reason: StopReason) -> CommandResult {
         let job = self.job_mut(name)?;
         match &job.phase {
             Phase::Ended(outcome) => Err(Refusal::AlreadyEnded {
@@ -203,7 +203,7 @@ impl ClusterState {
         reason: String,
         progressed: bool,
         suspect_shards: Option<SuspectShards>,
-    ) -> Answer {
+    ) -> CommandResult {
         let stamp_ms = self.stamp_ms;
         let class = self.class_of(&world).cloned();
         let job = self.job_mut(name)?;
@@ -218,7 +218,7 @@ impl ClusterState {
             return Err(Refusal::Stale {
                 job: name.clone(),
                 command: "a new world",
-                got: world.generation,
+                actual: world.generation,
                 current: job.generation,
             });
         }
@@ -248,7 +248,7 @@ impl ClusterState {
             job.phase = Phase::Running;
         }
         let reason = match job.previous_settings.take() {
-            Some(previous) => with_changes(reason, &previous.changed(&job.spec.work.table)),
+            Some(previous) => with_changes(reason, &previous.changed(job.spec.table())),
             None => reason,
         };
         let mut entry = LedgerEntry {
@@ -273,13 +273,13 @@ impl ClusterState {
         name: &JobName,
         process: ProcessId,
         location: DeviceLocation,
-    ) -> Answer {
+    ) -> CommandResult {
         let job = self.job_mut(name)?;
         if !job.has_world() || process != job.newest_process.next() {
             return Err(Refusal::Stale {
                 job: name.clone(),
                 command: "a new standby",
-                got: job.generation,
+                actual: job.generation,
                 current: job.generation,
             });
         }
@@ -288,7 +288,7 @@ impl ClusterState {
         Ok(Effect::StandbyStarted)
     }
 
-    fn scale(&mut self, name: JobName, max: u32) -> Answer {
+    fn scale(&mut self, name: JobName, max: u32) -> CommandResult {
         let job = self.job_mut(&name)?;
         let (min, shards) = (job.spec.workers.min, job.spec.num_shards);
         if max < min || max > shards {
@@ -309,13 +309,13 @@ impl ClusterState {
         generation: Generation,
         worker: WorkerName,
         reason: String,
-    ) -> Answer {
+    ) -> CommandResult {
         let job = self.job_mut(&name)?;
         if generation != job.generation || !job.has_world() {
             return Err(Refusal::Stale {
                 job: name,
                 command: "a worker exclusion",
-                got: generation,
+                actual: generation,
                 current: job.generation,
             });
         }
@@ -323,7 +323,7 @@ impl ClusterState {
         Ok(Effect::Distrusted { job: name, worker })
     }
 
-    fn commit_manifest(&mut self, name: &JobName, manifest: Manifest) -> Answer {
+    fn commit_manifest(&mut self, name: &JobName, manifest: Manifest) -> CommandResult {
         let job = self.job_mut(name)?;
         let committed = job.committed_step();
         let is_first = job.manifests.is_empty();
@@ -351,7 +351,12 @@ impl ClusterState {
         })
     }
 
-    fn finish(&mut self, name: &JobName, generation: Generation, outcome: Outcome) -> Answer {
+    fn finish(
+        &mut self,
+        name: &JobName,
+        generation: Generation,
+        outcome: Outcome,
+    ) -> CommandResult {
         let job = self.job_mut(name)?;
         // Only a running world can end a job. A resubmitted job keeps its generation until it gets
         // a new world, and a duplicate outcome from the previous world must not end it.
@@ -359,7 +364,7 @@ impl ClusterState {
             return Err(Refusal::Stale {
                 job: name.clone(),
                 command: "an outcome",
-                got: generation,
+                actual: generation,
                 current: job.generation,
             });
         }

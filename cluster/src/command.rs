@@ -45,7 +45,7 @@ pub enum Command {
         /// The job. The command is refused if the job has already ended.
         job: JobName,
         /// Determines whether the outcome is interrupted or cancelled.
-        why: StopReason,
+        reason: StopReason,
     },
     /// Registers a worker and its devices.
     RegisterWorker {

@@ -25,10 +25,10 @@ mod tests;
 
 pub use draft::{JobDraft, Override};
 pub use error::Error;
-#[expect(deprecated, reason = "keeps the former name available")]
-pub use key::Decides;
 pub use key::{Affects, Key, Kind};
+#[expect(deprecated, reason = "keeps the former name available")]
+pub use key::{Decides, Work};
 pub use resolve::Resolved;
 pub use schema::{Alternative, Choice, Schema, Section};
-pub use spec::{JobSpec, Work};
+pub use spec::{JobSpec, TrainingSettings};
 pub use table::{Change, Table, TableError};

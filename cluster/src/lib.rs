@@ -10,7 +10,7 @@
 //! 3. [`device`]: compute devices and their numerics classes.
 //! 4. [`job`]: job configuration, from the user's file (`JobDraft`) to the validated form that the
 //!    control plane stores (`JobSpec`).
-//! 5. [`answer`]: the results of commands; [`answer_cache`]: the cache of results for retries.
+//! 5. [`response`]: the results of commands; [`response_cache`]: the cache of results for retries.
 //! 6. [`state`]: the state that Raft replicates; [`command`]: the commands that change it;
 //!    [`apply`]: their implementation.
 //! 7. [`plan`]: the leader's decisions, computed from the state, its observations and the time.
@@ -24,8 +24,6 @@
 //!
 //! A segment is one of 32 fixed slices of the training state.
 
-pub mod answer;
-pub mod answer_cache;
 pub mod apply;
 pub mod command;
 pub mod device;
@@ -34,6 +32,8 @@ pub mod ids;
 pub mod job;
 pub mod partition;
 pub mod plan;
+pub mod response;
+pub mod response_cache;
 pub mod segments;
 pub mod state;
 pub mod text;

@@ -55,7 +55,7 @@ pub struct Model {
     /// the start of the first section.
     pub tied_bytes: u64,
     /// The number of state vectors that the optimizer keeps.
-    pub num_vectors: u64,
+    pub num_optimizer_vectors: u64,
     /// The number of logical shards per step.
     pub num_shards: u32,
 }

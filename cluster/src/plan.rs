@@ -34,7 +34,7 @@ pub use observed_world::{CloseReport, Failures, ObservedWorld, Standby, SuspectS
 pub use straggler::{Activity, ProcessTimings, Straggler, WorldTimings, find_stragglers};
 pub use suspect_shards::MAX_SUSPECT_WORLDS;
 pub use timeouts::Timeouts;
-pub use verdict::{CloseOrder, Wait};
+pub use verdict::{CloseDirective, Wait};
 
 pub(crate) use segments::initial as initial_holders;
 
@@ -55,7 +55,7 @@ pub struct Plan {
     /// The reason why each waiting job waits.
     pub waits: BTreeMap<JobName, Wait>,
     /// The worlds to close.
-    pub closing: BTreeMap<JobName, CloseOrder>,
+    pub closing: BTreeMap<JobName, CloseDirective>,
     /// Unresponsive processes that block a job. Their workers must kill them, so that replacements
     /// can use their devices.
     pub stuck: BTreeMap<JobName, BTreeSet<ProcessId>>,
@@ -188,7 +188,7 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
 impl Plan {
     /// Records in `observed_world` when each of the job's current decisions was first made.
     pub fn record_in(&self, observed_world: &mut ObservedWorld, job: &JobName, now_ms: u64) {
-        if let Some(CloseOrder::Now(_)) = self.closing.get(job) {
+        if let Some(CloseDirective::Now(_)) = self.closing.get(job) {
             observed_world.closing_since_ms.get_or_insert(now_ms);
         }
         let update_since = |holds: bool, since: &mut Option<u64>| {
@@ -214,7 +214,7 @@ impl Plan {
     ) {
         let is_stable = matches!(
             verdict,
-            Verdict::Healthy | Verdict::Close(CloseOrder::AfterStep(_), None)
+            Verdict::Healthy | Verdict::Close(CloseDirective::AfterStep(_), None)
         );
         if is_stable && balance::find_imbalance(running).is_some() {
             self.imbalanced.insert(running.name.clone());

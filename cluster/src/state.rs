@@ -14,10 +14,10 @@ mod world;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::answer_cache::AnswerCache;
 use crate::device::{Device, Gpu, NumericsClass};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, RankId, Step, WorkerName};
 use crate::job::{JobSpec, Table};
+use crate::response_cache::ResponseCache;
 use crate::segments::NUM_SEGMENTS;
 
 pub use ledger::LedgerEntry;
@@ -42,8 +42,8 @@ pub struct ClusterState {
     pub draining: BTreeSet<WorkerName>,
     /// The latest timestamp of a log entry, in milliseconds since the epoch. It never decreases.
     pub stamp_ms: u64,
-    /// The answers to recent requests, so that a retry gets the original answer.
-    pub answered: AnswerCache,
+    /// The responses to recent requests, so that a retry gets the original response.
+    pub responses: ResponseCache,
 }
 
 /// A machine, as registered by its worker.

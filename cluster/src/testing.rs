@@ -10,7 +10,7 @@ use crate::device::{Device, DeviceSpec, Gpu, NumericsClass};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, Step, WorkerName};
 use crate::job::spec::{CheckpointSpec, Partition, Redundancy, StopSpec, WorkersSpec};
 use crate::job::table::identity;
-use crate::job::{Affects, JobSpec, Table, Work};
+use crate::job::{Affects, JobSpec, Table, TrainingSettings};
 use crate::state::{DeviceLocation, Manifest, Node, Outcome, OutcomeKind, Placement};
 use crate::tree::IndexRange;
 
@@ -36,7 +36,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             keep: 2,
         },
         restarts: None,
-        work: Work::default(),
+        work: TrainingSettings::default(),
     };
     let table = &mut spec.work.table;
     table.set("model.width", 8, Affects::State);
@@ -63,7 +63,7 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
             _ => spec.work.table.set(key, value, Affects::Steps),
         }
     }
-    spec.work.identity = table_identity(&spec.work.table);
+    spec.work.identity = table_identity(spec.table());
     spec
 }
 

@@ -66,16 +66,16 @@ impl ClientsService {
     async fn apply(&self, request: &[u8], command: Command) -> Result<(Effect, u64), Status> {
         let request = convert::request_id(request)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let request = |answer| Call::Request {
+        let request = |responder| Call::Request {
             request,
             command,
-            answer,
+            responder,
         };
-        match self.driver.ask(request).await?? {
+        match self.driver.request(request).await?? {
             Reply::Applied {
-                answer,
+                response,
                 first_event,
-            } => match answer {
+            } => match response {
                 Ok(effect) => Ok((effect, first_event)),
                 Err(refusal) => Err(Status::failed_precondition(refusal.to_string())),
             },
@@ -158,13 +158,13 @@ impl Clients for ClientsService {
             .stop
             .ok_or_else(|| Status::invalid_argument("the request does not specify a job"))?;
         let job = convert::job_name(&stop.job).map_err(invalid_argument)?;
-        let stop_reason = convert::stop_why(stop.why).map_err(invalid_argument)?;
+        let stop_reason = convert::stop_reason(stop.why).map_err(invalid_argument)?;
         let (effect, _) = self
             .apply(
                 &request.request_id,
                 Command::Stop {
                     job: job.clone(),
-                    why: stop_reason,
+                    reason: stop_reason,
                 },
             )
             .await?;
@@ -317,11 +317,11 @@ impl Clients for ClientsService {
     ) -> Result<Response<v1::TellStacksReply>, Status> {
         let job = request.into_inner().job;
         self.existing_job(false, &job).await?;
-        let call = |answer| Call::DumpStacks {
+        let call = |responder| Call::DumpStacks {
             job: job.clone(),
-            answer,
+            responder,
         };
-        let reply = self.driver.ask(call).await?;
+        let reply = self.driver.request(call).await?;
         reply.map(Response::new).ok_or_else(|| {
             Status::failed_precondition(format!(
                 "job {job} currently has no ranks; `muster ps` shows why"

@@ -14,7 +14,9 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::background_report::{BackgroundReport, PeerRefusal};
-use crate::driver_handle::{Answer, Call, Handle, Leadership, OrderSender, PeerCall, StateRead};
+use crate::driver_handle::{
+    Call, CallResult, DirectiveSender, Handle, Leadership, PeerCall, StateRead,
+};
 use crate::event_files::{EventFiles, EventFilesError};
 use crate::leader_change::LeaderChange;
 use crate::peers::Peers;
@@ -66,8 +68,8 @@ pub enum DriverError {
     Removed(u64),
 }
 
-/// Sends the answer to a waiting service.
-type AnswerSender = tokio::sync::oneshot::Sender<Answer>;
+/// Sends the result to a waiting service.
+type Responder = tokio::sync::oneshot::Sender<CallResult>;
 
 /// The components that a driver owns: the state machine, and the threads and connections it uses.
 pub(crate) struct Components {
@@ -89,8 +91,8 @@ pub(crate) struct Driver {
     leadership: watch::Sender<Leadership>,
     acks: broadcast::Sender<v1::RecordAck>,
     start: Instant,
-    sessions: BTreeMap<Session, OrderSender>,
-    answers: BTreeMap<ReplyTo, AnswerSender>,
+    sessions: BTreeMap<Session, DirectiveSender>,
+    responders: BTreeMap<ReplyTo, Responder>,
     next_answer: u64,
     /// Linearizable reads waiting for the next leadership confirmation to start.
     waiting_reads: Vec<StateRead>,
@@ -129,7 +131,7 @@ impl Driver {
             acks: handle.acks.clone(),
             start: Instant::now(),
             sessions: BTreeMap::new(),
-            answers: BTreeMap::new(),
+            responders: BTreeMap::new(),
             next_answer: 1,
             waiting_reads: Vec::new(),
             reads_in_flight: None,
@@ -276,7 +278,7 @@ impl Driver {
 
     fn handle_peer_call(&mut self, call: PeerCall) {
         match call {
-            PeerCall::Hello { hello, answer } => {
+            PeerCall::Hello { hello, responder } => {
                 let admitted = self.components.coordinator.admit(hello);
                 match &admitted {
                     Ok(member) => {
@@ -289,7 +291,7 @@ impl Driver {
                     Err(_) => {}
                 }
                 // The connection may have closed.
-                let _ = answer.send(admitted);
+                let _ = responder.send(admitted);
             }
             PeerCall::Messages { from, messages } => {
                 let inputs = messages.into_iter().map(|bytes| Input::Peer {
@@ -329,23 +331,23 @@ impl Driver {
             Call::Hello {
                 session,
                 hello,
-                orders,
-                answer,
+                directives,
+                responder,
             } => {
                 let leadership = self.leadership.borrow().clone();
                 let leader_check = leadership.require_leader();
                 // The stream may have closed.
-                if answer.send(leader_check).is_ok() && leadership.is_leader {
-                    self.sessions.insert(session, orders);
+                if responder.send(leader_check).is_ok() && leadership.is_leader {
+                    self.sessions.insert(session, directives);
                     self.inputs.push(Input::Hello { session, hello });
                 }
             }
             Call::Request {
                 request,
                 command,
-                answer,
+                responder,
             } => {
-                let reply_to = self.reply_to(answer);
+                let reply_to = self.reply_to(responder);
                 self.inputs.push(Input::Request {
                     reply_to,
                     request,
@@ -355,9 +357,9 @@ impl Driver {
             Call::Change {
                 change,
                 address,
-                answer,
+                responder,
             } => {
-                let reply_to = self.reply_to(answer);
+                let reply_to = self.reply_to(responder);
                 self.inputs.push(Input::Change {
                     reply_to,
                     change,
@@ -372,28 +374,28 @@ impl Driver {
                     self.waiting_reads.push(read);
                 }
             }
-            Call::DumpStacks { job, answer } => {
+            Call::DumpStacks { job, responder } => {
                 let reachable = self.components.coordinator.reachable_ranks(&job);
                 let reply = reachable.map(|(sessions, reply)| {
                     for session in sessions {
-                        let order = v1::TellStacks { job: job.clone() };
-                        self.send_order(session, v1::to_worker::Message::Stacks(order));
+                        let directive = v1::DumpStacks { job: job.clone() };
+                        self.send_directive(session, v1::to_worker::Message::Stacks(directive));
                     }
                     reply
                 });
                 // The caller may have stopped waiting.
-                let _ = answer.send(reply);
+                let _ = responder.send(reply);
             }
-            Call::LastLeaderChange(answer) => {
-                let _ = answer.send(self.last_leader_change.clone());
+            Call::LastLeaderChange(responder) => {
+                let _ = responder.send(self.last_leader_change.clone());
             }
         }
     }
 
-    fn reply_to(&mut self, answer: AnswerSender) -> ReplyTo {
+    fn reply_to(&mut self, responder: Responder) -> ReplyTo {
         let reply_to = ReplyTo(self.next_answer);
         self.next_answer += 1;
-        self.answers.insert(reply_to, answer);
+        self.responders.insert(reply_to, responder);
         reply_to
     }
 

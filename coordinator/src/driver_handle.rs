@@ -18,14 +18,15 @@ const MAX_QUEUED_CALLS: usize = 1024;
 /// calls.
 const MAX_QUEUED_FRAMES: usize = 256;
 
-/// Maximum number of orders queued for a slow worker. Its stream is closed if the queue overflows.
-const MAX_QUEUED_ORDERS: usize = 1024;
+/// Maximum number of directives queued for a slow worker. Its stream is closed if the queue
+/// overflows.
+const MAX_QUEUED_DIRECTIVES: usize = 1024;
 
-/// The queue of orders to one worker.
-pub(crate) type OrderSender = mpsc::Sender<v1::to_worker::Message>;
+/// The queue of directives to one worker.
+pub(crate) type DirectiveSender = mpsc::Sender<v1::to_worker::Message>;
 
-/// The answer to a client's or an operator's call.
-pub(crate) type Answer = Result<Reply, Status>;
+/// The result to a client's or an operator's call.
+pub(crate) type CallResult = Result<Reply, Status>;
 
 /// A callback that reads the coordinator's state and forwards the result. It receives an error if
 /// the state cannot be read.
@@ -39,8 +40,8 @@ pub(crate) enum Call {
     Hello {
         session: Session,
         hello: v1::WorkerHello,
-        orders: OrderSender,
-        answer: oneshot::Sender<Result<(), Status>>,
+        directives: DirectiveSender,
+        responder: oneshot::Sender<Result<(), Status>>,
     },
     /// A rank's step record; `epoch` is the leadership epoch in which the worker's stream was
     /// accepted.
@@ -49,13 +50,13 @@ pub(crate) enum Call {
     Request {
         request: Option<RequestId>,
         command: Command,
-        answer: oneshot::Sender<Answer>,
+        responder: oneshot::Sender<CallResult>,
     },
     /// An operator's request to add or remove a member. `address` is the address of a new member.
     Change {
         change: Change,
         address: String,
-        answer: oneshot::Sender<Answer>,
+        responder: oneshot::Sender<CallResult>,
     },
     /// An operator's request to transfer leadership to the given member, or to any other member.
     Transfer(Option<ReplicaId>),
@@ -66,7 +67,7 @@ pub(crate) enum Call {
     /// has no processes.
     DumpStacks {
         job: String,
-        answer: oneshot::Sender<Option<v1::TellStacksReply>>,
+        responder: oneshot::Sender<Option<v1::TellStacksReply>>,
     },
     /// Returns the time and reason of the last leader change.
     LastLeaderChange(oneshot::Sender<LeaderChange>),
@@ -77,7 +78,7 @@ pub(crate) enum PeerCall {
     /// Another member's connection handshake.
     Hello {
         hello: v1::PeerHello,
-        answer: oneshot::Sender<Result<v1::Member, AdmissionError>>,
+        responder: oneshot::Sender<Result<v1::Member, AdmissionError>>,
     },
     /// Encoded Raft messages.
     Messages {
@@ -165,8 +166,8 @@ impl Handle {
         self.peers.send(call).await.map_err(|_| DriverStopped)
     }
 
-    /// Makes a call and waits for its answer.
-    pub(crate) async fn ask<T>(
+    /// Makes a call and waits for its result.
+    pub(crate) async fn request<T>(
         &self,
         call: impl FnOnce(oneshot::Sender<T>) -> Call,
     ) -> Result<T, DriverStopped> {
@@ -210,7 +211,7 @@ impl Handle {
     }
 }
 
-/// Creates the order queue for one stream.
-pub(crate) fn order_queue() -> (OrderSender, mpsc::Receiver<v1::to_worker::Message>) {
-    mpsc::channel(MAX_QUEUED_ORDERS)
+/// Creates the directive queue for one stream.
+pub(crate) fn directive_queue() -> (DirectiveSender, mpsc::Receiver<v1::to_worker::Message>) {
+    mpsc::channel(MAX_QUEUED_DIRECTIVES)
 }

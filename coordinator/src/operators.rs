@@ -130,7 +130,7 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
         (options.cluster_id, options.id, status, members)
     });
     let (cluster_id, id, status, members) = state.await?;
-    let last_change = driver.ask(Call::LastLeaderChange).await?;
+    let last_change = driver.request(Call::LastLeaderChange).await?;
     let measured = storage.clone();
     let index = status.snapshot;
     let usage = tokio::task::spawn_blocking(move || DiskUsage::measure(&measured, index)).await;
@@ -242,13 +242,13 @@ async fn change_group(
         }
     };
     let new_address = address.clone();
-    let call = |answer| Call::Change {
+    let call = |responder| Call::Change {
         change,
         address,
-        answer,
+        responder,
     };
     // A group without a majority cannot change its membership, and the reply reports that.
-    let reply = driver.ask(call).await?;
+    let reply = driver.request(call).await?;
     let Reply::Changed(membership) = reply? else {
         return Err(Status::internal("unexpected reply to a membership change"));
     };

@@ -3,18 +3,18 @@
 //!
 //! A standby is a process that is waiting to join a job's ranks.
 
-use muster_proto::event::What;
+use muster_proto::event::EventKind;
 use muster_proto::v1;
 
 /// Summarizes a job event for the coordinator's log. Returns `None` for routine events, such as
 /// steps.
-pub(crate) fn event_summary(event: &What) -> Option<String> {
+pub(crate) fn event_summary(event: &EventKind) -> Option<String> {
     Some(match event {
-        What::Submitted { from_step: 0, .. } => "submitted".to_owned(),
-        What::Submitted { from_step, .. } => {
+        EventKind::Submitted { from_step: 0, .. } => "submitted".to_owned(),
+        EventKind::Submitted { from_step, .. } => {
             format!("submitted; resuming from step {from_step}")
         }
-        What::Generation {
+        EventKind::Generation {
             generation,
             world_size,
             from_step,
@@ -24,17 +24,17 @@ pub(crate) fn event_summary(event: &What) -> Option<String> {
             "world {generation} starts with {} from step {from_step} ({reason})",
             format_ranks(*world_size)
         ),
-        What::Rank {
+        EventKind::Rank {
             rank, worker, pid, ..
         } => format!("rank {rank} runs on {worker} (pid {pid})"),
-        What::Partition { name, reason, .. } => format!("partition: {name} ({reason})"),
-        What::Checkpoint { step, path, .. } => {
+        EventKind::Partition { name, reason, .. } => format!("partition: {name} ({reason})"),
+        EventKind::Checkpoint { step, path, .. } => {
             format!("committed the checkpoint of step {step} in {path}")
         }
-        What::Damaged { step, reason } => {
+        EventKind::Damaged { step, reason } => {
             format!("the checkpoint of step {step} is damaged: {reason}")
         }
-        What::Unwritten {
+        EventKind::Unwritten {
             step,
             rank,
             worker,
@@ -44,22 +44,22 @@ pub(crate) fn event_summary(event: &What) -> Option<String> {
             "skipped the checkpoint of step {step} because rank {rank} on {worker} cannot \
              write its files: {reason}"
         ),
-        What::Stalled { reason, .. } => reason.clone(),
-        What::Lost {
+        EventKind::Stalled { reason, .. } => reason.clone(),
+        EventKind::Lost {
             rank,
             worker,
             reason,
         } => format!("lost rank {rank} on {worker}: {reason}"),
-        What::Distrusted { worker, reason } => {
+        EventKind::Distrusted { worker, reason } => {
             format!("worker {worker} will not be used again: {reason}")
         }
-        What::Finished {
+        EventKind::Finished {
             state,
             step,
             reason,
             ..
         } if reason.is_empty() => format!("ended at step {step}: {state}"),
-        What::Finished {
+        EventKind::Finished {
             state,
             step,
             reason,

@@ -8,13 +8,15 @@
 use std::time::{Duration, SystemTime};
 
 use muster_coordinator_core::Coordinator;
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 use muster_proto::v1::{JobView, LedgerView};
 use muster_telemetry::{Attribute, Span, SpanKey, Trace};
 
 /// Exports the spans that an event completes.
 pub(crate) fn export(coordinator: &Coordinator, event: &Event) {
-    if !muster_telemetry::is_on() || matches!(event.what, What::Step { .. } | What::Rank { .. }) {
+    if !muster_telemetry::is_on()
+        || matches!(event.what, EventKind::Step { .. } | EventKind::Rank { .. })
+    {
         return;
     }
     let Some(job) = coordinator.job_view(&event.job) else {
@@ -65,7 +67,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
         failed: None,
     };
     match &event.what {
-        What::Generation { generation, .. } => {
+        EventKind::Generation { generation, .. } => {
             let previous = worlds
                 .iter()
                 .rev()
@@ -78,30 +80,30 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
                 |world| world_span(world),
             )]
         }
-        What::Checkpoint { step, bytes, .. } => vec![Span {
+        EventKind::Checkpoint { step, bytes, .. } => vec![Span {
             attributes: vec![("muster.bytes", Attribute::Integer(*bytes))],
             ..instant_span(
                 format!("checkpoint of step {step} committed"),
                 current_parent,
             )
         }],
-        What::Lost { rank, reason, .. } => vec![Span {
+        EventKind::Lost { rank, reason, .. } => vec![Span {
             failed: Some(reason),
             ..instant_span(format!("rank {rank} is lost"), current_parent)
         }],
-        What::Partition { name, .. } => {
+        EventKind::Partition { name, .. } => {
             vec![instant_span(format!("partition: {name}"), current_parent)]
         }
-        What::Damaged { reason, .. }
-        | What::Unwritten { reason, .. }
-        | What::Stalled { reason, .. }
-        | What::Distrusted { reason, .. } => {
+        EventKind::Damaged { reason, .. }
+        | EventKind::Unwritten { reason, .. }
+        | EventKind::Stalled { reason, .. }
+        | EventKind::Distrusted { reason, .. } => {
             vec![Span {
                 failed: Some(reason),
                 ..instant_span("fault".to_owned(), current_parent)
             }]
         }
-        What::Finished {
+        EventKind::Finished {
             state,
             reason,
             step,
@@ -127,9 +129,10 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
                 .chain([job_span])
                 .collect()
         }
-        What::Submitted { .. } | What::Step { .. } | What::Evaluated { .. } | What::Rank { .. } => {
-            Vec::new()
-        }
+        EventKind::Submitted { .. }
+        | EventKind::Step { .. }
+        | EventKind::Evaluated { .. }
+        | EventKind::Rank { .. } => Vec::new(),
     }
 }
 

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 use v1::from_worker::Message as FromWorker;
 use v1::to_worker::Message as ToWorker;
 
-use crate::driver_handle::{Call, Handle, OrderSender, order_queue};
+use crate::driver_handle::{Call, DirectiveSender, Handle, directive_queue};
 use crate::http2_guard::RefusalCounter;
 use crate::logs::Logs;
 
@@ -74,15 +74,19 @@ struct ControlSession {
 }
 
 impl ControlSession {
-    /// Registers the worker with the leader, which then sends its orders to `orders`.
-    async fn register(&self, hello: v1::WorkerHello, orders: OrderSender) -> Result<(), Status> {
-        let hello = |answer| Call::Hello {
+    /// Registers the worker with the leader, which then sends its directives to `directives`.
+    async fn register(
+        &self,
+        hello: v1::WorkerHello,
+        directives: DirectiveSender,
+    ) -> Result<(), Status> {
+        let hello = |responder| Call::Hello {
             session: self.session,
             hello,
-            orders,
-            answer,
+            directives,
+            responder,
         };
-        self.driver.ask(hello).await?
+        self.driver.request(hello).await?
     }
 
     /// Forwards all further messages to the driver until either side closes the stream.
@@ -130,7 +134,7 @@ impl Workers for WorkersService {
             return Err(Status::invalid_argument(expected));
         };
         self.driver.leadership().borrow().require_leader()?;
-        let (orders, receiver) = order_queue();
+        let (directives, receiver) = directive_queue();
         let worker = hello.worker.clone().unwrap_or_default();
         let control = ControlSession {
             driver: self.driver.clone(),
@@ -141,7 +145,7 @@ impl Workers for WorkersService {
             self.warn_once(&warning);
         }
         let refuse = {
-            let (refusals, orders) = (self.refusals.clone(), orders.clone());
+            let (refusals, directives) = (self.refusals.clone(), directives.clone());
             move |reason: String| {
                 refusals.count(from, &reason);
                 let refused = v1::Refused {
@@ -149,7 +153,7 @@ impl Workers for WorkersService {
                     ..v1::Refused::default()
                 };
                 // Cannot fail: the queue is new and empty.
-                let _ = orders.try_send(ToWorker::Refused(refused));
+                let _ = directives.try_send(ToWorker::Refused(refused));
             }
         };
         if let Some(reason) = registration::unreachable_reason(&worker, from, local_address) {
@@ -164,16 +168,17 @@ impl Workers for WorkersService {
                     // If this coordinator has lost leadership, the stream closes with a status that
                     // reports it.
                     None => {
-                        // Drop the order sender held by `refuse`, which would keep the stream open.
+                        // Drop the directive sender held by `refuse`, which would keep the stream
+                        // open.
                         drop(refuse);
-                        if control.register(hello, orders).await.is_ok() {
+                        if control.register(hello, directives).await.is_ok() {
                             control.forward().await;
                         }
                     }
                 }
             });
         } else {
-            control.register(hello, orders).await?;
+            control.register(hello, directives).await?;
             tokio::spawn(control.forward());
         }
         let replies = ReceiverStream::new(receiver).map(|message| {

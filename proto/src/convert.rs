@@ -29,16 +29,16 @@ use prost::Message;
 use crate::v1;
 
 pub use error::BadMessage;
-pub use layout::{decode_layout, layout};
+pub use layout::{decode_layout, encode_layout};
 pub use peers::{addresses, peers};
 pub use spec::{job_from_proto, job_to_proto, table_from_proto, table_to_proto};
 pub use state::{
-    answered, decode_job_state, job_bytes, job_from_snapshot, job_state, member, member_bytes,
-    remembered, snapshot, snapshot_bytes,
+    decode_job_state, decode_member, decode_snapshot, encode_job_state, encode_member,
+    encode_snapshot, job_from_snapshot, job_to_snapshot, response_from_proto, response_to_proto,
 };
-pub use values::{finish, job_name, outcome, request_id, stop_why, worker_name};
+pub use values::{finish, job_name, outcome, request_id, stop_reason, worker_name};
 pub use worker::{node, register};
-pub use world::{placements, runs, shards};
+pub use world::{placements, ranges_from_proto, ranges_to_proto};
 
 /// An entry of the replicated log.
 #[derive(Clone, Debug, PartialEq)]
@@ -48,7 +48,7 @@ pub enum LogEntry {
     /// The leader's observations of jobs, which become job events.
     Records(v1::Records),
     /// A group member that identified itself to the leader.
-    Seen(v1::Member),
+    MemberAnnounced(v1::Member),
 }
 
 impl LogEntry {
@@ -59,7 +59,7 @@ impl LogEntry {
         let entry = match self {
             LogEntry::Command(stamped) => Wire::Command(command_to_proto(&stamped)),
             LogEntry::Records(records) => Wire::Records(records),
-            LogEntry::Seen(member) => Wire::Seen(v1::MemberSeen {
+            LogEntry::MemberAnnounced(member) => Wire::MemberAnnounced(v1::MemberAnnounced {
                 member: Some(member),
             }),
         };
@@ -77,7 +77,9 @@ impl LogEntry {
         Ok(match message.entry.ok_or(BadMessage::Missing("entry"))? {
             Wire::Command(command) => LogEntry::Command(command_from_proto(command)?),
             Wire::Records(records) => LogEntry::Records(records),
-            Wire::Seen(seen) => LogEntry::Seen(seen.member.ok_or(BadMessage::Missing("member"))?),
+            Wire::MemberAnnounced(announced) => {
+                LogEntry::MemberAnnounced(announced.member.ok_or(BadMessage::Missing("member"))?)
+            }
         })
     }
 }
@@ -93,9 +95,9 @@ fn command_to_proto(stamped: &Stamped) -> v1::StampedCommand {
                 None => submission.into(),
             })
         }
-        Command::Stop { job, why } => Wire::Stop(v1::Stop {
+        Command::Stop { job, reason } => Wire::Stop(v1::Stop {
             job: job.to_string(),
-            why: v1::StopWhy::from(*why).into(),
+            why: v1::StopWhy::from(*reason).into(),
         }),
         Command::RegisterWorker { worker, node } => Wire::RegisterWorker(register(worker, node)),
         Command::StartWorld {
@@ -109,7 +111,7 @@ fn command_to_proto(stamped: &Stamped) -> v1::StampedCommand {
             world: Some(world.into()),
             reason: reason.clone(),
             predecessor_progressed: *predecessor_progressed,
-            poison: suspect_shards.as_ref().map(Into::into),
+            suspect_shards: suspect_shards.as_ref().map(Into::into),
         }),
         Command::StartStandby {
             job,
@@ -203,7 +205,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<Stamped, BadMessage
         }
         Wire::Stop(stop) => Command::Stop {
             job: job_name(&stop.job)?,
-            why: stop_why(stop.why)?,
+            reason: stop_reason(stop.why)?,
         },
         Wire::RegisterWorker(worker) => Command::RegisterWorker {
             worker: worker_name(&worker.worker)?,
@@ -217,7 +219,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<Stamped, BadMessage
                 .try_into()?,
             reason: start.reason,
             predecessor_progressed: start.predecessor_progressed,
-            suspect_shards: start.poison.map(TryInto::try_into).transpose()?,
+            suspect_shards: start.suspect_shards.map(TryInto::try_into).transpose()?,
         },
         Wire::StartStandby(start) => Command::StartStandby {
             job: job_name(&start.job)?,

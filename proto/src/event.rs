@@ -7,6 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::v1;
 
+/// The former name of [`EventKind`].
+#[doc(hidden)]
+pub use EventKind as What;
+
 /// A job event and its timestamp.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
@@ -18,13 +22,13 @@ pub struct Event {
     pub history: u64,
     /// The kind of event and its fields.
     #[serde(flatten)]
-    pub what: What,
+    pub what: EventKind,
 }
 
 /// The kinds of events, each with its fields.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
-pub enum What {
+pub enum EventKind {
     /// A job was submitted or resubmitted.
     Submitted {
         /// The step from which the job starts or resumes.
@@ -307,11 +311,11 @@ impl From<RankTime> for v1::RankTime {
     }
 }
 
-impl What {
+impl EventKind {
     /// Whether this is the last event of a submission.
     #[must_use]
     pub fn is_last(&self) -> bool {
-        matches!(self, What::Finished { .. })
+        matches!(self, EventKind::Finished { .. })
     }
 }
 
@@ -343,7 +347,7 @@ mod tests {
 
     #[test]
     fn nan_round_trips_as_null() {
-        let what = What::Evaluated {
+        let what = EventKind::Evaluated {
             step: 3,
             metrics: BTreeMap::from([("loss".to_owned(), f64::NAN)]),
         };
@@ -359,7 +363,7 @@ mod tests {
             r#"{"time":1.5,"job":"job","history":1,"event":"evaluated","step":3,"metrics":{"loss":null}}"#
         );
         let decoded: Event = serde_json::from_str(&text).unwrap();
-        let What::Evaluated { metrics, .. } = decoded.what else {
+        let EventKind::Evaluated { metrics, .. } = decoded.what else {
             panic!("{decoded:?}")
         };
         assert!(metrics["loss"].is_nan());

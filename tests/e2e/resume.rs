@@ -132,7 +132,7 @@ fn second_stop_request_exits_without_losing_committed_steps() {
     // While a rank is held, the job can neither stop at a step boundary nor complete.
     train.kill(train.pid(), Signal::HUP);
     failpoints.wait_for("rank 0 to receive the stop request", TIMEOUT, |point| {
-        point.rank == 0 && point.name == "told to stop"
+        point.rank == 0 && point.name == "stop requested"
     });
     train.interrupt();
     let finished = train.finish();

@@ -165,7 +165,7 @@ impl<'a> TrainCommand<'a> {
         failpoints.wait_for(
             "rank 0 to receive the stop request",
             HOLD_TIMEOUT,
-            |point| point.rank == 0 && point.name == "told to stop",
+            |point| point.rank == 0 && point.name == "stop requested",
         );
         drop(held);
         train

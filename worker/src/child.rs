@@ -370,7 +370,7 @@ impl Supervisor {
             key: Some(key),
             reason: exit.reason,
             log_tail: exit.log_tail,
-            repeats: exit.permanent_failure_reason,
+            permanent_failure_reason: exit.permanent_failure_reason,
             signal: exit.signal.unwrap_or(0),
             exit_code: exit.exit_code.unwrap_or(0),
         }));

@@ -1,5 +1,5 @@
-//! The worker's link to the leading coordinator. One connection carries orders and reports. A
-//! second carries step records and logs, so that bulk data cannot delay orders. If either
+//! The worker's link to the leading coordinator. One connection carries directives and reports. A
+//! second carries step records and logs, so that bulk data cannot delay directives. If either
 //! connection closes, both are reopened. [`LeaderResolver`] tracks which coordinator is the leader.
 
 use std::time::{Duration, Instant};
@@ -155,7 +155,7 @@ async fn run_streams(
     let messages = UnboundedReceiverStream::new(control).map(|message| v1::FromWorker {
         message: Some(message),
     });
-    let orders = wait_for_accept(clients.control.control(messages), timeout).await?;
+    let directives = wait_for_accept(clients.control.control(messages), timeout).await?;
     let records = UnboundedReceiverStream::new(records).map(|record| v1::BulkItem {
         item: Some(v1::bulk_item::Item::Record(record)),
     });
@@ -169,7 +169,7 @@ async fn run_streams(
     let accepts_logs = TaskEvent::AcceptsLogs(LogSender(lines));
     events.send(accepts_logs).map_err(|_| shutting_down())?;
     Ok(tokio::select! {
-        status = read_orders(orders, events) => status,
+        status = read_directives(directives, events) => status,
         status = read_acks(acks, events) => status,
     })
 }
@@ -189,9 +189,9 @@ async fn wait_for_accept<T>(
     }
 }
 
-async fn read_orders(mut orders: Streaming<v1::ToWorker>, events: &EventSender) -> Status {
+async fn read_directives(mut directives: Streaming<v1::ToWorker>, events: &EventSender) -> Status {
     loop {
-        match orders.message().await {
+        match directives.message().await {
             Ok(Some(v1::ToWorker {
                 message: Some(message),
             })) => {

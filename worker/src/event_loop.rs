@@ -278,8 +278,8 @@ impl EventLoop {
             {
                 // The stream closes next, and the worker opens a new one.
             }
-            TaskEvent::FromCoordinator(FromCoordinator::Stacks(order)) => {
-                self.send_stacks(&order.job);
+            TaskEvent::FromCoordinator(FromCoordinator::Stacks(directive)) => {
+                self.send_stacks(&directive.job);
             }
             TaskEvent::FromCoordinator(message) => {
                 if let FromCoordinator::Welcome(welcome) = &message {
@@ -348,7 +348,7 @@ impl EventLoop {
                         exit_code: Some(exited.exit_code).filter(|code| *code > 0),
                         reason: exited.reason.clone(),
                         log_tail: exited.log_tail.clone(),
-                        permanent_failure_reason: exited.repeats.clone(),
+                        permanent_failure_reason: exited.permanent_failure_reason.clone(),
                     };
                     self.launch
                         .registry

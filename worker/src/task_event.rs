@@ -14,7 +14,7 @@ use crate::probe::ProbeResult;
 #[derive(Clone, Debug)]
 pub(crate) struct LogSender(pub(crate) mpsc::Sender<v1::LogLine>);
 
-/// Sends events from the other tasks to the event loop. The channel needs no bound: orders are
+/// Sends events from the other tasks to the event loop. The channel needs no bound: directives are
 /// rare, and a rank stops producing records when too many are unacknowledged.
 pub(crate) type EventSender = mpsc::UnboundedSender<TaskEvent>;
 
@@ -38,7 +38,7 @@ pub(crate) enum TaskEvent {
     RankHello {
         key: v1::RankKey,
         token: Vec<u8>,
-        /// Whether the connection carries records instead of orders and reports.
+        /// Whether the connection carries records instead of directives and reports.
         is_bulk: bool,
         /// Whether the process has not received an assignment yet.
         is_new: bool,

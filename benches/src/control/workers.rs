@@ -305,13 +305,13 @@ impl Worker {
         });
         send_message(&sender, hello).await?;
         let mut client = WorkersClient::new(channel).max_decoding_message_size(64 << 20);
-        let mut orders = client
+        let mut directives = client
             .control(ReceiverStream::new(receiver))
             .await?
             .into_inner();
         let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
-            let order = tokio::select! {
+            let directive = tokio::select! {
                 _ = ticks.tick() => {
                     let machine = v1::MachineUse {
                         processors: 0.5,
@@ -323,10 +323,10 @@ impl Worker {
                     send_message(&sender, From::Heartbeat(v1::Heartbeat { machine })).await?;
                     continue;
                 }
-                order = orders.message() => order?,
+                directive = directives.message() => directive?,
             };
             let closed_error = || Status::unavailable("the stream closed");
-            match order.ok_or_else(closed_error)?.message {
+            match directive.ok_or_else(closed_error)?.message {
                 Some(To::Welcome(_)) => {
                     *is_welcome = true;
                     self.counters.num_welcomed.fetch_add(1, Ordering::Relaxed);
@@ -342,7 +342,7 @@ impl Worker {
                     }
                 }
                 Some(To::Refused(refused)) => return Err(Status::aborted(refused.reason)),
-                Some(To::Order(_) | To::End(_) | To::Stacks(_)) | None => {}
+                Some(To::Directive(_) | To::End(_) | To::Stacks(_)) | None => {}
             }
         }
     }

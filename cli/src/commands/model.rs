@@ -57,12 +57,12 @@ impl ModelArguments {
             )?)?,
             false => self.locator.locate_model(&name, &self.model)?,
         };
-        let which = if self.newest {
+        let choice = if self.newest {
             ParameterChoice::Newest
         } else {
             ParameterChoice::Best
         };
-        Ok(SavedModel::open(&location.path, which).map_err(Error::from)?)
+        Ok(SavedModel::open(&location.path, choice).map_err(Error::from)?)
     }
 
     fn build(&self, saved: SavedModel) -> Result<Model, Failure> {

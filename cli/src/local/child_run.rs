@@ -3,7 +3,7 @@
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 
@@ -62,7 +62,7 @@ impl ChildRun {
             .and_then(|line| serde_json::from_str::<Event>(&line).ok())
             .map(|event| event.what)
         {
-            Some(What::Finished {
+            Some(EventKind::Finished {
                 state,
                 step,
                 metrics,

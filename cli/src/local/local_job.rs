@@ -223,12 +223,12 @@ impl LocalJob<'_> {
             false if self.request.job.is_program() => OutputFormat::Lines,
             false => OutputFormat::for_stderr(),
         };
-        let data = DataSpec::from_table(&self.request.job.spec.work.table);
+        let data = DataSpec::from_table(self.request.job.spec.table());
         let formatter = match self.request.job.spec.restarts {
             Some(_) => EventFormatter::for_program(),
             None => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),
         };
-        let has_key = |key| self.request.job.spec.work.table.get(key).is_some();
+        let has_key = |key| self.request.job.spec.table().get(key).is_some();
         Reporter::new(
             format,
             formatter.throttled(has_key("train.best") || has_key("train.patience")),

@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 use muster_proto::v1;
 
 use crate::arguments::state_folder;
@@ -53,7 +53,9 @@ pub(crate) fn checkpoint_folder(events: &Path) -> Option<PathBuf> {
         let event: Event =
             serde_json::from_str(Some(line).filter(|line| line.contains("\"path\""))?).ok()?;
         match event.what {
-            What::Checkpoint { path, .. } | What::Finished { path, .. } if !path.is_empty() => {
+            EventKind::Checkpoint { path, .. } | EventKind::Finished { path, .. }
+                if !path.is_empty() =>
+            {
                 Some(PathBuf::from(path))
             }
             _ => None,
@@ -119,16 +121,16 @@ fn summarize(folder: &Path) -> Option<v1::JobView> {
     for event in events.filter_map(|line| serde_json::from_str::<Event>(line).ok()) {
         match event.what {
             // The outcome of an earlier submission does not apply to this one.
-            What::Submitted { .. } => {
+            EventKind::Submitted { .. } => {
                 ((view.state, view.reason), view.outcome) = (interrupted(), None);
             }
-            What::Step {
+            EventKind::Step {
                 step,
                 total_steps,
                 loss,
                 ..
             } => (view.step, view.total_steps, view.loss) = (step, total_steps, loss),
-            What::Finished {
+            EventKind::Finished {
                 state,
                 reason,
                 step,

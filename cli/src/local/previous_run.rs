@@ -17,7 +17,7 @@ use std::fs;
 use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 
 use crate::failure::Failure;
 
@@ -89,7 +89,7 @@ impl PreviousRun {
         if !previous.backup_dir().exists() {
             return Ok(None);
         }
-        let is_step = |event: Event| matches!(event.what, What::Step { .. });
+        let is_step = |event: Event| matches!(event.what, EventKind::Step { .. });
         if previous.read_events(folder).any(is_step) {
             return Ok(Some(previous));
         }
@@ -173,7 +173,7 @@ impl PreviousRun {
         let prefix = format!("{}-", self.job_name());
         let local_events = self.read_events(run).filter(|event| event.history > 0);
         let folders = local_events.filter_map(|event| match event.what {
-            What::Checkpoint { path, .. } => Some(PathBuf::from(path)),
+            EventKind::Checkpoint { path, .. } => Some(PathBuf::from(path)),
             _ => None,
         });
         let belongs_to_job = |folder: &PathBuf| {

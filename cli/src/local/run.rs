@@ -9,7 +9,7 @@ use std::time::Duration;
 use muster_client::local_clusters::announce;
 use muster_client::{Client, Events, Options, json};
 use muster_program::node::Node;
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 use muster_proto::v1;
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
@@ -197,17 +197,17 @@ impl Run<'_> {
                     let Some(record) = record? else { continue };
                     let event: Event = serde_json::from_str(&record.json)
                         .map_err(|error| Failure::failed(format!("invalid event: {error}")))?;
-                    let is_last = self.output.is_some() && matches!(event.what, What::Finished { .. });
+                    let is_last = self.output.is_some() && matches!(event.what, EventKind::Finished { .. });
                     if is_last {
                         self.final_event = Some((event.clone(), record.json));
                     } else {
                         self.reporter.event(&event, &record.json);
                     }
                     match event.what {
-                        What::Step { .. } => self.has_stepped = true,
-                        What::Checkpoint { path, .. } => self.remove_previous(path),
-                        What::Unwritten { out_of_space: true, .. } => self.print_disk_space_hint(),
-                        What::Finished { state, path, failed_rank, exit_code, reason, .. } => {
+                        EventKind::Step { .. } => self.has_stepped = true,
+                        EventKind::Checkpoint { path, .. } => self.remove_previous(path),
+                        EventKind::Unwritten { out_of_space: true, .. } => self.print_disk_space_hint(),
+                        EventKind::Finished { state, path, failed_rank, exit_code, reason, .. } => {
                             let failure = JobFailure { rank: failed_rank, exit_code };
                             self.failure = (state == "failed").then_some(failure);
                             if let Some((rendezvous, _)) = self.rendezvous.zip(self.failure) {
@@ -288,7 +288,7 @@ impl Run<'_> {
         let mut keys = "train.epochs or train.steps";
         while let Some(record) = events.next().await? {
             if let Some(event) = json::event(&record)
-                && let What::Finished { path, reason, .. } = &event.what
+                && let EventKind::Finished { path, reason, .. } = &event.what
             {
                 if !reason.is_empty() {
                     keys = "train.patience";

@@ -114,9 +114,9 @@ impl Signals {
     pub(crate) fn new() -> Result<Self, Failure> {
         let ignored = IgnoredSignals::current();
         let mut streams = Vec::new();
-        for (os_signal, kind, why) in STOP_SIGNALS {
+        for (os_signal, kind, reason) in STOP_SIGNALS {
             if !ignored.contains(os_signal) {
-                streams.push((signal(to_signal_kind(os_signal))?, kind, why));
+                streams.push((signal(to_signal_kind(os_signal))?, kind, reason));
             }
         }
         Ok(Self {
@@ -136,17 +136,17 @@ impl Signals {
         loop {
             // Of signals that are pending together, SIGINT is taken first, because after any other
             // it would force an immediate exit.
-            let (kind, why) = poll_fn(|context| {
-                for (stream, kind, why) in &mut self.streams {
+            let (kind, reason) = poll_fn(|context| {
+                for (stream, kind, reason) in &mut self.streams {
                     if stream.poll_recv(context) == Poll::Ready(Some(())) {
-                        return Poll::Ready((*kind, *why));
+                        return Poll::Ready((*kind, *reason));
                     }
                 }
                 Poll::Pending
             })
             .await;
             if let Some(request) = self.requests.record(kind, Instant::now()) {
-                self.stop_reason = why;
+                self.stop_reason = reason;
                 return request;
             }
         }

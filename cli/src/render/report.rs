@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 
 use self::learning_check::LearningCheck;
 use self::progress::Progress;
@@ -99,36 +99,36 @@ impl EventFormatter {
     /// Returns the lines for an event, without progress lines.
     fn message_lines(&mut self, event: &Event) -> Vec<String> {
         self.learning.record(&event.what);
-        if let What::Submitted { .. } = event.what {
+        if let EventKind::Submitted { .. } = event.what {
             // Earlier progress belongs to another submission, which may have reached a later step.
             self.progress = Progress::default();
             self.num_lost = 0;
         }
         match &event.what {
-            What::Step {
+            EventKind::Step {
                 step,
                 skipped: Some(reason),
                 ..
             } => vec![format!("skipped the update of step {step}: {reason}")],
-            What::Finished { state, reason, .. } if self.is_program => {
+            EventKind::Finished { state, reason, .. } if self.is_program => {
                 let separator = if reason.is_empty() { "" } else { ": " };
                 vec![format!("{} {state}{separator}{reason}", event.job)]
             }
-            What::Finished { .. } => self.summary(event),
+            EventKind::Finished { .. } => self.summary(event),
             // The first start of a program needs no message.
-            What::Generation { generation: 1, .. } if self.is_program => Vec::new(),
+            EventKind::Generation { generation: 1, .. } if self.is_program => Vec::new(),
             kind => {
-                self.num_lost += u64::from(matches!(kind, What::Lost { .. }));
-                if let What::Evaluated { step, .. } = kind {
+                self.num_lost += u64::from(matches!(kind, EventKind::Lost { .. }));
+                if let EventKind::Evaluated { step, .. } = kind {
                     self.last_evaluated_step = Some(*step);
                 }
                 match (kind, &mut self.last_evaluation_s) {
-                    (What::Evaluated { .. }, Some(last_printed))
+                    (EventKind::Evaluated { .. }, Some(last_printed))
                         if event.time >= *last_printed + 1.0 =>
                     {
                         *last_printed = event.time;
                     }
-                    (What::Evaluated { .. } | What::Checkpoint { .. }, Some(_)) => {
+                    (EventKind::Evaluated { .. } | EventKind::Checkpoint { .. }, Some(_)) => {
                         return Vec::new();
                     }
                     _ => {}
@@ -183,7 +183,7 @@ impl Reporter {
             OutputFormat::Lines => self.formatter.lines(event),
             OutputFormat::Terminal => self.formatter.message_lines(event),
         };
-        if let What::Finished { .. } = event.what {
+        if let EventKind::Finished { .. } = event.what {
             self.bar.finish_and_clear();
             if self.formatter.is_program {
                 // Stdout is reserved for the program's output.
@@ -194,7 +194,7 @@ impl Reporter {
             return;
         }
         lines.iter().for_each(|line| self.print_message(line));
-        if self.format == OutputFormat::Terminal && matches!(event.what, What::Step { .. }) {
+        if self.format == OutputFormat::Terminal && matches!(event.what, EventKind::Step { .. }) {
             let progress = &mut self.formatter.progress;
             progress.record(event);
             if progress.total == 0 {
@@ -209,14 +209,14 @@ impl Reporter {
 }
 
 /// Describes an event in one line, or returns `None` if it is not shown.
-fn describe(kind: &What) -> Option<String> {
+fn describe(kind: &EventKind) -> Option<String> {
     match kind {
-        What::Submitted { from_step: 0, .. }
-        | What::Step { .. }
-        | What::Rank { .. }
-        | What::Finished { .. } => None,
-        What::Submitted { from_step, .. } => Some(format!("resuming from step {from_step}")),
-        What::Generation {
+        EventKind::Submitted { from_step: 0, .. }
+        | EventKind::Step { .. }
+        | EventKind::Rank { .. }
+        | EventKind::Finished { .. } => None,
+        EventKind::Submitted { from_step, .. } => Some(format!("resuming from step {from_step}")),
+        EventKind::Generation {
             generation,
             world_size,
             reason,
@@ -228,18 +228,18 @@ fn describe(kind: &What) -> Option<String> {
                 "{reason} (generation {generation}, {world_size} {ranks})"
             ))
         }
-        What::Partition { name, reason, .. } => Some(format!("partition: {name} ({reason})")),
+        EventKind::Partition { name, reason, .. } => Some(format!("partition: {name} ({reason})")),
         // A program runs its own evaluation.
-        What::Evaluated { metrics, .. } if metrics.is_empty() => None,
-        What::Evaluated { step, metrics } => Some(format!(
+        EventKind::Evaluated { metrics, .. } if metrics.is_empty() => None,
+        EventKind::Evaluated { step, metrics } => Some(format!(
             "step {step}: validation {}",
             format_metrics(metrics)
         )),
-        What::Checkpoint { step, .. } => Some(format!("step {step}: checkpoint saved")),
-        What::Damaged { step, reason } => Some(format!(
+        EventKind::Checkpoint { step, .. } => Some(format!("step {step}: checkpoint saved")),
+        EventKind::Damaged { step, reason } => Some(format!(
             "the checkpoint of step {step} is corrupt: {reason}"
         )),
-        What::Unwritten {
+        EventKind::Unwritten {
             step,
             rank,
             worker,
@@ -249,13 +249,13 @@ fn describe(kind: &What) -> Option<String> {
             "step {step}: checkpoint failed because rank {rank} on {worker} cannot write \
              its files: {reason}"
         )),
-        What::Stalled {
+        EventKind::Stalled {
             stalled_s, reason, ..
         } => Some(format!("no step for {stalled_s} s; {reason}")),
-        What::Distrusted { worker, reason } => Some(format!(
+        EventKind::Distrusted { worker, reason } => Some(format!(
             "worker {worker} is excluded from the job: {reason}"
         )),
-        What::Lost {
+        EventKind::Lost {
             rank,
             worker,
             reason,
@@ -274,7 +274,7 @@ fn format_metrics(metrics: &BTreeMap<String, f64>) -> String {
 impl EventFormatter {
     /// Formats the final summary of a run.
     fn summary(&self, event: &Event) -> Vec<String> {
-        let What::Finished {
+        let EventKind::Finished {
             state,
             step,
             steps_run,

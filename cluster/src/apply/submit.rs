@@ -10,7 +10,7 @@ mod legacy_rules;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Answer, Effect, Refusal};
+use super::{CommandResult, Effect, Refusal};
 use crate::command::Submission;
 use crate::ids::{Generation, History, ProcessId, Step};
 use crate::job::JobSpec;
@@ -22,7 +22,11 @@ use crate::state::{ClusterState, FoundCheckpoints, Job, OutcomeKind, Phase};
 const FOREIGN_HISTORY: History = History(0);
 
 impl ClusterState {
-    pub(super) fn submit(&mut self, submission: Submission, spec: Option<Box<JobSpec>>) -> Answer {
+    pub(super) fn submit(
+        &mut self,
+        submission: Submission,
+        spec: Option<Box<JobSpec>>,
+    ) -> CommandResult {
         let Some(spec) = spec.map(|spec| *spec) else {
             let message = "no coordinator has parsed the submitted job; submit it again";
             return Err(Refusal::BadJob(message.to_owned()));
@@ -45,7 +49,7 @@ impl ClusterState {
             self.restore_job(name.clone(), job);
             return Ok(Effect::Queued { job: name, from });
         };
-        let changes = job.spec.work.table.changed(&spec.work.table);
+        let changes = job.spec.table().changed(spec.table());
         // A job without a checkpoint can adopt checkpoints that match the submitted settings. The
         // candidates are those set aside by a fresh start and those found in the job's folder.
         let starts_over = job.manifests.is_empty() && (job.is_over() || has_no_process);
@@ -96,7 +100,7 @@ impl ClusterState {
                     "" => has_enough_steps(job.spec.stop, spec.stop, outcome.step),
                     // The ranks stopped early, and only they can determine whether different
                     // settings would train further. A program's settings are in its own code.
-                    _ => changes.is_empty() && spec.work.table.get("program.command").is_none(),
+                    _ => changes.is_empty() && spec.table().get("program.command").is_none(),
                 }
                 && !job.manifests.is_empty()
             {
@@ -199,7 +203,7 @@ impl Job {
     fn prepare_settings_change(&mut self) {
         self.label_checkpoints();
         if self.previous_settings.is_none() {
-            self.previous_settings = Some(self.spec.work.table.settings());
+            self.previous_settings = Some(self.spec.table().settings());
         }
     }
 
@@ -218,7 +222,7 @@ impl Job {
         }
         self.label_checkpoints();
         self.previous_checkpoints = Some(FoundCheckpoints {
-            settings: self.spec.work.table.settings(),
+            settings: self.spec.table().settings(),
             manifests: std::mem::take(&mut self.manifests),
         });
     }
@@ -239,7 +243,7 @@ impl Job {
             (manifest.history, manifest.generation) = (FOREIGN_HISTORY, Generation(0));
         }
         self.manifests = manifests;
-        if !settings.changed(&self.spec.work.table).is_empty() {
+        if !settings.changed(self.spec.table()).is_empty() {
             self.previous_settings = Some(settings);
         }
     }
@@ -248,7 +252,7 @@ impl Job {
 impl FoundCheckpoints {
     /// Returns whether a job can resume from these checkpoints, possibly with different settings.
     fn is_resumable_by(&self, spec: &JobSpec) -> bool {
-        self.settings.can_resume_with(&spec.work.table)
+        self.settings.can_resume_with(spec.table())
     }
 
     /// Returns whether running `spec` from the start would reproduce these checkpoints bit for bit.

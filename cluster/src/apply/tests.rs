@@ -13,7 +13,7 @@ mod submit;
 
 use std::sync::Arc;
 
-use super::{Answer, Effect, Refusal};
+use super::{CommandResult, Effect, Refusal};
 use crate::command::{Command, Stamped};
 use crate::ids::{Generation, History, JobName, ProcessId, Step};
 use crate::state::{
@@ -25,7 +25,7 @@ use crate::testing::{
 };
 use crate::tree::IndexRange;
 
-fn apply(state: &mut ClusterState, command: Command) -> Answer {
+fn apply(state: &mut ClusterState, command: Command) -> CommandResult {
     state.apply(Stamped {
         stamp_ms: 0,
         request: None,
@@ -57,7 +57,7 @@ fn find_job<'a>(state: &'a ClusterState, name: &str) -> Option<&'a Job> {
     state.jobs.get(&job(name)).map(Arc::as_ref)
 }
 
-fn start(state: &mut ClusterState, name: &str, progressed: bool) -> Answer {
+fn start(state: &mut ClusterState, name: &str, progressed: bool) -> CommandResult {
     let world = world(find_job(state, name), 0, 0, 0);
     apply(state, start_world(name, world, progressed))
 }
@@ -90,7 +90,7 @@ fn recovery_world(job: &Job, processes: &[u64]) -> World {
     }
 }
 
-fn start_standby(state: &mut ClusterState, name: &str, process: u64) -> Answer {
+fn start_standby(state: &mut ClusterState, name: &str, process: u64) -> CommandResult {
     let command = Command::StartStandby {
         job: job(name),
         process: ProcessId(process),
@@ -127,7 +127,7 @@ fn world_planned_before_a_resubmission_does_not_revert_the_history() {
     let planned = world(find_job(&state, "a"), 0, 0, 0);
     let stop = Command::Stop {
         job: job("a"),
-        why: StopReason::Cancelled,
+        reason: StopReason::Cancelled,
     };
     apply(&mut state, stop).unwrap();
     apply(&mut state, submit("a")).unwrap();

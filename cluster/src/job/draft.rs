@@ -50,7 +50,7 @@ pub enum Value {
     /// `true` or `false`.
     Flag(bool),
     /// An array of strings.
-    Texts(Vec<String>),
+    TextList(Vec<String>),
 }
 
 impl PartialEq for JobDraft {
@@ -235,7 +235,7 @@ impl Value {
             Value::Integers(values) if values.len() > 8 => format!("{:?} and more", &values[..8]),
             Value::Integers(values) => format!("{values:?}"),
             Value::Flag(value) => value.to_string(),
-            Value::Texts(values) => {
+            Value::TextList(values) => {
                 let items: Vec<String> = values.iter().take(8).map(|text| quoted(text)).collect();
                 let rest = if values.len() > 8 { " and more" } else { "" };
                 format!("[{}]{rest}", items.join(", "))
@@ -251,7 +251,7 @@ impl Value {
             Value::Text(value) => toml_edit::Value::from(value.as_str()).to_string(),
             Value::Integers(values) => format!("{values:?}"),
             Value::Flag(value) => value.to_string(),
-            Value::Texts(values) => values.iter().collect::<toml_edit::Array>().to_string(),
+            Value::TextList(values) => values.iter().collect::<toml_edit::Array>().to_string(),
         }
     }
 

@@ -7,7 +7,7 @@ mod deprecated;
 use std::ops::Bound::{self, Excluded, Included};
 
 #[expect(deprecated, reason = "keeps the former name available")]
-pub use deprecated::Decides;
+pub use deprecated::{Decides, Work};
 
 /// The type and range of a key's value.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -48,7 +48,7 @@ pub enum Kind {
     /// `true` or `false`.
     Flag,
     /// An array of strings.
-    Texts,
+    TextList,
     /// A string or a number.
     TextOrNumber,
     /// A device name, as parsed by [`DeviceSpec`](crate::device::DeviceSpec).
@@ -256,7 +256,7 @@ impl Kind {
             Kind::Integers { .. } => "an array of integers",
             Kind::Text | Kind::Path | Kind::Choice { .. } | Kind::Device => "a string",
             Kind::Flag => "true or false",
-            Kind::Texts => "an array of strings",
+            Kind::TextList => "an array of strings",
             Kind::TextOrNumber => "a string or a number",
         }
     }

@@ -227,7 +227,7 @@ impl Resolver<'_, '_> {
             },
             (Kind::Text | Kind::TextOrNumber, Value::Text(_))
             | (Kind::Flag, Value::Flag(_))
-            | (Kind::Texts, Value::Texts(_))
+            | (Kind::TextList, Value::TextList(_))
             | (Kind::TextOrNumber, Value::Integer(_) | Value::Number(_)) => Ok(value.to_text()),
             _ => Err(type_error()),
         }

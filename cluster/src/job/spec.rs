@@ -41,12 +41,20 @@ pub struct JobSpec {
     /// `None` if the job instead recovers from the training state that the surviving ranks hold.
     pub restarts: Option<u32>,
     /// The settings that the ranks interpret.
-    pub work: Work,
+    pub work: TrainingSettings,
+}
+
+impl JobSpec {
+    /// Returns the value of every key that applies to the job, with defaults.
+    #[must_use]
+    pub fn table(&self) -> &Table {
+        &self.work.table
+    }
 }
 
 /// The training settings of a job, which are opaque to the control plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Work {
+pub struct TrainingSettings {
     /// A digest of the settings that affect the job's results, computed by the creator of the
     /// table.
     pub identity: String,
@@ -211,8 +219,8 @@ pub fn sections() -> [Section; 2] {
 
 impl JobSpec {
     /// Extracts the control plane's settings from a resolved job. The remaining keys become the
-    /// job's [`Work`]. The caller, which interprets those keys, supplies the number of shards, the
-    /// stop condition and the identity.
+    /// job's [`TrainingSettings`]. The caller, which interprets those keys, supplies the number of
+    /// shards, the stop condition and the identity.
     ///
     /// # Errors
     /// Returns all validation errors, including those that the caller recorded.
@@ -279,7 +287,7 @@ impl JobSpec {
             workers,
             checkpoint,
             restarts: None,
-            work: Work { identity, table },
+            work: TrainingSettings { identity, table },
         })
     }
 

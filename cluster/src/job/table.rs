@@ -121,13 +121,13 @@ impl Table {
     ///
     /// # Errors
     /// Returns an error if the key is missing or is not such an array.
-    pub fn texts(&self, key: &str) -> Result<Vec<String>, TableError> {
+    pub fn strings(&self, key: &str) -> Result<Vec<String>, TableError> {
         let text = self.text(key)?;
         let array = text.parse::<toml_edit::Value>().ok();
         let array = array.as_ref().and_then(toml_edit::Value::as_array);
-        let texts = array.map(|array| array.iter().map(|item| item.as_str().map(str::to_owned)));
-        let texts = texts.and_then(Iterator::collect);
-        texts.ok_or_else(|| TableError::new(key, Some(text), "an array of strings"))
+        let strings = array.map(|array| array.iter().map(|item| item.as_str().map(str::to_owned)));
+        let strings = strings.and_then(Iterator::collect);
+        strings.ok_or_else(|| TableError::new(key, Some(text), "an array of strings"))
     }
 
     /// Returns the error for a value that this build does not recognize.
@@ -160,8 +160,8 @@ impl Table {
             let (old, new) = (self.entries.get(key), new.entries.get(key));
             let text = |entry: Option<&Entry>| entry.map(|entry| entry.text.clone());
             let affects_job = |entry: &Entry| entry.affects != Affects::Nothing;
-            let matters = old.into_iter().chain(new).any(affects_job);
-            (matters && text(old) != text(new)).then(|| Change {
+            let is_relevant = old.into_iter().chain(new).any(affects_job);
+            (is_relevant && text(old) != text(new)).then(|| Change {
                 key: key.clone(),
                 old: old.cloned(),
                 new: new.cloned(),
@@ -302,7 +302,7 @@ mod tests {
         ]);
         assert_eq!(table.list("a.widths"), Ok(vec![16, 32]));
         assert_eq!(
-            table.texts("a.names"),
+            table.strings("a.names"),
             Ok(vec!["b c".to_owned(), "d\"".to_owned()])
         );
         assert_eq!(table.value("a.rate"), Ok(1e-8));
@@ -310,7 +310,7 @@ mod tests {
         for error in [
             table.value::<u32>("a.rate").unwrap_err(),
             table.list("a.rate").unwrap_err(),
-            table.texts("a.widths").unwrap_err(),
+            table.strings("a.widths").unwrap_err(),
             table.text("a.end").unwrap_err(),
         ] {
             assert!(error.to_string().contains(" for a."), "{error}");

@@ -237,7 +237,7 @@ impl Choice {
 impl Model {
     /// Returns the minimum number of ranks on which the model fits with a safety margin, or `None`
     /// if no number suffices. `limit(n)` is the memory available to each of `n` ranks.
-    pub fn fewest_ranks(
+    pub fn required_ranks(
         &self,
         workers: &WorkersSpec,
         limit: impl Fn(u32) -> MemoryLimit,
@@ -256,7 +256,7 @@ impl Model {
     /// Returns whether any allowed arrangement fits on `size` identical ranks with a safety margin.
     fn fits(&self, workers: &WorkersSpec, size: u32, limit: MemoryLimit) -> bool {
         let resources = WorldResources::uniform(size, limit, self.num_shards, workers.redundancy);
-        let state_bytes = (1 + self.num_vectors) * self.parameter_bytes();
+        let state_bytes = (1 + self.num_optimizer_vectors) * self.parameter_bytes();
         if state_bytes / u64::from(size) > limit.host_bytes {
             return false;
         }
@@ -290,10 +290,10 @@ pub fn explain_memory_shortage(
     if model.fits(&auto, size, limit) {
         remedies.push("with workers.partition = \"auto\"".to_owned());
     }
-    if let Some(fewest) = model.fewest_ranks(workers, |_| limit) {
-        let key = if fewest > size { "min" } else { "max" };
+    if let Some(required) = model.required_ranks(workers, |_| limit) {
+        let key = if required > size { "min" } else { "max" };
         remedies.push(format!(
-            "on {fewest} ranks with this much memory each (workers.{key} = {fewest})"
+            "on {required} ranks with this much memory each (workers.{key} = {required})"
         ));
     }
     let without_redundancy = WorkersSpec {

@@ -76,7 +76,7 @@ pub(super) fn estimate_memory(
         .holders
         .iter()
         .filter(|holders| holders.owner == rank);
-    let checkpoint = (1 + model.num_vectors) * segment * owned.count() as u64;
+    let checkpoint = (1 + model.num_optimizer_vectors) * segment * owned.count() as u64;
     let phases = match strategy {
         FetchStrategy::PerSection => per_section_phases(model, workload.shards, held_bytes),
         FetchStrategy::Resident { lookahead } => {
@@ -106,7 +106,7 @@ pub(super) fn estimate_memory(
         ),
     };
     let estimate = |extra_bytes: u64, waits_for_checkpoints| {
-        let requested = (1 + model.num_vectors) * held_bytes + extra_bytes;
+        let requested = (1 + model.num_optimizer_vectors) * held_bytes + extra_bytes;
         MemoryEstimate {
             host_bytes: BASE_MEMORY_BYTES
                 + requested

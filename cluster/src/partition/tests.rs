@@ -124,7 +124,7 @@ fn blocks(parameter_mb: &[u64], num_shards: u32) -> Model {
     Model {
         sections: sections.collect(),
         tied_bytes: 0,
-        num_vectors: 2,
+        num_optimizer_vectors: 2,
         num_shards,
     }
 }

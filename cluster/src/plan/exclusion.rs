@@ -15,7 +15,12 @@ pub(super) fn next(running: &RunningJob<'_>) -> Option<Command> {
     let world = running.job.world.as_ref()?;
     let closed = running.observed_world?.closed.values();
     let (placement, reason) = closed
-        .flat_map(|closed| closed.suspects.iter().map(move |rank| (rank, &closed.why)))
+        .flat_map(|closed| {
+            closed
+                .suspects
+                .iter()
+                .map(move |rank| (rank, &closed.reason))
+        })
         .filter_map(|(rank, reason)| Some((world.ranks.get(rank.0 as usize)?, reason)))
         .find(|(placement, _)| {
             !running

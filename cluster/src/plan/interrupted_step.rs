@@ -57,8 +57,8 @@ pub(super) fn usable_segments<'a>(
             .step
             .and_then(|rank_step| step.0.checked_sub(rank_step.0));
         match lag {
-            Some(0) => closed.kept.as_slice(),
-            Some(1) if can_catch_up => closed.kept.as_slice(),
+            Some(0) => closed.segments.as_slice(),
+            Some(1) if can_catch_up => closed.segments.as_slice(),
             _ => &[],
         }
     };

@@ -140,7 +140,7 @@ impl<'a> NextWorld<'a> {
         let joined = members.joining.iter();
         // Ranks also pause if they run out of memory, and only their report explains that.
         let is_healthy =
-            self.survivors.len() == ranks.len() && ranks.len() >= running.fewest_ranks();
+            self.survivors.len() == ranks.len() && ranks.len() >= running.required_ranks();
         let reason = WorldReason {
             cause: &self.reason,
             is_planned: self.is_planned() && is_healthy,
@@ -196,7 +196,7 @@ impl<'a> NextWorld<'a> {
         let mut recovery = plan_recovery_step(&closed, joining.len(), self.step, &job.spec);
         // A world with too few ranks to fit the model exists only to stop the job. Its ranks need
         // their memory for the checkpoint, not for replicas.
-        let redundancy = match recovery.parts.len() < self.running.fewest_ranks() {
+        let redundancy = match recovery.parts.len() < self.running.required_ranks() {
             true => Redundancy::None,
             false => job.spec.workers.redundancy,
         };
@@ -250,7 +250,7 @@ impl<'a> NextWorld<'a> {
         joining.truncate(capacity.saturating_sub(survivors.len()));
         let size = survivors.len() + joining.len();
         if size < min {
-            let message = match size < self.running.fewest_ranks() {
+            let message = match size < self.running.required_ranks() {
                 true => "; the model does not fit in memory on fewer ranks",
                 false => "",
             };
@@ -283,7 +283,7 @@ impl<'a> NextWorld<'a> {
             .filter(|survivor| !must_leave(survivor))
             .count()
             + num_joining;
-        if selected.iter().any(stays) && num_staying >= self.running.fewest_ranks() {
+        if selected.iter().any(stays) && num_staying >= self.running.required_ranks() {
             leaving.extend(
                 selected
                     .iter()
@@ -387,7 +387,7 @@ impl<'a> NextWorld<'a> {
             // stop the job.
             Phase::Running => {
                 let requested = (job.spec.workers.min as usize).min(self.closed_world.ranks.len());
-                requested.max(self.running.fewest_ranks())
+                requested.max(self.running.required_ranks())
             }
             _ => 1,
         };

@@ -23,9 +23,9 @@ pub struct ObservedWorld {
     pub gone: BTreeMap<RankId, String>,
     /// The ranks that have closed this world, with their reports.
     pub closed: BTreeMap<RankId, CloseReport>,
-    /// The start of the wait for the ranks' reports: when they were ordered to close immediately,
-    /// or when the first rank closed. An order to close after the step does not start the wait,
-    /// because a step may take long.
+    /// The start of the wait for the ranks' reports: when they were instructed to close
+    /// immediately, or when the first rank closed. A directive to close after the step does not
+    /// start the wait, because a step may take long.
     pub closing_since_ms: Option<u64>,
     /// The reason why the world can neither continue nor be recovered; usually `None`.
     pub broken: Option<String>,
@@ -55,7 +55,7 @@ pub struct ObservedWorld {
     pub shards: Vec<IndexRange>,
     /// For a partitioned model, the minimum number of ranks on which it fits in memory; 0 if
     /// unknown.
-    pub fewest_ranks: u32,
+    pub required_ranks: u32,
 }
 
 /// The first samples of suspected shards.
@@ -71,8 +71,8 @@ pub struct SuspectSamples {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CloseReport {
     /// The reason for closing the world, in one sentence.
-    pub why: String,
-    /// Whether the rank closed after a step as ordered, in which case the other ranks do so too.
+    pub reason: String,
+    /// Whether the rank closed after a step as instructed, in which case the other ranks do so too.
     pub paused: bool,
     /// The peers that the rank cannot reach.
     pub lost: Vec<RankId>,
@@ -87,7 +87,7 @@ pub struct CloseReport {
     /// Whether the rank has the evaluation results for the steps applied so far.
     pub evaluated: bool,
     /// The optimizer state segments that the rank has; empty if the state is fully replicated.
-    pub kept: Vec<IndexRange>,
+    pub segments: Vec<IndexRange>,
     /// Whether all of the rank's parameters are up to date with `step`.
     pub has_current_parameters: bool,
 }
@@ -170,7 +170,7 @@ impl ObservedWorld {
         };
         // A world of new processes terminates all standbys.
         if new.recovery.is_some() {
-            next.fewest_ranks = self.fewest_ranks;
+            next.required_ranks = self.required_ranks;
             let waiting = self
                 .standbys
                 .iter()

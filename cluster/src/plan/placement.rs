@@ -140,9 +140,9 @@ fn shortage_message(job: &Job, kind: Kind, num_free: u32, position: QueuePositio
 }
 
 /// Formats an optional remark as a trailing clause; empty for `None`.
-fn clause(remark: Option<&str>) -> String {
-    remark
-        .map(|remark| format!("; {remark}"))
+fn clause(detail: Option<&str>) -> String {
+    detail
+        .map(|detail| format!("; {detail}"))
         .unwrap_or_default()
 }
 
@@ -229,12 +229,12 @@ pub(super) fn place_world(
             reason: explanation,
         });
     }
-    let fewest = observed_world
+    let required = observed_world
         .filter(|_| job.has_world())
-        .map_or(0, |observations| observations.fewest_ranks.min(max));
-    if num_free < fewest {
+        .map_or(0, |observations| observations.required_ranks.min(max));
+    if num_free < required {
         let explanation = format!(
-            "waiting for {}: {num_free} free, but the model needs {fewest} to fit in memory",
+            "waiting for {}: {num_free} free, but the model needs {required} to fit in memory",
             kind.noun()
         );
         return Err(Wait {

@@ -50,20 +50,20 @@ impl<'a> RunningJob<'a> {
     }
 
     /// Returns the minimum number of ranks on which the model fits in memory, or 0 if unknown.
-    pub(super) fn fewest_ranks(&self) -> usize {
-        let fewest = self
+    pub(super) fn required_ranks(&self) -> usize {
+        let required = self
             .observed_world
-            .map_or(0, |observations| observations.fewest_ranks);
-        fewest.min(self.job.spec.num_shards) as usize
+            .map_or(0, |observations| observations.required_ranks);
+        required.min(self.job.spec.num_shards) as usize
     }
 
-    /// Returns the minimum and maximum number of ranks. Both are at least [`Self::fewest_ranks`],
+    /// Returns the minimum and maximum number of ranks. Both are at least [`Self::required_ranks`],
     /// because a world that runs out of memory would lose its state.
     pub(super) fn bounds(&self) -> (usize, usize) {
-        let (workers, fewest) = (self.job.spec.workers, self.fewest_ranks());
+        let (workers, required) = (self.job.spec.workers, self.required_ranks());
         (
-            fewest.max(workers.min as usize),
-            fewest.max(workers.max as usize),
+            required.max(workers.min as usize),
+            required.max(workers.max as usize),
         )
     }
 

@@ -16,7 +16,7 @@
 
 use super::next_world::{NextWorld, Survivor, survivors};
 use super::rank_status::{RankStatus, RunningJob};
-use super::verdict::{CloseOrder, Verdict, closing};
+use super::verdict::{CloseDirective, Verdict, closing};
 use super::{balance, interrupted_step, segments, suspect_shards};
 use crate::ids::Step;
 use crate::state::{Phase, ProgramFailure, World};
@@ -36,7 +36,7 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
     let statuses = running.statuses(world);
     let Some(reason) = failure_reason(world, &statuses, running.program_failure()) else {
         return match reconfiguration_reason(running, world, &statuses) {
-            Some(reason) => Verdict::Close(CloseOrder::AfterStep(reason), None),
+            Some(reason) => Verdict::Close(CloseDirective::AfterStep(reason), None),
             None => Verdict::Healthy,
         };
     };
@@ -134,7 +134,7 @@ fn failure_reason(
         })
     };
     let failed = || match statuses.get(failure?.rank.0 as usize)? {
-        RankStatus::Closed(closed) => Some(closed.why.clone()),
+        RankStatus::Closed(closed) => Some(closed.reason.clone()),
         _ => None,
     };
     let closed = || {
@@ -144,8 +144,8 @@ fn failure_reason(
         });
         // Prefer the report of a rank that lost a peer. Break ties by the shortest reason, because
         // a rank that was ordered to close repeats the original reason with a prefix.
-        let first = closed.min_by_key(|closed| (closed.lost.is_empty(), closed.why.len()));
-        first.map(|closed| closed.why.clone())
+        let first = closed.min_by_key(|closed| (closed.lost.is_empty(), closed.reason.len()));
+        first.map(|closed| closed.reason.clone())
     };
     gone.or_else(missed).or_else(failed).or_else(closed)
 }

@@ -14,10 +14,10 @@ use crate::state::SuspectShards;
 pub(super) enum Verdict {
     Healthy,
     /// The world must close. The string is the reason why the job waits once it has closed.
-    Close(CloseOrder, Option<String>),
+    Close(CloseDirective, Option<String>),
     /// The world is closed, and too few ranks have its state to form the next one.
     Wait {
-        closing: CloseOrder,
+        closing: CloseDirective,
         message: String,
         /// The processes of unresponsive ranks whose workers are connected and can kill them.
         stuck: BTreeSet<ProcessId>,
@@ -28,9 +28,9 @@ pub(super) enum Verdict {
     FallBack(String, Option<SuspectShards>),
 }
 
-/// An order to close a world, with the reason.
+/// A directive to close a world, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CloseOrder {
+pub enum CloseDirective {
     /// Close immediately, because the world cannot continue.
     Now(String),
     /// Close after the current step, because the next world has different ranks or shards.
@@ -54,15 +54,15 @@ impl std::fmt::Display for Wait {
 
 /// Decides how the remaining ranks close the world: after the current step if no rank has failed or
 /// closed mid-step, and immediately otherwise.
-pub(super) fn closing(statuses: &[RankStatus<'_>], reason: String) -> CloseOrder {
+pub(super) fn closing(statuses: &[RankStatus<'_>], reason: String) -> CloseDirective {
     let is_orderly = |status: &RankStatus<'_>| match status {
         RankStatus::Closed(closed) => closed.paused,
         RankStatus::Alive | RankStatus::Silent => true,
         RankStatus::Gone(_) | RankStatus::Unreachable(_) => false,
     };
     if statuses.iter().all(is_orderly) {
-        CloseOrder::AfterStep(reason)
+        CloseDirective::AfterStep(reason)
     } else {
-        CloseOrder::Now(reason)
+        CloseDirective::Now(reason)
     }
 }

@@ -37,7 +37,7 @@ impl Archive {
     pub(crate) fn insert(&mut self, name: JobName, job: &Job, progress: &JobProgress) {
         let state = job_to_proto(&name, job, progress);
         let archived = ArchivedJob {
-            state: convert::job_bytes(&state).into(),
+            state: convert::encode_job_state(&state).into(),
             event_bytes: progress.num_bytes,
         };
         self.jobs.insert(name, archived);
@@ -105,7 +105,7 @@ impl Archive {
 impl ArchivedJob {
     fn decode(&self, resolve_job: &ResolveJob) -> Result<JobAndProgress, BadMessage> {
         let mut state = convert::decode_job_state(&self.state)?;
-        let progress = state.account.take().unwrap_or_default();
+        let progress = state.progress.take().unwrap_or_default();
         let (_, job) =
             convert::job_from_snapshot(state, &|submission| resolve_job(submission, None))?;
         Ok((Arc::new(job), Arc::new(JobProgress::from_proto(progress))))
@@ -115,7 +115,7 @@ impl ArchivedJob {
 /// Converts a job to its snapshot message.
 pub(crate) fn job_to_proto(name: &JobName, job: &Job, progress: &JobProgress) -> v1::JobState {
     v1::JobState {
-        account: Some(progress.to_proto()),
-        ..convert::job_state(name, job)
+        progress: Some(progress.to_proto()),
+        ..convert::job_to_snapshot(name, job)
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Decisions are derived from the current state, not from the last event. After every input, the
 //! leader compares the replicated state with what it observes and sends the workers any missing
-//! orders. A new leader or a reconnected worker therefore needs no special handling.
+//! directives. A new leader or a reconnected worker therefore needs no special handling.
 //!
 //! A job's *world* is its current process group, and a *generation* is the number of a world.
 
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use muster_cluster::command::{Command, RequestId, Stamped};
 use muster_cluster::ids::{Generation, JobName, ProcessId, WorkerName};
-use muster_cluster::plan::{CloseOrder, Observed, Timeouts, Wait};
+use muster_cluster::plan::{CloseDirective, Observed, Timeouts, Wait};
 use muster_cluster::state::{ClusterState, Job, World};
 use muster_consensus::{Recovered, Replica, ReplicaId};
 use muster_proto::convert::LogEntry;
@@ -96,7 +96,7 @@ pub struct Coordinator {
     waits: BTreeMap<JobName, Wait>,
     /// For each job, the generation of the world to close, and whether to close it immediately or
     /// after the current step.
-    closing: BTreeMap<JobName, (Generation, CloseOrder)>,
+    closing: BTreeMap<JobName, (Generation, CloseDirective)>,
     /// Unresponsive processes that must be killed.
     stuck: BTreeMap<JobName, BTreeSet<ProcessId>>,
     observations: PendingObservations,
@@ -308,11 +308,11 @@ impl Coordinator {
             if must_decide || is_due {
                 let (closing, stuck) = (self.closing.clone(), self.stuck.clone());
                 self.decide(now, outputs);
-                // A periodic decision triggers orders only if its result changed.
+                // A periodic decision triggers directives only if its result changed.
                 must_send |= must_decide || closing != self.closing || stuck != self.stuck;
             }
             if must_send {
-                self.send_missing_orders(outputs);
+                self.send_missing_directives(outputs);
             }
             self.propose_observations(outputs);
             self.flush_proposals(outputs);
@@ -401,10 +401,10 @@ impl Coordinator {
         mut command: Command,
         outputs: &mut Vec<Output>,
     ) {
-        let cached_answer = request.and_then(|request| self.state.answer_to(request));
-        let answer = cached_answer.or_else(|| self.precheck(&mut command, self.now).map(Err));
-        if let Some(answer) = answer {
-            self.send_answer(reply_to, answer, outputs);
+        let cached_response = request.and_then(|request| self.state.response_to(request));
+        let response = cached_response.or_else(|| self.precheck(&mut command, self.now).map(Err));
+        if let Some(response) = response {
+            self.send_answer(reply_to, response, outputs);
             return;
         }
         let proposal = self.next_proposal();

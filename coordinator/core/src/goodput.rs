@@ -38,7 +38,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_proto::event::{Event, RankTime, What};
+use muster_proto::event::{Event, EventKind, RankTime};
 
 mod proto;
 
@@ -105,13 +105,13 @@ impl Goodput {
             return;
         }
         match &event.what {
-            What::Submitted { .. } => {
+            EventKind::Submitted { .. } => {
                 *self = Self {
                     submitted_s: event.time,
                     ..Self::default()
                 };
             }
-            What::Generation {
+            EventKind::Generation {
                 generation,
                 world_size,
                 from_step,
@@ -135,22 +135,22 @@ impl Goodput {
                     lost_s: None,
                 });
             }
-            What::Step {
+            EventKind::Step {
                 step, generation, ..
             } => self.record_step(*step, *generation, event),
-            What::Evaluated { step, .. } => {
+            EventKind::Evaluated { step, .. } => {
                 let mut worlds = self.worlds.iter_mut().rev();
                 let world = worlds.find(|world| world.step == *step && world.started_s.is_some());
                 if let Some(world) = world {
                     world.evaluated_s = world.evaluated_s.max(event.time);
                 }
             }
-            What::Lost { .. } => {
+            EventKind::Lost { .. } => {
                 if let Some(world) = self.worlds.last_mut() {
                     world.lost_s.get_or_insert(event.time);
                 }
             }
-            What::Checkpoint { step, .. } => {
+            EventKind::Checkpoint { step, .. } => {
                 let later_steps = self.steps.split_off(&(step + 1));
                 let earlier_steps = std::mem::replace(&mut self.steps, later_steps);
                 add(
@@ -158,13 +158,13 @@ impl Goodput {
                     earlier_steps.into_values().fold(RankTime::default(), sum),
                 );
             }
-            What::Finished { state, step, .. } => self.finish(event.time, state, *step),
-            What::Rank { .. }
-            | What::Damaged { .. }
-            | What::Unwritten { .. }
-            | What::Stalled { .. }
-            | What::Partition { .. }
-            | What::Distrusted { .. } => {}
+            EventKind::Finished { state, step, .. } => self.finish(event.time, state, *step),
+            EventKind::Rank { .. }
+            | EventKind::Damaged { .. }
+            | EventKind::Unwritten { .. }
+            | EventKind::Stalled { .. }
+            | EventKind::Partition { .. }
+            | EventKind::Distrusted { .. } => {}
         }
     }
 
@@ -178,7 +178,7 @@ impl Goodput {
     }
 
     fn record_step(&mut self, step: u64, generation: u64, event: &Event) {
-        let What::Step {
+        let EventKind::Step {
             wall_ms,
             contribute_ms,
             reduce_ms,

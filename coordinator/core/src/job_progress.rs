@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 use muster_proto::v1;
 
 use crate::goodput::Goodput;
@@ -82,7 +82,7 @@ impl JobProgress {
     pub(crate) fn record(&mut self, event: &Event) {
         self.num_events += 1;
         self.goodput.record(event);
-        if let What::Generation {
+        if let EventKind::Generation {
             generation,
             ledger_hash,
             ..
@@ -93,7 +93,7 @@ impl JobProgress {
             self.worlds.insert(*generation, ledger_hash.clone());
         }
         match &event.what {
-            What::Submitted { .. } => {
+            EventKind::Submitted { .. } => {
                 *self = JobProgress {
                     submitted_s: event.time,
                     steps_run: 0,
@@ -104,13 +104,13 @@ impl JobProgress {
             }
             // Only a new history discards steps. Within a history, each world continues from the
             // previous world, whose step records may still arrive.
-            What::Generation { from_step, .. } if event.history != self.history => {
+            EventKind::Generation { from_step, .. } if event.history != self.history => {
                 self.skipped.split_off(&(from_step + 1));
                 self.ranks.clear();
                 self.history = event.history;
                 self.step = *from_step;
             }
-            What::Step {
+            EventKind::Step {
                 step,
                 loss,
                 total_steps,
@@ -126,15 +126,15 @@ impl JobProgress {
                 (self.history, self.step, self.loss, self.total_steps) =
                     (event.history, *step, *loss, *total_steps);
             }
-            What::Evaluated { step, .. } => self.evaluated = (event.history, *step),
-            What::Rank { rank, pid, .. } => {
+            EventKind::Evaluated { step, .. } => self.evaluated = (event.history, *step),
+            EventKind::Rank { rank, pid, .. } => {
                 self.ranks.insert((*rank, *pid));
             }
-            What::Partition { reason, .. } => self.partition.clone_from(reason),
-            What::Lost { rank, .. } => {
+            EventKind::Partition { reason, .. } => self.partition.clone_from(reason),
+            EventKind::Lost { rank, .. } => {
                 self.lost.insert(*rank);
             }
-            What::Checkpoint {
+            EventKind::Checkpoint {
                 step,
                 manifest_hash,
                 ..
@@ -149,21 +149,21 @@ impl JobProgress {
     /// Whether the job's stream already contains this event.
     pub(crate) fn has_published(&self, event: &Event) -> bool {
         match &event.what {
-            What::Step { step, .. } => (event.history, *step) <= (self.history, self.step),
-            What::Evaluated { step, .. } => (event.history, *step) <= self.evaluated,
-            What::Rank { rank, pid, .. } => self.ranks.contains(&(*rank, *pid)),
+            EventKind::Step { step, .. } => (event.history, *step) <= (self.history, self.step),
+            EventKind::Evaluated { step, .. } => (event.history, *step) <= self.evaluated,
+            EventKind::Rank { rank, pid, .. } => self.ranks.contains(&(*rank, *pid)),
             // Until the next world is created, workers report a lost rank again to each new leader.
-            What::Lost { rank, .. } => self.has_published_loss(*rank),
-            What::Partition { reason, .. } => self.partition == *reason,
+            EventKind::Lost { rank, .. } => self.has_published_loss(*rank),
+            EventKind::Partition { reason, .. } => self.partition == *reason,
             _ => false,
         }
     }
 
     /// Converts the progress to its snapshot message.
-    pub(crate) fn to_proto(&self) -> v1::Account {
+    pub(crate) fn to_proto(&self) -> v1::JobProgress {
         let ranks = self.ranks.iter();
         let committed = self.committed.iter();
-        v1::Account {
+        v1::JobProgress {
             submitted_s: self.submitted_s,
             steps_run: self.steps_run,
             skipped: self.skipped.iter().copied().collect(),
@@ -174,7 +174,7 @@ impl JobProgress {
             evaluated_history: self.evaluated.0,
             evaluated_step: self.evaluated.1,
             ranks: ranks
-                .map(|(rank, pid)| v1::ToldRank {
+                .map(|(rank, pid)| v1::PublishedRank {
                     rank: *rank,
                     pid: *pid,
                 })
@@ -193,18 +193,18 @@ impl JobProgress {
             num_events: self.num_events,
             num_bytes: self.num_bytes,
             first_event: self.first_event,
-            books: Some(self.goodput.to_proto()),
+            goodput: Some(self.goodput.to_proto()),
         }
     }
 
     /// Restores the progress from its snapshot message.
-    pub(crate) fn from_proto(progress: v1::Account) -> Self {
+    pub(crate) fn from_proto(progress: v1::JobProgress) -> Self {
         let ranks = progress.ranks.into_iter();
         let committed = progress.committed.into_iter();
         Self {
             submitted_s: progress.submitted_s,
             steps_run: progress.steps_run,
-            goodput: Goodput::from_proto(progress.books.unwrap_or_default()),
+            goodput: Goodput::from_proto(progress.goodput.unwrap_or_default()),
             skipped: progress.skipped.into_iter().collect(),
             history: progress.history,
             step: progress.step,

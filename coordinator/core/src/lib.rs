@@ -2,7 +2,7 @@
 //! decisions.
 //!
 //! 1. [`coordinator`]: the state machine, which turns inputs into outputs.
-//! 2. [`links`]: worker streams and the orders sent on each.
+//! 2. [`links`]: worker streams and the directives sent on each.
 //! 3. [`ranks`]: the leader's observations of each world (a job's process group). They determine
 //!    when a world can start and when it has finished.
 //! 4. `timings`: rank speeds and straggler detection; `stall`: explanations for stalled jobs.
@@ -24,7 +24,7 @@
 //! - A report from an earlier world is counted as stale and ignored. The exceptions are step
 //!   records, checkpoint files, listen addresses and fatal errors, which stay valid until the next
 //!   rollback.
-//! - Every order is safe to resend.
+//! - Every directive is safe to resend.
 //! - Missed heartbeats alone are never treated as proof of failure.
 //! - A job starts over only on explicit request.
 

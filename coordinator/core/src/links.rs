@@ -1,5 +1,5 @@
 //! The leader's view of worker streams: the worker on each stream, the time of its last message,
-//! and the orders sent to it. `coordinator/reconciler.rs` decides which orders to send.
+//! and the directives sent to it. `coordinator/reconciler.rs` decides which directives to send.
 //!
 //! An incarnation is one lifetime of a worker daemon.
 
@@ -16,11 +16,11 @@ pub struct Session(pub u64);
 /// The ID of a job's process.
 pub(crate) type ProcessKey = (JobName, ProcessId);
 
-/// The orders sent on this stream for one process. Most fields hold the generation (the number of
-/// the job's process group) for which the order was sent. A new stream starts with no sent orders,
-/// so every order that still applies is sent again.
+/// The directives sent on this stream for one process. Most fields hold the generation (the number
+/// of the job's process group) for which the directive was sent. A new stream starts with no sent
+/// directives, so every directive that still applies is sent again.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SentOrders {
+pub(crate) struct SentDirectives {
     /// Set when the assignment is sent or the worker reports that the process is running. A standby
     /// is assigned to generation 0.
     pub assigned: Option<Generation>,
@@ -28,12 +28,12 @@ pub(crate) struct SentOrders {
     pub stop: Option<Generation>,
     pub pause: Option<Generation>,
     pub close: Option<Generation>,
-    /// The order to kill an unresponsive process.
+    /// The directive to kill an unresponsive process.
     pub kill: Option<Generation>,
     /// The step of the latest checkpoint announced to the process, and whether the process was
     /// asked to write the checkpoint's metadata file.
     pub committed: Option<(Step, bool)>,
-    /// For a standby, the last order that listed the processes to replicate the state from.
+    /// For a standby, the last directive that listed the processes to replicate the state from.
     pub follow: Option<v1::Follow>,
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct Link {
     pub supports_job_spec: bool,
     /// The machine utilization that the worker last reported.
     pub machine: Option<v1::MachineUse>,
-    pub sent: BTreeMap<ProcessKey, SentOrders>,
+    pub sent: BTreeMap<ProcessKey, SentDirectives>,
 }
 
 impl Link {
@@ -71,8 +71,12 @@ impl Link {
         }
     }
 
-    /// Returns the orders sent for a process, so that the caller can mark new ones.
-    pub(crate) fn sent_orders(&mut self, job: &JobName, process: ProcessId) -> &mut SentOrders {
+    /// Returns the directives sent for a process, so that the caller can mark new ones.
+    pub(crate) fn sent_directives(
+        &mut self,
+        job: &JobName,
+        process: ProcessId,
+    ) -> &mut SentDirectives {
         self.sent.entry((job.clone(), process)).or_default()
     }
 }

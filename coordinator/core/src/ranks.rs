@@ -210,18 +210,18 @@ impl WorldTracker {
         job: &Job,
         world: &World,
     ) -> Option<v1::Follow> {
-        let feed = |process: &ProcessId| {
+        let endpoint = |process: &ProcessId| {
             let ready = self.addresses.get(process)?;
-            Some(v1::Feed {
+            Some(v1::ReplicationEndpoint {
                 process: process.0,
-                address: ready.feed.clone(),
+                address: ready.replication_address.clone(),
             })
         };
-        let ranks = world.ranks.iter().map(|rank| feed(&rank.process));
+        let ranks = world.ranks.iter().map(|rank| endpoint(&rank.process));
         let others = job.standbys.keys().filter(|other| **other < process);
         Some(v1::Follow {
             ranks: ranks.collect::<Option<_>>()?,
-            others: others.filter_map(feed).collect(),
+            others: others.filter_map(endpoint).collect(),
         })
     }
 
@@ -268,15 +268,15 @@ impl WorldTracker {
             format!("rank {rank}: {}", closed.reason)
         };
         let closed = CloseReport {
-            why: reason,
+            reason,
             paused: closed.paused,
             lost: closed.lost.into_iter().map(RankId).collect(),
             suspects: closed.suspects.into_iter().map(RankId).collect(),
             step: holdings.step.map(Step),
-            shards: convert::runs(holdings.shards)?,
+            shards: convert::ranges_from_proto(holdings.shards)?,
             has_reduced: holdings.reduced,
             evaluated: holdings.evaluated,
-            kept: convert::runs(holdings.kept)?,
+            segments: convert::ranges_from_proto(holdings.segments)?,
             has_current_parameters: !holdings.partial,
         };
         self.observed.record_program_exit(rank, program_exit_code);
@@ -291,7 +291,7 @@ impl WorldTracker {
         let shards = |field: &v1::Field| {
             IndexRange::new(field.shards_start.min(field.shards_end), field.shards_end)
         };
-        self.observed.fewest_ranks = arrangement.fewest_ranks;
+        self.observed.required_ranks = arrangement.fewest_ranks;
         if arrangement.fields.is_empty() {
             return false;
         }

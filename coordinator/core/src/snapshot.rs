@@ -61,13 +61,13 @@ impl Snapshot {
             ..v1::Snapshot::default()
         });
         let parts = header.chain(open_jobs).chain(ended_jobs);
-        parts.map(|part| convert::snapshot_bytes(&part))
+        parts.map(|part| convert::encode_snapshot(&part))
     }
 
     /// Returns the snapshot message without its jobs.
     fn header(&self) -> v1::Snapshot {
         let nodes = self.state.nodes.iter();
-        let answered = self.state.answered.iter();
+        let responses = self.state.responses.iter();
         let draining = self.state.draining.iter();
         v1::Snapshot {
             cluster_id: self.cluster_id.to_vec(),
@@ -78,8 +78,10 @@ impl Snapshot {
                 .map(|(worker, node)| convert::register(worker, node))
                 .collect(),
             draining: draining.map(ToString::to_string).collect(),
-            answered: answered
-                .map(|(stamp_ms, request, answer)| convert::answered(stamp_ms, request, answer))
+            responses: responses
+                .map(|(stamp_ms, request, response)| {
+                    convert::response_to_proto(stamp_ms, request, response)
+                })
                 .collect(),
             jobs: Vec::new(),
             ended: Vec::new(),
@@ -93,7 +95,7 @@ impl Snapshot {
     /// Returns an error if the bytes are not a valid snapshot.
     pub fn decode(bytes: &[u8], resolve_job: &ResolveJob) -> Result<Self, String> {
         let mut archive = Archive::default();
-        let message = convert::snapshot(bytes, |job| archive.insert_encoded(job));
+        let message = convert::decode_snapshot(bytes, |job| archive.insert_encoded(job));
         let snapshot = message.and_then(|message| Self::from_proto(message, archive, resolve_job));
         let snapshot = snapshot.map_err(|error| error.to_string())?;
         Ok(Self {
@@ -117,12 +119,12 @@ impl Snapshot {
         for worker in message.draining {
             state.draining.insert(convert::worker_name(&worker)?);
         }
-        for answered in message.answered {
-            let (stamp_ms, request, answer) = convert::remembered(answered)?;
-            state.answered.restore(stamp_ms, request, answer);
+        for responses in message.responses {
+            let (stamp_ms, request, response) = convert::response_from_proto(responses)?;
+            state.responses.restore(stamp_ms, request, response);
         }
         for mut job in message.jobs {
-            let job_progress = JobProgress::from_proto(job.account.take().unwrap_or_default());
+            let job_progress = JobProgress::from_proto(job.progress.take().unwrap_or_default());
             let (name, job) =
                 convert::job_from_snapshot(job, &|submission| resolve_job(submission, None))?;
             progress.insert(name.clone(), Arc::new(job_progress));

@@ -33,11 +33,14 @@ pub(crate) fn describe_activity(
     if age_ms > REPORT_TTL_MS {
         return None;
     }
-    let duration_ms = busy.for_ms.saturating_add(age_ms);
+    let duration_ms = busy.duration_ms.saturating_add(age_ms);
     let is_long = duration_ms > STALL_STEPS * u64::from(step_us) / 1000;
     (is_long && busy.step >= step).then(|| {
         let seconds = duration_ms / 1000;
-        (format!("{} for {seconds} s", busy.doing), busy.waits)
+        (
+            format!("{} for {seconds} s", busy.activity),
+            busy.is_waiting,
+        )
     })
 }
 
@@ -125,10 +128,10 @@ mod tests {
             .iter()
             .map(|(process, activity, is_waiting, step)| {
                 let busy = v1::Busy {
-                    doing: (*activity).to_owned(),
+                    activity: (*activity).to_owned(),
                     step: *step,
-                    for_ms: 20_000,
-                    waits: *is_waiting,
+                    duration_ms: 20_000,
+                    is_waiting: *is_waiting,
                 };
                 (ProcessId(*process), (busy, 1000))
             });

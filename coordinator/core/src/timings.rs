@@ -72,13 +72,13 @@ impl TimingTracker {
         applied: &v1::StepApplied,
         speed: &mut WorldTimings,
     ) {
-        if applied.paces.len() != world.ranks.len() {
+        if applied.rank_timings.len() != world.ranks.len() {
             return;
         }
         self.steps.push(ms_to_us(applied.wall_ms));
         speed.step_us = self.steps.median();
         speed.num_steps = speed.num_steps.saturating_add(1);
-        let ranks = (0u32..).zip(&world.ranks).zip(&applied.paces);
+        let ranks = (0u32..).zip(&world.ranks).zip(&applied.rank_timings);
         for ((rank, placement), timing) in ranks {
             let durations = self.by_process.entry(placement.process).or_default();
             // A rank sends 0 for a time that it did not measure.
@@ -90,7 +90,7 @@ impl TimingTracker {
             }
             durations
                 .reducing
-                .push(mean_wait_caused_us(rank, &applied.paces));
+                .push(mean_wait_caused_us(rank, &applied.rank_timings));
             let timing = ProcessTimings {
                 computing_us: durations.computing.median(),
                 reducing_us: durations.reducing.median(),
@@ -147,7 +147,7 @@ impl TimingTracker {
 }
 
 /// Returns the mean time that the other ranks waited for this rank during gradient reduction.
-fn mean_wait_caused_us(rank: u32, timings: &[v1::RankPace]) -> u32 {
+fn mean_wait_caused_us(rank: u32, timings: &[v1::RankTimings]) -> u32 {
     let others = (0u32..).zip(timings).filter(|(other, _)| *other != rank);
     let (mut sum, mut count) = (0u64, 0u64);
     for (_, timing) in others {
@@ -178,10 +178,10 @@ mod tests {
 
     fn world(processes: &[u64]) -> World {
         let size = u32::try_from(processes.len()).unwrap();
-        let runs = tree::split_evenly(8, size).unwrap();
+        let ranges = tree::split_evenly(8, size).unwrap();
         let ranks = processes
             .iter()
-            .zip(runs)
+            .zip(ranges)
             .map(|(process, shards)| Placement {
                 process: ProcessId(*process),
                 location: DeviceLocation {
@@ -206,7 +206,7 @@ mod tests {
     fn step(ranks: &[(u32, u32, u32)]) -> v1::StepApplied {
         let timings = ranks
             .iter()
-            .map(|(shard_us, waited_for, wait_us)| v1::RankPace {
+            .map(|(shard_us, waited_for, wait_us)| v1::RankTimings {
                 shard_us: *shard_us,
                 update_us: 50,
                 awaited: *waited_for,
@@ -214,7 +214,7 @@ mod tests {
             });
         v1::StepApplied {
             wall_ms: 2.0,
-            paces: timings.collect(),
+            rank_timings: timings.collect(),
             ..v1::StepApplied::default()
         }
     }

@@ -415,11 +415,17 @@ fn describe_unreachable(job: &Job, following: &v1::Following) -> String {
     let standbys = job.standbys.iter();
     let standbys = standbys.map(|(process, location)| (*process, &location.worker));
     let workers: BTreeMap<ProcessId, &WorkerName> = ranks.chain(standbys).collect();
-    let unreached = following.unreached.iter().filter_map(|unreached| {
-        let worker = workers.get(&ProcessId(unreached.process))?;
-        Some(format!("cannot reach {worker}: {}", unreached.reason))
-    });
-    unreached.collect::<Vec<_>>().join("; ")
+    let unreachable_peers = following
+        .unreachable_peers
+        .iter()
+        .filter_map(|unreachable_peers| {
+            let worker = workers.get(&ProcessId(unreachable_peers.process))?;
+            Some(format!(
+                "cannot reach {worker}: {}",
+                unreachable_peers.reason
+            ))
+        });
+    unreachable_peers.collect::<Vec<_>>().join("; ")
 }
 
 fn ledger_view(entry: &LedgerEntry) -> v1::LedgerView {

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 use muster_proto::v1::Mark;
 use serde::Deserialize;
 
@@ -96,17 +96,17 @@ fn add_event(curve_set: &mut CurveSet<'_>, event: &Event) -> Result<(), Error> {
     };
     let step = curve_set.metadata.step;
     match &event.what {
-        What::Evaluated { .. } if event.history < curve_set.metadata.history => {}
-        What::Evaluated { step, metrics } => {
+        EventKind::Evaluated { .. } if event.history < curve_set.metadata.history => {}
+        EventKind::Evaluated { step, metrics } => {
             for (name, value) in metrics {
                 curve_set.append(&format!("held-out {name}"), *step, *value)?;
             }
         }
-        What::Submitted { from_step, .. } => {
+        EventKind::Submitted { from_step, .. } => {
             start_history(curve_set, event.history, *from_step)?;
             curve_set.mark(mark("begin", *from_step, "submitted".to_owned()));
         }
-        What::Generation {
+        EventKind::Generation {
             world_size,
             from_step,
             reason,
@@ -118,7 +118,7 @@ fn add_event(curve_set: &mut CurveSet<'_>, event: &Event) -> Result<(), Error> {
             let text = format!("{reason} ({world_size} {ranks})");
             curve_set.mark(mark("world", *from_step, text));
         }
-        What::Lost {
+        EventKind::Lost {
             rank,
             worker,
             reason,
@@ -126,10 +126,10 @@ fn add_event(curve_set: &mut CurveSet<'_>, event: &Event) -> Result<(), Error> {
             let text = format!("rank {rank} on {worker} was lost: {reason}");
             curve_set.mark(mark("lost", step, text));
         }
-        What::Checkpoint { step, .. } => {
+        EventKind::Checkpoint { step, .. } => {
             curve_set.mark(mark("checkpoint", *step, "checkpoint".to_owned()));
         }
-        What::Finished {
+        EventKind::Finished {
             state,
             step,
             reason,
@@ -141,11 +141,13 @@ fn add_event(curve_set: &mut CurveSet<'_>, event: &Event) -> Result<(), Error> {
             };
             curve_set.mark(mark("end", *step, text));
         }
-        What::Damaged { reason, .. }
-        | What::Unwritten { reason, .. }
-        | What::Stalled { reason, .. }
-        | What::Distrusted { reason, .. } => curve_set.mark(mark("fault", step, reason.clone())),
-        What::Step { .. } | What::Rank { .. } | What::Partition { .. } => {}
+        EventKind::Damaged { reason, .. }
+        | EventKind::Unwritten { reason, .. }
+        | EventKind::Stalled { reason, .. }
+        | EventKind::Distrusted { reason, .. } => {
+            curve_set.mark(mark("fault", step, reason.clone()));
+        }
+        EventKind::Step { .. } | EventKind::Rank { .. } | EventKind::Partition { .. } => {}
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Executes the state machine's outputs: disk writes, outgoing messages, replies and log lines.
 
 use muster_coordinator_core::{Input, Output, Reply, ReplyTo, Session};
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 use muster_proto::{leader, v1};
 use tonic::Status;
 
@@ -41,7 +41,7 @@ impl Driver {
                         confirmed.extend(reads);
                     }
                 }
-                Output::ToWorker { session, message } => self.send_order(session, message),
+                Output::ToWorker { session, message } => self.send_directive(session, message),
                 Output::Event { event, line } => {
                     self.log_event(&event);
                     self.components.event_files.append(event.job, line);
@@ -107,7 +107,7 @@ impl Driver {
     }
 
     fn reply(&mut self, reply_to: ReplyTo, reply: Reply) {
-        let answer = match reply {
+        let result = match reply {
             Reply::NotLeading(leader) => {
                 let address =
                     leader.and_then(|leader| self.components.peers.member_address(leader));
@@ -120,13 +120,13 @@ impl Driver {
         let in_flight = &mut self.reads_in_flight;
         if let Some((_, reads)) = in_flight.take_if(|(id, _)| *id == reply_to) {
             for read in reads {
-                read(Err(answer.clone().err().unwrap_or_else(|| {
+                read(Err(result.clone().err().unwrap_or_else(|| {
                     Status::internal("unexpected reply to a read")
                 })));
             }
-        } else if let Some(sender) = self.answers.remove(&reply_to) {
+        } else if let Some(sender) = self.responders.remove(&reply_to) {
             // The client may have disconnected.
-            let _ = sender.send(answer);
+            let _ = sender.send(result);
         }
     }
 
@@ -143,19 +143,21 @@ impl Driver {
         let job = &event.job;
         match (&event.what, replies::event_summary(&event.what)) {
             (_, Some(summary)) => tracing::info!("job {job}: {summary}"),
-            (What::Step { step, .. }, None) => tracing::debug!("job {job}: applied step {step}"),
+            (EventKind::Step { step, .. }, None) => {
+                tracing::debug!("job {job}: applied step {step}");
+            }
             (_, None) => {}
         }
     }
 
-    /// Queues an order on a worker's stream. If the queue is full, the stream is closed; the worker
-    /// then reconnects and receives the current orders.
-    pub(super) fn send_order(&mut self, session: Session, message: v1::to_worker::Message) {
+    /// Queues a directive on a worker's stream. If the queue is full, the stream is closed; the
+    /// worker then reconnects and receives the current directives.
+    pub(super) fn send_directive(&mut self, session: Session, message: v1::to_worker::Message) {
         let is_last = matches!(message, v1::to_worker::Message::Refused(_));
-        let Some(orders) = self.sessions.get(&session) else {
+        let Some(directives) = self.sessions.get(&session) else {
             return;
         };
-        let is_full = orders.try_send(message).is_err();
+        let is_full = directives.try_send(message).is_err();
         if is_last || is_full {
             self.sessions.remove(&session);
         }

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 use serde_json::{Value, json};
 
 /// The conditions that a hook can subscribe to, by name.
@@ -112,7 +112,7 @@ impl Message {
 
     /// Returns the message for a job-finished event, or `None` for other events.
     pub(super) fn from_event(event: &Event) -> Option<Self> {
-        let What::Finished { state, reason, .. } = &event.what else {
+        let EventKind::Finished { state, reason, .. } = &event.what else {
             return None;
         };
         let trigger = if state == "failed" {

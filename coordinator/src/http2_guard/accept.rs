@@ -132,7 +132,7 @@ fn guard(
 }
 
 fn set_options(stream: &TcpStream) -> io::Result<()> {
-    // Disable Nagle's algorithm so that small orders are sent immediately.
+    // Disable Nagle's algorithm so that small directives are sent immediately.
     stream.set_nodelay(true)?;
     // HTTP/2 has its own pings, but they start only after the first frames.
     sockopt::set_socket_keepalive(stream, true)?;

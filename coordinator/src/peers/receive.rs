@@ -63,9 +63,9 @@ impl CoordinatorsService {
             ));
         };
         let sender_id = hello.from.as_ref().map_or(0, |from| from.id);
-        let (answer, receiver) = oneshot::channel();
+        let (responder, receiver) = oneshot::channel();
         self.driver
-            .peer_call(PeerCall::Hello { hello, answer })
+            .peer_call(PeerCall::Hello { hello, responder })
             .await?;
         match receiver.await.map_err(|_| DriverStopped)? {
             Ok(member) => Ok(ReplicaId(member.id)),
@@ -122,7 +122,7 @@ impl Coordinators for CoordinatorsService {
     async fn offer(
         &self,
         request: Request<v1::SnapshotOffer>,
-    ) -> Result<Response<v1::SnapshotWants>, Status> {
+    ) -> Result<Response<v1::SnapshotOfferReply>, Status> {
         let offer = request.into_inner();
         self.admit(offer.hello).await?;
         self.event_files.wait_written().await;
@@ -133,7 +133,7 @@ impl Coordinators for CoordinatorsService {
             (bytes < offered.bytes).then_some(v1::EventBytes { job, bytes })
         });
         let from = missing_events.collect();
-        Ok(Response::new(v1::SnapshotWants { from }))
+        Ok(Response::new(v1::SnapshotOfferReply { from }))
     }
 
     async fn send(

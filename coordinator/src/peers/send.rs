@@ -74,7 +74,7 @@ impl SnapshotTransfer {
 
     async fn send_chunks(
         &self,
-        missing_events: v1::SnapshotWants,
+        missing_events: v1::SnapshotOfferReply,
         lengths: &event_files::EventFileLengths,
         pieces: mpsc::Sender<v1::SnapshotPiece>,
     ) -> Result<(), String> {

@@ -11,7 +11,7 @@ use muster_cluster::command::Submission;
 use muster_cluster::job::spec::{
     CheckpointSpec, DeviceSpec, Partition, Redundancy, StopSpec, WorkersSpec,
 };
-use muster_cluster::job::{self, JobSpec, Work};
+use muster_cluster::job::{self, JobSpec, TrainingSettings};
 use muster_coordinator::{Error, Group, Options, serve};
 use muster_proto::v1::clients_client::ClientsClient;
 use muster_proto::v1::operators_client::OperatorsClient;
@@ -213,8 +213,9 @@ impl Cluster {
             let request = HealthCheckRequest {
                 service: "leader".to_owned(),
             };
-            let answer = HealthClient::new(channel).check(request).await;
-            if answer.is_ok_and(|answer| answer.get_ref().status() == ServingStatus::Serving) {
+            let response = HealthClient::new(channel).check(request).await;
+            if response.is_ok_and(|response| response.get_ref().status() == ServingStatus::Serving)
+            {
                 leaders.push(id);
             }
         }
@@ -279,7 +280,7 @@ impl Cluster {
             match call(self, leader).await {
                 // This member may have lost leadership in the meantime.
                 Err(status) if status.code() == Code::Unavailable => (),
-                answer => return answer.map(|answer| (leader, answer.into_inner())),
+                response => return response.map(|response| (leader, response.into_inner())),
             }
             assert!(
                 start.elapsed() < TIMEOUT,
@@ -409,6 +410,6 @@ fn resolve_job(submission: &Submission, _known: Option<&JobSpec>) -> Result<JobS
             keep: 3,
         },
         restarts: None,
-        work: Work::default(),
+        work: TrainingSettings::default(),
     })
 }

@@ -10,7 +10,7 @@ use crate::table::TableStats;
 /// The job settings that a format needs to convert a file. See [`crate::DataSpec`] for the fields.
 pub(crate) struct Conversion<'a> {
     pub(crate) source: &'a Path,
-    pub(crate) reading: &'a str,
+    pub(crate) parse_settings: &'a str,
     /// The product of the sample's dimensions.
     pub(crate) num_features: usize,
     pub(crate) num_classes: u32,

@@ -11,7 +11,8 @@ use crate::error::DataError;
 pub struct Inspection {
     /// The detected parse settings, serialized for the job's `data.reading` key. Empty if the
     /// format's defaults apply.
-    pub reading: String,
+    #[serde(rename = "reading")]
+    pub parse_settings: String,
     /// The number of values in one sample of a table.
     pub num_features: usize,
     /// The number of classes, or for tokens the largest id plus one.

@@ -222,7 +222,7 @@ fn cache_entry_name(spec: &DataSpec) -> String {
         scale,
         holdout,
         digest,
-        reading,
+        parse_settings,
     } = spec;
     let mut hasher = blake3::Hasher::new_derive_key("muster 3: samples of a file");
     let mut hash_text = |hash_text: &str| {
@@ -231,7 +231,7 @@ fn cache_entry_name(spec: &DataSpec) -> String {
     };
     hash_text(digest);
     hash_text(format.name);
-    hash_text(reading);
+    hash_text(parse_settings);
     hash_text(&num_classes.to_string());
     if !format.is_tokens() {
         hash_text(&num_features(shape).to_string());
@@ -269,7 +269,7 @@ fn write_samples(
     check_file(spec)?;
     let conversion = Conversion {
         source: path,
-        reading: &spec.reading,
+        parse_settings: &spec.parse_settings,
         num_features: num_features(&spec.shape),
         num_classes: spec.num_classes,
         scale: spec.scale,

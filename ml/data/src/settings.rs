@@ -5,11 +5,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Serializes parse settings.
-pub(crate) fn serialize<T: Serialize + Default + PartialEq>(reading: &T) -> String {
-    if *reading == T::default() {
+pub(crate) fn serialize<T: Serialize + Default + PartialEq>(parse_settings: &T) -> String {
+    if *parse_settings == T::default() {
         return String::new();
     }
-    serde_json::to_string(reading).expect("map keys serialize as strings and numbers are finite")
+    serde_json::to_string(parse_settings)
+        .expect("map keys serialize as strings and numbers are finite")
 }
 
 /// Deserializes the parse settings stored in a job.

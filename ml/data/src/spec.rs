@@ -31,7 +31,7 @@ pub struct DataSpec {
     pub digest: String,
     /// The format-specific parse settings detected when the job was submitted. Empty for the
     /// format's defaults.
-    pub reading: String,
+    pub parse_settings: String,
 }
 
 impl DataSpec {
@@ -54,7 +54,7 @@ impl DataSpec {
             },
             holdout: table.value("data.holdout")?,
             digest: table.text("data.digest")?.to_owned(),
-            reading: table.text("data.reading")?.to_owned(),
+            parse_settings: table.text("data.reading")?.to_owned(),
         })
     }
 }

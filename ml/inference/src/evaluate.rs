@@ -107,7 +107,7 @@ pub fn evaluate(
             if share.rank == 0 && !spec.format.is_tokens() {
                 let num_samples = dataset.train_len() + dataset.validation_len();
                 sum.num_dropped_by_job =
-                    count_dropped_rows(&spec.source, &spec.reading, num_samples)?;
+                    count_dropped_rows(&spec.source, &spec.parse_settings, num_samples)?;
             }
             Box::new(chunks::validation_chunks(&dataset))
         }
@@ -124,7 +124,7 @@ pub fn evaluate(
     )?;
     // Every rank reads the whole table, so only one of them reports on it.
     if let Some(table) = opened_table.filter(|_| share.rank == 0) {
-        sum.warnings.extend(table.remarks());
+        sum.warnings.extend(table.notices());
     }
     Ok(sum)
 }
@@ -155,7 +155,7 @@ fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
                 ..DataHints::for_format(spec.format)
             };
             Ok(DataSpec {
-                reading: inspection::inspect_file(path, &digest, &hints)?.reading,
+                parse_settings: inspection::inspect_file(path, &digest, &hints)?.parse_settings,
                 digest,
                 holdout: 1.0,
                 ..spec

@@ -241,5 +241,7 @@ impl Model {
 }
 
 fn as_sequential(learner: &dyn Learner) -> &dyn SequentialModel {
-    learner.chain().expect("invariant: every family is a chain")
+    learner
+        .as_sequential()
+        .expect("invariant: every family is a sequential model")
 }

@@ -67,7 +67,7 @@ pub fn predict(
     };
     chunks::compute(model, chunks, work, |lines| Ok(out.write_all(&lines)?))?;
     Ok(table
-        .remarks()
+        .notices()
         .chain(quoter.warning())
         .chain(label_error.map(|error| error.to_string()))
         .collect())

@@ -91,18 +91,18 @@ impl CheckedJob {
             .get("data.source")
             .unwrap_or_default();
         let inspected = data::inspect(Path::new(source), &file.draft, hints, self.saved.as_ref())?;
-        file.merge(&inspected.found)?;
-        let mut job = PreparedJob::new(file, inspected.digest, inspected.remarks)?;
-        let (draft, spec, remarks) = (&job.file.draft, &job.spec, &mut job.remarks);
-        remarks.extend(validate::validate(spec)?);
-        remarks.extend(muster_models::fine_tuning::remarks(spec).map_err(Error::with_causes)?);
-        remarks.extend(describe_defaults(draft, spec));
+        file.merge(&inspected.overrides)?;
+        let mut job = PreparedJob::new(file, inspected.digest, inspected.notices)?;
+        let (draft, spec, notices) = (&job.file.draft, &job.spec, &mut job.notices);
+        notices.extend(validate::validate(spec)?);
+        notices.extend(muster_models::fine_tuning::notices(spec).map_err(Error::with_causes)?);
+        notices.extend(describe_defaults(draft, spec));
         let is_unset = |key| draft.value(key).is_none();
         if draft.text("model.family") == Some("gpt")
             && is_unset("model.layers")
             && is_unset("model.width")
         {
-            remarks.push(
+            notices.push(
                 "warning: the default gpt is as large as GPT-2; `muster init` writes a job that \
                  is small enough for a CPU"
                     .to_owned(),
@@ -122,7 +122,7 @@ fn describe_defaults(draft: &JobDraft, spec: &JobSpec) -> Option<String> {
         "optimizer.kind",
         "optimizer.learning_rate",
     ];
-    let settings = spec.work.table.settings();
+    let settings = spec.table().settings();
     let is_default = |key: &str| draft.value(key).is_none() && settings.get(key).is_some();
     let line = |section: &str| {
         let defaults = settings

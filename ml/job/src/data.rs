@@ -19,9 +19,9 @@ pub(crate) struct InspectedData {
     /// BLAKE3 of the file, in hex.
     pub(crate) digest: String,
     /// The values to add to the draft.
-    pub(crate) found: Vec<Override>,
-    /// Remarks for the user, one line each.
-    pub(crate) remarks: Vec<String>,
+    pub(crate) overrides: Vec<Override>,
+    /// Notices for the user, one line each.
+    pub(crate) notices: Vec<String>,
 }
 
 /// Returns placeholders for the values that come from the data file, so that all other keys can be
@@ -82,58 +82,58 @@ pub(crate) fn inspect(
     };
     let digest = muster_data::digest_file(source).map_err(file_error)?;
     // An error inside the data file is reported at its line in that file, not in the job file.
-    let mut found = inspect_file(source, &digest, hints)?;
+    let mut inspection = inspect_file(source, &digest, hints)?;
     if let Some(ModelCard {
         inputs: Some(inputs),
         classes,
         ..
     }) = saved
     {
-        inputs.align_with_model(classes, source, &mut found)?;
+        inputs.align_with_model(classes, source, &mut inspection)?;
     }
     let name = source.file_name().unwrap_or_default().to_string_lossy();
-    let mut remarks = vec![format!("{}: {}", name.escape_debug(), found.summary)];
-    remarks.extend(
-        found
+    let mut notices = vec![format!("{}: {}", name.escape_debug(), inspection.summary)];
+    notices.extend(
+        inspection
             .label_guess
             .iter()
             .map(|guess| format!("warning: {guess}; set data.label to confirm or change it")),
     );
-    remarks.extend(
-        found
+    notices.extend(
+        inspection
             .warnings
             .iter()
             .map(|warning| format!("warning: {warning}")),
     );
     Ok(InspectedData {
         digest,
-        found: overrides(draft, hints, &found, saved)?,
-        remarks,
+        overrides: overrides(draft, hints, &inspection, saved)?,
+        notices,
     })
 }
 
 fn overrides(
     draft: &JobDraft,
     hints: &DataHints,
-    found: &Inspection,
+    inspection: &Inspection,
     saved: Option<&ModelCard>,
 ) -> Result<Vec<Override>, Error> {
     let mut overrides = Vec::new();
     if !hints.format.is_tokens() {
         if hints.num_features.is_none() {
-            let shape = format!("{:?}", shape(draft, found.num_features, saved)?);
+            let shape = format!("{:?}", shape(draft, inspection.num_features, saved)?);
             overrides.push(Override::found("data.shape", &shape));
         }
         if hints.num_classes.is_none() {
-            let number = found.num_classes.to_string();
+            let number = inspection.num_classes.to_string();
             overrides.push(Override::found("data.num_classes", &number));
         }
     }
     // `data.reading` records how the file is parsed. Set it even to an empty value if the job has
     // data hints or already has the key. A resubmitted job's file may have changed format.
-    let has_reading = draft.value("data.reading").is_some();
-    if !found.reading.is_empty() || has_hints(draft) || has_reading {
-        overrides.push(Override::found("data.reading", &found.reading));
+    let has_parse_settings = draft.value("data.reading").is_some();
+    if !inspection.parse_settings.is_empty() || has_hints(draft) || has_parse_settings {
+        overrides.push(Override::found("data.reading", &inspection.parse_settings));
     }
     Ok(overrides)
 }

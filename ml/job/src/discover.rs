@@ -19,7 +19,7 @@ use muster_trainer::checkpoint::{self, Description};
 /// name if the identity (the fingerprint of the settings that affect results) matches.
 pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1::Found> {
     let folder = spec.checkpoint.folder.as_ref()?;
-    let settings = spec.work.table.settings();
+    let settings = spec.table().settings();
     let is_compatible = |description: &Description| {
         description.job == spec.name && description.settings.can_resume_with(&settings)
     };
@@ -83,7 +83,7 @@ mod tests {
         );
         let description = Description {
             job: spec.name.clone(),
-            settings: spec.work.table.settings(),
+            settings: spec.table().settings(),
             manifest: Manifest {
                 history: History(1),
                 generation: Generation(1),

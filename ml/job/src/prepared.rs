@@ -14,17 +14,17 @@ pub struct PreparedJob {
     /// The job as the coordinator will resolve it.
     pub spec: JobSpec,
     /// Notes and warnings for the user.
-    pub remarks: Vec<String>,
+    pub notices: Vec<String>,
     pub(crate) file: JobFile,
     /// BLAKE3 of the data file, in hex; empty for a program.
     digest: String,
 }
 
 impl PreparedJob {
-    pub(crate) fn new(file: JobFile, digest: String, remarks: Vec<String>) -> Result<Self, Error> {
+    pub(crate) fn new(file: JobFile, digest: String, notices: Vec<String>) -> Result<Self, Error> {
         Ok(Self {
             spec: file.kind.resolve(&file.draft, &file.base_dir, &digest)?,
-            remarks,
+            notices,
             file,
             digest,
         })

@@ -47,10 +47,10 @@ const COMMON_KEYS: [Key; 4] = [
         .optional()
         .affects(Affects::Nothing)
         .about("Pretrained weights for fine-tuning: a Muster or PyTorch file, or a job name."),
-    Key::of("rename", Kind::Texts, "[\"0=fc1\", \"2=fc2\"]")
+    Key::of("rename", Kind::TextList, "[\"0=fc1\", \"2=fc2\"]")
         .optional()
         .about("Layers of the pretrained model to rename, as \"old=new\" pairs."),
-    Key::of("freeze", Kind::Texts, "[\"conv1\"]")
+    Key::of("freeze", Kind::TextList, "[\"conv1\"]")
         .optional()
         .about("Layers to freeze during fine-tuning; their parameters are not updated."),
     Key::of("from_digest", Kind::Text, "\"\"")

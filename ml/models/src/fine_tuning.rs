@@ -41,7 +41,9 @@ pub(crate) fn validate(resolved: &mut Resolved<'_>, data_digest: &str) {
 }
 
 fn string_list(table: &Table, key: &str) -> Result<Vec<String>, TableError> {
-    table.get(key).map_or(Ok(Vec::new()), |_| table.texts(key))
+    table
+        .get(key)
+        .map_or(Ok(Vec::new()), |_| table.strings(key))
 }
 
 fn parse_renames(table: &Table) -> Option<Vec<(String, String)>> {
@@ -73,7 +75,9 @@ fn pretrained_error(error: impl std::fmt::Display) -> LearnerError {
 }
 
 fn as_sequential(learner: &dyn Learner) -> &dyn SequentialModel {
-    learner.chain().expect("invariant: every family is a chain")
+    learner
+        .as_sequential()
+        .expect("invariant: every family is a sequential model")
 }
 
 /// Opens the saved model in `model.from` and matches its tensors to the layout. Returns `None` if
@@ -130,7 +134,7 @@ fn load_pretrained(
 ///
 /// # Errors
 /// Returns an error if the saved model is incompatible with the job.
-pub fn remarks(spec: &JobSpec) -> Result<Vec<String>, LearnerError> {
+pub fn notices(spec: &JobSpec) -> Result<Vec<String>, LearnerError> {
     let recipe = Recipe::from_spec(spec)?;
     let learner = crate::build(&recipe, Device::Cpu)?;
     let model = as_sequential(&*learner);

@@ -44,13 +44,14 @@ pub fn schema() -> &'static Schema {
 pub fn resolve_job(submission: &Submission, existing: Option<&JobSpec>) -> Result<JobSpec, Error> {
     let draft = JobDraft::parse(schema(), &submission.draft, "the submitted job", "", &[])?;
     let (base_dir, digest) = (&submission.base_dir, &submission.data_digest);
-    let mut spec = check_with_reading(&draft, base_dir, digest, None)?;
-    if let Some(existing) = existing.map(|existing| &existing.work.table)
-        && let Some(reading) = existing.get("data.reading")
-        && spec.work.table.get("data.reading") != Some(reading)
+    let mut spec = check_with_parse_settings(&draft, base_dir, digest, None)?;
+    if let Some(existing) = existing.map(JobSpec::table)
+        && let Some(parse_settings) = existing.get("data.reading")
+        && spec.table().get("data.reading") != Some(parse_settings)
     {
-        let reused_spec = check_with_reading(&draft, base_dir, digest, Some(reading))?;
-        let new_table = &reused_spec.work.table;
+        let reused_spec =
+            check_with_parse_settings(&draft, base_dir, digest, Some(parse_settings))?;
+        let new_table = reused_spec.table();
         let changes = existing.changed(new_table);
         let is_same_data = !changes.iter().any(|change| change.key.starts_with("data."));
         if is_same_data
@@ -83,14 +84,14 @@ pub fn understand(submission: &Submission, existing: Option<&JobSpec>) -> Result
 /// Returns an error if a key is missing, out of range, unknown, in the wrong section or in conflict
 /// with another key. The error has one line per problem, with its location.
 pub fn check(draft: &JobDraft, base_dir: &Path, data_digest: &str) -> Result<JobSpec, Error> {
-    check_with_reading(draft, base_dir, data_digest, None)
+    check_with_parse_settings(draft, base_dir, data_digest, None)
 }
 
-fn check_with_reading(
+fn check_with_parse_settings(
     draft: &JobDraft,
     base_dir: &Path,
     data_digest: &str,
-    reading: Option<&str>,
+    parse_settings: Option<&str>,
 ) -> Result<JobSpec, Error> {
     let mut resolved = draft.resolve(schema(), base_dir);
     // Report only this error, because keys that the wrong format requires may also be missing.
@@ -105,13 +106,13 @@ fn check_with_reading(
     }
     let table = &mut resolved.table;
     table.set("data.digest", data_digest, Affects::State);
-    if let Some(reading) = reading {
-        let affects = if reading.is_empty() {
+    if let Some(parse_settings) = parse_settings {
+        let affects = if parse_settings.is_empty() {
             Affects::Nothing
         } else {
             Affects::State
         };
-        table.set("data.reading", reading, affects);
+        table.set("data.reading", parse_settings, affects);
     }
     let job_error = |error: &dyn std::fmt::Display| Error::new("the job", error);
     let family = family_of(table).map_err(|error| job_error(&error))?;

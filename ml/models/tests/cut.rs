@@ -62,7 +62,7 @@ fn run_unsplit(
         let mut out = vec![0.0; flat_params.len()];
         let metrics = learner.contribute(&flat_params, batch, rng, &mut out);
         assert_reported_gradients(
-            learner.chain().expect("a chain"),
+            learner.as_sequential().expect("a sequential model"),
             &flat_params,
             Shard { batch, rng },
             &out,
@@ -124,7 +124,7 @@ fn run_split(
 ) -> Results {
     let parameters = |stage: &Range<usize>| parameters(model, flat_params, stage);
     let shard = Shard { batch, rng };
-    let (last, earlier_stages) = stages.split_last().expect("one run");
+    let (last, earlier_stages) = stages.split_last().expect("at least one stage");
 
     let (mut saved_states, mut rows) = (Vec::new(), None);
     for stage in earlier_stages {
@@ -183,7 +183,7 @@ fn assert_splits_match_on(
     let flat_params = learner.init(5);
     let rng = ShardRng::new(8, 13, 21);
     let expected = run_unsplit(&mut *learner, &flat_params, batch, &rng);
-    let model = learner.chain().expect("every family can be split");
+    let model = learner.as_sequential().expect("every family can be split");
     let sections = model.sections();
     assert_eq!(sections.len(), num_sections, "{sections:?}");
 

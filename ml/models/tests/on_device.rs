@@ -41,8 +41,8 @@ fn losses(trainer: &mut Trainer, num_shards: u32, num_ranks: u32, num_steps: u64
     for _ in 0..num_steps {
         let mut metadata = Vec::new();
         let mut subtree_sums = std::collections::BTreeMap::new();
-        for run in tree::split_evenly(num_shards, num_ranks).expect("no more ranks than shards") {
-            for subtree in tree::subtrees(num_shards, run) {
+        for range in tree::split_evenly(num_shards, num_ranks).expect("no more ranks than shards") {
+            for subtree in tree::subtrees(num_shards, range) {
                 let mut compute_shard = |node: IndexRange| {
                     (node.num_shards() == 1).then(|| {
                         let mut out = Vector::from(vec![0.0; trainer.num_elements()]);

@@ -237,7 +237,7 @@ impl Recipe {
     /// Returns an error if the table was written by a build with different keys, or does not match
     /// the job's identity.
     pub fn from_spec(spec: &JobSpec) -> Result<Self, TableError> {
-        let recipe = Self::read(&spec.work.table)?;
+        let recipe = Self::read(spec.table())?;
         if recipe.identity == spec.work.identity {
             return Ok(recipe);
         }

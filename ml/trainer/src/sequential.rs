@@ -1,11 +1,11 @@
 //! The interface for models that can be partitioned. Such a model is a sequence of sections
-//! (indivisible groups of layers). A rank can compute any *run* of consecutive sections with only
-//! that run's parameters.
+//! (indivisible groups of layers). A rank can compute any range of consecutive sections with only
+//! that range's parameters.
 //!
 //! ```text
 //!   samples -> [section 0] -> activations -> [section 1] -> ... -> [last section] -> loss
 //! ```
-//! An unpartitioned model is the run of all its sections, so both cases use the same code, and
+//! An unpartitioned model is the range of all its sections, so both cases use the same code, and
 //! every [`SequentialModel`] is automatically a [`Learner`].
 //!
 //! An *entry* is one named tensor of the model. A *contribution* is the gradient that one
@@ -25,7 +25,7 @@ use crate::rng::ShardRng;
 /// A model as a sequence of sections. Activations have the shape `[samples, values]` and are
 /// contiguous in row-major order. A batch has at least one sample, except when measuring metrics.
 ///
-/// Results are bitwise identical for every way of splitting the model into runs.
+/// Results are bitwise identical for every way of splitting the model into ranges.
 pub trait SequentialModel: Send + Sync {
     /// See [`Learner::layout`].
     fn layout(&self) -> &Layout;
@@ -51,7 +51,7 @@ pub trait SequentialModel: Send + Sync {
         Ok(None)
     }
 
-    /// Runs the forward pass of a run that ends before the last section. Returns its activations
+    /// Runs the forward pass of a range that ends before the last section. Returns its activations
     /// and the state saved for the backward pass. `input` is the previous section's output, or
     /// `None` for the first section.
     ///
@@ -59,7 +59,7 @@ pub trait SequentialModel: Send + Sync {
     /// Returns an error if the samples do not match the model.
     fn forward<'a>(
         &'a self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
         shard: Shard<'a>,
         input: Option<Tensor<2>>,
@@ -79,15 +79,15 @@ pub trait SequentialModel: Send + Sync {
         on_gradient: GradientHook<'_>,
     ) -> Result<(Gradients, DeferredMetrics<'a>), LearnerError>;
 
-    /// Computes the activations of a run that ends before the last section, without dropout and
-    /// without saving state for a backward pass. For a classifier, the run may include the last
+    /// Computes the activations of a range that ends before the last section, without dropout and
+    /// without saving state for a backward pass. For a classifier, the range may include the last
     /// section and then returns the logits.
     ///
     /// # Errors
     /// Returns an error if the samples do not match the model.
     fn infer(
         &self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
         batch: &Batch,
         input: Option<Tensor<2>>,
@@ -131,12 +131,12 @@ pub struct Section {
 }
 
 /// The number of values that a section needs in addition to its parameters, gradients and input.
-/// Used for memory planning.
+/// Used for memory planning. The field names are part of the stable API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activations {
     /// Values saved from the forward pass until the backward pass.
     pub kept: usize,
-    /// Values recomputed during the run's backward pass (activation checkpointing); 0 without
+    /// Values recomputed during the range's backward pass (activation checkpointing); 0 without
     /// recomputation.
     pub recorded: usize,
     /// Additional temporary values while the section itself is computed.
@@ -154,14 +154,14 @@ pub struct Shard<'a> {
     pub rng: &'a ShardRng,
 }
 
-/// State that a run saves in its forward pass for its backward pass. Contains no parameters.
+/// State that a range saves in its forward pass for its backward pass. Contains no parameters.
 pub trait ForwardState {
-    /// Computes the run's gradients from the gradient of its output. `parameters` must be the same
-    /// as in the forward pass.
+    /// Computes the range's gradients from the gradient of its output. `parameters` must be the
+    /// same as in the forward pass.
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients;
 }
 
-/// The result of a backward pass through a run.
+/// The result of a backward pass through a range.
 #[derive(Debug)]
 pub struct Gradients {
     /// The gradient of the input activations; `None` for the first section.
@@ -170,7 +170,7 @@ pub struct Gradients {
     pub entries: Vec<(usize, Contribution)>,
 }
 
-/// A run's contribution to one entry.
+/// A range's contribution to one entry.
 #[derive(Debug)]
 pub enum Contribution {
     /// The gradient, or a buffer's new value.
@@ -243,15 +243,15 @@ impl Parameters {
     /// Returns the values of an entry.
     ///
     /// # Panics
-    /// Panics if the entry is absent. A run needs the entries of all its sections.
+    /// Panics if the entry is absent. A range needs the entries of all its sections.
     #[must_use]
     pub fn get(&self, entry: usize) -> Tensor<1> {
         let values = self.0[entry].clone();
-        values.expect("invariant: a run has the parameters of its sections")
+        values.expect("invariant: a range has the parameters of its sections")
     }
 }
 
-/// The contributions of all runs of a model for one shard, grouped by entry.
+/// The contributions of all ranges of a model for one shard, grouped by entry.
 #[derive(Debug)]
 pub struct Contributions(Vec<Vec<Contribution>>);
 
@@ -262,7 +262,7 @@ impl Contributions {
         Self(layout.entries().iter().map(|_| Vec::new()).collect())
     }
 
-    /// Adds the contributions of one run.
+    /// Adds the contributions of one range.
     pub fn add(&mut self, entries: Vec<(usize, Contribution)>) {
         for (index, contribution) in entries {
             self.0[index].push(contribution);
@@ -378,6 +378,10 @@ impl<C: SequentialModel> Learner for C {
     fn device(&self) -> Option<Device> {
         let device = SequentialModel::device(self);
         (*device != Device::Host).then(|| device.clone())
+    }
+
+    fn as_sequential(&self) -> Option<&dyn SequentialModel> {
+        Some(self)
     }
 
     fn chain(&self) -> Option<&dyn SequentialModel> {

@@ -1,7 +1,7 @@
 //! The forward and backward passes of one shard (micro-batch) on one rank of a partitioned model.
 //!
-//! The rank computes *runs* of consecutive sections, which are indivisible groups of layers. The
-//! caller supplies the parameters for each pass. Activations are either kept for the next run or
+//! The rank computes ranges of consecutive sections, which are indivisible groups of layers. The
+//! caller supplies the parameters for each pass. Activations are either kept for the next range or
 //! sent to another rank as plain values.
 //!
 //! ```text
@@ -42,15 +42,15 @@ pub struct ShardSamples {
     pub(crate) digest: [u8; 32],
 }
 
-/// The values passed between two runs of sections: activations in the forward pass, and their
+/// The values passed between two ranges of sections: activations in the forward pass, and their
 /// gradient in the backward pass.
 #[derive(Debug)]
-pub struct Rows {
+pub struct BoundaryValues {
     num_samples: usize,
     values: Option<Tensor<2>>,
 }
 
-impl Rows {
+impl BoundaryValues {
     fn for_batch(batch: &Batch) -> Self {
         Self {
             num_samples: batch.num_samples(),
@@ -89,8 +89,8 @@ pub struct ShardPass<'a> {
     model: &'a dyn SequentialModel,
     samples: &'a ShardSamples,
     /// The output of the last pass, or the input of the next.
-    pub rows: Rows,
-    /// The saved state of the runs that still need their backward pass.
+    pub boundary: BoundaryValues,
+    /// The saved state of the ranges that still need their backward pass.
     saved_states: Vec<Box<dyn ForwardState + 'a>>,
     contributions: Contributions,
     metrics: Metrics,
@@ -110,7 +110,7 @@ impl<'a> ShardPass<'a> {
         Self {
             model,
             samples,
-            rows: Rows::for_batch(&samples.batch),
+            boundary: BoundaryValues::for_batch(&samples.batch),
             saved_states: Vec::new(),
             contributions: Contributions::new(model.layout()),
             metrics: Metrics::default(),
@@ -124,48 +124,48 @@ impl<'a> ShardPass<'a> {
         self.samples.shard
     }
 
-    /// Runs the forward pass through `run`. If the run ends in the loss, also runs its backward
+    /// Runs the forward pass through `range`. If the range ends in the loss, also runs its backward
     /// pass.
     ///
     /// # Errors
     /// Returns an error if the samples do not match the model.
     pub fn forward(
         &mut self,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
     ) -> Result<(), LearnerError> {
         let shard = Shard {
             batch: &self.samples.batch,
             rng: &self.samples.rng,
         };
-        let input = self.rows.values.take();
-        if run.end < self.model.sections().len() {
-            let (output, state) = self.model.forward(run, parameters, shard, input)?;
-            self.rows.values = Some(output);
+        let input = self.boundary.values.take();
+        if range.end < self.model.sections().len() {
+            let (output, state) = self.model.forward(range, parameters, shard, input)?;
+            self.boundary.values = Some(output);
             self.saved_states.push(state);
             return Ok(());
         }
         let (gradients, metrics) =
             self.model
-                .finish(run.start, parameters, shard, input, &mut |_, _| {})?;
+                .finish(range.start, parameters, shard, input, &mut |_, _| {})?;
         self.store_gradients(gradients);
         self.metrics = metrics()?;
         Ok(())
     }
 
-    /// Runs the backward pass of the most recent run that still needs one.
+    /// Runs the backward pass of the most recent range that still needs one.
     pub fn backward(&mut self, parameters: &Parameters) {
         let state = self
             .saved_states
             .pop()
             .expect("invariant: a forward pass precedes each backward pass");
-        let gradient = self.rows.values.take();
+        let gradient = self.boundary.values.take();
         let gradient = gradient.expect("invariant: the next section has produced a gradient");
         self.store_gradients(state.backward(parameters, gradient));
     }
 
     fn store_gradients(&mut self, gradients: Gradients) {
-        self.rows.values = gradients.input;
+        self.boundary.values = gradients.input;
         self.contributions.add(gradients.entries);
     }
 
@@ -214,8 +214,8 @@ pub fn merge_metadata(metadata: &mut Vec<ShardMetadata>) {
 #[derive(Debug)]
 pub struct EvaluationChunk {
     batch: Batch,
-    /// The output of the last run, or the input of the next.
-    pub rows: Rows,
+    /// The output of the last range, or the input of the next.
+    pub boundary: BoundaryValues,
 }
 
 impl EvaluationChunk {
@@ -223,36 +223,36 @@ impl EvaluationChunk {
     #[must_use]
     pub fn new(batch: Batch) -> Self {
         Self {
-            rows: Rows::for_batch(&batch),
+            boundary: BoundaryValues::for_batch(&batch),
             batch,
         }
     }
 
-    /// Runs the batch through `run`. Returns the metrics if the run ends in the loss.
+    /// Runs the batch through `range`. Returns the metrics if the range ends in the loss.
     ///
     /// # Errors
     /// Returns an error if the samples do not match the model.
     pub fn forward(
         &mut self,
         model: &dyn SequentialModel,
-        run: Range<usize>,
+        range: Range<usize>,
         parameters: &Parameters,
     ) -> Result<Option<Metrics>, LearnerError> {
-        let input = self.rows.values.take();
-        if run.end == model.sections().len() {
+        let input = self.boundary.values.take();
+        if range.end == model.sections().len() {
             return model
-                .measure(run.start, parameters, &self.batch, input)
+                .measure(range.start, parameters, &self.batch, input)
                 .map(Some);
         }
-        self.rows.values = Some(model.infer(run, parameters, &self.batch, input)?);
+        self.boundary.values = Some(model.infer(range, parameters, &self.batch, input)?);
         Ok(None)
     }
 }
 
-/// Returns the indices of the entries that a run of sections uses.
+/// Returns the indices of the entries that a range of sections uses.
 #[must_use]
-pub fn entries(model: &dyn SequentialModel, run: Range<usize>) -> BTreeSet<usize> {
-    let sections = model.sections()[run].iter();
+pub fn entries(model: &dyn SequentialModel, range: Range<usize>) -> BTreeSet<usize> {
+    let sections = model.sections()[range].iter();
     sections
         .flat_map(|section| &section.entries)
         .copied()

@@ -14,33 +14,33 @@ const MAX_RANKS: u64 = 1 << 20;
 /// entry. The default split therefore needs at most two entries. A rebalanced split needs a new
 /// entry wherever the number of shards changes.
 #[must_use]
-pub fn layout(runs: &[IndexRange]) -> Vec<v1::EqualRanks> {
-    let mut layout: Vec<v1::EqualRanks> = Vec::new();
+pub fn encode_layout(ranges: &[IndexRange]) -> Vec<v1::LayoutEntry> {
+    let mut layout: Vec<v1::LayoutEntry> = Vec::new();
     let mut last_end = None;
-    for run in runs {
-        let shards_each = run.num_shards();
-        let is_contiguous = last_end == Some(run.start);
+    for range in ranges {
+        let shards_per_rank = range.num_shards();
+        let is_contiguous = last_end == Some(range.start);
         match layout.last_mut() {
-            Some(ranks) if is_contiguous && ranks.shards_each == shards_each => {
+            Some(ranks) if is_contiguous && ranks.shards_per_rank == shards_per_rank => {
                 ranks.num_ranks += 1;
             }
-            _ => layout.push(v1::EqualRanks {
+            _ => layout.push(v1::LayoutEntry {
                 num_ranks: 1,
-                start: run.start,
-                shards_each,
+                start: range.start,
+                shards_per_rank,
             }),
         }
-        last_end = Some(run.end);
+        last_end = Some(range.end);
     }
     layout
 }
 
-/// Decodes the shards of each rank. This is the inverse of [`layout`].
+/// Decodes the shards of each rank. This is the inverse of [`encode_layout`].
 ///
 /// # Errors
 /// Returns an error if a rank has no shards, there are more than 2^20 ranks, or a shard index
 /// overflows.
-pub fn decode_layout(layout: &[v1::EqualRanks]) -> Result<Vec<IndexRange>, BadMessage> {
+pub fn decode_layout(layout: &[v1::LayoutEntry]) -> Result<Vec<IndexRange>, BadMessage> {
     let invalid = |reason: String| BadMessage::Invalid {
         field: "layout",
         reason,
@@ -49,29 +49,29 @@ pub fn decode_layout(layout: &[v1::EqualRanks]) -> Result<Vec<IndexRange>, BadMe
     if num_ranks > MAX_RANKS {
         return Err(invalid(format!("too many ranks: {num_ranks}")));
     }
-    let mut runs = Vec::new();
+    let mut ranges = Vec::new();
     for ranks in layout {
-        let v1::EqualRanks {
+        let v1::LayoutEntry {
             num_ranks,
             start,
-            shards_each,
+            shards_per_rank,
         } = *ranks;
-        if shards_each == 0 {
+        if shards_per_rank == 0 {
             return Err(invalid(format!("{num_ranks} ranks have no shards")));
         }
         let mut next = start;
         for _ in 0..num_ranks {
-            let end = next.checked_add(shards_each);
+            let end = next.checked_add(shards_per_rank);
             let end = end.ok_or_else(|| {
                 invalid(format!(
-                    "{shards_each} shards starting at {next} overflow the shard index"
+                    "{shards_per_rank} shards starting at {next} overflow the shard index"
                 ))
             })?;
-            runs.push(IndexRange { start: next, end });
+            ranges.push(IndexRange { start: next, end });
             next = end;
         }
     }
-    Ok(runs)
+    Ok(ranges)
 }
 
 #[cfg(test)]
@@ -81,40 +81,40 @@ mod tests {
 
     #[test]
     fn default_split_of_ten_thousand_ranks_needs_two_entries() {
-        let runs = tree::split_evenly(16_384, 10_000).unwrap();
-        let encoded = layout(&runs);
+        let ranges = tree::split_evenly(16_384, 10_000).unwrap();
+        let encoded = encode_layout(&ranges);
         assert_eq!(encoded.len(), 2);
-        assert_eq!(decode_layout(&encoded), Ok(runs));
+        assert_eq!(decode_layout(&encoded), Ok(ranges));
         let equal = tree::split_evenly(10_000, 10_000).unwrap();
-        assert_eq!(layout(&equal).len(), 1);
+        assert_eq!(encode_layout(&equal).len(), 1);
     }
 
     #[test]
     fn layouts_round_trip() {
-        let runs = |bounds: &[(u32, u32)]| -> Vec<IndexRange> {
+        let ranges = |bounds: &[(u32, u32)]| -> Vec<IndexRange> {
             bounds
                 .iter()
                 .map(|(start, end)| IndexRange::new(*start, *end))
                 .collect()
         };
         for original in [
-            runs(&[]),
-            runs(&[(0, 8)]),
-            runs(&[(0, 3), (3, 4), (4, 7), (7, 8)]),
-            runs(&[(4, 6), (0, 2), (2, 4), (9, 11)]),
-            runs(&[(u32::MAX - 1, u32::MAX)]),
+            ranges(&[]),
+            ranges(&[(0, 8)]),
+            ranges(&[(0, 3), (3, 4), (4, 7), (7, 8)]),
+            ranges(&[(4, 6), (0, 2), (2, 4), (9, 11)]),
+            ranges(&[(u32::MAX - 1, u32::MAX)]),
         ] {
-            assert_eq!(decode_layout(&layout(&original)), Ok(original));
+            assert_eq!(decode_layout(&encode_layout(&original)), Ok(original));
         }
     }
 
     #[test]
     fn invalid_layout_is_rejected() {
-        let error_for = |num_ranks, start, shards_each| {
-            let ranks = v1::EqualRanks {
+        let error_for = |num_ranks, start, shards_per_rank| {
+            let ranks = v1::LayoutEntry {
                 num_ranks,
                 start,
-                shards_each,
+                shards_per_rank,
             };
             decode_layout(&[ranks, ranks]).unwrap_err().to_string()
         };

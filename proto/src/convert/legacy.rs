@@ -6,7 +6,7 @@
 
 use muster_cluster::command::Submission;
 use muster_cluster::job::spec::StopSpec;
-use muster_cluster::job::{Affects, Error, JobSpec, Table, Work};
+use muster_cluster::job::{Affects, Error, JobSpec, Table, TrainingSettings};
 use muster_cluster::state::LedgerEntry;
 
 use super::error::BadMessage;
@@ -49,7 +49,7 @@ pub(super) fn rebuild_job(
         workers,
         checkpoint,
         restarts: None,
-        work: Work {
+        work: TrainingSettings {
             identity: String::new(),
             table,
         },
@@ -66,7 +66,7 @@ mod tests {
     use prost::Message as _;
 
     use super::super::spec::tests::spec;
-    use super::super::{LogEntry, job_from_snapshot, job_state, job_to_proto};
+    use super::super::{LogEntry, job_from_snapshot, job_to_proto, job_to_snapshot};
     use super::*;
 
     const JOB_TEXT: &str = "name = \"a\"";
@@ -117,7 +117,7 @@ mod tests {
                 checkpoint,
             }),
             job_spec: None,
-            ..job_state(name, job)
+            ..job_to_snapshot(name, job)
         }
     }
 
@@ -138,8 +138,8 @@ mod tests {
         assert_eq!(job.spec.name, name);
         assert_eq!(job.spec.workers, scaled_spec().workers);
         assert_eq!(job.spec.checkpoint, scaled_spec().checkpoint);
-        assert_eq!(job.spec.work.table.get("draft"), Some(JOB_TEXT));
-        let (_, reloaded) = job_from_snapshot(job_state(&name, &job), &reject).unwrap();
+        assert_eq!(job.spec.table().get("draft"), Some(JOB_TEXT));
+        let (_, reloaded) = job_from_snapshot(job_to_snapshot(&name, &job), &reject).unwrap();
         assert_eq!(reloaded.spec, job.spec);
     }
 

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use muster_cluster::job::spec::{CheckpointSpec, Partition, StopSpec, WorkersSpec};
 use muster_cluster::job::table::Entry;
-use muster_cluster::job::{Affects, JobSpec, Table, Work};
+use muster_cluster::job::{Affects, JobSpec, Table, TrainingSettings};
 use v1::job::Stop;
 
 use super::error::{BadMessage, invalid};
@@ -29,7 +29,7 @@ pub fn job_to_proto(spec: &JobSpec) -> v1::Job {
         workers,
         checkpoint,
         restarts,
-        work: Work { identity, table },
+        work: TrainingSettings { identity, table },
     } = spec;
     v1::Job {
         name: name.to_string(),
@@ -66,7 +66,7 @@ pub fn job_from_proto(message: v1::Job) -> Result<JobSpec, BadMessage> {
         workers: workers_from_proto(message.workers)?,
         checkpoint: checkpoint_from_proto(message.checkpoint)?,
         restarts: message.restarts,
-        work: Work {
+        work: TrainingSettings {
             identity: message.identity,
             table: table_from_proto(message.table.unwrap_or_default()),
         },

@@ -11,11 +11,11 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::Device;
-use muster_cluster::answer::Effect;
-use muster_cluster::answer_cache::CachedAnswer;
 use muster_cluster::command::Submission;
 use muster_cluster::ids::{Generation, History, Incarnation, JobName, ProcessId, RequestId, Step};
 use muster_cluster::job::{Error, JobSpec};
+use muster_cluster::response::Effect;
+use muster_cluster::response_cache::CachedResponse;
 use muster_cluster::state::{DeviceLocation, Job, LedgerEntry, Phase, StopReason};
 
 use prost::encoding::{DecodeContext, decode_key, skip_field};
@@ -33,7 +33,7 @@ const ENDED_TAG: u32 = 9;
 
 /// Encodes a snapshot.
 #[must_use]
-pub fn snapshot_bytes(snapshot: &v1::Snapshot) -> Vec<u8> {
+pub fn encode_snapshot(snapshot: &v1::Snapshot) -> Vec<u8> {
     snapshot.encode_to_vec()
 }
 
@@ -42,7 +42,7 @@ pub fn snapshot_bytes(snapshot: &v1::Snapshot) -> Vec<u8> {
 ///
 /// # Errors
 /// Returns an error if the bytes cannot be decoded or `on_finished_job` fails.
-pub fn snapshot(
+pub fn decode_snapshot(
     bytes: &[u8],
     mut on_finished_job: impl FnMut(v1::EndedJob) -> Result<(), BadMessage>,
 ) -> Result<v1::Snapshot, BadMessage> {
@@ -71,7 +71,7 @@ pub fn snapshot(
 
 /// Encodes a member, as the payload of a membership change.
 #[must_use]
-pub fn member_bytes(member: &v1::Member) -> Vec<u8> {
+pub fn encode_member(member: &v1::Member) -> Vec<u8> {
     member.encode_to_vec()
 }
 
@@ -79,13 +79,13 @@ pub fn member_bytes(member: &v1::Member) -> Vec<u8> {
 ///
 /// # Errors
 /// Returns an error if the bytes are not a valid message.
-pub fn member(bytes: &[u8]) -> Result<v1::Member, BadMessage> {
+pub fn decode_member(bytes: &[u8]) -> Result<v1::Member, BadMessage> {
     v1::Member::decode(bytes).map_err(|error| BadMessage::Undecodable(error.to_string()))
 }
 
 /// Encodes a finished job for a snapshot.
 #[must_use]
-pub fn job_bytes(job: &v1::JobState) -> Vec<u8> {
+pub fn encode_job_state(job: &v1::JobState) -> Vec<u8> {
     job.encode_to_vec()
 }
 
@@ -99,7 +99,7 @@ pub fn decode_job_state(bytes: &[u8]) -> Result<v1::JobState, BadMessage> {
 
 /// Converts a job to its snapshot form, without the totals derived from its events.
 #[must_use]
-pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
+pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
     let phase = match &job.phase {
         Phase::Queued => v1::JobPhase::Queued,
         Phase::Running => v1::JobPhase::Running,
@@ -109,8 +109,8 @@ pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
         Phase::Stopping(StopReason::Cancelled) => v1::JobPhase::Cancelled,
         Phase::Ended(_) => v1::JobPhase::Ended,
     };
-    let stop_why = match job.phase {
-        Phase::Stopping(why @ StopReason::Signal(_)) => why.into(),
+    let stop_reason = match job.phase {
+        Phase::Stopping(reason @ StopReason::Signal(_)) => reason.into(),
         _ => v1::StopWhy::Unspecified,
     };
     let outcome = match &job.phase {
@@ -133,25 +133,25 @@ pub fn job_state(name: &JobName, job: &Job) -> v1::JobState {
         name: name.to_string(),
         submission: None,
         phase: phase.into(),
-        stop_why: stop_why.into(),
+        stop_reason: stop_reason.into(),
         history: job.history.0,
         generation: job.generation.0,
         world: job.world.as_ref().map(Into::into),
         standbys: job.standbys.iter().map(standby).collect(),
         newest_process: job.newest_process.0,
         distrusted: distrusted.collect(),
-        poison: job.suspect_shards.as_ref().map(Into::into),
+        suspect_shards: job.suspect_shards.as_ref().map(Into::into),
         abandoned: job.abandoned.map(|generation| generation.0),
         manifests: job.manifests.iter().map(Into::into).collect(),
         ledger: job.ledger.iter().map(world_record_to_proto).collect(),
-        num_fruitless_worlds: job.num_worlds_without_progress,
+        num_worlds_without_progress: job.num_worlds_without_progress,
         num_submissions: job.num_submissions,
         submitted_ms: job.submitted_ms,
         outcome,
-        account: None,
+        progress: None,
         spec: None,
-        aside: job.previous_checkpoints.as_ref().map(Into::into),
-        ran_with: job.previous_settings.as_ref().map(table_to_proto),
+        previous_checkpoints: job.previous_checkpoints.as_ref().map(Into::into),
+        previous_settings: job.previous_settings.as_ref().map(table_to_proto),
         job_spec: Some(job_to_proto(&job.spec)),
     }
 }
@@ -175,9 +175,9 @@ pub fn job_from_snapshot(
     let phase = match (v1::JobPhase::try_from(message.phase), message.outcome) {
         (Ok(v1::JobPhase::Queued), _) => Phase::Queued,
         (Ok(v1::JobPhase::Running), _) => Phase::Running,
-        (Ok(v1::JobPhase::Interrupted), _) => {
-            Phase::Stopping(super::stop_why(message.stop_why).unwrap_or(StopReason::Interrupted))
-        }
+        (Ok(v1::JobPhase::Interrupted), _) => Phase::Stopping(
+            super::stop_reason(message.stop_reason).unwrap_or(StopReason::Interrupted),
+        ),
         (Ok(v1::JobPhase::Cancelled), _) => Phase::Stopping(StopReason::Cancelled),
         (Ok(v1::JobPhase::Ended), Some(finish)) => Phase::Ended(outcome(finish)?),
         (_, _) => {
@@ -209,13 +209,13 @@ pub fn job_from_snapshot(
         standbys,
         newest_process: ProcessId(message.newest_process),
         distrusted,
-        suspect_shards: message.poison.map(TryInto::try_into).transpose()?,
+        suspect_shards: message.suspect_shards.map(TryInto::try_into).transpose()?,
         abandoned: message.abandoned.map(Generation),
         manifests: message.manifests.into_iter().map(Into::into).collect(),
-        previous_checkpoints: message.aside.map(Into::into),
-        previous_settings: message.ran_with.map(table_from_proto),
+        previous_checkpoints: message.previous_checkpoints.map(Into::into),
+        previous_settings: message.previous_settings.map(table_from_proto),
         ledger,
-        num_worlds_without_progress: message.num_fruitless_worlds,
+        num_worlds_without_progress: message.num_worlds_without_progress,
         num_submissions: message.num_submissions,
         submitted_ms: message.submitted_ms,
     };
@@ -238,13 +238,17 @@ fn world_record_to_proto(entry: &LedgerEntry) -> v1::WorldRecord {
 
 /// Converts a cached response to its snapshot form.
 #[must_use]
-pub fn answered(stamp_ms: u64, request: RequestId, answer: &CachedAnswer) -> v1::Answered {
-    use v1::answered::Answer as Wire;
-    let queued = |job: &JobName, step: Step| v1::QueuedAnswer {
+pub fn response_to_proto(
+    stamp_ms: u64,
+    request: RequestId,
+    response: &CachedResponse,
+) -> v1::CachedResponse {
+    use v1::cached_response::Response as Wire;
+    let queued = |job: &JobName, step: Step| v1::QueuedResponse {
         job: job.to_string(),
         step: step.0,
     };
-    let answer = match answer {
+    let response = match response {
         Err(refusal) => Wire::Refusal(refusal.clone()),
         Ok(Effect::Queued { job, from }) => Wire::Queued(queued(job, *from)),
         Ok(Effect::AlreadyFinished { job, step }) => Wire::AlreadyFinished(queued(job, *step)),
@@ -252,7 +256,7 @@ pub fn answered(stamp_ms: u64, request: RequestId, answer: &CachedAnswer) -> v1:
         Ok(Effect::Stopping {
             job,
             is_stopped: true,
-        }) => Wire::AtRest(job.to_string()),
+        }) => Wire::Stopped(job.to_string()),
         Ok(Effect::Stopping { job, .. }) => Wire::Stopping(job.to_string()),
         Ok(Effect::Scaled { job, max }) => Wire::Scaled(v1::Scale {
             job: job.to_string(),
@@ -274,10 +278,10 @@ pub fn answered(stamp_ms: u64, request: RequestId, answer: &CachedAnswer) -> v1:
             | Effect::Finished { .. },
         ) => Wire::Done(true),
     };
-    v1::Answered {
+    v1::CachedResponse {
         request_id: request.to_vec(),
         stamp_ms,
-        answer: Some(answer),
+        response: Some(response),
     }
 }
 
@@ -285,10 +289,12 @@ pub fn answered(stamp_ms: u64, request: RequestId, answer: &CachedAnswer) -> v1:
 ///
 /// # Errors
 /// Returns an error if a field is missing or invalid.
-pub fn remembered(message: v1::Answered) -> Result<(u64, RequestId, CachedAnswer), BadMessage> {
-    use v1::answered::Answer as Wire;
+pub fn response_from_proto(
+    message: v1::CachedResponse,
+) -> Result<(u64, RequestId, CachedResponse), BadMessage> {
+    use v1::cached_response::Response as Wire;
     let request = request_id(&message.request_id)?.ok_or(BadMessage::Missing("request id"))?;
-    let answer = match message.answer.ok_or(BadMessage::Missing("answer"))? {
+    let response = match message.response.ok_or(BadMessage::Missing("response"))? {
         Wire::Refusal(refusal) => Err(refusal),
         Wire::Queued(queued) => Ok(Effect::Queued {
             job: job_name(&queued.job)?,
@@ -305,7 +311,7 @@ pub fn remembered(message: v1::Answered) -> Result<(u64, RequestId, CachedAnswer
             job: job_name(&job)?,
             is_stopped: false,
         }),
-        Wire::AtRest(job) => Ok(Effect::Stopping {
+        Wire::Stopped(job) => Ok(Effect::Stopping {
             job: job_name(&job)?,
             is_stopped: true,
         }),
@@ -322,5 +328,5 @@ pub fn remembered(message: v1::Answered) -> Result<(u64, RequestId, CachedAnswer
         }),
         Wire::Done(_) => Ok(Effect::Registered),
     };
-    Ok((message.stamp_ms, request, answer))
+    Ok((message.stamp_ms, request, response))
 }

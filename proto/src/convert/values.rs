@@ -45,7 +45,7 @@ pub fn request_id(bytes: &[u8]) -> Result<Option<[u8; 16]>, BadMessage> {
 ///
 /// # Errors
 /// Returns an error if the number is unknown.
-pub fn stop_why(number: i32) -> Result<StopReason, BadMessage> {
+pub fn stop_reason(number: i32) -> Result<StopReason, BadMessage> {
     match v1::StopWhy::try_from(number) {
         Ok(v1::StopWhy::Interrupted) => Ok(StopReason::Interrupted),
         Ok(v1::StopWhy::Cancelled) => Ok(StopReason::Cancelled),
@@ -62,8 +62,8 @@ pub fn stop_why(number: i32) -> Result<StopReason, BadMessage> {
 }
 
 impl From<StopReason> for v1::StopWhy {
-    fn from(why: StopReason) -> Self {
-        match why {
+    fn from(reason: StopReason) -> Self {
+        match reason {
             StopReason::Interrupted => Self::Interrupted,
             StopReason::Cancelled => Self::Cancelled,
             StopReason::Signal(StopSignal::Int) => Self::Sigint,

@@ -21,20 +21,20 @@ use crate::v1;
 
 /// Converts shard ranges to messages.
 #[must_use]
-pub fn shards(runs: &[IndexRange]) -> Vec<v1::Shards> {
-    let shards = |run: &IndexRange| v1::Shards {
-        start: run.start,
-        end: run.end,
+pub fn ranges_to_proto(ranges: &[IndexRange]) -> Vec<v1::Shards> {
+    let shards = |range: &IndexRange| v1::Shards {
+        start: range.start,
+        end: range.end,
     };
-    runs.iter().map(shards).collect()
+    ranges.iter().map(shards).collect()
 }
 
 /// Converts messages to shard ranges.
 ///
 /// # Errors
 /// Returns an error if a range is empty.
-pub fn runs(shards: Vec<v1::Shards>) -> Result<Vec<IndexRange>, BadMessage> {
-    let run = |v1::Shards { start, end }| {
+pub fn ranges_from_proto(shards: Vec<v1::Shards>) -> Result<Vec<IndexRange>, BadMessage> {
+    let range = |v1::Shards { start, end }| {
         if start < end {
             Ok(IndexRange { start, end })
         } else {
@@ -44,61 +44,61 @@ pub fn runs(shards: Vec<v1::Shards>) -> Result<Vec<IndexRange>, BadMessage> {
             })
         }
     };
-    shards.into_iter().map(run).collect()
+    shards.into_iter().map(range).collect()
 }
 
-impl From<&SuspectShards> for v1::Poison {
+impl From<&SuspectShards> for v1::SuspectShards {
     fn from(suspects: &SuspectShards) -> Self {
         Self {
             step: suspects.step.0,
-            shards: shards(&suspects.shards),
+            shards: ranges_to_proto(&suspects.shards),
             num_worlds: suspects.num_worlds,
         }
     }
 }
 
-impl TryFrom<v1::Poison> for SuspectShards {
+impl TryFrom<v1::SuspectShards> for SuspectShards {
     type Error = BadMessage;
 
-    fn try_from(message: v1::Poison) -> Result<Self, BadMessage> {
+    fn try_from(message: v1::SuspectShards) -> Result<Self, BadMessage> {
         Ok(Self {
             step: Step(message.step),
-            shards: runs(message.shards)?,
+            shards: ranges_from_proto(message.shards)?,
             num_worlds: message.num_worlds,
         })
     }
 }
 
-impl From<&RecoveryPlan> for v1::FinishStep {
-    fn from(finish: &RecoveryPlan) -> Self {
+impl From<&RecoveryPlan> for v1::RecoveryPlan {
+    fn from(recovery: &RecoveryPlan) -> Self {
         let part = |part: &RankRecovery| {
-            let (heal_from, heal_state) = match &part.catch_up {
+            let (catch_up_from, needs_full_state) = match &part.catch_up {
                 None => (Vec::new(), false),
                 Some(CatchUp::Reduced { from }) => (vec![from.0], false),
                 Some(CatchUp::State { from }) => (from.iter().map(|rank| rank.0).collect(), true),
             };
-            v1::FinishPart {
-                shards: shards(&part.shards),
-                heal_from,
-                heal_state,
+            v1::RankRecovery {
+                shards: ranges_to_proto(&part.shards),
+                catch_up_from,
+                needs_full_state,
             }
         };
         Self {
-            evaluated: finish.evaluated,
-            parts: finish.parts.iter().map(part).collect(),
-            moves: finish.moves.iter().map(Into::into).collect(),
-            gather: finish.gather,
+            evaluated: recovery.evaluated,
+            parts: recovery.parts.iter().map(part).collect(),
+            moves: recovery.moves.iter().map(Into::into).collect(),
+            gather: recovery.gather,
         }
     }
 }
 
-impl TryFrom<v1::FinishStep> for RecoveryPlan {
+impl TryFrom<v1::RecoveryPlan> for RecoveryPlan {
     type Error = BadMessage;
 
-    fn try_from(message: v1::FinishStep) -> Result<Self, BadMessage> {
-        let part = |part: v1::FinishPart| {
-            let from: Vec<RankId> = part.heal_from.into_iter().map(RankId).collect();
-            let catch_up = match (from.as_slice(), part.heal_state) {
+    fn try_from(message: v1::RecoveryPlan) -> Result<Self, BadMessage> {
+        let part = |part: v1::RankRecovery| {
+            let from: Vec<RankId> = part.catch_up_from.into_iter().map(RankId).collect();
+            let catch_up = match (from.as_slice(), part.needs_full_state) {
                 ([], false) => None,
                 ([from], false) => Some(CatchUp::Reduced { from: *from }),
                 ([_, ..], true) => Some(CatchUp::State { from }),
@@ -110,7 +110,7 @@ impl TryFrom<v1::FinishStep> for RecoveryPlan {
                 }
             };
             Ok(RankRecovery {
-                shards: runs(part.shards)?,
+                shards: ranges_from_proto(part.shards)?,
                 catch_up,
             })
         };
@@ -265,7 +265,7 @@ impl From<&World> for v1::World {
             generation: world.generation.0,
             first_step: world.first_step.0,
             ranks: placements(&world.ranks),
-            finish: world.recovery.as_ref().map(Into::into),
+            recovery: world.recovery.as_ref().map(Into::into),
             segments: world.segments.iter().map(Into::into).collect(),
         }
     }
@@ -280,7 +280,7 @@ impl TryFrom<v1::World> for World {
             generation: Generation(message.generation),
             first_step: Step(message.first_step),
             ranks: placements_from_proto(message.ranks)?,
-            recovery: message.finish.map(TryInto::try_into).transpose()?,
+            recovery: message.recovery.map(TryInto::try_into).transpose()?,
             segments: message.segments.into_iter().map(Into::into).collect(),
         })
     }

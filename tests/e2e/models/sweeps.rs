@@ -44,7 +44,7 @@ fn killed_and_interrupted_sweep_resumes_to_the_same_results() {
         if signal == Signal::INT {
             let pid = held.as_ref().unwrap().point.pid;
             failpoints.wait_for("the rank to receive the stop request", TIMEOUT, |point| {
-                point.pid == pid && point.name == "told to stop"
+                point.pid == pid && point.name == "stop requested"
             });
             drop(held.take());
         }

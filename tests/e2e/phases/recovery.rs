@@ -63,7 +63,7 @@ fn kill_coordinator(sandbox: &Sandbox) {
 
 #[test]
 fn second_failure_during_recovery_loses_nothing() {
-    for point_name in ["meet", "met", "compute", "reduced", "update"] {
+    for point_name in ["before rendezvous", "met", "compute", "reduced", "update"] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
         let (first_victim, second_victim) = (
             failpoints.hold(in_first_world(2, "compute")),
@@ -214,7 +214,7 @@ fn coordinator_killed_between_revoke_and_next_world_loses_nothing() {
         let first_victim = last_point(&failpoints, 2);
         sandbox.kill(first_victim.pid, Signal::KILL);
         failpoints.wait_for("the revoke", TIMEOUT, |point| {
-            point.rank == 3 && point.name == "told to close"
+            point.rank == 3 && point.name == "close requested"
         });
         kill_coordinator(&sandbox);
         if restart_first {
@@ -229,7 +229,7 @@ fn coordinator_killed_between_revoke_and_next_world_loses_nothing() {
 
 #[test]
 fn coordinator_killed_during_recovery_loses_nothing() {
-    for point_name in ["meet", "met", "compute", "reduced", "update"] {
+    for point_name in ["before rendezvous", "met", "compute", "reduced", "update"] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
         let (first_victim, second_victim) = (
             failpoints.hold(in_first_world(2, "compute")),

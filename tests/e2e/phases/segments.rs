@@ -121,7 +121,7 @@ fn with_shadows_failure_while_new_rank_receives_segments_loses_nothing() {
         // Hold the job until a replacement for the killed process is ready.
         let held = two_rank_step.wait("a step of two ranks", TIMEOUT);
         failpoints.wait_for("a new rank to join", TIMEOUT, |point| {
-            point.generation == 2 && point.name == "told to pause"
+            point.generation == 2 && point.name == "pause requested"
         });
         drop(held);
         let killed = [

@@ -119,8 +119,8 @@ impl Sim {
     }
 
     pub(super) fn on_reply(&mut self, number: u64, reply: Reply) {
-        let answer = match reply {
-            Reply::Applied { answer, .. } => answer,
+        let response = match reply {
+            Reply::Applied { response, .. } => response,
             Reply::NotLeading(leader) => {
                 let slot = leader.and_then(|leader| self.control.slot_of(leader.0));
                 if let Some((pending, slot)) = self.requests.get_mut(&number).zip(slot) {
@@ -130,7 +130,7 @@ impl Sim {
             }
             Reply::Changed(_) | Reply::Refused(_) | Reply::Unavailable(_) => return,
         };
-        self.env.oracle.replicas.check_reply(number, &answer);
+        self.env.oracle.replicas.check_reply(number, &response);
         let Some(pending) = self.requests.get_mut(&number) else {
             return;
         };
@@ -146,12 +146,12 @@ impl Sim {
         if matches!(command, Command::Submit { .. }) {
             self.is_submitting = false;
             if !matches!(
-                answer,
+                response,
                 Ok(Effect::Queued { .. }
                     | Effect::AlreadyRunning { .. }
                     | Effect::AlreadyFinished { .. })
             ) {
-                let violation = format!("unexpected reply to the submission: {answer:?}");
+                let violation = format!("unexpected reply to the submission: {response:?}");
                 self.env.oracle.add_violation(violation);
             }
         }
@@ -175,7 +175,7 @@ impl Sim {
     pub(super) fn stop(&mut self) {
         self.enqueue_request(Command::Stop {
             job: job_name(),
-            why: StopReason::Interrupted,
+            reason: StopReason::Interrupted,
         });
     }
 }

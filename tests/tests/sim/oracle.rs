@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::AddAssign;
 
 use muster_cluster::state::{Job, OutcomeKind, Phase, World};
-use muster_proto::event::What;
+use muster_proto::event::EventKind;
 use muster_proto::v1;
 
 use replicas::Replicas;
@@ -278,9 +278,11 @@ impl Oracle {
         let events = durable_events.iter().map(|(event, _)| event);
         for event in events.filter(|event| event.history == history) {
             match &event.what {
-                What::Generation { from_step, .. } => first_step = first_step.or(Some(*from_step)),
-                What::Step { step, .. } => last_step = *step,
-                What::Evaluated { step, .. } => evaluated = Some(*step),
+                EventKind::Generation { from_step, .. } => {
+                    first_step = first_step.or(Some(*from_step));
+                }
+                EventKind::Step { step, .. } => last_step = *step,
+                EventKind::Evaluated { step, .. } => evaluated = Some(*step),
                 _ => {}
             }
         }
@@ -315,10 +317,10 @@ impl Oracle {
         for (event, _) in durable_events {
             let history = event.history;
             match &event.what {
-                What::Generation { from_step, .. } => {
+                EventKind::Generation { from_step, .. } => {
                     last_steps.entry(history).or_insert(*from_step);
                 }
-                What::Step { step, .. } => {
+                EventKind::Step { step, .. } => {
                     let last = last_steps.insert(history, *step);
                     if last.is_none_or(|last| last + 1 != *step) {
                         self.add_violation(format!(
@@ -326,7 +328,7 @@ impl Oracle {
                         ));
                     }
                 }
-                What::Evaluated { step, .. } => {
+                EventKind::Evaluated { step, .. } => {
                     let last = evaluated.insert(history, *step);
                     if last.is_some_and(|last| last >= *step) {
                         self.add_violation(format!(

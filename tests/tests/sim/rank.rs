@@ -21,7 +21,7 @@ use muster_cluster::ids::ProcessId;
 use muster_cluster::tree::IndexRange;
 use muster_proto::{convert, v1};
 use muster_rank_engine::{Job, Process as _, ProcessExit, run_lifecycle};
-use v1::rank_order::Order;
+use v1::rank_directive::Directive;
 use v1::rank_report::Report;
 use v1::step_record::Record;
 use v1::to_rank::Message as ToRank;
@@ -92,7 +92,7 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
         spec,
     };
     let ready = v1::Ready {
-        feed: address.clone(),
+        replication_address: address.clone(),
         address,
     };
     let outcome = run_lifecycle(process.clone(), job, &assignment, ready).await;
@@ -327,8 +327,8 @@ impl Rank {
 
     /// Handles a message from the worker.
     fn handle_worker(&mut self, message: ToRank, env: &mut Env) {
-        if let ToRank::Order(v1::RankOrder {
-            order: Some(Order::Committed(committed)),
+        if let ToRank::Directive(v1::RankDirective {
+            directive: Some(Directive::Committed(committed)),
             ..
         }) = &message
             && self
@@ -361,8 +361,8 @@ impl Rank {
             Some(Report::Ready(_)) => self.is_ready = true,
             Some(Report::Closed(closed)) => {
                 env.hit_failpoint(Failpoint::Closed, self.node());
-                let ranges = closed.holdings.clone().unwrap_or_default().kept;
-                let segments = convert::runs(ranges)
+                let ranges = closed.holdings.clone().unwrap_or_default().segments;
+                let segments = convert::ranges_from_proto(ranges)
                     .unwrap()
                     .into_iter()
                     .flat_map(IndexRange::shards);

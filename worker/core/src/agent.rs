@@ -12,7 +12,7 @@ use std::collections::btree_map::Entry;
 
 use muster_proto::v1;
 use v1::from_worker::Message as ToCoordinator;
-use v1::rank_order::Order;
+use v1::rank_directive::Directive;
 use v1::rank_report::Report;
 use v1::to_rank::Message as ToRank;
 use v1::to_worker::Message as FromCoordinator;
@@ -96,7 +96,7 @@ struct Process {
     checkpoint_parts: Vec<v1::CheckpointPart>,
     exited: Option<v1::RankExited>,
     /// Whether the coordinator no longer needs an exit report for this process.
-    is_dismissed: bool,
+    is_exit_requested: bool,
     /// Whether the process has no work because a daemon restart lost its first assignment.
     is_unassigned: bool,
 }
@@ -111,7 +111,7 @@ impl Process {
             outbox: ReportOutbox::default(),
             checkpoint_parts: Vec::new(),
             exited: None,
-            is_dismissed: false,
+            is_exit_requested: false,
             is_unassigned: false,
         }
     }
@@ -148,15 +148,15 @@ impl Process {
         }
     }
 
-    /// Returns true if the order targets the current generation, or is of a kind that stays valid
-    /// until the next rollback. A process that has exited accepts only a dismissal.
-    fn accepts(&self, key: &v1::RankKey, order: &Order) -> bool {
-        let is_dismissal = matches!(order, Order::Dismiss(_));
+    /// Returns true if the directive targets the current generation, or is of a kind that stays
+    /// valid until the next rollback. A process that has exited accepts only `Exit`.
+    fn accepts(&self, key: &v1::RankKey, directive: &Directive) -> bool {
+        let is_exit = matches!(directive, Directive::Exit(_));
         let spans_generations =
-            is_dismissal || matches!(order, Order::Committed(_) | Order::Stop(_));
+            is_exit || matches!(directive, Directive::Committed(_) | Directive::Stop(_));
         let is_match = key.generation == self.key.generation
             || spans_generations && key.history == self.key.history;
-        is_match && (is_dismissal || self.exited.is_none())
+        is_match && (is_exit || self.exited.is_none())
     }
 
     /// Stores a report if it must be resent on a new stream.
@@ -172,7 +172,7 @@ impl Process {
             self.ready = ready.clone();
         } else if matches!(
             report,
-            Report::SuspectSamples(_) | Report::CheckpointUnwritten(_) | Report::Busy(_)
+            Report::SuspectSamples(_) | Report::CheckpointWriteFailed(_) | Report::Busy(_)
         ) {
             // No need to store these. Rank 0 of the next world reports suspect samples again, and
             // the other two reports are informational.
@@ -315,7 +315,7 @@ impl Agent {
         let Some(process) = self.processes.get(&process_key(key)) else {
             return;
         };
-        if let Some(pid) = process.pid.filter(|_| !process.is_dismissed) {
+        if let Some(pid) = process.pid.filter(|_| !process.is_exit_requested) {
             let key = Some(process.key.clone());
             let started = v1::RankStarted { key, pid };
             self.send(ToCoordinator::Started(started), outputs);
@@ -335,12 +335,12 @@ impl Agent {
         self.was_registered = true;
         let live_processes = self
             .live_processes()
-            .filter(|process| !process.is_dismissed && !process.is_unassigned);
+            .filter(|process| !process.is_exit_requested && !process.is_unassigned);
         let ranks = live_processes.map(|process| v1::RunningRank {
             key: Some(process.key.clone()),
             pid: process.pid.unwrap_or_default(),
             address: process.ready.address.clone(),
-            feed: process.ready.feed.clone(),
+            replication_address: process.ready.replication_address.clone(),
         });
         let hello = v1::WorkerHello {
             reads_job_spec: true,
@@ -351,7 +351,7 @@ impl Agent {
         let reportable = self
             .processes
             .values()
-            .filter(|process| !process.is_dismissed);
+            .filter(|process| !process.is_exit_requested);
         for process in reportable {
             let checkpoint_parts = process
                 .checkpoint_parts
@@ -375,7 +375,7 @@ impl Agent {
             // The daemon answers stack requests itself.
             FromCoordinator::Welcome(_) | FromCoordinator::Stacks(_) => {}
             FromCoordinator::Assignment(assignment) => self.on_assignment(assignment, outputs),
-            FromCoordinator::Order(order) => self.on_order(order, outputs),
+            FromCoordinator::Directive(directive) => self.on_directive(directive, outputs),
             FromCoordinator::End(end) => self.on_end_process(end, outputs),
             // The stream closes next, and the worker opens a new one.
             FromCoordinator::Refused(refused) if refused.superseded => {}
@@ -401,7 +401,7 @@ impl Agent {
             }
             Entry::Occupied(occupied) => {
                 let process = occupied.into_mut();
-                let is_finished = process.is_dismissed || process.exited.is_some();
+                let is_finished = process.is_exit_requested || process.exited.is_some();
                 let is_stale = key.generation <= process.key.generation;
                 if is_finished || is_stale && !process.is_unassigned {
                     return;
@@ -417,8 +417,8 @@ impl Agent {
         }
     }
 
-    fn on_order(&mut self, order: v1::RankOrder, outputs: &mut Vec<Output>) {
-        let (Some(key), Some(kind)) = (&order.key, &order.order) else {
+    fn on_directive(&mut self, directive: v1::RankDirective, outputs: &mut Vec<Output>) {
+        let (Some(key), Some(kind)) = (&directive.key, &directive.directive) else {
             self.num_refused += 1;
             return;
         };
@@ -428,19 +428,19 @@ impl Agent {
             return;
         };
         match kind {
-            Order::Committed(committed) => {
+            Directive::Committed(committed) => {
                 process
                     .checkpoint_parts
                     .retain(|part| part.step > committed.step);
             }
-            Order::Dismiss(_) if process.exited.is_some() => {
+            Directive::Exit(_) if process.exited.is_some() => {
                 self.processes.remove(&process_key(key));
                 return;
             }
-            Order::Dismiss(_) => process.is_dismissed = true,
+            Directive::Exit(_) => process.is_exit_requested = true,
             _ => {}
         }
-        process.send(ToRank::Order(order), outputs);
+        process.send(ToRank::Directive(directive), outputs);
     }
 
     /// Kills a process, or forgets one that has already exited.
@@ -457,7 +457,7 @@ impl Agent {
             }
             return;
         }
-        process.is_dismissed |= !end.is_awaited;
+        process.is_exit_requested |= !end.is_awaited;
         outputs.push(Output::Kill(process.key.clone()));
     }
 
@@ -478,7 +478,7 @@ impl Agent {
         let Some(process) = self.live_process_mut(key) else {
             return;
         };
-        if process.is_dismissed {
+        if process.is_exit_requested {
             return;
         }
         process.store_for_resend(key, kind);
@@ -493,7 +493,7 @@ impl Agent {
         let Some(process) = self.live_process_mut(key) else {
             return;
         };
-        if process.is_dismissed {
+        if process.is_exit_requested {
             self.processes.remove(&process_key);
             return;
         }

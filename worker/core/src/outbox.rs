@@ -19,7 +19,7 @@ impl ReportOutbox {
     pub fn insert(&mut self, report: Report) {
         match (&self.outcome, &report) {
             (_, Report::Following(_)) => self.progress = Some(report),
-            (_, Report::Arranged(_)) => self.arrangement = Some(report),
+            (_, Report::Arrangement(_)) => self.arrangement = Some(report),
             // A failure is final, whatever the process reports afterwards.
             (Some(Report::Failed(_)), _) => {}
             _ => self.outcome = Some(report),

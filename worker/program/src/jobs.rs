@@ -44,7 +44,7 @@ pub struct ProgramSpec {
 const DEFAULT_SHUTDOWN_TIMEOUT_S: u64 = 30;
 
 const PROGRAM_KEYS: [Key; 9] = [
-    Key::of("command", Kind::Texts, "[\"python\", \"train.py\"]")
+    Key::of("command", Kind::TextList, "[\"python\", \"train.py\"]")
         .affects(Affects::Steps)
         .about(
             "The program that each rank runs, and its arguments. It gets its rank the same way \
@@ -54,7 +54,7 @@ const PROGRAM_KEYS: [Key; 9] = [
         .optional()
         .affects(Affects::Nothing)
         .about("The working directory; default: the directory of this file."),
-    Key::of("variables", Kind::Texts, "[\"DATA=/data\"]")
+    Key::of("variables", Kind::TextList, "[\"DATA=/data\"]")
         .optional()
         .affects(Affects::Steps)
         .about(
@@ -85,7 +85,7 @@ const PROGRAM_KEYS: [Key; 9] = [
             "Seconds that a torchrun script may take to exit after a signal, before it is \
              killed; default: 30.",
         ),
-    Key::of("preload", Kind::Texts, "[\"torch\"]")
+    Key::of("preload", Kind::TextList, "[\"torch\"]")
         .optional()
         .affects(Affects::Nothing)
         .about(
@@ -221,7 +221,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
             let message = "each rank of a program holds the full state: remove partition";
             resolved.refuse("workers.partition", message);
         }
-        let command = table.texts("program.command").unwrap_or_default();
+        let command = table.strings("program.command").unwrap_or_default();
         if command.first().is_none_or(String::is_empty) || has_nul(&command) {
             let message = "command is empty or contains a NUL byte; specify the program and its \
                  arguments, e.g. command = [\"python\", \"train.py\"]";
@@ -256,14 +256,14 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     Ok(spec)
 }
 
-fn has_nul(texts: &[String]) -> bool {
-    texts.iter().any(|text| text.contains('\0'))
+fn has_nul(strings: &[String]) -> bool {
+    strings.iter().any(|text| text.contains('\0'))
 }
 
 /// Returns the strings of an optional array.
 fn optional_strings(table: &Table, key: &str) -> Result<Option<Vec<String>>, TableError> {
     let is_set = table.get(key).is_some();
-    is_set.then(|| table.texts(key)).transpose()
+    is_set.then(|| table.strings(key)).transpose()
 }
 
 impl ProgramSpec {
@@ -287,7 +287,7 @@ impl ProgramSpec {
         });
         let shutdown_timeout_s = table.optional("program.shutdown_timeout_s")?;
         Ok(Some(Self {
-            command: table.texts("program.command")?,
+            command: table.strings("program.command")?,
             folder: table.value("program.folder")?,
             variables: pairs.ok_or_else(|| table.unknown("program.variables", "NAME=value"))?,
             framework: framework.transpose()?,

@@ -6,14 +6,14 @@ use std::path::Path;
 use muster_cluster::error_chain;
 use muster_proto::{convert, v1};
 use muster_trainer::checkpoint;
-use v1::rank_order::Order;
+use v1::rank_directive::Directive;
 use v1::to_rank::Message;
 
 /// Returns the commit notification in `message`, if it contains one.
 pub(crate) fn from_message(message: &Message) -> Option<v1::CheckpointCommitted> {
     match message {
-        Message::Order(v1::RankOrder {
-            order: Some(Order::Committed(committed)),
+        Message::Directive(v1::RankDirective {
+            directive: Some(Directive::Committed(committed)),
             ..
         }) => Some(committed.clone()),
         _ => None,
@@ -23,15 +23,17 @@ pub(crate) fn from_message(message: &Message) -> Option<v1::CheckpointCommitted>
 /// Writes a checkpoint's description next to its files. Only rank 0 receives the description. A
 /// write failure is only logged, because the replicated log has the same information.
 pub(crate) fn describe(committed: &v1::CheckpointCommitted, folder: &Path) {
-    let Some(note) = &committed.note else { return };
-    let (Some(manifest), Ok(job)) = (&note.manifest, convert::job_name(&note.job)) else {
+    let Some(metadata) = &committed.metadata else {
+        return;
+    };
+    let (Some(manifest), Ok(job)) = (&metadata.manifest, convert::job_name(&metadata.job)) else {
         return;
     };
     let description = checkpoint::Description {
         job,
-        settings: convert::table_from_proto(note.settings.clone().unwrap_or_default()),
+        settings: convert::table_from_proto(metadata.settings.clone().unwrap_or_default()),
         manifest: manifest.clone().into(),
-        stamp_ms: note.stamp_ms,
+        stamp_ms: metadata.stamp_ms,
     };
     if let Err(error) = checkpoint::describe(folder, &description) {
         let (step, error) = (description.manifest.step.0, error_chain(&error));

@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 use muster_collective::OnSent;
 use muster_proto::v1;
 use muster_rank_engine::process::LifecyclePoint;
-use v1::rank_order::Order;
+use v1::rank_directive::Directive;
 use v1::to_rank::Message;
 
 use crate::shared::Shared;
@@ -54,8 +54,8 @@ pub(crate) fn hit_lifecycle(shared: &Shared, point: LifecyclePoint) {
         LifecyclePoint::Backward(shard) => return hit(shared, &format!("backward {shard}")),
         LifecyclePoint::Sum => "sum",
         LifecyclePoint::Ready => "ready",
-        LifecyclePoint::Rendezvous => "meet",
-        LifecyclePoint::Recovered => "healed",
+        LifecyclePoint::Rendezvous => "before rendezvous",
+        LifecyclePoint::Recovered => "recovered",
         LifecyclePoint::Reduce => "reduce",
         LifecyclePoint::Reduced => "reduced",
         LifecyclePoint::Update => "update",
@@ -78,17 +78,17 @@ pub(crate) fn hit(shared: &Shared, failpoint: &str) {
 }
 
 /// Returns the name of the failpoint that is hit after a coordinator command, if it has one.
-pub(crate) fn after_order(message: &Message) -> Option<&'static str> {
+pub(crate) fn after_directive(message: &Message) -> Option<&'static str> {
     listener()?;
-    let Message::Order(order) = message else {
+    let Message::Directive(directive) = message else {
         return None;
     };
-    match order.order.as_ref()? {
-        Order::Peers(_) => Some("told peers"),
-        Order::Close(_) => Some("told to close"),
-        Order::Pause(_) => Some("told to pause"),
-        Order::Stop(_) => Some("told to stop"),
-        Order::Committed(_) | Order::Dismiss(_) | Order::Follow(_) => None,
+    match directive.directive.as_ref()? {
+        Directive::Peers(_) => Some("peers received"),
+        Directive::Close(_) => Some("close requested"),
+        Directive::Pause(_) => Some("pause requested"),
+        Directive::Stop(_) => Some("stop requested"),
+        Directive::Committed(_) | Directive::Exit(_) | Directive::Follow(_) => None,
     }
 }
 

@@ -44,7 +44,7 @@ pub(crate) fn run_lifecycle(
     let (feed, feed_address) = feed.map_err(|error| cannot_listen(host, &error))?;
     let ready = v1::Ready {
         address: listener.addr().to_string(),
-        feed: feed_address.to_string(),
+        replication_address: feed_address.to_string(),
     };
     let process = RankProcess::new(ProcessResources {
         shared: Arc::clone(shared),
@@ -70,7 +70,7 @@ pub(crate) fn run_lifecycle(
 /// Returns the credentials for the connections that replicate training state to standby processes.
 /// They are used both when sending and when receiving.
 fn identity(assignment: &v1::Assignment) -> Result<FeedIdentity, RankError> {
-    let token: [u8; 16] = assignment.feed_token[..]
+    let token: [u8; 16] = assignment.replication_token[..]
         .try_into()
         .map_err(|_| RankError::Failed("the job's token is not 16 bytes long".to_owned()))?;
     Ok(FeedIdentity {

@@ -192,7 +192,7 @@ fn read_orders(shared: &Shared, control: &mut TcpStream, folder: &Path) {
             }
         };
         let (failpoint, committed) = (
-            failpoints::after_order(&message),
+            failpoints::after_directive(&message),
             committed::from_message(&message),
         );
         if let Some(committed) = &committed {

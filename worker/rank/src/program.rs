@@ -139,7 +139,7 @@ pub(crate) fn run_lifecycle(
     prepared.map_err(|error| keeper_lost(&error))?;
     let ready = Report::Ready(v1::Ready {
         address: address.clone(),
-        feed: address,
+        replication_address: address,
     });
     shared.update(|control| control.report(ready));
     let next_world = || shared.wait_for(|control| control.next_world().map(Ok));

@@ -22,7 +22,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Sends messages over the control stream of a worker.
-type Orders = mpsc::UnboundedSender<Result<v1::ToWorker, Status>>;
+type Directives = mpsc::UnboundedSender<Result<v1::ToWorker, Status>>;
 
 /// A coordinator that is the leader if `leader` is its own address. Otherwise it rejects workers
 /// and redirects them to the leader.
@@ -30,7 +30,7 @@ struct FakeCoordinator {
     address: String,
     leader: watch::Receiver<String>,
     /// Receives the control streams that this coordinator accepts.
-    accepted_streams: mpsc::UnboundedSender<(String, Orders)>,
+    accepted_streams: mpsc::UnboundedSender<(String, Directives)>,
     num_rejected: Arc<AtomicUsize>,
 }
 
@@ -60,8 +60,8 @@ impl Workers for FakeCoordinator {
         let (sender, receiver) = mpsc::unbounded_channel();
         // The test may have finished already.
         let _ = self.accepted_streams.send((self.address.clone(), sender));
-        let orders = UnboundedReceiverStream::new(receiver);
-        Ok(Response::new(Box::pin(orders)))
+        let directives = UnboundedReceiverStream::new(receiver);
+        Ok(Response::new(Box::pin(directives)))
     }
 
     async fn bulk(
@@ -75,8 +75,8 @@ impl Workers for FakeCoordinator {
 
 /// Several coordinators, and a worker that is looking for the leader.
 struct Group {
-    accepted_streams: mpsc::UnboundedReceiver<(String, Orders)>,
-    sender: mpsc::UnboundedSender<(String, Orders)>,
+    accepted_streams: mpsc::UnboundedReceiver<(String, Directives)>,
+    sender: mpsc::UnboundedSender<(String, Directives)>,
     cancel: CancellationToken,
     /// The events that the connection task sends. These tests read them in place of the worker.
     events: Option<mpsc::UnboundedReceiver<TaskEvent>>,
@@ -123,7 +123,7 @@ impl Group {
     }
 
     /// Returns the next coordinator that accepts the worker, and its control stream.
-    async fn next_accepted(&mut self) -> (String, Orders) {
+    async fn next_accepted(&mut self) -> (String, Directives) {
         let next_accepted = tokio::time::timeout(TEST_TIMEOUT, self.accepted_streams.recv()).await;
         next_accepted
             .expect("a coordinator accepts the worker in time")
@@ -157,20 +157,20 @@ async fn worker_finds_the_leader_and_follows_leader_changes() {
     let (c, _) = group.start(&leader).await;
     leader.send_replace(b.clone());
     group.join(&[&a, &dead_address().await]);
-    let (accepted_by, orders) = group.next_accepted().await;
+    let (accepted_by, directives) = group.next_accepted().await;
     assert_eq!(accepted_by, b);
     let rejected_before = num_rejected.load(Ordering::Relaxed);
 
     leader.send_replace(c.clone());
-    orders.send(Err(leader::not_leader(Some(&c)))).unwrap();
-    let (accepted_by, orders) = group.next_accepted().await;
+    directives.send(Err(leader::not_leader(Some(&c)))).unwrap();
+    let (accepted_by, directives) = group.next_accepted().await;
     assert_eq!(accepted_by, c);
     assert_eq!(num_rejected.load(Ordering::Relaxed), rejected_before);
 
     // The leader exits without naming a successor, but the configured coordinators know the new
     // leader.
     leader.send_replace(b.clone());
-    drop(orders);
+    drop(directives);
     assert_eq!(group.next_accepted().await.0, b);
 }
 
@@ -210,10 +210,10 @@ async fn task_events() -> Vec<&'static str> {
     let (b, _) = group.start(&leader).await;
     leader.send_replace(b.clone());
     group.join(&[&a]);
-    let (_, orders) = group.next_accepted().await;
+    let (_, directives) = group.next_accepted().await;
     // If that was slow, the worker may have disconnected and reconnected already.
-    let _ = orders.send(Err(Status::unavailable("shutting down")));
-    drop(orders);
+    let _ = directives.send(Err(Status::unavailable("shutting down")));
+    drop(directives);
     group.next_accepted().await;
     let receiver = group.events.as_mut().unwrap();
     let mut events = Vec::new();

@@ -79,10 +79,10 @@ impl Registration {
     /// Incarnation numbers come from the clock. A number can therefore be too low if the state
     /// directory was lost and the clock has since been set back.
     pub(super) fn bump_incarnation(&mut self, refused: &v1::Refused) -> bool {
-        if refused.outranked_by == 0 {
+        if refused.newer_incarnation == 0 {
             return false;
         }
-        self.incarnation.number = refused.outranked_by.saturating_add(1);
+        self.incarnation.number = refused.newer_incarnation.saturating_add(1);
         tracing::warn!(
             "the coordinator knows a newer incarnation of this worker that is not recorded \
              here; starting a new incarnation"
@@ -118,7 +118,7 @@ mod tests {
             "a rejection for another reason changes nothing"
         );
         let rejection = v1::Refused {
-            outranked_by: 9,
+            newer_incarnation: 9,
             ..v1::Refused::default()
         };
         assert!(registration.bump_incarnation(&rejection));

@@ -66,7 +66,7 @@ impl EventLoop {
             .filter(|_| self.graceful_shutdown.is_some())
         {
             // A closed stream is reported by a separate event.
-            let _ = control.send(ToCoordinator::Leaves(v1::Leaves {}));
+            let _ = control.send(ToCoordinator::ShuttingDown(v1::ShuttingDown {}));
         }
     }
 

@@ -42,10 +42,10 @@ impl Predict {
             is_for_spreadsheet: self.spreadsheet,
         };
         ignore_broken_pipe(
-            predict(&model, &self.data, form, &mut out).and_then(|remarks| {
-                remarks
+            predict(&model, &self.data, form, &mut out).and_then(|notices| {
+                notices
                     .iter()
-                    .for_each(|remark| eprint_line(&format!("warning: {remark}")));
+                    .for_each(|notice| eprint_line(&format!("warning: {notice}")));
                 Ok(out.flush()?)
             }),
         )

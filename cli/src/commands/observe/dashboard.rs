@@ -92,14 +92,14 @@ fn resolve_job(text: &str) -> Result<ParsedJob, String> {
         (min, max) if min == max => format!("{max} ranks"),
         (min, max) => format!("{min} to {max} ranks"),
     };
-    let settings = spec.work.table.settings();
+    let settings = spec.table().settings();
     let settings = settings.iter().filter(|(key, _)| *key != "data.digest");
     let settings = settings.map(|(key, entry)| format!("{key} = {}", entry.text));
     Ok(ParsedJob {
         job: spec.name.to_string(),
         summary_lines: [workers]
             .into_iter()
-            .chain(request.job.remarks.clone())
+            .chain(request.job.notices.clone())
             .chain(settings)
             .collect(),
         submit: request.to_proto(),

@@ -86,9 +86,9 @@ impl Init {
         }
         request
             .job
-            .remarks
+            .notices
             .iter()
-            .for_each(|remark| eprint_line(remark));
+            .for_each(|notice| eprint_line(notice));
         for warning in warnings {
             eprint_line(&format!("warning: {warning}"));
         }

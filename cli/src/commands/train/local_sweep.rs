@@ -89,8 +89,7 @@ impl Train {
             .filter(|_| !self.job.fresh)
             .unwrap_or_default();
         let new: Settings = spec
-            .work
-            .table
+            .table()
             .settings()
             .iter()
             .map(|(key, entry)| (key.to_owned(), entry.text.clone()))
@@ -166,7 +165,7 @@ impl Train {
         }
         let by_accuracy = jobs
             .iter()
-            .all(|job| job.request.job.spec.work.table.get("train.best") == Some("accuracy"));
+            .all(|job| job.request.job.spec.table().get("train.best") == Some("accuracy"));
         summaries.sort_by(|a, b| a.compare_quality(b, by_accuracy));
         runs::print(&summaries, self.local.is_json());
         if summaries

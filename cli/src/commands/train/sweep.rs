@@ -57,10 +57,10 @@ pub(crate) fn variants(
         let request = jobfile::prepare_text(&text, &job, runs_dir, |_| Ok(None))?;
         request
             .job
-            .remarks
+            .notices
             .iter()
-            .filter(|remark| printed.insert((*remark).clone()))
-            .for_each(|remark| eprint_line(remark));
+            .filter(|notice| printed.insert((*notice).clone()))
+            .for_each(|notice| eprint_line(notice));
         Ok(Variant {
             values,
             set: job.set,
@@ -89,7 +89,7 @@ fn swept_values(setting: &str) -> Option<(&str, Vec<&str>)> {
     let values: Vec<&str> = values.map(str::trim).collect();
     let is_text = matches!(
         kind,
-        Kind::Text | Kind::Texts | Kind::Path | Kind::TextOrNumber
+        Kind::Text | Kind::TextList | Kind::Path | Kind::TextOrNumber
     );
     (values.len() > 1 && !is_text).then_some((key.trim(), values))
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_proto::event::What;
+use muster_proto::event::EventKind;
 
 /// A loss above this fraction of the chance-level loss is no better than guessing.
 const CHANCE_LEVEL_RATIO: f64 = 0.98;
@@ -48,8 +48,8 @@ impl LearningCheck {
         }
     }
 
-    pub(super) fn record(&mut self, event: &What) {
-        let What::Step {
+    pub(super) fn record(&mut self, event: &EventKind) {
+        let EventKind::Step {
             step,
             loss,
             learning_rate,
@@ -186,7 +186,7 @@ mod tests {
                 "learning_rate":0.5,"grad_norm":1.0,"generation":1,"total_steps":9,"wall_ms":1.0,
                 "contribute_ms":1.0,"reduce_ms":1.0,"update_ms":1.0}}"#
             );
-            serde_json::from_str::<What>(&json).unwrap()
+            serde_json::from_str::<EventKind>(&json).unwrap()
         };
         let mut learning = LearningCheck::with_classes(10);
         for loss in ["null", "0.01", "null", "0.01"] {

@@ -1,6 +1,6 @@
 //! Tracks a run's progress and estimated time remaining, formatted to fit 80 columns.
 
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 
 /// The weight of the newest step in the smoothed step time.
 const SMOOTHING: f64 = 0.05;
@@ -25,7 +25,7 @@ pub(super) struct Progress {
 impl Progress {
     /// Records an event and returns whether a progress line is due.
     pub(super) fn record(&mut self, event: &Event) -> bool {
-        let What::Step {
+        let EventKind::Step {
             step,
             total_steps,
             loss,

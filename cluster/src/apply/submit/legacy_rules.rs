@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::{Answer, Effect, Refusal, new_job};
+use super::{CommandResult, Effect, Refusal, new_job};
 use crate::ids::Step;
 use crate::job::JobSpec;
 use crate::job::spec::WorkersSpec;
@@ -13,7 +13,11 @@ use crate::state::{ClusterState, OutcomeKind, Phase};
 impl ClusterState {
     /// Handles a submission. Refuses any change to the job's identity (the fingerprint of the
     /// settings that affect results).
-    pub(super) fn submit_by_legacy_rules(&mut self, is_fresh: bool, spec: JobSpec) -> Answer {
+    pub(super) fn submit_by_legacy_rules(
+        &mut self,
+        is_fresh: bool,
+        spec: JobSpec,
+    ) -> CommandResult {
         let name = spec.name.clone();
         let Some(job) = self.jobs.get_mut(&name).map(Arc::make_mut) else {
             self.restore_job(name.clone(), new_job(spec, self.stamp_ms));
@@ -29,7 +33,7 @@ impl ClusterState {
             job.manifests.clear();
         } else {
             if job.spec.work.identity != spec.work.identity {
-                let changes = job.spec.work.table.changed(&spec.work.table);
+                let changes = job.spec.table().changed(spec.table());
                 return Err(Refusal::IdentityMismatch { job: name, changes });
             }
             if !job.is_over() {

@@ -85,7 +85,7 @@ impl Action {
             }
             2 => Command::Stop {
                 job: name,
-                why: if self.fresh {
+                reason: if self.fresh {
                     StopReason::Interrupted
                 } else {
                     StopReason::Cancelled
@@ -206,10 +206,10 @@ proptest! {
             let before = state.clone();
             let stamped = action.stamped(&state);
             let is_rejection = matches!(stamped.command, Command::RejectManifest { .. });
-            let answer = state.apply(stamped);
+            let response = state.apply(stamped);
             prop_assert!(state.stamp_ms >= before.stamp_ms);
             prop_assert!(state.stamp_ms >= action.stamp_ms);
-            if answer.is_err() {
+            if response.is_err() {
                 prop_assert_eq!(format!("{:?}", state.jobs), format!("{:?}", before.jobs));
             }
             let (old, new) = (counters(&before), counters(&state));
@@ -240,8 +240,8 @@ proptest! {
                 Command::StartWorld { world, .. } if world.recovery.is_some()
             );
             let _ = state.apply(stamped);
-            // A retry gets the original answer but starts nothing, so count ledger entries instead
-            // of answers.
+            // A retry gets the original response but starts nothing, so count ledger entries
+            // instead of answers.
             if is_recovery && num_worlds(&state) != before {
                 *num_recoveries.entry(name).or_default() += 1;
             }
@@ -288,14 +288,14 @@ proptest! {
         }
         let mut stamped = action.stamped(&state);
         stamped.request = Some([255; 16]);
-        let message = |answer: Answer| answer.map_err(|refusal| refusal.to_string());
-        let answer = message(state.apply(stamped.clone()));
+        let message = |response: CommandResult| response.map_err(|refusal| refusal.to_string());
+        let response = message(state.apply(stamped.clone()));
         between.truncate(20);
         for action in between {
             let _ = state.apply(action.stamped(&state));
         }
         let jobs = format!("{:?} {:?}", state.jobs, state.nodes);
-        prop_assert_eq!(message(state.apply(stamped)), answer);
+        prop_assert_eq!(message(state.apply(stamped)), response);
         prop_assert_eq!(format!("{:?} {:?}", state.jobs, state.nodes), jobs);
     }
 }

@@ -25,7 +25,7 @@ fn submit_as(
     state: &mut ClusterState,
     overrides: &[&str],
     change: impl FnOnce(&mut Submission),
-) -> Answer {
+) -> CommandResult {
     apply(state, submit_with("a", overrides, change))
 }
 
@@ -36,7 +36,7 @@ fn commit(state: &mut ClusterState, step: u64) {
     apply(state, Command::CommitManifest { job, manifest }).unwrap();
 }
 
-fn queued(from: u64) -> Answer {
+fn queued(from: u64) -> CommandResult {
     Ok(Effect::Queued {
         job: job("a"),
         from: Step(from),
@@ -183,7 +183,7 @@ fn fresh_start_keeps_old_checkpoints_until_it_commits_a_new_one() {
     );
     let stop = Command::Stop {
         job: job("a"),
-        why: StopReason::Cancelled,
+        reason: StopReason::Cancelled,
     };
     apply(&mut state, stop).unwrap();
     assert_eq!(
@@ -210,14 +210,14 @@ fn fresh_start_keeps_old_checkpoints_until_it_commits_a_new_one() {
 fn job_without_known_checkpoints_resumes_from_found_ones() {
     let submit_found = |overrides: &[&str], found: Option<Box<FoundCheckpoints>>, fresh| {
         let mut state = ClusterState::default();
-        let answer = submit_as(&mut state, overrides, |submission| {
+        let response = submit_as(&mut state, overrides, |submission| {
             (submission.found, submission.fresh) = (found, fresh);
         });
-        (state, answer)
+        (state, response)
     };
-    let (mut state, answer) =
+    let (mut state, response) =
         submit_found(&[LOWER_RATE], found_checkpoints(&[], &[10, 20, 30]), false);
-    assert_eq!(answer, queued(30));
+    assert_eq!(response, queued(30));
     let job_state = &state.jobs[&job("a")];
     // Only the newest `checkpoint.keep` checkpoints are adopted. They get the lowest history id.
     let steps: Vec<_> = job_state
@@ -232,10 +232,10 @@ fn job_without_known_checkpoints_resumes_from_found_ones() {
     assert!(job_state.ledger[0].reason.contains("learning_rate was 0.1"));
     commit(&mut state, 31);
 
-    let (_, answer) = submit_found(&[], found_checkpoints(&["train.seed=9"], &[30]), false);
-    assert_eq!(answer, queued(0), "the checkpoints belong to another job");
-    let (_, answer) = submit_found(&[], found_checkpoints(&[], &[30]), true);
-    assert_eq!(answer, queued(0), "a fresh start ignores the checkpoints");
+    let (_, response) = submit_found(&[], found_checkpoints(&["train.seed=9"], &[30]), false);
+    assert_eq!(response, queued(0), "the checkpoints belong to another job");
+    let (_, response) = submit_found(&[], found_checkpoints(&[], &[30]), true);
+    assert_eq!(response, queued(0), "a fresh start ignores the checkpoints");
     // Checkpoints set aside by a fresh start belong to another job and do not hide the found ones.
     let mut state = stopped_job(&[], OutcomeKind::Interrupted);
     let seed = ["train.seed=9"];
@@ -245,16 +245,16 @@ fn job_without_known_checkpoints_resumes_from_found_ones() {
     );
     start(&mut state, "a", false).unwrap();
     apply(&mut state, finish("a", 2, OutcomeKind::Failed)).unwrap();
-    let answer = submit_as(&mut state, &seed, |submission| {
+    let response = submit_as(&mut state, &seed, |submission| {
         submission.found = found_checkpoints(&seed, &[90]);
     });
-    assert_eq!(answer, queued(90));
+    assert_eq!(response, queued(90));
     // Checkpoints in the replicated state take precedence.
     let mut state = stopped_job(&[], OutcomeKind::Interrupted);
-    let answer = submit_as(&mut state, &[], |submission| {
+    let response = submit_as(&mut state, &[], |submission| {
         submission.found = found_checkpoints(&[], &[90]);
     });
-    assert_eq!(answer, queued(40));
+    assert_eq!(response, queued(40));
 }
 
 /// Marks a submission as a log entry of the first released build.

@@ -209,7 +209,7 @@ fn read(kind: Kind, item: &Item) -> Option<Value> {
             values.collect::<Option<Vec<i64>>>().map(Value::Integers)
         }
         Kind::Flag => item.as_bool().map(Value::Flag),
-        Kind::Texts => read_strings(item).map(Value::Texts),
+        Kind::TextList => read_strings(item).map(Value::TextList),
         Kind::TextOrNumber => text().or_else(integer).or_else(number),
     }
 }

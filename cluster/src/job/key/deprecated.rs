@@ -1,6 +1,8 @@
-//! The former names of [`Key`]'s methods and of [`Affects`], for code written against a release.
+//! The former names of items that declare and read job file keys, for code written against a
+//! release.
 
-use super::{Affects, Key};
+use super::{Affects, Key, Kind};
+use crate::job::{Table, TableError, TrainingSettings};
 
 /// Deprecated name of [`Affects`].
 #[deprecated(note = "renamed to `Affects`")]
@@ -11,6 +13,28 @@ impl Affects {
     #[deprecated(note = "renamed to `StopOrReports`")]
     #[expect(non_upper_case_globals, reason = "stands in for a variant")]
     pub const Course: Self = Self::StopOrReports;
+}
+
+/// Deprecated name of [`TrainingSettings`].
+#[deprecated(note = "renamed to `TrainingSettings`")]
+pub type Work = TrainingSettings;
+
+impl Kind {
+    /// Deprecated name of [`Kind::TextList`].
+    #[deprecated(note = "renamed to `TextList`")]
+    #[expect(non_upper_case_globals, reason = "stands in for a variant")]
+    pub const Texts: Self = Self::TextList;
+}
+
+impl Table {
+    /// Deprecated name of [`Table::strings`].
+    ///
+    /// # Errors
+    /// See [`Table::strings`].
+    #[deprecated(note = "renamed to `strings`")]
+    pub fn texts(&self, key: &str) -> Result<Vec<String>, TableError> {
+        self.strings(key)
+    }
 }
 
 impl Key {

@@ -18,7 +18,7 @@ use super::ranks::{Ranks, segments_assigned_to};
 use crate::command::{Command, Stamped};
 use crate::ids::{Incarnation, JobName, RankId, WorkerName};
 use crate::plan::{
-    CloseOrder, CloseReport, Observed, ObservedWorld, ProcessTimings, Standby, Timeouts, plan,
+    CloseDirective, CloseReport, Observed, ObservedWorld, ProcessTimings, Standby, Timeouts, plan,
 };
 use crate::state::{
     ClusterState, DeviceLocation, Job, OutcomeKind, Phase, RecoveryPlan, StopReason, World,
@@ -131,10 +131,7 @@ impl Cluster {
             }
             14 => {
                 let reason = StopReason::Cancelled;
-                self.apply(Command::Stop {
-                    job: name,
-                    why: reason,
-                });
+                self.apply(Command::Stop { job: name, reason });
             }
             15 => {
                 let step = job_state.committed_step().0 + 1;
@@ -277,7 +274,8 @@ impl Cluster {
             }
         }
         for (name, closing) in &decisions.closing {
-            if let (CloseOrder::AfterStep(reason), None) = (closing, decisions.waits.get(name)) {
+            if let (CloseDirective::AfterStep(reason), None) = (closing, decisions.waits.get(name))
+            {
                 self.check_close_has_effect(name, reason)?;
             }
         }
@@ -340,10 +338,10 @@ impl Cluster {
             .expect("the world is observed");
         for rank in (0u32..).map(RankId).take(world.ranks.len()) {
             let closed = CloseReport {
-                why: reason.to_owned(),
+                reason: reason.to_owned(),
                 paused: true,
                 step: Some(world.first_step.next()),
-                kept: segments_assigned_to(world, rank),
+                segments: segments_assigned_to(world, rank),
                 ..CloseReport::default()
             };
             observations.closed.insert(rank, closed);

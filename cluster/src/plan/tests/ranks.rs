@@ -151,7 +151,7 @@ impl Ranks {
         let process = world.ranks[rank.0 as usize].process;
         let state = self.jobs[name][&process].clone();
         CloseReport {
-            why: "ordered to close".to_owned(),
+            reason: "ordered to close".to_owned(),
             paused: false,
             lost: Vec::new(),
             suspects: Vec::new(),
@@ -159,7 +159,7 @@ impl Ranks {
             shards: state.shards,
             has_reduced: state.has_reduced,
             evaluated: state.evaluated,
-            kept: state.segments,
+            segments: state.segments,
             has_current_parameters: !state.is_partial,
         }
     }

@@ -1,6 +1,6 @@
 //! Parses and runs scenarios: text files of cluster events and the leader's responses.
 //!
-//! A block lists events, one per line. The results follow `----`: the answer to each command, and
+//! A block lists events, one per line. The results follow `----`: the response to each command, and
 //! then the planner's decisions. Decisions are applied immediately, until the planner has no more.
 //! The interpreter stands in for the leader's observations: it tracks which workers are silent, how
 //! long a job has waited for more workers, and how long ranks have taken to report. A world is a
@@ -53,7 +53,7 @@ use std::fmt::Write as _;
 use crate::command::{Command, Stamped};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, Step};
 use crate::plan::{
-    CloseOrder, Observed, ObservedWorld, Plan, ProcessTimings, Standby, Timeouts, plan,
+    CloseDirective, Observed, ObservedWorld, Plan, ProcessTimings, Standby, Timeouts, plan,
 };
 use crate::state::{ClusterState, OutcomeKind, Phase, StopReason, World};
 use crate::testing::{gpus, job, manifest, node, outcome, submit_with, worker};
@@ -152,7 +152,7 @@ impl Scenario {
             "stop" => self.command(
                 Command::Stop {
                     job: job(name),
-                    why: StopReason::Cancelled,
+                    reason: StopReason::Cancelled,
                 },
                 out,
             ),
@@ -354,7 +354,7 @@ impl Scenario {
         speed.num_steps = line.number("steps").unwrap_or(16).try_into().unwrap();
     }
 
-    fn apply(&mut self, command: Command) -> crate::apply::Answer {
+    fn apply(&mut self, command: Command) -> crate::apply::CommandResult {
         self.state.apply(Stamped {
             stamp_ms: self.now_ms,
             request: None,
@@ -425,8 +425,8 @@ impl Scenario {
     fn print_waits(&mut self, decisions: &Plan, out: &mut String) {
         for (name, closing) in &decisions.closing {
             let (timing, reason) = match closing {
-                CloseOrder::Now(reason) => ("now", reason),
-                CloseOrder::AfterStep(reason) => ("after the step", reason),
+                CloseDirective::Now(reason) => ("now", reason),
+                CloseDirective::AfterStep(reason) => ("after the step", reason),
             };
             // The reason for waiting already starts with the reason for closing.
             let reason = decisions

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use muster_cluster::apply::{Answer, Refusal};
+use muster_cluster::apply::{CommandResult, Refusal};
 use muster_cluster::command::{Command, Outcome, OutcomeKind, StopReason};
 use muster_cluster::ids::{Incarnation, RankId, Step, WorkerName};
 use muster_cluster::plan;
@@ -125,7 +125,7 @@ impl Coordinator {
     pub(super) fn complete_leader_proposal(
         &mut self,
         proposal: u64,
-        answer: &Answer,
+        response: &CommandResult,
         outputs: &mut Vec<Output>,
     ) {
         let kind = self
@@ -135,7 +135,7 @@ impl Coordinator {
             .map(|(kind, _)| kind.clone());
         let Some(kind) = kind else { return };
         self.in_flight.remove(&kind);
-        let Err(refusal) = answer else { return };
+        let Err(refusal) = response else { return };
         match kind {
             ProposalKind::Register(session) => self.refuse(session, refusal.to_string(), outputs),
             // Forget the files of a refused checkpoint, or it would be proposed forever.

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use muster_cluster::apply::{Answer, Effect};
+use muster_cluster::apply::{CommandResult, Effect};
 use muster_cluster::command::{Command, Stamped};
 use muster_cluster::ids::JobName;
 use muster_proto::convert::{BadMessage, LogEntry};
@@ -27,7 +27,7 @@ impl Coordinator {
         match LogEntry::decode(data) {
             Ok(LogEntry::Command(stamped)) => self.apply_command(stamped, request, outputs),
             Ok(LogEntry::Records(records)) => self.apply_records(records, request, outputs),
-            Ok(LogEntry::Seen(member)) => {
+            Ok(LogEntry::MemberAnnounced(member)) => {
                 self.in_flight
                     .retain(|_, proposal| Some(*proposal) != request);
                 self.members.apply_announcement(member);
@@ -55,12 +55,12 @@ impl Coordinator {
             *spec = self.resolve_submission(submission, None).ok();
         }
         if let Some(id) = stamped.request
-            && self.state.answer_to(id).is_some()
+            && self.state.response_to(id).is_some()
         {
             // The client retried before its first entry was applied. The duplicate changes nothing
             // and publishes no event.
-            let answer = self.state.apply(stamped);
-            return self.finish_proposal(request, answer, outputs);
+            let response = self.state.apply(stamped);
+            return self.finish_proposal(request, response, outputs);
         }
         let name = stamped.command.job();
         if let Some(name) = &name
@@ -106,8 +106,8 @@ impl Coordinator {
             }
             _ => None,
         };
-        let answer = self.state.apply(stamped);
-        if self.is_leader && answer.is_ok() {
+        let response = self.state.apply(stamped);
+        if self.is_leader && response.is_ok() {
             match &command {
                 Some(Command::StartWorld { job, world, .. }) => {
                     self.track_next_world(job, last_world.as_ref(), world);
@@ -120,28 +120,38 @@ impl Coordinator {
                 _ => {}
             }
         }
-        self.publish_events(command.as_ref(), &answer, outputs);
+        self.publish_events(command.as_ref(), &response, outputs);
         if self.is_leader
-            && answer.is_ok()
+            && response.is_ok()
             && let Some(Command::StartWorld { job, world, .. }) = &command
         {
             self.observe_ranks(job, world);
         }
-        self.finish_proposal(request, answer, outputs);
+        self.finish_proposal(request, response, outputs);
     }
 
     /// Delivers the result of an applied proposal to the client or leader task that made it.
-    fn finish_proposal(&mut self, request: Option<u64>, answer: Answer, outputs: &mut Vec<Output>) {
+    fn finish_proposal(
+        &mut self,
+        request: Option<u64>,
+        response: CommandResult,
+        outputs: &mut Vec<Output>,
+    ) {
         let Some(proposal) = request else { return };
-        self.complete_leader_proposal(proposal, &answer, outputs);
+        self.complete_leader_proposal(proposal, &response, outputs);
         if let Some(PendingReply::Command(reply_to)) = self.pending_replies.remove(&proposal) {
-            self.send_answer(reply_to, answer, outputs);
+            self.send_answer(reply_to, response, outputs);
         }
     }
 
-    /// Sends a client the answer to its command.
-    pub(super) fn send_answer(&self, reply_to: ReplyTo, answer: Answer, outputs: &mut Vec<Output>) {
-        let first_event = match &answer {
+    /// Sends a client the response to its command.
+    pub(super) fn send_answer(
+        &self,
+        reply_to: ReplyTo,
+        response: CommandResult,
+        outputs: &mut Vec<Output>,
+    ) {
+        let first_event = match &response {
             Ok(
                 Effect::Queued { job, .. }
                 | Effect::AlreadyRunning { job }
@@ -152,7 +162,7 @@ impl Coordinator {
             _ => 0,
         };
         let reply = Reply::Applied {
-            answer,
+            response,
             first_event,
         };
         outputs.push(Output::Reply { reply_to, reply });

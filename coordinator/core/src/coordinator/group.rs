@@ -169,7 +169,7 @@ impl Coordinator {
         outputs: &mut Vec<Output>,
     ) {
         let (Change::AddLearner(id) | Change::Promote(id) | Change::Remove(id)) = change;
-        let data = convert::member_bytes(&v1::Member {
+        let data = convert::encode_member(&v1::Member {
             id: id.0,
             address,
             store_id: Vec::new(),
@@ -203,7 +203,7 @@ impl Coordinator {
             if !self.in_flight.contains_key(&kind) {
                 let proposal = self.next_proposal();
                 self.in_flight.insert(kind, proposal);
-                self.propose_entry(proposal, LogEntry::Seen(announcement), outputs);
+                self.propose_entry(proposal, LogEntry::MemberAnnounced(announcement), outputs);
             }
         }
         if self.replica.mark().membership.learners.is_empty()
@@ -346,7 +346,7 @@ impl Coordinator {
         outputs: &mut Vec<Output>,
     ) {
         self.snapshots.record_applied(data.len());
-        let member = convert::member(data).unwrap_or_default();
+        let member = convert::decode_member(data).unwrap_or_default();
         if let Change::AddLearner(id) = change
             && membership.has(id)
             && self.members.get(id).is_none()

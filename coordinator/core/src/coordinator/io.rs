@@ -1,6 +1,6 @@
 //! The coordinator's inputs, outputs and replies to clients.
 
-use muster_cluster::apply::Answer;
+use muster_cluster::apply::CommandResult;
 use muster_cluster::command::{Command, RequestId};
 use muster_consensus::{Change, Entry, HardState, Membership, ReplicaId, SnapshotMeta};
 use muster_proto::event::Event;
@@ -138,7 +138,7 @@ pub enum Output {
     ToWorker {
         /// The worker's stream.
         session: Session,
-        /// An order, or the response to the worker's hello.
+        /// A directive, or the response to the worker's hello.
         message: v1::to_worker::Message,
     },
     /// Append an event to its job's stream. Every replica appends the same events in the same
@@ -208,7 +208,7 @@ pub enum Reply {
     /// The command was applied or refused.
     Applied {
         /// The command's effect, or the reason that it was refused.
-        answer: Answer,
+        response: CommandResult,
         /// For a submission, the position of the submission's first event in the job's event
         /// stream. Otherwise 0.
         first_event: u64,

@@ -9,25 +9,25 @@
 
 use std::sync::Arc;
 
-use muster_cluster::apply::{Answer, Effect};
+use muster_cluster::apply::{CommandResult, Effect};
 use muster_cluster::command::{Command, Outcome};
 use muster_cluster::ids::{Generation, History, JobName};
 use muster_cluster::state::{Job, Manifest, Phase};
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 
 use super::{Coordinator, Output, ms_to_seconds};
 use crate::goodput::LiveStatus;
 
 impl Coordinator {
     /// Publishes the events of an applied command. `command` is `None` for a submission, because
-    /// those events are built from `answer` alone.
+    /// those events are built from `response` alone.
     pub(super) fn publish_events(
         &mut self,
         command: Option<&Command>,
-        answer: &Answer,
+        response: &CommandResult,
         outputs: &mut Vec<Output>,
     ) {
-        let Ok(effect) = answer else { return };
+        let Ok(effect) = response else { return };
         let Some(name) = affected_job(effect) else {
             return;
         };
@@ -39,14 +39,14 @@ impl Coordinator {
             (Effect::Queued { from, .. }, _) => {
                 self.worlds.remove(name);
                 adopted = self.adopted_checkpoint_events(name, job);
-                What::Submitted {
+                EventKind::Submitted {
                     from_step: from.0,
                     workers: Some(job.spec.workers.max),
                 }
             }
             (Effect::WorldStarted { .. }, Some(Command::StartWorld { world, .. })) => {
                 let entry = job.ledger.last();
-                What::Generation {
+                EventKind::Generation {
                     generation: world.generation.0,
                     world_size: u32::try_from(world.ranks.len()).unwrap_or(u32::MAX),
                     from_step: world.first_step.0,
@@ -55,7 +55,7 @@ impl Coordinator {
                 }
             }
             (Effect::Distrusted { .. }, Some(Command::Distrust { worker, reason, .. })) => {
-                What::Distrusted {
+                EventKind::Distrusted {
                     worker: worker.to_string(),
                     reason: reason.clone(),
                 }
@@ -66,7 +66,7 @@ impl Coordinator {
             (
                 Effect::ManifestRejected { step, .. },
                 Some(Command::RejectManifest { reason, .. }),
-            ) => What::Damaged {
+            ) => EventKind::Damaged {
                 step: step.0,
                 reason: reason.clone(),
             },
@@ -115,7 +115,7 @@ impl Coordinator {
 
     /// Returns events for the checkpoints that a job imported at submission. Such checkpoints were
     /// not committed through this log, so they have no event yet.
-    fn adopted_checkpoint_events(&self, name: &JobName, job: &Job) -> Vec<(History, What)> {
+    fn adopted_checkpoint_events(&self, name: &JobName, job: &Job) -> Vec<(History, EventKind)> {
         let published = self.job_progress(name).map(|progress| &progress.committed);
         let is_published = |manifest: &Manifest| {
             let key = (manifest.history.0, manifest.step.0);
@@ -134,7 +134,7 @@ impl Coordinator {
         ms_to_seconds(self.state.stamp_ms)
     }
 
-    fn finished_event(&self, name: &JobName, job: &Job, outcome: &Outcome) -> What {
+    fn finished_event(&self, name: &JobName, job: &Job, outcome: &Outcome) -> EventKind {
         let progress = self.job_progress(name).cloned();
         let mut progress = progress.unwrap_or_default();
         let (now_s, state) = (self.time_s(), outcome.kind.as_str());
@@ -143,7 +143,7 @@ impl Coordinator {
             min_ranks: job.spec.workers.min,
             ..LiveStatus::default()
         });
-        What::Finished {
+        EventKind::Finished {
             state: state.to_owned(),
             step: outcome.step.0,
             steps_run: progress.steps_run,
@@ -174,8 +174,8 @@ fn to_json_line(event: &Event) -> String {
     line
 }
 
-fn checkpoint_event(manifest: &Manifest) -> What {
-    What::Checkpoint {
+fn checkpoint_event(manifest: &Manifest) -> EventKind {
+    EventKind::Checkpoint {
         step: manifest.step.0,
         path: manifest.folder.clone(),
         bytes: manifest.bytes(),

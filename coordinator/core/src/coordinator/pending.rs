@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 use muster_cluster::ids::JobName;
 use muster_consensus::ReplicaId;
 use muster_proto::v1;
-use v1::observation::What as Observed;
+use v1::observation::Kind as Observed;
 
 use super::io::ReplyTo;
 use crate::links::Session;
@@ -91,14 +91,14 @@ impl PendingObservations {
         let proposed = self.proposed.iter().flat_map(|(_, batch)| batch);
         let observations = self.queue.iter().chain(proposed);
         observations
-            .filter_map(|observation| match observation.what.as_ref()? {
+            .filter_map(|observation| match observation.kind.as_ref()? {
                 Observed::Record(record) if with_steps => job_name(record.key.as_ref()),
                 Observed::Record(_) => None,
-                Observed::Runs(runs) => job_name(runs.key.as_ref()),
+                Observed::Running(running) => job_name(running.key.as_ref()),
                 Observed::Lost(lost) => job_name(lost.key.as_ref()),
-                Observed::Arranged(arranged) => job_name(arranged.key.as_ref()),
+                Observed::Arrangement(arrangement) => job_name(arrangement.key.as_ref()),
                 Observed::Stalled(stalled) => job_name(stalled.key.as_ref()),
-                Observed::Unwritten(unwritten) => job_name(unwritten.key.as_ref()),
+                Observed::WriteFailure(write_failure) => job_name(write_failure.key.as_ref()),
             })
             .collect()
     }
@@ -117,7 +117,7 @@ impl PendingObservations {
 
     pub(super) fn push(&mut self, payload: Observed) {
         let observation = v1::Observation {
-            what: Some(payload),
+            kind: Some(payload),
         };
         // The log cannot accept a record this large, and a well-behaved rank never sends one.
         if observation.num_bytes() <= MAX_BATCH_BYTES {

@@ -1,6 +1,6 @@
-//! Orders from the leader to the workers. After every decision, the leader works out which orders
-//! the replicated state requires. It sends those that the worker's current stream has not carried
-//! yet.
+//! Directives from the leader to the workers. After every decision, the leader works out which
+//! directives the replicated state requires. It sends those that the worker's current stream has
+//! not carried yet.
 //!
 //! A job's *world* is its current process group. A *standby* is a process waiting to join a world.
 //!
@@ -11,20 +11,20 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::ids::{Generation, JobName, ProcessId, RankId, Step};
-use muster_cluster::plan::CloseOrder;
+use muster_cluster::plan::CloseDirective;
 use muster_cluster::state::{Job, Manifest, Phase, Placement, World};
 use muster_proto::{convert, v1};
-use v1::rank_order::Order;
+use v1::rank_directive::Directive;
 use v1::to_worker::Message;
 
 use super::{Coordinator, Output, SendBudget, Session};
-use crate::links::SentOrders;
+use crate::links::SentDirectives;
 use crate::ranks::WorldTracker;
 
 impl Coordinator {
-    /// Sends every required order that has not been sent yet. Messages that grow with the world
+    /// Sends every required directive that has not been sent yet. Messages that grow with the world
     /// size are limited by the send budget, so a large world receives them over several ticks.
-    pub(super) fn send_missing_orders(&mut self, outputs: &mut Vec<Output>) {
+    pub(super) fn send_missing_directives(&mut self, outputs: &mut Vec<Output>) {
         let send_budget = &mut self.send_budget;
         send_budget.has_backlog = false;
         for (name, job) in self.state.open_jobs() {
@@ -62,9 +62,15 @@ impl Coordinator {
                     .links
                     .get_for_incarnation(&location.worker, location.incarnation);
                 if let Some((session, link)) = link {
-                    let sent = link.sent_orders(name, placement.process);
+                    let sent = link.sent_directives(name, placement.process);
                     let mut messages = Vec::new();
-                    reconciler.orders_to_rank(rank, placement, sent, send_budget, &mut messages);
+                    reconciler.directives_to_rank(
+                        rank,
+                        placement,
+                        sent,
+                        send_budget,
+                        &mut messages,
+                    );
                     send(session, messages, outputs);
                 }
             }
@@ -73,11 +79,11 @@ impl Coordinator {
                     .links
                     .get_for_incarnation(&location.worker, location.incarnation);
                 if let Some((session, link)) = link {
-                    let sent = link.sent_orders(name, *process);
+                    let sent = link.sent_directives(name, *process);
                     let follow =
                         tracker.and_then(|tracker| tracker.follow_targets(*process, job, world));
                     let mut messages = Vec::new();
-                    reconciler.orders_to_standby(*process, follow, sent, &mut messages);
+                    reconciler.directives_to_standby(*process, follow, sent, &mut messages);
                     send(session, messages, outputs);
                 }
             }
@@ -86,7 +92,7 @@ impl Coordinator {
     }
 
     /// Dismisses ranks that have finished their job, and terminates processes that belong to no
-    /// job. Neither receives any further orders.
+    /// job. Neither receives any further directives.
     fn terminate_processes(&mut self, outputs: &mut Vec<Output>) {
         let mut processes = BTreeMap::new();
         // Caches the rank keys of finished processes, by job. Most of these jobs are archived, and
@@ -120,8 +126,8 @@ impl Coordinator {
                 }
                 let keys = finished_keys.get(name).filter(|_| is_done);
                 let message = match keys.and_then(|keys| keys.get(process)) {
-                    Some(key) => order_message(key, Order::Dismiss(v1::Dismiss {})),
-                    None => terminate_order(name, *process, false),
+                    Some(key) => directive_message(key, Directive::Exit(v1::Exit {})),
+                    None => terminate_directive(name, *process, false),
                 };
                 send(session, vec![message], outputs);
                 false
@@ -144,14 +150,14 @@ impl Coordinator {
             .collect()
     }
 
-    /// Drops the observations of an ended job once no worker needs further orders for that job.
+    /// Drops the observations of an ended job once no worker needs further directives for that job.
     fn prune_world_trackers(&mut self) {
         if self.worlds.len() > self.state.num_open_jobs() {
             let sent = self.links.iter().flat_map(|(_, link)| link.sent.keys());
-            let with_orders: BTreeSet<&JobName> = sent.map(|(job, _)| job).collect();
+            let with_directives: BTreeSet<&JobName> = sent.map(|(job, _)| job).collect();
             let jobs = &self.state.jobs;
             self.worlds.retain(|name, _| {
-                with_orders.contains(name) || jobs.get(name).is_some_and(|job| !job.is_over())
+                with_directives.contains(name) || jobs.get(name).is_some_and(|job| !job.is_over())
             });
         }
     }
@@ -187,8 +193,8 @@ fn last_rank_keys(name: &JobName, job: &Job) -> BTreeMap<ProcessId, v1::RankKey>
     (0..).zip(&last_world.ranks).map(key).collect()
 }
 
-/// The inputs that determine the orders for one job's processes. The methods compare the required
-/// orders with those already sent.
+/// The inputs that determine the directives for one job's processes. The methods compare the
+/// required directives with those already sent.
 struct Reconciler<'a> {
     name: &'a JobName,
     job: &'a Job,
@@ -199,7 +205,7 @@ struct Reconciler<'a> {
     /// The part of the assignment that all ranks share, and its size in bytes. Computed on first
     /// use.
     assignment: OnceCell<(v1::Assignment, usize)>,
-    closing: Option<&'a CloseOrder>,
+    closing: Option<&'a CloseDirective>,
     /// Unresponsive processes that must be killed.
     stuck: BTreeSet<ProcessId>,
     /// The ranks whose processes have exited.
@@ -211,12 +217,12 @@ struct Reconciler<'a> {
 }
 
 impl Reconciler<'_> {
-    /// Appends a rank's missing orders to `messages` and marks them in `sent`.
-    fn orders_to_rank(
+    /// Appends a rank's missing directives to `messages` and marks them in `sent`.
+    fn directives_to_rank(
         &self,
         rank: u32,
         placement: &Placement,
-        sent: &mut SentOrders,
+        sent: &mut SentDirectives,
         send_budget: &mut SendBudget,
         messages: &mut Vec<Message>,
     ) {
@@ -230,7 +236,8 @@ impl Reconciler<'_> {
                 (assignment, num_bytes)
             });
             if !send_budget.try_spend(*num_bytes) {
-                // A process ignores orders for a world until it has been assigned to that world.
+                // A process ignores directives for a world until it has been assigned to that
+                // world.
                 return;
             }
             sent.assigned = Some(generation);
@@ -247,27 +254,36 @@ impl Reconciler<'_> {
             && send_budget.try_spend(peers.addresses.len())
         {
             sent.peers = Some(generation);
-            messages.push(order_message(&key, Order::Peers(peers.clone())));
+            messages.push(directive_message(&key, Directive::Peers(peers.clone())));
         }
-        if let Phase::Stopping(why) = self.job.phase
+        if let Phase::Stopping(reason) = self.job.phase
             && is_new(&mut sent.stop)
         {
-            let why = v1::StopWhy::from(why).into();
-            messages.push(order_message(&key, Order::Stop(v1::StopOrder { why })));
+            let reason = v1::StopWhy::from(reason).into();
+            messages.push(directive_message(
+                &key,
+                Directive::Stop(v1::StopDirective { reason }),
+            ));
         }
         match self.closing.filter(|_| !self.gone.contains(&RankId(rank))) {
-            Some(CloseOrder::Now(reason)) if is_new(&mut sent.close) => {
+            Some(CloseDirective::Now(reason)) if is_new(&mut sent.close) => {
                 let reason = reason.clone();
-                messages.push(order_message(&key, Order::Close(v1::Close { reason })));
+                messages.push(directive_message(
+                    &key,
+                    Directive::Close(v1::Close { reason }),
+                ));
             }
-            Some(CloseOrder::AfterStep(reason)) if is_new(&mut sent.pause) => {
+            Some(CloseDirective::AfterStep(reason)) if is_new(&mut sent.pause) => {
                 let reason = reason.clone();
-                messages.push(order_message(&key, Order::Pause(v1::Pause { reason })));
+                messages.push(directive_message(
+                    &key,
+                    Directive::Pause(v1::Pause { reason }),
+                ));
             }
             _ => {}
         }
         if self.stuck.contains(&placement.process) && is_new(&mut sent.kill) {
-            messages.push(terminate_order(self.name, placement.process, true));
+            messages.push(terminate_directive(self.name, placement.process, true));
         }
         let committed = self.job.latest_manifest();
         let committed = committed.filter(|manifest| manifest.history == self.world.history);
@@ -278,19 +294,19 @@ impl Reconciler<'_> {
             && sent.committed < Some((manifest.step, writes_description))
         {
             sent.committed = Some((manifest.step, writes_description));
-            let mut committed = committed_order(self.job, manifest);
-            committed.note =
+            let mut committed = committed_directive(self.job, manifest);
+            committed.metadata =
                 writes_description.then(|| checkpoint_description(self.name, self.job, manifest));
-            messages.push(order_message(&key, Order::Committed(committed)));
+            messages.push(directive_message(&key, Directive::Committed(committed)));
         }
     }
 
-    /// Appends a standby's missing orders to `messages` and marks them in `sent`.
-    fn orders_to_standby(
+    /// Appends a standby's missing directives to `messages` and marks them in `sent`.
+    fn directives_to_standby(
         &self,
         process: ProcessId,
         follow: Option<v1::Follow>,
-        sent: &mut SentOrders,
+        sent: &mut SentDirectives,
         messages: &mut Vec<Message>,
     ) {
         let key = v1::RankKey {
@@ -313,7 +329,7 @@ impl Reconciler<'_> {
             && sent.follow.as_ref() != Some(&follow)
         {
             sent.follow = Some(follow.clone());
-            messages.push(order_message(&key, Order::Follow(follow)));
+            messages.push(directive_message(&key, Directive::Follow(follow)));
         }
     }
 
@@ -353,7 +369,7 @@ impl Reconciler<'_> {
             rank: 0,
             process: 0,
             cuda: None,
-            layout: convert::layout(if is_rank { &shard_ranges } else { &[] }),
+            layout: convert::encode_layout(if is_rank { &shard_ranges } else { &[] }),
             first_step: world.first_step.0,
             finish: world.recovery.as_ref().filter(|_| is_rank).map(Into::into),
             source: source.filter(|_| is_rank),
@@ -362,7 +378,7 @@ impl Reconciler<'_> {
             class: class.map(Into::into),
             checkpoint_folder: folder,
             world_token: derive_token(cluster_id, &generation.0.to_le_bytes(), name),
-            feed_token: derive_token(cluster_id, b"feed", name),
+            replication_token: derive_token(cluster_id, b"feed", name),
             trace: trace_id(cluster_id, name, job.submitted_ms),
             collective_timeout_ms: self.collective_timeout_ms,
             detect_ms: self.detect_ms,
@@ -391,16 +407,16 @@ pub(super) fn rank_key(job: &JobName, world: &World, rank: u32, process: Process
     }
 }
 
-fn order_message(key: &v1::RankKey, order: Order) -> Message {
-    Message::Order(v1::RankOrder {
+fn directive_message(key: &v1::RankKey, directive: Directive) -> Message {
+    Message::Directive(v1::RankDirective {
         key: Some(key.clone()),
-        order: Some(order),
+        directive: Some(directive),
     })
 }
 
-/// Builds the order to terminate a process. `is_awaited` is true for an unresponsive rank, whose
-/// exit report the leader waits for.
-pub(super) fn terminate_order(job: &JobName, process: ProcessId, is_awaited: bool) -> Message {
+/// Builds the directive to terminate a process. `is_awaited` is true for an unresponsive rank,
+/// whose exit report the leader waits for.
+pub(super) fn terminate_directive(job: &JobName, process: ProcessId, is_awaited: bool) -> Message {
     Message::End(v1::EndProcess {
         job: job.to_string(),
         process: process.0,
@@ -408,24 +424,28 @@ pub(super) fn terminate_order(job: &JobName, process: ProcessId, is_awaited: boo
     })
 }
 
-/// Builds the order that notifies a rank of a committed checkpoint and lists the files to keep.
-fn committed_order(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitted {
+/// Builds the directive that notifies a rank of a committed checkpoint and lists the files to keep.
+fn committed_directive(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitted {
     let files = job.manifests.iter().flat_map(|manifest| &manifest.files);
     v1::CheckpointCommitted {
         step: manifest.step.0,
         keep: files.map(|file| file.name.clone()).collect(),
-        note: None,
+        metadata: None,
     }
 }
 
 /// Builds the metadata that is stored next to a checkpoint's files. The result does not depend on
 /// when this function is called.
-fn checkpoint_description(name: &JobName, job: &Job, manifest: &Manifest) -> v1::CheckpointNote {
+fn checkpoint_description(
+    name: &JobName,
+    job: &Job,
+    manifest: &Manifest,
+) -> v1::CheckpointMetadata {
     let mut worlds = job.ledger.iter().rev();
     let world = worlds.find(|world| world.generation == manifest.generation);
-    v1::CheckpointNote {
+    v1::CheckpointMetadata {
         job: name.to_string(),
-        settings: Some(convert::table_to_proto(&job.spec.work.table.settings())),
+        settings: Some(convert::table_to_proto(&job.spec.table().settings())),
         manifest: Some(v1::Manifest {
             identity: job.spec.work.identity.clone(),
             ..manifest.into()

@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 use muster_cluster::ids::{JobName, RankId};
 use muster_cluster::state::World;
 use muster_proto::convert::LogEntry;
-use muster_proto::event::{Event, What};
+use muster_proto::event::{Event, EventKind};
 use muster_proto::{convert, v1};
-use v1::observation::What as Observed;
+use v1::observation::Kind as Observed;
 
 use super::reconciler::rank_key;
 use super::{Coordinator, Output, wall_seconds};
@@ -50,13 +50,13 @@ impl Coordinator {
 
     /// Records that a process has become a rank.
     pub(super) fn observe_rank(&mut self, key: v1::RankKey, worker: String, pid: u32) {
-        let runs = v1::RankRuns {
+        let running = v1::RankRunning {
             time: wall_seconds(self.now),
             key: Some(key),
             worker,
             pid,
         };
-        self.observations.push(Observed::Runs(runs));
+        self.observations.push(Observed::Running(running));
     }
 
     pub(super) fn observe_loss(&mut self, key: v1::RankKey, worker: String, reason: String) {
@@ -71,7 +71,7 @@ impl Coordinator {
 
     pub(super) fn observe_arrangement(&mut self, key: v1::RankKey, arrangement: v1::Arrangement) {
         self.observations
-            .push(Observed::Arranged(v1::WorldArranged {
+            .push(Observed::Arrangement(v1::ArrangementChosen {
                 time: wall_seconds(self.now),
                 key: Some(key),
                 arrangement: Some(arrangement),
@@ -82,17 +82,18 @@ impl Coordinator {
         &mut self,
         key: v1::RankKey,
         worker: String,
-        unwritten: v1::CheckpointUnwritten,
+        write_failure: v1::CheckpointWriteFailed,
     ) {
-        let unwritten = v1::FilesUnwritten {
+        let write_failure = v1::CheckpointWriteFailure {
             time: wall_seconds(self.now),
             key: Some(key),
             worker,
-            step: unwritten.step,
-            reason: unwritten.reason,
-            out_of_space: unwritten.out_of_space,
+            step: write_failure.step,
+            reason: write_failure.reason,
+            out_of_space: write_failure.out_of_space,
         };
-        self.observations.push(Observed::Unwritten(unwritten));
+        self.observations
+            .push(Observed::WriteFailure(write_failure));
     }
 
     /// Records the ranks of a new world (process group) whose processes are already running. This
@@ -155,12 +156,12 @@ impl Coordinator {
             self.observations.mark_applied(proposal);
             // Decisions that were waiting for these observations can proceed.
             let is_step = |observation: &v1::Observation| {
-                matches!(observation.what, Some(Observed::Record(_)))
+                matches!(observation.kind, Some(Observed::Record(_)))
             };
             self.needs_decision |= !records.observed.iter().all(is_step) || self.is_deferred;
         }
         for observation in records.observed {
-            let Some(payload) = observation.what else {
+            let Some(payload) = observation.kind else {
                 continue;
             };
             if let Observed::Record(record) = payload {
@@ -169,14 +170,14 @@ impl Coordinator {
             }
             let event_parts = match payload {
                 Observed::Record(_) => None,
-                Observed::Runs(v1::RankRuns {
+                Observed::Running(v1::RankRunning {
                     key,
                     time,
                     worker,
                     pid,
                 }) => key.map(|key| {
                     let (rank, generation) = (key.rank, key.generation);
-                    let payload = What::Rank {
+                    let payload = EventKind::Rank {
                         rank,
                         worker,
                         pid,
@@ -191,19 +192,19 @@ impl Coordinator {
                     reason,
                 }) => key.map(|key| {
                     let rank = key.rank;
-                    let payload = What::Lost {
+                    let payload = EventKind::Lost {
                         rank,
                         worker,
                         reason,
                     };
                     (key, time, payload)
                 }),
-                Observed::Arranged(v1::WorldArranged {
+                Observed::Arrangement(v1::ArrangementChosen {
                     key,
                     time,
                     arrangement,
                 }) => key.zip(arrangement).map(|(key, arrangement)| {
-                    let payload = What::Partition {
+                    let payload = EventKind::Partition {
                         generation: key.generation,
                         name: arrangement.name,
                         reason: arrangement.reason,
@@ -217,14 +218,14 @@ impl Coordinator {
                     (key, time, payload)
                 }),
                 Observed::Stalled(stalled) => stalled.key.map(|key| {
-                    let payload = What::Stalled {
+                    let payload = EventKind::Stalled {
                         step: stalled.step,
-                        stalled_s: stalled.for_ms / 1000,
+                        stalled_s: stalled.duration_ms / 1000,
                         reason: stalled.reason,
                     };
                     (key, stalled.time, payload)
                 }),
-                Observed::Unwritten(v1::FilesUnwritten {
+                Observed::WriteFailure(v1::CheckpointWriteFailure {
                     key,
                     time,
                     worker,
@@ -233,7 +234,7 @@ impl Coordinator {
                     out_of_space,
                 }) => key.map(|key| {
                     let rank = key.rank;
-                    let payload = What::Unwritten {
+                    let payload = EventKind::Unwritten {
                         step,
                         rank,
                         worker,
@@ -253,7 +254,7 @@ impl Coordinator {
     }
 
     /// Whether an observation of a rank matches its job's state at this log entry.
-    fn is_current(&self, key: &v1::RankKey, payload: &What) -> bool {
+    fn is_current(&self, key: &v1::RankKey, payload: &EventKind) -> bool {
         let job = convert::job_name(&key.job).ok();
         let job = job.and_then(|name| self.state.jobs.get(&name));
         job.is_some_and(|job| {
@@ -261,7 +262,10 @@ impl Coordinator {
             job.history.0 == key.history
                 && job.has_world()
                 && (is_latest_generation
-                    || !matches!(payload, What::Lost { .. } | What::Partition { .. }))
+                    || !matches!(
+                        payload,
+                        EventKind::Lost { .. } | EventKind::Partition { .. }
+                    ))
         })
     }
 
@@ -285,7 +289,7 @@ impl Coordinator {
         }
         // Per-rank timings are used only by the leader and are not stored in the log.
         if let Some(v1::step_record::Record::Applied(applied)) = &mut record.record {
-            applied.paces.clear();
+            applied.rank_timings.clear();
         }
         self.observations.push(Observed::Record(record));
     }
@@ -315,7 +319,7 @@ impl Coordinator {
         }
         let payload = match record.record.clone()? {
             v1::step_record::Record::Applied(applied) => step_event(key, applied),
-            v1::step_record::Record::Evaluated(evaluated) => What::Evaluated {
+            v1::step_record::Record::Evaluated(evaluated) => EventKind::Evaluated {
                 step: evaluated.step,
                 metrics: evaluated.metrics.into_iter().collect(),
             },
@@ -338,7 +342,7 @@ fn record_ack(record: &v1::StepRecord) -> Option<v1::RecordAck> {
     })
 }
 
-fn rank_event(key: &v1::RankKey, time: f64, payload: What) -> Event {
+fn rank_event(key: &v1::RankKey, time: f64, payload: EventKind) -> Event {
     Event {
         time,
         job: key.job.clone(),
@@ -347,8 +351,8 @@ fn rank_event(key: &v1::RankKey, time: f64, payload: What) -> Event {
     }
 }
 
-fn step_event(key: &v1::RankKey, applied: v1::StepApplied) -> What {
-    What::Step {
+fn step_event(key: &v1::RankKey, applied: v1::StepApplied) -> EventKind {
+    EventKind::Step {
         step: applied.step,
         loss: applied.loss,
         metrics: applied.metrics.into_iter().collect(),

@@ -20,7 +20,7 @@ use v1::rank_report::Report;
 use v1::to_worker::Message as ToWorker;
 
 use super::process_role::ProcessRole;
-use super::reconciler::terminate_order;
+use super::reconciler::terminate_directive;
 use super::{Coordinator, Now, Output, Session};
 use crate::links::Link;
 use crate::ranks::WorldTracker;
@@ -75,7 +75,7 @@ impl Coordinator {
                 reason: reason.to_string(),
                 // If no other worker with this name is connected, this worker's clock moved
                 // backwards.
-                outranked_by: if connected_incarnation.is_none() {
+                newer_incarnation: if connected_incarnation.is_none() {
                     newest_incarnation.0
                 } else {
                     0
@@ -152,7 +152,7 @@ impl Coordinator {
                 }
                 return false;
             }
-            FromWorker::Leaves(_) => {
+            FromWorker::ShuttingDown(_) => {
                 link.is_leaving = true;
                 return false;
             }
@@ -177,7 +177,7 @@ impl Coordinator {
         };
         let process = ProcessId(key.process);
         if let Some(link) = self.links.get_mut(session) {
-            link.sent_orders(&job, process).assigned = Some(Generation(key.generation));
+            link.sent_directives(&job, process).assigned = Some(Generation(key.generation));
         }
         let Some((job, worker, role)) = self.resolve_role(session, &key) else {
             return;
@@ -187,7 +187,7 @@ impl Coordinator {
         if !running.address.is_empty() {
             let ready = v1::Ready {
                 address: running.address,
-                feed: running.feed,
+                replication_address: running.replication_address,
             };
             tracker.record_ready(process, ready, role == ProcessRole::Standby);
         }
@@ -213,16 +213,18 @@ impl Coordinator {
         let Some((job, worker, role)) = self.resolve_role(session, &key) else {
             return;
         };
-        if let (ProcessRole::Rank(rank), Report::CheckpointUnwritten(unwritten)) = (role, &report) {
+        if let (ProcessRole::Rank(rank), Report::CheckpointWriteFailed(write_failure)) =
+            (role, &report)
+        {
             let key = v1::RankKey {
                 rank: rank.0,
                 ..key
             };
-            return self.observe_write_failure(key, worker.to_string(), unwritten.clone());
+            return self.observe_write_failure(key, worker.to_string(), write_failure.clone());
         }
         let process = ProcessId(key.process);
         let is_current = Generation(key.generation) == self.state.jobs[&job].generation;
-        if let Report::Unable(unusable_hosts) = report {
+        if let Report::HostUnusable(unusable_hosts) = report {
             return self.on_host_failure(&job, &worker, role, key, unusable_hosts.reason, now);
         }
         let workers = match &report {
@@ -284,14 +286,14 @@ impl Coordinator {
             Report::Done(done) => {
                 tracker.done.insert(process, done);
             }
-            Report::Arranged(arrangement) => {
+            Report::Arrangement(arrangement) => {
                 if tracker.record_arrangement(&arrangement) {
                     self.observe_arrangement(key, arrangement);
                 }
             }
             Report::Busy(busy) => self.on_busy(session, &job, key, busy, outputs),
             // The process sent this before it learned that it had become a rank.
-            Report::Following(_) | Report::CheckpointUnwritten(_) | Report::Unable(_) => {
+            Report::Following(_) | Report::CheckpointWriteFailed(_) | Report::HostUnusable(_) => {
                 self.num_stale_reports += 1;
             }
         }
@@ -360,8 +362,15 @@ impl Coordinator {
             None => exited.reason,
         };
         let reason = reason[..reason.floor_char_boundary(MAX_REASON_BYTES)].to_owned();
-        if !exited.repeats.is_empty() {
-            return self.on_host_failure(&job, &worker, role, key, exited.repeats, now);
+        if !exited.permanent_failure_reason.is_empty() {
+            return self.on_host_failure(
+                &job,
+                &worker,
+                role,
+                key,
+                exited.permanent_failure_reason,
+                now,
+            );
         }
         if !exited.log_tail.trim().is_empty() {
             self.tracker_mut(&job).observed.log_tail = exited.log_tail;
@@ -405,7 +414,7 @@ impl Coordinator {
         }
     }
 
-    /// Orders a worker to forget a process that does not belong to any job.
+    /// Instructs a worker to forget a process that does not belong to any job.
     fn terminate_unknown_process(
         &mut self,
         session: Session,
@@ -417,7 +426,7 @@ impl Coordinator {
         };
         let job = self.state.jobs.get(&name);
         if job.is_none_or(|job| !job.has_process(ProcessId(key.process))) {
-            let message = terminate_order(&name, ProcessId(key.process), false);
+            let message = terminate_directive(&name, ProcessId(key.process), false);
             outputs.push(Output::ToWorker { session, message });
         }
     }

@@ -6,7 +6,7 @@
 
 use muster_cluster::ids::{JobName, ProcessId};
 use muster_proto::v1;
-use v1::observation::What as Observed;
+use v1::observation::Kind as Observed;
 use v1::to_worker::Message as ToWorker;
 
 use super::{Coordinator, Output, Session, wall_seconds};
@@ -31,7 +31,11 @@ impl Coordinator {
     ) {
         let now_ms = self.now.monotonic_ms;
         let is_script = self.state.jobs[name].spec.restarts.is_some();
-        let (step, for_ms, waits) = (busy.step.saturating_add(1), busy.for_ms, busy.waits);
+        let (step, duration_ms, is_waiting) = (
+            busy.step.saturating_add(1),
+            busy.duration_ms,
+            busy.is_waiting,
+        );
         let tracker = self.tracker_mut(name);
         tracker.busy.insert(ProcessId(key.process), (busy, now_ms));
         if let Some(since) = &mut tracker.observed.closing_since_ms {
@@ -41,8 +45,8 @@ impl Coordinator {
             }
             return;
         }
-        let is_due = for_ms >= tracker.published_stall_ms.saturating_mul(REPEAT_FACTOR)
-            && (!waits || for_ms >= MIN_WAITING_MS);
+        let is_due = duration_ms >= tracker.published_stall_ms.saturating_mul(REPEAT_FACTOR)
+            && (!is_waiting || duration_ms >= MIN_WAITING_MS);
         if is_script || !is_due {
             return;
         }
@@ -51,17 +55,17 @@ impl Coordinator {
         else {
             return;
         };
-        self.tracker_mut(name).published_stall_ms = for_ms;
+        self.tracker_mut(name).published_stall_ms = duration_ms;
         self.observations.push(Observed::Stalled(v1::StepStalled {
             key: Some(key),
             time: wall_seconds(self.now),
             step,
-            for_ms,
+            duration_ms,
             reason,
         }));
-        if !waits {
+        if !is_waiting {
             let job = name.to_string();
-            let message = ToWorker::Stacks(v1::TellStacks { job });
+            let message = ToWorker::Stacks(v1::DumpStacks { job });
             outputs.push(Output::ToWorker { session, message });
         }
     }

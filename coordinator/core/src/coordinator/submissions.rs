@@ -32,7 +32,7 @@ impl Coordinator {
         let existing = (!submission.fresh).then(|| self.job(&spec.name));
         let conflicting = existing
             .flatten()
-            .filter(|existing| existing.spec.work.table != spec.work.table);
+            .filter(|existing| existing.spec.table() != spec.table());
         match conflicting {
             Some(existing) => resolve_job(submission, Some(&existing.spec)).map(Box::new),
             None => Ok(spec),

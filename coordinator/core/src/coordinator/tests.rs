@@ -1,4 +1,4 @@
-//! Tests of a leader with two workers: its orders, its events, and the messages that each side
+//! Tests of a leader with two workers: its directives, its events, and the messages that each side
 //! resends after a restart.
 //!
 //! The generation is a number that increases whenever a job's set of ranks changes. A standby is a
@@ -24,16 +24,16 @@ mod worker_names;
 use muster_cluster::apply::Effect;
 use muster_cluster::command::StopReason;
 use muster_proto::convert;
-use muster_proto::event::What;
+use muster_proto::event::EventKind;
 use v1::from_worker::Message as FromWorker;
-use v1::rank_order::Order;
+use v1::rank_directive::Directive;
 use v1::rank_report::Report;
 use v1::to_worker::Message as ToWorker;
 
 use super::*;
 use harness::{
-    Harness, checkpoint_part, closed_report, fake_address, fake_feed_address, fake_pid, submission,
-    submit,
+    Harness, checkpoint_part, closed_report, fake_address, fake_pid, fake_replication_address,
+    submission, submit,
 };
 
 const JOB: &str = "digits-mlp";
@@ -69,15 +69,15 @@ fn done_report(step: u64, stopped: bool) -> Report {
     })
 }
 
-fn orders(messages: Vec<ToWorker>) -> Vec<Order> {
-    let order = |message| match message {
-        ToWorker::Order(order) => order.order,
+fn directives(messages: Vec<ToWorker>) -> Vec<Directive> {
+    let directive = |message| match message {
+        ToWorker::Directive(directive) => directive.directive,
         _ => None,
     };
-    messages.into_iter().filter_map(order).collect()
+    messages.into_iter().filter_map(directive).collect()
 }
 
-fn has_terminate_order(messages: &[ToWorker]) -> bool {
+fn has_terminate_directive(messages: &[ToWorker]) -> bool {
     messages
         .iter()
         .any(|message| matches!(message, ToWorker::End(_)))
@@ -116,8 +116,8 @@ fn job_runs_from_submission_to_dismissal_of_its_ranks() {
     let peers = convert::peers(addresses.iter().map(String::as_str));
     for (session, _) in &ranks {
         assert_eq!(
-            orders(harness.take_sent(*session)),
-            [Order::Peers(peers.clone())]
+            directives(harness.take_sent(*session)),
+            [Directive::Peers(peers.clone())]
         );
     }
     harness.step(&ranks[0].1, 1);
@@ -125,22 +125,22 @@ fn job_runs_from_submission_to_dismissal_of_its_ranks() {
     harness.checkpoint(&ranks, 2);
     let retained_files = vec!["2.optimizer".to_owned(), "2.params".to_owned()];
     for (session, key) in &ranks {
-        let sent = orders(harness.take_sent(*session));
-        let [Order::Committed(committed)] = &sent[..] else {
+        let sent = directives(harness.take_sent(*session));
+        let [Directive::Committed(committed)] = &sent[..] else {
             panic!("{sent:?}");
         };
         assert_eq!((committed.step, &committed.keep), (2, &retained_files));
         // Only rank 0 writes the checkpoint's metadata file.
-        let note = committed.note.as_ref();
-        let described_step = note.and_then(|note| note.manifest.as_ref());
+        let metadata = committed.metadata.as_ref();
+        let described_step = metadata.and_then(|metadata| metadata.manifest.as_ref());
         let described_step = described_step.map(|manifest| manifest.step);
         assert_eq!(described_step, (key.rank == 0).then_some(2));
         harness.report(*session, key, done_report(2, false));
     }
     for (session, _) in &ranks {
         assert_eq!(
-            orders(harness.take_sent(*session)),
-            [Order::Dismiss(v1::Dismiss {})]
+            directives(harness.take_sent(*session)),
+            [Directive::Exit(v1::Exit {})]
         );
     }
     let kinds = [
@@ -170,23 +170,26 @@ fn failed_rank_is_replaced_in_the_same_history() {
     harness.take_sent(*b);
     harness.send(*b, exit_message(rank_b, "signal 9"));
     // The surviving rank is immediately asked to report its state, and a replacement is started.
-    let [Order::Close(_)] = &orders(harness.take_sent(*a))[..] else {
-        panic!("expected an order to close the world")
+    let [Directive::Close(_)] = &directives(harness.take_sent(*a))[..] else {
+        panic!("expected a directive to close the world")
     };
     let messages = harness.take_sent(*b);
     let [ToWorker::Assignment(standby), follow] = &messages[..] else {
         panic!("{messages:?}")
     };
     assert_eq!((standby.generation, standby.process), (0, 3));
-    let feed = |process| v1::Feed {
+    let endpoint = |process| v1::ReplicationEndpoint {
         process,
-        address: fake_feed_address(process),
+        address: fake_replication_address(process),
     };
     let expected = v1::Follow {
-        ranks: vec![feed(1), feed(2)],
+        ranks: vec![endpoint(1), endpoint(2)],
         others: Vec::new(),
     };
-    assert_eq!(orders(vec![follow.clone()]), [Order::Follow(expected)]);
+    assert_eq!(
+        directives(vec![follow.clone()]),
+        [Directive::Follow(expected)]
+    );
     harness.report(*a, rank_a, closed_report(Some(1), &[], "rank 1 is gone"));
     let reason = harness.coordinator.job_view(JOB).unwrap().reason;
     assert!(
@@ -208,16 +211,16 @@ fn failed_rank_is_replaced_in_the_same_history() {
         assert_eq!((assignment.rank, assignment.process), (rank, process));
         assert!(assignment.source.is_none(), "no checkpoint is read");
         let finish = assignment.finish.as_ref().unwrap();
-        assert!(finish.parts[0].heal_from.is_empty());
+        assert!(finish.parts[0].catch_up_from.is_empty());
         assert_eq!(
-            finish.parts[1].heal_from,
+            finish.parts[1].catch_up_from,
             [0],
             "the new rank receives the state from rank 0"
         );
-        assert!(finish.parts[1].heal_state);
+        assert!(finish.parts[1].needs_full_state);
     }
     let lost = harness.events.iter().find_map(|event| match &event.what {
-        What::Lost {
+        EventKind::Lost {
             rank,
             worker,
             reason,
@@ -296,7 +299,7 @@ fn restarted_coordinator_keeps_the_running_world() {
             key: Some(key.clone()),
             pid: fake_pid(key),
             address: fake_address(key),
-            feed: fake_feed_address(key.process),
+            replication_address: fake_replication_address(key.process),
         };
         let worker = if key.rank == 0 { "a" } else { "b" };
         sessions.push(harness.hello(worker, 1, vec![running]));
@@ -313,16 +316,17 @@ fn restarted_coordinator_keeps_the_running_world() {
                 .iter()
                 .all(|message| !matches!(message, ToWorker::Assignment(_) | ToWorker::End(_)))
         );
-        let orders = orders(messages);
+        let directives = directives(messages);
         assert!(matches!(
-            orders[..],
-            [Order::Committed(_), Order::Peers(_)] | [Order::Peers(_), Order::Committed(_)]
+            directives[..],
+            [Directive::Committed(_), Directive::Peers(_)]
+                | [Directive::Peers(_), Directive::Committed(_)]
         ));
     }
 }
 
 #[test]
-fn orders_over_the_budget_are_sent_on_the_next_tick() {
+fn directives_over_the_budget_are_sent_on_the_next_tick() {
     let (mut harness, sessions) = {
         let mut harness = Harness::new();
         let sessions = ["a", "b"].map(|worker| harness.hello(worker, 1, Vec::new()));
@@ -336,7 +340,7 @@ fn orders_over_the_budget_are_sent_on_the_next_tick() {
         harness.report_ready(*session, key);
     }
     let mut num_sent = || {
-        let sent = sessions.map(|session| orders(harness.take_sent(session)).len());
+        let sent = sessions.map(|session| directives(harness.take_sent(session)).len());
         harness.advance(TICK_MS, &sessions);
         sent
     };
@@ -359,7 +363,7 @@ fn ranks_that_disagree_on_their_state_fail_the_job() {
     let view = harness.coordinator.job_view(JOB).unwrap();
     assert_eq!(view.state, "failed");
     assert!(view.reason.contains("disagree"), "{}", view.reason);
-    assert!(has_terminate_order(&harness.take_sent(ranks[0].0)));
+    assert!(has_terminate_directive(&harness.take_sent(ranks[0].0)));
 }
 
 #[test]
@@ -367,12 +371,15 @@ fn stopped_job_resumes_when_resubmitted() {
     let (mut harness, ranks) = start_running_job();
     let stop = Command::Stop {
         job: JobName::new(JOB).unwrap(),
-        why: StopReason::Interrupted,
+        reason: StopReason::Interrupted,
     };
     harness.request(2, stop);
-    let why = v1::StopWhy::Interrupted.into();
+    let reason = v1::StopWhy::Interrupted.into();
     for (session, _) in &ranks {
-        assert!(orders(harness.take_sent(*session)).contains(&Order::Stop(v1::StopOrder { why })));
+        assert!(
+            directives(harness.take_sent(*session))
+                .contains(&Directive::Stop(v1::StopDirective { reason }))
+        );
     }
     harness.checkpoint(&ranks, 5);
     for (session, key) in &ranks {
@@ -384,7 +391,7 @@ fn stopped_job_resumes_when_resubmitted() {
     );
     let reply = harness.request(3, submit());
     let Reply::Applied {
-        answer: Ok(Effect::Queued { from, .. }),
+        response: Ok(Effect::Queued { from, .. }),
         ..
     } = reply
     else {
@@ -413,7 +420,7 @@ fn request_retried_before_its_answer_publishes_one_event() {
     let mut harness = Harness::new();
     let stop = Command::Stop {
         job: JobName::new(JOB).unwrap(),
-        why: StopReason::Cancelled,
+        reason: StopReason::Cancelled,
     };
     for (request, command) in [(1, submit()), (2, stop)] {
         let duplicates = [(); 2].map(|()| Input::Request {
@@ -442,7 +449,7 @@ fn new_leader_completes_a_recovery_in_progress() {
             key: Some(key.clone()),
             pid: fake_pid(key),
             address: fake_address(key),
-            feed: fake_feed_address(key.process),
+            replication_address: fake_replication_address(key.process),
         };
         sessions.push(harness.hello(worker, 1, vec![running]));
     }
@@ -453,9 +460,9 @@ fn new_leader_completes_a_recovery_in_progress() {
         closed_report(Some(1), &[1], "lost rank 1"),
     );
     assert!(
-        orders(harness.take_sent(sessions[1]))
+        directives(harness.take_sent(sessions[1]))
             .iter()
-            .any(|order| matches!(order, Order::Close(_))),
+            .any(|directive| matches!(directive, Directive::Close(_))),
         "the other rank is ordered to close"
     );
     harness.report(
@@ -473,9 +480,12 @@ fn new_leader_completes_a_recovery_in_progress() {
         assert_eq!((assigned.generation, assigned.first_step), (2, 1));
         let lagging = &assigned.finish.as_ref().unwrap().parts[1];
         assert_eq!(
-            (&lagging.heal_from[..], lagging.heal_state),
+            (&lagging.catch_up_from[..], lagging.needs_full_state),
             (&[0][..], false)
         );
-        assert!(matches!(orders(messages)[..], [.., Order::Peers(_)]));
+        assert!(matches!(
+            directives(messages)[..],
+            [.., Directive::Peers(_)]
+        ));
     }
 }

@@ -10,24 +10,24 @@ use super::{Goodput, JobEnd, WorldTime};
 
 impl Goodput {
     /// Converts the accounting to its snapshot message.
-    pub(crate) fn to_proto(&self) -> v1::Books {
+    pub(crate) fn to_proto(&self) -> v1::Goodput {
         let times = |times: &std::collections::BTreeMap<u64, super::RankTime>| {
             let times = times.iter();
             times.map(|(step, time)| (*step, (*time).into())).collect()
         };
-        v1::Books {
+        v1::Goodput {
             submitted_s: self.submitted_s,
             worlds: self.worlds.iter().map(WorldTime::to_proto).collect(),
             steps: times(&self.steps),
-            settled: times(&self.checkpointed),
-            void_s: self.discarded_s,
+            checkpointed: times(&self.checkpointed),
+            discarded_s: self.discarded_s,
             ended_s: self.end.map(|end| end.time_s),
-            rests: self.end.is_some_and(|end| end.is_clean),
+            ended_cleanly: self.end.is_some_and(|end| end.is_clean),
         }
     }
 
     /// Restores the accounting from its snapshot message.
-    pub(crate) fn from_proto(message: v1::Books) -> Self {
+    pub(crate) fn from_proto(message: v1::Goodput) -> Self {
         let times = |times: std::collections::BTreeMap<u64, v1::RankTime>| {
             let times = times.into_iter();
             times.map(|(step, time)| (step, time.into())).collect()
@@ -40,11 +40,11 @@ impl Goodput {
                 .map(WorldTime::from_proto)
                 .collect(),
             steps: times(message.steps),
-            checkpointed: times(message.settled),
-            discarded_s: message.void_s,
+            checkpointed: times(message.checkpointed),
+            discarded_s: message.discarded_s,
             end: message.ended_s.map(|time_s| JobEnd {
                 time_s,
-                is_clean: message.rests,
+                is_clean: message.ended_cleanly,
             }),
         }
     }
@@ -56,13 +56,13 @@ impl WorldTime {
             generation: self.generation,
             history: self.history,
             size: self.size,
-            heals: self.is_recovery,
-            made_s: self.created_s,
-            begun_s: self.started_s,
+            is_recovery: self.is_recovery,
+            created_s: self.created_s,
+            started_s: self.started_s,
             last_s: self.last_s,
             evaluated_s: self.evaluated_s,
             step: self.step,
-            meeting_s: self.rendezvous_s,
+            rendezvous_s: self.rendezvous_s,
             lost_s: self.lost_s,
         }
     }
@@ -72,13 +72,13 @@ impl WorldTime {
             generation: world.generation,
             history: world.history,
             size: world.size,
-            is_recovery: world.heals,
-            created_s: world.made_s,
-            started_s: world.begun_s,
+            is_recovery: world.is_recovery,
+            created_s: world.created_s,
+            started_s: world.started_s,
             last_s: world.last_s,
             evaluated_s: world.evaluated_s,
             step: world.step,
-            rendezvous_s: world.meeting_s,
+            rendezvous_s: world.rendezvous_s,
             lost_s: world.lost_s,
         }
     }

@@ -6,7 +6,7 @@
 use super::*;
 
 /// Builds an event at `time` seconds. `history` is an ID that increases at each rollback.
-fn event_at(time: f64, history: u64, what: What) -> Event {
+fn event_at(time: f64, history: u64, what: EventKind) -> Event {
     Event {
         time,
         job: "job".to_owned(),
@@ -15,15 +15,15 @@ fn event_at(time: f64, history: u64, what: What) -> Event {
     }
 }
 
-fn submitted_event() -> What {
-    What::Submitted {
+fn submitted_event() -> EventKind {
+    EventKind::Submitted {
         from_step: 0,
         workers: Some(2),
     }
 }
 
-fn world_event(generation: u64, world_size: u32, from_step: u64) -> What {
-    What::Generation {
+fn world_event(generation: u64, world_size: u32, from_step: u64) -> EventKind {
+    EventKind::Generation {
         generation,
         world_size,
         from_step,
@@ -34,8 +34,8 @@ fn world_event(generation: u64, world_size: u32, from_step: u64) -> What {
 
 /// Builds a one-second step, of which `rendezvous_s` is spent waiting for the other ranks to start.
 /// `waits` holds the milliseconds spent waiting for data and for a checkpoint.
-fn step_event(generation: u64, step: u64, rendezvous_s: f64, waits: (f64, f64)) -> What {
-    What::Step {
+fn step_event(generation: u64, step: u64, rendezvous_s: f64, waits: (f64, f64)) -> EventKind {
+    EventKind::Step {
         step,
         loss: 0.0,
         metrics: BTreeMap::new(),
@@ -55,16 +55,16 @@ fn step_event(generation: u64, step: u64, rendezvous_s: f64, waits: (f64, f64)) 
     }
 }
 
-fn lost_event() -> What {
-    What::Lost {
+fn lost_event() -> EventKind {
+    EventKind::Lost {
         rank: 1,
         worker: "w".to_owned(),
         reason: "signal 9".to_owned(),
     }
 }
 
-fn checkpoint_event(step: u64) -> What {
-    What::Checkpoint {
+fn checkpoint_event(step: u64) -> EventKind {
+    EventKind::Checkpoint {
         step,
         path: String::new(),
         bytes: 0,
@@ -120,7 +120,7 @@ fn every_second_of_a_failure_free_job_is_in_exactly_one_category() {
         in_progress,
         [4.0 * (0.65 + 0.5 + 0.5), 0.0, 4.0 * 2.25, 2.0, 0.4, 8.0],
     );
-    let evaluated = What::Evaluated {
+    let evaluated = EventKind::Evaluated {
         step: 2,
         metrics: BTreeMap::new(),
     };
@@ -237,7 +237,7 @@ fn invalid_timestamps_do_not_produce_negative_times() {
     for invalid in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1e300] {
         let mut events = recovered_job();
         let mut invalid_step = step_event(2, 4, 0.0, (invalid, invalid));
-        if let What::Step { wall_ms, .. } = &mut invalid_step {
+        if let EventKind::Step { wall_ms, .. } = &mut invalid_step {
             *wall_ms = invalid;
         }
         events.extend([

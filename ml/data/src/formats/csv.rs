@@ -50,8 +50,12 @@ const KEYS: [Key; 8] = [
         "The label column: a name, a 1-based number, \"first\" or \"last\"; default: \
          guessed from the file.",
     ),
-    hint(Key::of("columns", Kind::Texts, "[\"length\", \"width\"]"))
-        .about("The feature columns, by name or number; default: all except the label."),
+    hint(Key::of(
+        "columns",
+        Kind::TextList,
+        "[\"length\", \"width\"]",
+    ))
+    .about("The feature columns, by name or number; default: all except the label."),
     hint(Key::of("missing", Kind::TextOrNumber, "\"mean\"")).about(
         "The replacement for missing values: \"mean\", a number, or \"drop\" to skip the \
          row; default: a missing value is an error.",
@@ -120,7 +124,7 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
         }
         None => None,
     };
-    if let Some(Value::Texts(columns)) = draft.value("data.columns") {
+    if let Some(Value::TextList(columns)) = draft.value("data.columns") {
         hints.columns.clone_from(columns);
     }
     hints.standardize = matches!(draft.value("data.standardize"), Some(Value::Flag(true)));

@@ -77,7 +77,7 @@ fn inspect(head: &FileHead<'_>, _: &DataHints) -> Result<Inspection, DataError> 
         )
     });
     Ok(Inspection {
-        reading: crate::settings::serialize(&settings),
+        parse_settings: crate::settings::serialize(&settings),
         num_classes: 256,
         summary: format!(
             "text of {}{}",
@@ -114,7 +114,7 @@ fn write(
     write_error: MapWriteError<'_>,
 ) -> Result<Metadata, DataError> {
     let path = conversion.source;
-    let settings: ParseSettings = crate::settings::deserialize(conversion.reading)
+    let settings: ParseSettings = crate::settings::deserialize(conversion.parse_settings)
         .map_err(|problem| DataError::unsuitable(path, problem))?;
     let mut out = BufWriter::with_capacity(1 << 20, out);
     let count = match settings.encoding.as_deref() {

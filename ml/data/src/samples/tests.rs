@@ -27,7 +27,7 @@ fn fixture(name: &str, bytes: &[u8]) -> Fixture {
         scale: 4.0,
         holdout: 0.25,
         digest,
-        reading: String::new(),
+        parse_settings: String::new(),
     };
     let cache = Cache::new(&folder.path().join("cache"));
     Fixture {
@@ -168,9 +168,9 @@ fn parse_settings_determine_the_samples() {
         "rows.csv",
         "Trees of 2024\nhigh;kind;wide;what\n1,5;a;7;oak\n?;b;8;ash\n3,5;a;9;oak\n".as_bytes(),
     );
-    let reading = r#"{"separator":";","decimal_comma":true,"first_line":3,"width":4,"features":[[0,1]],
+    let parse_settings = r#"{"separator":";","decimal_comma":true,"first_line":3,"width":4,"features":[[0,1]],
         "texts":{"1":["a","b"]},"classes":["oak","ash"],"missing":{"value":8.0}}"#;
-    reading.clone_into(&mut fixture.spec.reading);
+    parse_settings.clone_into(&mut fixture.spec.parse_settings);
     fixture.spec.shape = vec![3];
     let expected = [
         (vec![0.375, 1.0, 0.0], 0),
@@ -182,9 +182,9 @@ fn parse_settings_determine_the_samples() {
         fixture.open().expect("good rows").table_stats().classes,
         ["oak", "ash"]
     );
-    fixture.spec.reading = reading.replace("{\"value\":8.0}", "\"drop\"");
+    fixture.spec.parse_settings = parse_settings.replace("{\"value\":8.0}", "\"drop\"");
     assert_eq!(fixture.rows(), [expected[0].clone(), expected[2].clone()]);
-    fixture.spec.reading = reading.replace("\"width\":4", "\"width\":4,\"label\":4");
+    fixture.spec.parse_settings = parse_settings.replace("\"width\":4", "\"width\":4,\"label\":4");
     assert!(
         fixture
             .error_text()
@@ -203,7 +203,7 @@ fn filling_and_scaling_use_only_training_statistics() {
         })
         .collect();
     let mut fixture = fixture("rows.csv", text.as_bytes());
-    fixture.spec.reading = r#"{"missing":"mean","standardize":true}"#.to_owned();
+    fixture.spec.parse_settings = r#"{"missing":"mean","standardize":true}"#.to_owned();
     let samples = fixture.open().expect("good rows");
     let (mut training, mut classes) = (Vec::new(), Vec::new());
     for &row in samples.training() {
@@ -353,7 +353,7 @@ fn byte_order_mark_is_skipped_and_invalid_utf8_is_kept() {
     fixture.spec.format = &text::FORMAT;
     fixture.spec.shape = vec![4];
     fixture.spec.num_classes = 256;
-    fixture.spec.reading = r#"{"encoding":"utf-8"}"#.to_owned();
+    fixture.spec.parse_settings = r#"{"encoding":"utf-8"}"#.to_owned();
     let samples = fixture.open().expect("a text");
     let (mut inputs, mut targets) = (Vec::new(), Vec::new());
     samples.read_window(0, &mut inputs, &mut targets);
@@ -361,12 +361,12 @@ fn byte_order_mark_is_skipped_and_invalid_utf8_is_kept() {
     assert_eq!((samples.num_tokens(), targets[3]), (5, 100));
 }
 
-fn read_token_ids(reading: &str, vocabulary: u32, bytes: &[u8]) -> Result<Vec<u32>, String> {
+fn read_token_ids(parse_settings: &str, vocabulary: u32, bytes: &[u8]) -> Result<Vec<u32>, String> {
     let mut fixture = fixture("a.tokens", bytes);
     fixture.spec.format = &tokens::FORMAT;
     fixture.spec.shape = vec![1];
     fixture.spec.num_classes = vocabulary;
-    reading.clone_into(&mut fixture.spec.reading);
+    parse_settings.clone_into(&mut fixture.spec.parse_settings);
     let folder = format!("{}/", fixture.folder.path().display());
     let samples = fixture
         .open()

@@ -37,7 +37,7 @@ fn spec_is_read_for_tables_and_tokens() {
         scale: 16.0,
         holdout: 0.2,
         digest: "d1be57".to_owned(),
-        reading: String::new(),
+        parse_settings: String::new(),
     };
     assert_eq!(DataSpec::from_table(&table), Ok(spec.clone()));
     assert_eq!(is_tokens(&table), Ok(false));

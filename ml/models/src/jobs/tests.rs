@@ -119,7 +119,7 @@ fn normalize(error_message: &str) -> String {
 
 /// Returns the value of `key` in a resolved job.
 fn get<'a>(spec: &'a JobSpec, key: &str) -> &'a str {
-    spec.work.table.get(key).unwrap_or_default()
+    spec.table().get(key).unwrap_or_default()
 }
 
 /// Formats a job's resolved settings, one per line, as `key = value (effect)`. The effect is the
@@ -130,7 +130,7 @@ fn get<'a>(spec: &'a JobSpec, key: &str) -> &'a str {
 /// - `StopOrReports`: changes only when the job stops or what it reports.
 /// - `Nothing`: has none of these effects.
 fn format_table(spec: &JobSpec) -> String {
-    let lines = spec.work.table.iter();
+    let lines = spec.table().iter();
     lines
         .map(|(key, entry)| format!("{key} = {} ({:?})\n", entry.text, entry.affects))
         .collect()
@@ -396,16 +396,19 @@ fn resubmission_reuses_the_existing_jobs_data_reading() {
         data_digest: "d1be57".to_owned(),
         ..Submission::default()
     };
-    let with_reading = |reading: &str| {
+    let with_parse_settings = |parse_settings: &str| {
         format!("name = \"digits\"{MINIMAL_JOB}")
-            .replace("shape =", &format!("reading = {reading:?}\nshape ="))
+            .replace("shape =", &format!("reading = {parse_settings:?}\nshape ="))
     };
-    let existing = resolve_job(&submission(with_reading("as before")), None).unwrap();
-    let resubmitted =
-        resolve_job(&submission(with_reading("in a new way")), Some(&existing)).unwrap();
+    let existing = resolve_job(&submission(with_parse_settings("as before")), None).unwrap();
+    let resubmitted = resolve_job(
+        &submission(with_parse_settings("in a new way")),
+        Some(&existing),
+    )
+    .unwrap();
     assert_eq!(resubmitted, existing);
-    let changed_settings =
-        with_reading("in a new way").replace("num_classes", "standardize = true\nnum_classes");
+    let changed_settings = with_parse_settings("in a new way")
+        .replace("num_classes", "standardize = true\nnum_classes");
     let other = resolve_job(&submission(changed_settings), Some(&existing)).unwrap();
     assert_eq!(get(&other, "data.reading"), "in a new way");
 }

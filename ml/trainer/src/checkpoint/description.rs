@@ -80,7 +80,8 @@ struct FileJson {
 struct SettingsJson {
     state: BTreeMap<String, String>,
     steps: BTreeMap<String, String>,
-    course: BTreeMap<String, String>,
+    #[serde(rename = "course")]
+    stop_or_reports: BTreeMap<String, String>,
 }
 
 impl SettingsJson {
@@ -96,7 +97,7 @@ impl SettingsJson {
         Self {
             state: group(Affects::State),
             steps: group(Affects::Steps),
-            course: group(Affects::StopOrReports),
+            stop_or_reports: group(Affects::StopOrReports),
         }
     }
 
@@ -107,7 +108,7 @@ impl SettingsJson {
         };
         group(Affects::State, self.state)
             .chain(group(Affects::Steps, self.steps))
-            .chain(group(Affects::StopOrReports, self.course))
+            .chain(group(Affects::StopOrReports, self.stop_or_reports))
             .collect()
     }
 }

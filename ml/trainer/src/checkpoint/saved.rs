@@ -95,9 +95,9 @@ impl SavedModel {
     ///
     /// # Errors
     /// Returns an error if no model is found, or if it is truncated or modified.
-    pub fn open(path: &Path, which: ParameterChoice) -> Result<Self, SavedError> {
+    pub fn open(path: &Path, choice: ParameterChoice) -> Result<Self, SavedError> {
         let opened = if path.is_dir() {
-            Self::from_folder(path, which)
+            Self::from_folder(path, choice)
         } else {
             Self::from_file(path)
         };
@@ -185,7 +185,7 @@ impl SavedModel {
         Ok(model)
     }
 
-    fn from_folder(folder: &Path, which: ParameterChoice) -> Result<Self, String> {
+    fn from_folder(folder: &Path, choice: ParameterChoice) -> Result<Self, String> {
         let newest = || {
             let manifests = description::read_all(folder)
                 .into_iter()
@@ -196,7 +196,7 @@ impl SavedModel {
             let not_found = "no checkpoint description found in this folder; use the folder that `muster \
                  train` prints when it finishes";
             let manifest = newest().ok_or(not_found)?;
-            let model = Self::from_checkpoint(folder, &manifest, which);
+            let model = Self::from_checkpoint(folder, &manifest, choice);
             // A running job may have deleted this checkpoint in the meantime; if so, retry.
             if model.is_ok() || newest() == Some(manifest) {
                 return model;
@@ -207,7 +207,7 @@ impl SavedModel {
     fn from_checkpoint(
         folder: &Path,
         manifest: &Manifest,
-        which: ParameterChoice,
+        choice: ParameterChoice,
     ) -> Result<Self, String> {
         // Files are sorted by name, so the parts of each tensor are read in order.
         let read = |is_wanted: &dyn Fn(FileKind) -> bool| -> Result<Vec<ParsedFile>, String> {
@@ -229,7 +229,7 @@ impl SavedModel {
             let mut prefix = String::new();
             if let Some(best) = card
                 .best
-                .filter(|best| which == ParameterChoice::Best && best.step != card.step)
+                .filter(|best| choice == ParameterChoice::Best && best.step != card.step)
             {
                 (card.step, card.metrics, prefix) =
                     (best.step, Some(best), format!("{BEST_VECTOR}."));

@@ -42,7 +42,7 @@ impl Trainer {
         let flat_params = self.flat_params.full_mut()?;
         let metrics = if let (None, Vector::Host(out)) = (self.learner.device(), &mut *out) {
             let (batch, rng) = (&batch, &rng);
-            match self.learner.chain() {
+            match self.learner.as_sequential() {
                 Some(model) => flat_params.as_tensor(|flat_params| {
                     sequential::contribute(
                         model,

@@ -15,7 +15,7 @@ use super::{Error, SAMPLES_PER_EVAL_CHUNK, Trainer};
 use crate::flat_params::{Group, Layout};
 use crate::learner::LearnerError;
 use crate::optimizer::Optimizer;
-use crate::sequential::SequentialModel;
+use crate::sequential::{Activations, SequentialModel};
 use crate::shard_pass::{self, CHUNKS_AT_ONCE, ShardPass, ShardSamples};
 use crate::sums;
 
@@ -72,16 +72,21 @@ impl Trainer {
         let sections = model.sections().iter().enumerate().map(|(index, section)| {
             let mut entries = shard_pass::entries(model, index..index + 1);
             entries.retain(|entry| index == 0 || !tied.contains(entry));
-            let activations = model.activations(index, self.samples_per_shard);
+            let Activations {
+                kept: num_saved,
+                recorded: num_recomputed,
+                passing: num_temporary,
+                ..
+            } = model.activations(index, self.samples_per_shard);
             let boundary_values =
                 (validation_chunk(CHUNKS_AT_ONCE) + 2 * validation_chunk(1)) * section.num_inputs;
             SectionSize {
                 name: section.name.clone(),
                 parameter_bytes: entry_bytes(&entries),
                 input_bytes: bytes(self.samples_per_shard * section.num_inputs),
-                saved_bytes: bytes(activations.kept),
-                autograd_bytes: bytes(activations.recorded),
-                temporary_bytes: bytes(activations.passing),
+                saved_bytes: bytes(num_saved),
+                autograd_bytes: bytes(num_recomputed),
+                temporary_bytes: bytes(num_temporary),
                 evaluation_bytes: bytes(
                     model.activations(index, validation_chunk(1)).evaluating + boundary_values,
                 ),
@@ -90,7 +95,7 @@ impl Trainer {
         Ok(Model {
             sections: sections.collect(),
             tied_bytes: entry_bytes(&tied),
-            num_vectors: self.num_vectors() as u64,
+            num_optimizer_vectors: self.num_optimizer_vectors() as u64,
             num_shards: self.num_shards,
         })
     }
@@ -166,8 +171,8 @@ fn time_section(
     now: Clock<'_>,
     hasher: &mut blake3::Hasher,
 ) -> Result<SectionTime, LearnerError> {
-    let (run, is_last) = (section..section + 1, section + 1 == model.sections().len());
-    let entries = shard_pass::entries(model, run.clone());
+    let (range, is_last) = (section..section + 1, section + 1 == model.sections().len());
+    let entries = shard_pass::entries(model, range.clone());
     let values = || {
         entries
             .iter()
@@ -183,23 +188,23 @@ fn time_section(
         let mut shard_pass = ShardPass::new(model, samples);
         if section > 0 {
             shard_pass
-                .rows
-                .receive(model, synthetic(shard_pass.rows.len_at(model, section)));
+                .boundary
+                .receive(model, synthetic(shard_pass.boundary.len_at(model, section)));
         }
-        let rows = time_fastest(now, &mut forward_s, || {
-            shard_pass.forward(run.clone(), &parameters)?;
-            shard_pass.rows.take_output()
+        let output = time_fastest(now, &mut forward_s, || {
+            shard_pass.forward(range.clone(), &parameters)?;
+            shard_pass.boundary.take_output()
         })?;
         time_fastest(now, &mut backward_s, || {
             if !is_last {
-                shard_pass.rows.receive(model, rows);
+                shard_pass.boundary.receive(model, output);
                 shard_pass.backward(&parameters);
             }
             for (entry, sum) in &mut sums {
                 *sum = sums::add(std::mem::take(sum).into(), shard_pass.take(*entry)?.into())
                     .into_owned();
             }
-            shard_pass.rows.take_output()
+            shard_pass.boundary.take_output()
         })?;
     }
     for (_, sum) in &sums {

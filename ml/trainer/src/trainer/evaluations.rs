@@ -101,7 +101,7 @@ impl Trainer {
     }
 
     /// The number of additional state values per parameter.
-    pub(super) fn num_vectors(&self) -> usize {
+    pub(super) fn num_optimizer_vectors(&self) -> usize {
         self.optimizer.vector_names().len() + usize::from(self.tracks_best())
     }
 

@@ -64,7 +64,7 @@ impl Trainer {
     /// The number of values in one segment of the optimizer state.
     #[must_use]
     pub fn num_segment_values(&self, segment: u32) -> usize {
-        self.num_vectors() * self.segment_layout.range(segment).len()
+        self.num_optimizer_vectors() * self.segment_layout.range(segment).len()
     }
 
     /// Stores an optimizer state segment received from another rank of the same job at the same

@@ -35,7 +35,7 @@ impl Trainer {
     pub fn begin(&mut self) -> Result<(), Error> {
         let saved = self
             .learner
-            .chain()
+            .as_sequential()
             .map_or(Ok(None), SequentialModel::saved_values);
         let saved = saved.map_err(|error| Error::Incompatible(error.0))?;
         let segments = match (&mut self.flat_params, &saved) {
@@ -144,5 +144,5 @@ impl Trainer {
 fn as_sequential(learner: &dyn Learner) -> Result<&dyn SequentialModel, Error> {
     let message = "this model cannot be partitioned: set workers.partition = \"whole\"";
     let error = || Error::Incompatible(message.to_owned());
-    learner.chain().ok_or_else(error)
+    learner.as_sequential().ok_or_else(error)
 }

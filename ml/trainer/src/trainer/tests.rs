@@ -190,8 +190,8 @@ fn reduce_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<Sh
     };
     let mut metadata = Vec::new();
     let mut held = BTreeMap::new();
-    for run in tree::split_evenly(NUM_SHARDS, num_ranks).expect("no more ranks than shards") {
-        for subtree in tree::subtrees(NUM_SHARDS, run) {
+    for range in tree::split_evenly(NUM_SHARDS, num_ranks).expect("no more ranks than shards") {
+        for subtree in tree::subtrees(NUM_SHARDS, range) {
             let mut leaf = |node: IndexRange| {
                 (node.num_shards() == 1).then(|| {
                     let mut out = Vector::from(vec![f32::NAN; trainer.num_elements()]);

@@ -31,7 +31,7 @@ pub(in crate::convert) fn spec() -> JobSpec {
             keep: 2,
         },
         restarts: None,
-        work: Work {
+        work: TrainingSettings {
             identity: "1d".to_owned(),
             table,
         },
@@ -83,7 +83,7 @@ fn errors_name_the_invalid_field() {
 
 #[test]
 fn unknown_setting_effect_is_read_as_state() {
-    let mut message = table_to_proto(&spec().work.table);
+    let mut message = table_to_proto(spec().table());
     let entry = message.entries.get_mut("data.source").unwrap();
     entry.decides = 99;
     let settings = table_from_proto(message).settings();

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_cluster::apply::Answer;
+use muster_cluster::apply::CommandResult;
 use muster_coordinator_core::Coordinator;
 use muster_coordinator_core::consensus::{Entry, Role, Status};
 
@@ -62,7 +62,7 @@ pub(crate) struct Replicas {
     states: BTreeMap<u64, u64>,
     /// The highest index that any member has applied.
     max_applied: u64,
-    answers: BTreeMap<u64, Answer>,
+    answers: BTreeMap<u64, CommandResult>,
     /// For each pending read, the last applied entry and the answered requests at the time it
     /// started.
     reads: BTreeMap<u64, (u64, Vec<u64>)>,
@@ -170,9 +170,10 @@ impl Replicas {
     }
 
     /// Checks that a retried request gets the same reply.
-    pub(crate) fn check_reply(&mut self, number: u64, answer: &Answer) {
+    pub(crate) fn check_reply(&mut self, number: u64, answer: &CommandResult) {
         let first = self.answers.entry(number).or_insert_with(|| answer.clone());
-        let comparable = |answer: &Answer| answer.clone().map_err(|refusal| refusal.to_string());
+        let comparable =
+            |answer: &CommandResult| answer.clone().map_err(|refusal| refusal.to_string());
         if comparable(first) != comparable(answer) {
             let violation =
                 format!("request {number} was answered with {first:?}, and then with {answer:?}");
@@ -202,7 +203,11 @@ impl Replicas {
         }
         let is_unknown = |number: &&u64| {
             let request = u128::from(**number).to_le_bytes();
-            state_machine.state().answered.answer_to(request).is_none()
+            state_machine
+                .state()
+                .responses
+                .response_to(request)
+                .is_none()
         };
         if let Some(number) = answered_requests.iter().find(is_unknown) {
             self.violations.push(format!(

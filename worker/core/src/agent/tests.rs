@@ -49,37 +49,39 @@ fn assignment_output(key: v1::RankKey) -> Output {
     Output::ToRank(key, ToRank::Assignment(assignment))
 }
 
-fn order_message(key: v1::RankKey, order: Order) -> v1::RankOrder {
-    v1::RankOrder {
+fn directive_message(key: v1::RankKey, directive: Directive) -> v1::RankDirective {
+    v1::RankDirective {
         key: Some(key),
-        order: Some(order),
+        directive: Some(directive),
     }
 }
 
-fn order(key: v1::RankKey, order: Order) -> Input {
-    Input::FromCoordinator(FromCoordinator::Order(order_message(key, order)))
+fn directive(key: v1::RankKey, directive: Directive) -> Input {
+    Input::FromCoordinator(FromCoordinator::Directive(directive_message(
+        key, directive,
+    )))
 }
 
-fn close() -> Order {
-    Order::Close(v1::Close {
+fn close() -> Directive {
+    Directive::Close(v1::Close {
         reason: "rank 1 is lost".to_owned(),
     })
 }
 
-fn stop() -> Order {
-    Order::Stop(v1::StopOrder::default())
+fn stop() -> Directive {
+    Directive::Stop(v1::StopDirective::default())
 }
 
-fn committed(step: u64) -> Order {
-    Order::Committed(v1::CheckpointCommitted {
+fn committed(step: u64) -> Directive {
+    Directive::Committed(v1::CheckpointCommitted {
         step,
         keep: Vec::new(),
         ..v1::CheckpointCommitted::default()
     })
 }
 
-fn dismiss() -> Order {
-    Order::Dismiss(v1::Dismiss {})
+fn exit_directive() -> Directive {
+    Directive::Exit(v1::Exit {})
 }
 
 fn end_process(process: u64) -> Input {
@@ -109,7 +111,7 @@ fn report_output(key: v1::RankKey, report: Report) -> Output {
 fn ready(address: &str) -> Report {
     Report::Ready(v1::Ready {
         address: address.to_owned(),
-        feed: address.to_owned(),
+        replication_address: address.to_owned(),
     })
 }
 
@@ -181,7 +183,7 @@ fn running_rank(key: v1::RankKey, address: &str) -> v1::RunningRank {
         key: Some(key),
         pid: 77,
         address: address.to_owned(),
-        feed: address.to_owned(),
+        replication_address: address.to_owned(),
     }
 }
 
@@ -203,13 +205,13 @@ fn running_agent(key: v1::RankKey) -> Agent {
 }
 
 #[test]
-fn process_receives_assignment_before_queued_orders() {
+fn process_receives_assignment_before_queued_directives() {
     let mut agent = Agent::new(v1::RegisterWorker::default());
     let starts = last_outputs(&mut agent, [Input::Connected, assignment(key(1, 0))]);
     assert_eq!(starts, [Output::Start(key(1, 0), None)]);
-    assert_eq!(last_outputs(&mut agent, [order(key(1, 0), stop())]), []);
+    assert_eq!(last_outputs(&mut agent, [directive(key(1, 0), stop())]), []);
     let sent = last_outputs(&mut agent, [Input::RankConnected(key(1, 0))]);
-    let stop = ToRank::Order(order_message(key(1, 0), stop()));
+    let stop = ToRank::Directive(directive_message(key(1, 0), stop()));
     assert_eq!(
         sent,
         [
@@ -243,7 +245,7 @@ fn a_process_that_has_not_connected_gets_only_the_newest_assignment() {
         [
             Input::Connected,
             assignment(key(0, 0)),
-            order(key(0, 0), close()),
+            directive(key(0, 0), close()),
         ],
     );
     assert_eq!(last_outputs(&mut agent, [assignment(key(3, 1))]), []);
@@ -276,31 +278,31 @@ fn an_assignment_of_the_same_or_an_older_world_is_ignored() {
 }
 
 #[test]
-fn order_for_another_world_is_rejected_unless_it_applies_to_the_history() {
+fn directive_for_another_world_is_rejected_unless_it_applies_to_the_history() {
     let mut agent = running_agent(key(1, 2));
     last_outputs(&mut agent, [assignment(key(2, 0))]);
-    let peers = Order::Peers(v1::Peers::default());
-    let pause = Order::Pause(v1::Pause::default());
+    let peers = Directive::Peers(v1::Peers::default());
+    let pause = Directive::Pause(v1::Pause::default());
     for refused in [close(), peers, pause] {
         let before = agent.num_refused();
         assert_eq!(
-            last_outputs(&mut agent, [order(key(1, 2), refused.clone())]),
+            last_outputs(&mut agent, [directive(key(1, 2), refused.clone())]),
             [],
             "{refused:?}"
         );
         assert_eq!(agent.num_refused(), before + 1, "{refused:?}");
     }
-    for history_order in [stop(), committed(3), dismiss()] {
+    for history_directive in [stop(), committed(3), exit_directive()] {
         let other = with_history(9, key(1, 2));
         let before = agent.num_refused();
         assert_eq!(
-            last_outputs(&mut agent, [order(other, history_order.clone())]),
+            last_outputs(&mut agent, [directive(other, history_directive.clone())]),
             []
         );
-        assert_eq!(agent.num_refused(), before + 1, "{history_order:?}");
-        let message = ToRank::Order(order_message(key(1, 2), history_order.clone()));
+        assert_eq!(agent.num_refused(), before + 1, "{history_directive:?}");
+        let message = ToRank::Directive(directive_message(key(1, 2), history_directive.clone()));
         assert_eq!(
-            last_outputs(&mut agent, [order(key(1, 2), history_order)]),
+            last_outputs(&mut agent, [directive(key(1, 2), history_directive)]),
             [Output::ToRank(key(2, 0), message)]
         );
     }
@@ -388,15 +390,15 @@ fn messages_for_unknown_processes_are_counted_and_dropped() {
         key: None,
         report: Some(part(1)),
     };
-    let empty = v1::RankOrder {
+    let empty = v1::RankDirective {
         key: Some(key(1, 0)),
-        order: None,
+        directive: None,
     };
     let unknown_inputs = [
         report(unknown.clone(), part(1)),
         Input::FromRank(keyless),
-        order(unknown.clone(), stop()),
-        Input::FromCoordinator(FromCoordinator::Order(empty)),
+        directive(unknown.clone(), stop()),
+        Input::FromCoordinator(FromCoordinator::Directive(empty)),
         started_input(unknown.clone()),
         Input::RankConnected(unknown.clone()),
         exited_input(unknown),
@@ -411,13 +413,16 @@ fn messages_for_unknown_processes_are_counted_and_dropped() {
 #[test]
 fn dismissed_process_exits_without_a_report() {
     let mut agent = running_agent(key(1, 0));
-    last_outputs(&mut agent, [order(key(1, 0), dismiss())]);
+    last_outputs(&mut agent, [directive(key(1, 0), exit_directive())]);
     assert_eq!(last_outputs(&mut agent, [exited_input(key(1, 0))]), []);
     assert_eq!(agent.running().count(), 0);
     // The process exits just before it is dismissed.
     let mut agent = running_agent(key(1, 0));
     last_outputs(&mut agent, [exited_input(key(1, 0))]);
-    assert_eq!(last_outputs(&mut agent, [order(key(1, 0), dismiss())]), []);
+    assert_eq!(
+        last_outputs(&mut agent, [directive(key(1, 0), exit_directive())]),
+        []
+    );
     assert_eq!(reconnect(&mut agent), (vec![], vec![]));
 }
 

@@ -28,7 +28,7 @@ fn command_reaches_the_ranks_unchanged() {
         (spec.num_shards, spec.workers.max, spec.restarts),
         (2, 2, Some(3))
     );
-    let program = ProgramSpec::from_table(&spec.work.table).unwrap().unwrap();
+    let program = ProgramSpec::from_table(spec.table()).unwrap().unwrap();
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     let expected = ProgramSpec {
         command: ["python", "a \"b\".py", "--x=1 2"]

@@ -249,12 +249,12 @@ fn report_unwritten<P: Process>(process: &P, step: u64, reason: String, error: &
         error,
         CheckpointError::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded)
     );
-    let unwritten = v1::CheckpointUnwritten {
+    let unwritten = v1::CheckpointWriteFailed {
         step,
         reason,
         out_of_space,
     };
-    process.update(|control| control.report_best_effort(Report::CheckpointUnwritten(unwritten)));
+    process.update(|control| control.report_best_effort(Report::CheckpointWriteFailed(unwritten)));
 }
 
 #[cfg(test)]

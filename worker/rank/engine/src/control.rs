@@ -1,5 +1,5 @@
-//! The state shared by a rank's tasks: the state machine, the coordinator's orders and the pending
-//! reports. The process owns this state and carries out the [`Effects`] of each change.
+//! The state shared by a rank's tasks: the state machine, the coordinator's directives and the
+//! pending reports. The process owns this state and carries out the [`Effects`] of each change.
 //!
 //! A world is the job's current process group. Each new world has a higher generation number.
 //!
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use muster_collective::Error;
 use muster_proto::v1;
-use v1::rank_order::Order;
+use v1::rank_directive::Directive;
 use v1::rank_report::Report;
 
 use crate::error::RankError;
@@ -50,7 +50,7 @@ pub struct Control<L> {
     assignment: Option<v1::Assignment>,
     /// A world's generation and the addresses of its ranks.
     peers: Option<(u64, v1::Peers)>,
-    /// The order to replicate other processes while on standby, kept until the replication task
+    /// The directive to replicate other processes while on standby, kept until the replication task
     /// takes it. Messages from those processes arrive in the mailbox.
     follow: Option<v1::Follow>,
     mailbox: Mailbox,
@@ -59,7 +59,8 @@ pub struct Control<L> {
     handoff: Handoff<L>,
     /// The reason to close the world after the current step.
     pause_reason: Option<String>,
-    /// The order to stop, if this rank got one. The other ranks learn this during the next step.
+    /// The directive to stop, if this rank got one. The other ranks learn this during the next
+    /// step.
     stop: Option<v1::StopWhy>,
     /// Whether a program that manages its own state is running.
     is_program_running: bool,
@@ -227,48 +228,48 @@ impl<L> Control<L> {
         self.outbox.to_resend(&self.key)
     }
 
-    /// Handles a message from the worker. Repeated orders have no effect.
+    /// Handles a message from the worker. Repeated directives have no effect.
     pub fn handle_message(&mut self, message: v1::to_rank::Message) {
         use v1::to_rank::Message;
         match message {
             Message::Assignment(assignment) => {
                 self.key = assignment.key();
-                // Reset the orders now: those for the new world may arrive before the rank enters
-                // it.
+                // Reset the directives now: those for the new world may arrive before the rank
+                // enters it.
                 self.pause_reason = None;
                 self.outbox.enter_world(&self.key);
                 self.machine.on_assigned(assignment.generation);
                 self.assignment = Some(assignment);
             }
-            Message::Order(v1::RankOrder {
+            Message::Directive(v1::RankDirective {
                 key: Some(key),
-                order: Some(order),
-            }) => self.handle_order(key.generation, order),
+                directive: Some(directive),
+            }) => self.handle_directive(key.generation, directive),
             Message::Ack(ack) if ack.job == self.key.job && ack.history == self.key.history => {
                 self.machine.on_acked((ack.step, ack.evaluated));
             }
-            Message::Order(_) | Message::Ack(_) => {}
+            Message::Directive(_) | Message::Ack(_) => {}
         }
     }
 
-    fn handle_order(&mut self, generation: u64, order: Order) {
-        match order {
-            Order::Peers(peers) => self.peers = Some((generation, peers)),
-            Order::Follow(follow) => self.follow = Some(follow),
-            Order::Stop(stop) => self.stop = Some(stop.why()),
-            Order::Committed(committed) => {
+    fn handle_directive(&mut self, generation: u64, directive: Directive) {
+        match directive {
+            Directive::Peers(peers) => self.peers = Some((generation, peers)),
+            Directive::Follow(follow) => self.follow = Some(follow),
+            Directive::Stop(stop) => self.stop = Some(stop.reason()),
+            Directive::Committed(committed) => {
                 self.outbox.on_committed(committed.step);
                 self.machine.on_committed(committed.step);
             }
-            Order::Dismiss(_) => self.is_dismissed = true,
-            Order::Close(close) => {
+            Directive::Exit(_) => self.is_dismissed = true,
+            Directive::Close(close) => {
                 let cause = Cause {
                     reason: close.reason,
                     ..Cause::default()
                 };
                 self.machine.close(generation, cause);
             }
-            Order::Pause(pause) => {
+            Directive::Pause(pause) => {
                 if self.machine.generation() == generation {
                     self.pause_reason = Some(pause.reason);
                 }
@@ -346,7 +347,7 @@ impl<L> Control<L> {
         self.device_link_failure.clone()
     }
 
-    /// Whether this rank was ordered to stop.
+    /// Whether this rank was instructed to stop.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.stop.is_some()
@@ -434,7 +435,7 @@ impl<L> Control<L> {
             }
             Err(RankError::HostUnusable(reason)) => {
                 tracing::error!(reason, "this machine cannot run a rank of the job");
-                Report::Unable(v1::Unable { reason })
+                Report::HostUnusable(v1::HostUnusable { reason })
             }
             Err(RankError::Damaged {
                 history,

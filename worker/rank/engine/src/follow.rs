@@ -75,7 +75,7 @@ impl<P: Process> FollowerTask<'_, P> {
     }
 
     async fn set_peers(&mut self, follow: v1::Follow) -> Result<(), RankError> {
-        let mut register = |feeds: Vec<v1::Feed>| -> BTreeSet<ProcessId> {
+        let mut register = |feeds: Vec<v1::ReplicationEndpoint>| -> BTreeSet<ProcessId> {
             // A process without a replication address cannot be followed.
             let feeds = feeds.into_iter().filter(|feed| !feed.address.is_empty());
             let feeds = feeds.map(|feed| {

@@ -138,7 +138,7 @@ pub struct Follower {
     ranks: BTreeSet<ProcessId>,
     others: BTreeSet<ProcessId>,
     reached: BTreeSet<ProcessId>,
-    unreached: BTreeMap<ProcessId, String>,
+    unreachable_peers: BTreeMap<ProcessId, String>,
     attempt: u64,
     /// The rank that sent part 0 of the last state, and therefore keeps the steps after it.
     step_holder: Option<ProcessId>,
@@ -155,7 +155,7 @@ impl Follower {
             ranks: BTreeSet::new(),
             others: BTreeSet::new(),
             reached: BTreeSet::new(),
-            unreached: BTreeMap::new(),
+            unreachable_peers: BTreeMap::new(),
             attempt: 0,
             step_holder: None,
             phase: Phase::Waiting,
@@ -168,11 +168,11 @@ impl Follower {
         match input {
             Input::Peers { ranks, others } => self.set_peers(ranks, others, outputs),
             Input::Reached(process) if self.is_known(process) => {
-                self.unreached.remove(&process);
+                self.unreachable_peers.remove(&process);
                 self.reached.insert(process);
             }
             Input::Lost { process, reason } if self.is_known(process) => {
-                self.unreached.insert(process, reason);
+                self.unreachable_peers.insert(process, reason);
                 self.reached.remove(&process);
                 self.drop_source(process);
             }
@@ -231,7 +231,7 @@ impl Follower {
         for process in old.difference(&new) {
             outputs.push(Output::Disconnect(*process));
             self.reached.remove(process);
-            self.unreached.remove(process);
+            self.unreachable_peers.remove(process);
         }
         // A process that is no longer a rank sends nothing more.
         let former_ranks: Vec<ProcessId> = old.difference(&self.ranks).copied().collect();
@@ -378,8 +378,9 @@ impl Follower {
                 None => self.phase = Phase::Waiting,
             }
         }
-        let is_resolved =
-            |peer: &ProcessId| self.reached.contains(peer) || self.unreached.contains_key(peer);
+        let is_resolved = |peer: &ProcessId| {
+            self.reached.contains(peer) || self.unreachable_peers.contains_key(peer)
+        };
         if matches!(self.phase, Phase::Waiting) && self.ranks.iter().all(is_resolved) {
             self.request_state(outputs);
         }
@@ -419,12 +420,12 @@ impl Follower {
 
     /// Reports progress if it has changed.
     fn report(&mut self, outputs: &mut Vec<Output>) {
-        let unreached = self.unreached.iter();
+        let unreachable_peers = self.unreachable_peers.iter();
         let mut following = v1::Following {
             step: None,
             reached: self.reached.iter().map(|process| process.0).collect(),
-            unreached: unreached
-                .map(|(process, reason)| v1::Unreached {
+            unreachable_peers: unreachable_peers
+                .map(|(process, reason)| v1::UnreachablePeer {
                     process: process.0,
                     reason: reason.clone(),
                 })

@@ -196,7 +196,7 @@ impl StepMetadata {
     }
 }
 
-impl From<&RankTimings> for v1::RankPace {
+impl From<&RankTimings> for v1::RankTimings {
     fn from(timings: &RankTimings) -> Self {
         Self {
             shard_us: timings.shard,

@@ -96,14 +96,15 @@ fn check_memory<P: Process>(
     else {
         return Ok(());
     };
-    let segment_bytes = (1 + model.num_vectors) * model.parameter_bytes() / u64::from(NUM_SEGMENTS);
+    let segment_bytes =
+        (1 + model.num_optimizer_vectors) * model.parameter_bytes() / u64::from(NUM_SEGMENTS);
     if segment_bytes * u64::from(setting.ranks[0].num_segments) <= limit.host_bytes / 10 * 9 {
         return Ok(());
     }
     let Some(reason) = explain_memory_shortage(&model, &setting, workers) else {
         return Ok(());
     };
-    Err(match model.fewest_ranks(workers, |_| limit) {
+    Err(match model.required_ranks(workers, |_| limit) {
         // Other ranks hold the state and can continue without this process.
         _ if is_standby || assignment.finish.is_some() => RankError::Fault(reason),
         Some(min_ranks) if min_ranks <= workers.max => {

@@ -13,9 +13,9 @@ const MAX_SHARDS: usize = 4;
 const MAX_SAMPLES: usize = 4;
 
 /// Logs the samples. Rank 0 also reports them to the coordinator.
-pub(crate) fn report<P: Process>(process: &P, trainer: &dyn Training, suspect: &v1::Poison) {
+pub(crate) fn report<P: Process>(process: &P, trainer: &dyn Training, suspect: &v1::SuspectShards) {
     let step = suspect.step;
-    let runs = convert::runs(suspect.shards.clone()).unwrap_or_default();
+    let runs = convert::ranges_from_proto(suspect.shards.clone()).unwrap_or_default();
     let numbers = runs
         .into_iter()
         .flat_map(muster_cluster::tree::IndexRange::shards);

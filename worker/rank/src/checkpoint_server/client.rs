@@ -90,7 +90,7 @@ impl Client {
 
     /// Writes a committed checkpoint's description, if `committed` has one.
     pub(crate) fn describe(&self, committed: &v1::CheckpointCommitted, folder: &Path) {
-        if committed.note.is_some() {
+        if committed.metadata.is_some() {
             self.notify(DESCRIBE, committed, folder);
         }
     }

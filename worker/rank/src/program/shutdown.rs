@@ -88,8 +88,8 @@ impl ProgramRunner<'_> {
                 }
                 // The coordinator would treat a rank without heartbeats as hung, and kill it.
                 let busy = Report::Busy(v1::Busy {
-                    doing: "has been waiting for its program to exit".to_owned(),
-                    for_ms: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
+                    activity: "has been waiting for its program to exit".to_owned(),
+                    duration_ms: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
                     ..v1::Busy::default()
                 });
                 self.shared

@@ -75,7 +75,7 @@ pub(super) fn check_segments(
 ) -> Result<(), TestCaseError> {
     let has = |rank: RankId, segment: u32| {
         let rank = rank.0 as usize;
-        let held = reports[rank].kept.iter();
+        let held = reports[rank].segments.iter();
         let retains_segments =
             !matches!(recovery.parts[rank].catch_up, Some(CatchUp::State { .. }));
         retains_segments

@@ -65,7 +65,7 @@ impl<'a> Line<'a> {
         let plain = self.words[1..].iter();
         let plain = plain.filter(|word| !word.contains('=') && !FLAGS.contains(word));
         CloseReport {
-            why: plain.copied().collect::<Vec<_>>().join(" "),
+            reason: plain.copied().collect::<Vec<_>>().join(" "),
             paused: self.has("paused"),
             lost: numbers("lost")
                 .map(|rank| RankId(rank.parse().unwrap()))
@@ -77,7 +77,7 @@ impl<'a> Line<'a> {
             shards: ranges("has"),
             has_reduced: self.has("reduced"),
             evaluated: self.has("evaluated"),
-            kept: ranges("keeps"),
+            segments: ranges("keeps"),
             has_current_parameters: !self.has("partial"),
         }
     }

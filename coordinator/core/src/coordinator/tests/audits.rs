@@ -67,7 +67,7 @@ fn faulty_worker_is_reported_once_and_stays_excluded_after_a_restart() {
     // A new submission trusts all workers again.
     let reason = StopReason::Cancelled;
     let job = muster_cluster::ids::JobName::new(JOB).unwrap();
-    harness.request(2, Command::Stop { job, why: reason });
+    harness.request(2, Command::Stop { job, reason });
     let a = harness.hello("a", 2, Vec::new());
     let b = harness.hello("b", 2, Vec::new());
     harness.advance(50, &[a, b]);

@@ -103,14 +103,14 @@ fn unreadable_checkpoint_eventually_fails_the_job_but_is_kept() {
 fn unwritable_checkpoint_is_reported_and_the_job_continues() {
     let (mut harness, ranks) = start_running_job();
     let (session, key) = &ranks[1];
-    let unwritten = v1::CheckpointUnwritten {
+    let write_failure = v1::CheckpointWriteFailed {
         step: 1,
         reason: "disk full".to_owned(),
         out_of_space: true,
     };
-    harness.report(*session, key, Report::CheckpointUnwritten(unwritten));
+    harness.report(*session, key, Report::CheckpointWriteFailed(write_failure));
     let event = harness.events.last().map(|event| event.what.clone());
-    let expected = What::Unwritten {
+    let expected = EventKind::Unwritten {
         step: 1,
         rank: 1,
         worker: "b".to_owned(),

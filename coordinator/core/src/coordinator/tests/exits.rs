@@ -14,7 +14,7 @@ fn finished_event_has_the_rank_and_exit_code_of_a_failed_program() {
     };
     harness.report(b, &rank_b, Report::Failed(failed));
     let last = &harness.events.last().unwrap().what;
-    let What::Finished {
+    let EventKind::Finished {
         state,
         failed_rank,
         exit_code,
@@ -45,7 +45,7 @@ fn lost_rank_reason_omits_the_log_tail_after_a_signal() {
         };
         harness.send(b, FromWorker::Exited(exited));
         let lost = harness.events.iter().find_map(|event| match &event.what {
-            What::Lost { reason, .. } => Some(reason.as_str()),
+            EventKind::Lost { reason, .. } => Some(reason.as_str()),
             _ => None,
         });
         assert_eq!(lost, Some(expected));
@@ -63,6 +63,6 @@ fn close_reason_names_the_rank_unless_it_paused() {
         };
         let mut world = WorldTracker::new(Generation(1));
         world.record_closed(rank, closed, 0).unwrap();
-        assert_eq!(world.observed.closed[&rank].why, expected);
+        assert_eq!(world.observed.closed[&rank].reason, expected);
     }
 }

@@ -11,7 +11,7 @@ use muster_cluster::command::{SUBMISSION_RULES_VERSION, Submission};
 use muster_cluster::job::spec::{
     CheckpointSpec, DeviceSpec, Partition, Redundancy, StopSpec, WorkersSpec,
 };
-use muster_cluster::job::{Affects, Error, JobSpec, Table, Work};
+use muster_cluster::job::{Affects, Error, JobSpec, Table, TrainingSettings};
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_consensus::{Entry, HardState};
 use muster_proto::event::Event;
@@ -319,11 +319,11 @@ pub(super) fn fake_address(key: &v1::RankKey) -> String {
 fn ready_report(key: &v1::RankKey) -> v1::Ready {
     v1::Ready {
         address: fake_address(key),
-        feed: fake_feed_address(key.process),
+        replication_address: fake_replication_address(key.process),
     }
 }
 
-pub(super) fn fake_feed_address(process: u64) -> String {
+pub(super) fn fake_replication_address(process: u64) -> String {
     format!("127.0.0.1:{}", 5000 + process)
 }
 
@@ -390,9 +390,9 @@ pub(super) fn resolve_job(
     existing: Option<&JobSpec>,
 ) -> Result<JobSpec, Error> {
     let mut table = Table::default();
-    let existing = existing.and_then(|existing| existing.work.table.get("data.reading"));
-    if let Some(reading) = existing {
-        table.set("data.reading", reading, Affects::State);
+    let existing = existing.and_then(|existing| existing.table().get("data.reading"));
+    if let Some(parse_settings) = existing {
+        table.set("data.reading", parse_settings, Affects::State);
     }
     let mut section = String::new();
     for line in submission.draft.lines() {
@@ -429,7 +429,7 @@ pub(super) fn resolve_job(
         workers,
         checkpoint,
         restarts: None,
-        work: Work {
+        work: TrainingSettings {
             identity: submission.data_digest.clone(),
             table,
         },

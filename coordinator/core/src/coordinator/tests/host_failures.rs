@@ -9,7 +9,7 @@ use super::*;
 const OOM_REASON: &str = "the ranks on worker a reached its memory limit of 560 MB";
 
 fn unable_report(reason: &str) -> Report {
-    Report::Unable(v1::Unable {
+    Report::HostUnusable(v1::HostUnusable {
         reason: reason.to_owned(),
     })
 }
@@ -19,7 +19,7 @@ fn oom_exit(key: &v1::RankKey) -> FromWorker {
     FromWorker::Exited(v1::RankExited {
         key: Some(key.clone()),
         reason: "signal 9".to_owned(),
-        repeats: OOM_REASON.to_owned(),
+        permanent_failure_reason: OOM_REASON.to_owned(),
         ..v1::RankExited::default()
     })
 }
@@ -60,7 +60,7 @@ fn rank_with_the_state_survives_when_no_replacement_fits_in_memory() {
     harness.report(*a, rank_a, closed_report(Some(0), &[1], "rank 1 is lost"));
     harness.advance(3_000, &[*a, *b]);
     let reason = harness.events.iter().find_map(|event| match &event.what {
-        What::Lost { reason, .. } => Some(reason.clone()),
+        EventKind::Lost { reason, .. } => Some(reason.clone()),
         _ => None,
     });
     assert_eq!(reason.as_deref(), Some(OOM_REASON));

@@ -46,7 +46,7 @@ fn exit_of_a_process_without_a_job_is_acknowledged() {
     harness.take_sent(b);
     harness.send(b, exit_message(&rank_b, "signal 9"));
     assert!(
-        has_terminate_order(&harness.take_sent(b)),
+        has_terminate_directive(&harness.take_sent(b)),
         "the worker can stop reporting the exit"
     );
 }
@@ -69,7 +69,7 @@ fn job_stops_immediately_if_its_ranks_are_not_ready() {
     harness.report_ready(a, &rank_a);
     let stop = Command::Stop {
         job: JobName::new(JOB).unwrap(),
-        why: StopReason::Cancelled,
+        reason: StopReason::Cancelled,
     };
     harness.request(2, stop);
     assert_eq!(
@@ -77,7 +77,8 @@ fn job_stops_immediately_if_its_ranks_are_not_ready() {
         "cancelled"
     );
     assert!(
-        has_terminate_order(&harness.take_sent(a)) && has_terminate_order(&harness.take_sent(b))
+        has_terminate_directive(&harness.take_sent(a))
+            && has_terminate_directive(&harness.take_sent(b))
     );
 }
 
@@ -89,7 +90,7 @@ fn unresponsive_rank_is_killed_if_too_few_others_remain() {
     harness.take_sent(b);
     harness.report(a, &rank_a, closed_report(Some(1), &[1], "lost rank 1"));
     assert!(
-        !has_terminate_order(&harness.take_sent(b)),
+        !has_terminate_directive(&harness.take_sent(b)),
         "the rank may still respond"
     );
     harness.advance(2_500, &[a, b]);
@@ -97,7 +98,7 @@ fn unresponsive_rank_is_killed_if_too_few_others_remain() {
         .take_sent(b)
         .into_iter()
         .filter_map(|message| match message {
-            ToWorker::End(order) => Some((order.process, order.is_awaited)),
+            ToWorker::End(directive) => Some((directive.process, directive.is_awaited)),
             _ => None,
         });
     assert_eq!(terminations.collect::<Vec<_>>(), [(rank_b.process, true)]);

@@ -36,7 +36,7 @@ fn silent_worker_is_dropped_only_after_a_peer_closes_the_world() {
     let lost_ranks = |harness: &Harness| -> Vec<(u32, String)> {
         let events = harness.events.iter();
         let lost_ranks = events.filter_map(|event| match &event.what {
-            What::Lost { rank, worker, .. } => Some((*rank, worker.clone())),
+            EventKind::Lost { rank, worker, .. } => Some((*rank, worker.clone())),
             _ => None,
         });
         lost_ranks.collect()

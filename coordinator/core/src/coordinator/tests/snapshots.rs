@@ -23,7 +23,7 @@ fn populated_cluster() -> Harness {
     harness.request(7, drain);
     let unknown = Command::Stop {
         job: JobName::new("nobody").unwrap(),
-        why: StopReason::Cancelled,
+        reason: StopReason::Cancelled,
     };
     harness.request(8, unknown);
     harness.request(9, submit_as("over"));
@@ -43,7 +43,7 @@ fn submit_as(name: &str) -> Command {
 fn cancel(job: &str) -> Command {
     Command::Stop {
         job: JobName::new(job).unwrap(),
-        why: StopReason::Cancelled,
+        reason: StopReason::Cancelled,
     }
 }
 
@@ -79,7 +79,7 @@ fn snapshot_round_trips() {
             harness.coordinator.job_and_progress(&ended_job).unwrap()
         )
     );
-    let refused = decoded.state.answer_to([8; 16]).unwrap().unwrap_err();
+    let refused = decoded.state.response_to([8; 16]).unwrap().unwrap_err();
     assert!(refused.to_string().contains("no job named \"nobody\""));
 }
 
@@ -87,10 +87,9 @@ fn snapshot_round_trips() {
 fn snapshot_from_the_first_release_is_readable() {
     let recorded = decode_and_check(include_bytes!("../../../testdata/snapshot-2.bin"));
     // This snapshot stores each job as text.
-    let table = &recorded.state.jobs[&JobName::new(JOB).unwrap()]
+    let table = recorded.state.jobs[&JobName::new(JOB).unwrap()]
         .spec
-        .work
-        .table;
+        .table();
     assert_eq!(table.get("optimizer.kind"), Some("adamw"));
 }
 
@@ -138,7 +137,7 @@ fn archived_job_can_be_viewed_and_resubmitted() {
     assert_eq!(snapshot.event_bytes().count(), 1);
 
     let Reply::Applied {
-        answer: Err(refusal),
+        response: Err(refusal),
         ..
     } = harness.request(3, cancel(JOB))
     else {
@@ -146,7 +145,7 @@ fn archived_job_can_be_viewed_and_resubmitted() {
     };
     assert!(refusal.to_string().contains("cancelled"), "{refusal}");
     let Reply::Applied {
-        answer: Ok(answer),
+        response: Ok(response),
         first_event,
     } = harness.request(4, submit())
     else {
@@ -154,7 +153,7 @@ fn archived_job_can_be_viewed_and_resubmitted() {
     };
     let from = Step(0);
     let job = name.clone();
-    assert_eq!(answer, Effect::Queued { job, from });
+    assert_eq!(response, Effect::Queued { job, from });
     assert_eq!(harness.coordinator.state().jobs[&name].num_submissions, 2);
     // Submitted, cancelled, and submitted again.
     assert_eq!(first_event, 2);

@@ -2,12 +2,12 @@
 
 use super::*;
 
-fn busy(doing: &str, for_ms: u64, waits: bool) -> Report {
+fn busy(activity: &str, duration_ms: u64, is_waiting: bool) -> Report {
     Report::Busy(v1::Busy {
-        doing: doing.to_owned(),
+        activity: activity.to_owned(),
         step: 1,
-        for_ms,
-        waits,
+        duration_ms,
+        is_waiting,
     })
 }
 
@@ -41,5 +41,5 @@ fn hang_is_published_at_growing_intervals_and_kills_nothing() {
     };
     let (to_waiting, to_blocking) = (harness.take_sent(a), harness.take_sent(b));
     assert!(asks_for_stacks(&to_blocking) && !asks_for_stacks(&to_waiting));
-    assert!(!has_terminate_order(&to_blocking));
+    assert!(!has_terminate_directive(&to_blocking));
 }

@@ -4,30 +4,30 @@
 
 use super::*;
 
-fn following_report(step: Option<u64>, reached: &[u64], unreached: Option<u64>) -> Report {
-    let unreached = unreached.map(|process| v1::Unreached {
+fn following_report(step: Option<u64>, reached: &[u64], unreachable_peers: Option<u64>) -> Report {
+    let unreachable_peers = unreachable_peers.map(|process| v1::UnreachablePeer {
         process,
         reason: "no response".to_owned(),
     });
     Report::Following(v1::Following {
         step,
         reached: reached.to_vec(),
-        unreached: unreached.into_iter().collect(),
+        unreachable_peers: unreachable_peers.into_iter().collect(),
         bytes_taken: 12,
         bytes_total: 48,
     })
 }
 
-fn find_follow_order(messages: Vec<ToWorker>) -> Option<v1::Follow> {
-    let mut orders = orders(messages).into_iter();
-    orders.find_map(|order| match order {
-        Order::Follow(follow) => Some(follow),
+fn find_follow_directive(messages: Vec<ToWorker>) -> Option<v1::Follow> {
+    let mut directives = directives(messages).into_iter();
+    directives.find_map(|directive| match directive {
+        Directive::Follow(follow) => Some(follow),
         _ => None,
     })
 }
 
-fn process_ids(feeds: &[v1::Feed]) -> Vec<u64> {
-    feeds.iter().map(|feed| feed.process).collect()
+fn process_ids(endpoints: &[v1::ReplicationEndpoint]) -> Vec<u64> {
+    endpoints.iter().map(|endpoint| endpoint.process).collect()
 }
 
 #[test]
@@ -42,12 +42,12 @@ fn standby_joins_once_it_follows_and_reaches_every_rank() {
         _ => None,
     });
     let standby = standby.unwrap();
-    let order = find_follow_order(messages).unwrap();
+    let directive = find_follow_directive(messages).unwrap();
     assert_eq!(
-        (process_ids(&order.ranks), order.others),
+        (process_ids(&directive.ranks), directive.others),
         (vec![1, 2], vec![])
     );
-    assert_eq!(order.ranks[1].address, fake_feed_address(2));
+    assert_eq!(directive.ranks[1].address, fake_replication_address(2));
     harness.report_ready(c, &standby);
     harness.report(c, &standby, following_report(None, &[1], Some(2)));
     let view = harness.coordinator.job_view(JOB).unwrap().standbys;
@@ -57,19 +57,22 @@ fn standby_joins_once_it_follows_and_reaches_every_rank() {
     // The standby is following, but must not join because one rank could not connect to it.
     harness.report(c, &standby, following_report(Some(1), &[1], Some(2)));
     harness.advance(50, &[a, b, c]);
-    let is_pause = |order: &Order| matches!(order, Order::Pause(_));
-    assert!(!orders(harness.take_sent(a)).iter().any(is_pause));
-    // A later standby is ordered to connect to the earlier one.
+    let is_pause = |directive: &Directive| matches!(directive, Directive::Pause(_));
+    assert!(!directives(harness.take_sent(a)).iter().any(is_pause));
+    // A later standby is instructed to connect to the earlier one.
     let d = harness.hello("d", 1, Vec::new());
     harness.advance(50, &[a, b, c, d]);
-    let order = find_follow_order(harness.take_sent(d)).unwrap();
+    let directive = find_follow_directive(harness.take_sent(d)).unwrap();
     assert_eq!(
-        (process_ids(&order.ranks), process_ids(&order.others)),
+        (
+            process_ids(&directive.ranks),
+            process_ids(&directive.others)
+        ),
         (vec![1, 2], vec![3])
     );
     harness.report(c, &standby, following_report(Some(1), &[1, 2], None));
-    let [Order::Pause(pause)] = &orders(harness.take_sent(a))[..] else {
-        panic!("expected an order to pause after the current step")
+    let [Directive::Pause(pause)] = &directives(harness.take_sent(a))[..] else {
+        panic!("expected a directive to pause after the current step")
     };
     assert_eq!(pause.reason, "c is ready to join");
     let view = harness.coordinator.job_view(JOB).unwrap().standbys;
@@ -80,7 +83,7 @@ fn standby_joins_once_it_follows_and_reaches_every_rank() {
 }
 
 #[test]
-fn new_leader_resends_follow_orders_and_relearns_standby_progress() {
+fn new_leader_resends_follow_directives_and_relearns_standby_progress() {
     let (mut harness, [(a, rank_a), (b, rank_b)]) = start_running_job();
     harness.step(&rank_a, 1);
     let c = harness.hello("c", 1, Vec::new());
@@ -92,15 +95,15 @@ fn new_leader_resends_follow_orders_and_relearns_standby_progress() {
         key: Some(key.clone()),
         pid: fake_pid(key),
         address: fake_address(key),
-        feed: fake_feed_address(key.process),
+        replication_address: fake_replication_address(key.process),
     };
     let a = harness.hello("a", 1, vec![running_rank(&rank_a)]);
     let b = harness.hello("b", 1, vec![running_rank(&rank_b)]);
     let c = harness.hello("c", 1, vec![running_rank(&standby)]);
     harness.advance(50, &[a, b, c]);
-    let order = find_follow_order(harness.take_sent(c)).unwrap();
-    assert_eq!(process_ids(&order.ranks), [1, 2]);
+    let directive = find_follow_directive(harness.take_sent(c)).unwrap();
+    assert_eq!(process_ids(&directive.ranks), [1, 2]);
     harness.report(c, &standby, following_report(Some(1), &[1, 2], None));
-    let is_pause = |order: &Order| matches!(order, Order::Pause(_));
-    assert!(orders(harness.take_sent(a)).iter().any(is_pause));
+    let is_pause = |directive: &Directive| matches!(directive, Directive::Pause(_));
+    assert!(directives(harness.take_sent(a)).iter().any(is_pause));
 }

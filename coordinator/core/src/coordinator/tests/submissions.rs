@@ -13,22 +13,22 @@ fn cancel() -> Command {
     let reason = StopReason::Cancelled;
     Command::Stop {
         job: name(),
-        why: reason,
+        reason,
     }
 }
 
 /// Returns the job's `data.reading` setting, which describes how to parse the data file.
-fn reading_setting(harness: &Harness) -> Option<String> {
+fn stored_parse_settings(harness: &Harness) -> Option<String> {
     let job = harness.coordinator.job(&name()).unwrap();
-    let reading = job.spec.work.table.get("data.reading");
-    reading.map(str::to_owned)
+    let parse_settings = job.spec.table().get("data.reading");
+    parse_settings.map(str::to_owned)
 }
 
 #[test]
 fn resubmitted_job_keeps_its_inferred_settings_unless_fresh() {
     let mut harness = Harness::new();
     let base = submission();
-    let with_reading = Submission {
+    let with_parse_settings = Submission {
         draft: format!("{}[data]\nreading = \"old\"\n", base.draft),
         ..base.clone()
     };
@@ -37,7 +37,7 @@ fn resubmitted_job_keeps_its_inferred_settings_unless_fresh() {
         ..base.clone()
     };
     let submissions = [
-        (with_reading, Some("old")),
+        (with_parse_settings, Some("old")),
         (base, Some("old")),
         (fresh, None),
     ];
@@ -45,7 +45,7 @@ fn resubmitted_job_keeps_its_inferred_settings_unless_fresh() {
         // The IO layer has already resolved the submission, without knowledge of existing jobs.
         let spec = Some(Box::new(harness::resolve_job(&submission, None).unwrap()));
         harness.request(request, Command::Submit { submission, spec });
-        assert_eq!(reading_setting(&harness).as_deref(), expected);
+        assert_eq!(stored_parse_settings(&harness).as_deref(), expected);
         harness.request(request + 1, cancel());
     }
 }
@@ -55,7 +55,7 @@ fn invalid_submission_is_refused_with_a_reason() {
     let mut harness = Harness::new();
     let command = Command::submit(Submission::default());
     let Reply::Applied {
-        answer: Err(refusal),
+        response: Err(refusal),
         ..
     } = harness.request(1, command)
     else {
@@ -130,7 +130,7 @@ fn entry_without_a_spec_produces_the_same_state() {
     };
     let unknown = Command::Stop {
         job: JobName::new("unknown").unwrap(),
-        why: StopReason::Cancelled,
+        reason: StopReason::Cancelled,
     };
     for last in [unknown, cancel()] {
         let before = state_after(submit(), last.clone());

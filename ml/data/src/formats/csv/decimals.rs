@@ -11,7 +11,7 @@ pub(super) type Occurrence = Option<(u64, String)>;
 
 /// The decimal separators seen in numbers.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DecimalSigns {
+pub(super) struct DecimalSeparators {
     point: Occurrence,
     comma: Occurrence,
     /// Whether some number has a point that cannot be a thousands separator.
@@ -20,7 +20,7 @@ pub(super) struct DecimalSigns {
     pub(super) has_unambiguous_comma: bool,
 }
 
-impl DecimalSigns {
+impl DecimalSeparators {
     /// Records a field that is a number.
     pub(super) fn record(&mut self, line: u64, text: &str) {
         let (first, is_unambiguous) = match text.bytes().find(|byte| matches!(byte, b'.' | b',')) {
@@ -50,7 +50,7 @@ impl DecimalSigns {
         let Some((line, comma)) = &self.comma else {
             return Ok(false);
         };
-        if let Some(error) = self.mixed_signs_error(path) {
+        if let Some(error) = self.mixed_separators_error(path) {
             return Err(error);
         }
         if !self.has_unambiguous_comma {
@@ -67,7 +67,7 @@ impl DecimalSigns {
     /// Returns an error if both separators occur, and one of them could separate thousands.
     pub(super) fn thousands_error(&self, path: &Path) -> Option<DataError> {
         let is_unambiguous = self.has_unambiguous_point && self.has_unambiguous_comma;
-        (!is_unambiguous).then(|| self.mixed_signs_error(path))?
+        (!is_unambiguous).then(|| self.mixed_separators_error(path))?
     }
 
     /// Returns a warning if every decimal separator could separate thousands. Points are trusted in
@@ -85,7 +85,7 @@ impl DecimalSigns {
         })
     }
 
-    fn mixed_signs_error(&self, path: &Path) -> Option<DataError> {
+    fn mixed_separators_error(&self, path: &Path) -> Option<DataError> {
         let ((line, comma), (point_line, point)) = self.comma.as_ref().zip(self.point.as_ref())?;
         let problem = format!(
             "{} uses a decimal comma, but {} on line {point_line} uses a decimal point; use one \

@@ -104,8 +104,8 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
         .into_iter()
         .chain(features.iter().copied())
         .collect();
-    let decimal_signs = table.decimal_signs(used_columns.iter().copied());
-    settings.decimal_comma = decimal_signs.uses_comma(path)?;
+    let decimal_separators = table.decimal_separators(used_columns.iter().copied());
+    settings.decimal_comma = decimal_separators.uses_comma(path)?;
     let notes = [
         dialect_notes(&dialect, head.compression, &settings),
         ignored_notes,
@@ -121,7 +121,7 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
         .iter()
         .any(|index| table.columns[*index].num_missing > 0);
     settings.missing = options.missing.filter(|_| has_missing);
-    settings.texts = categories_by_column(&table, &features);
+    settings.categories = categories_by_column(&table, &features);
     if is_v2 && options.standardize {
         let columns = features
             .iter()
@@ -131,8 +131,8 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
             .map(|(index, column)| (index, column.min))
             .collect();
     }
-    let num_one_hot: usize = settings.texts.values().map(Vec::len).sum();
-    let num_features = features.len() - settings.texts.len() + num_one_hot;
+    let num_one_hot: usize = settings.categories.values().map(Vec::len).sum();
+    let num_features = features.len() - settings.categories.len() + num_one_hot;
     if let Some(expected) = options.num_features
         && expected != num_features
     {
@@ -141,7 +141,7 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
             feature_count_problem(&dialect, &features, num_features, expected),
         ));
     }
-    if features.len() + 1 < dialect.width || !settings.texts.is_empty() {
+    if features.len() + 1 < dialect.width || !settings.categories.is_empty() {
         settings.width = Some(dialect.width);
         settings.features = to_ranges(&features);
     }
@@ -150,13 +150,13 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
     let columns: Vec<Column> = (0..dialect.width)
         .map(|index| describe_column(&dialect, &table, index, label, &features, &settings))
         .collect();
-    let reading = crate::settings::serialize(&settings);
-    if reading.len() > MAX_SETTINGS_BYTES {
+    let parse_settings = crate::settings::serialize(&settings);
+    if parse_settings.len() > MAX_SETTINGS_BYTES {
         let message = "the class names and text values are too many or too long to store in the job; list \
              fewer columns in data.columns, or shorten the values";
         problem.get_or_insert((0, message.to_owned()));
     }
-    let mut num_samples = table.rows;
+    let mut num_samples = table.num_rows;
     if settings.missing == Some(MissingValues::Drop) && problem.is_none() {
         num_samples = recount_classes(path, &settings, num_features, &mut classes)?;
         if num_samples == 0 {
@@ -165,19 +165,19 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
             problem = Some((0, message.to_owned()));
         }
     }
-    let num_dropped = table.rows - num_samples;
+    let num_dropped = table.num_rows - num_samples;
     let warnings = warnings::dropped_rows(&dialect, &table, &used_columns, num_dropped)
         .into_iter()
         .chain(warnings::label(&dialect, &table, label, &classes, options))
         .chain(warnings::names(&dialect, &table, label, &settings))
-        .chain(decimal_signs.thousands_warning(settings.separator))
+        .chain(decimal_separators.thousands_warning(settings.separator))
         .chain(warnings::lost_digits(
             &dialect, &table, &features, &settings,
         ))
         .chain(warnings::scales(&dialect, &table, &features, options))
         .collect();
     Ok(Inspection {
-        reading,
+        parse_settings,
         num_features,
         num_classes: classes.count,
         summary: format_summary(&dialect, num_samples, label, num_features, &classes, &notes),
@@ -202,7 +202,7 @@ fn recount_classes(
 ) -> Result<u64, DataError> {
     let conversion = Conversion {
         source: path,
-        reading: "",
+        parse_settings: "",
         num_features,
         num_classes: classes.count,
         // This pass only counts, so the scale must not let a large value overflow.
@@ -232,7 +232,7 @@ fn unsuitable_columns(
     };
     let is_unsuitable = |index: &usize| {
         let column = &table.columns[*index];
-        let is_mixed = column.num_numbers > 0 && column.num_texts > 1 + column.num_numbers / 20;
+        let is_mixed = column.num_numbers > 0 && column.num_strings > 1 + column.num_numbers / 20;
         feature_problem(dialect, table, *index, label, &fill_options)
             .is_some_and(|(line, _)| line == 0 || is_mixed)
     };
@@ -244,8 +244,9 @@ fn unsuitable_columns(
 fn max_pixel_value(table: &Table, features: &[usize]) -> Option<u8> {
     let columns = || features.iter().map(|index| &table.columns[*index]);
     let max = columns().map(|column| column.max).fold(0.0, f64::max);
-    let are_counts = columns()
-        .all(|column| column.num_numbers == table.rows && column.is_integer && column.min >= 0.0);
+    let are_counts = columns().all(|column| {
+        column.num_numbers == table.num_rows && column.is_integer && column.min >= 0.0
+    });
     let have_similar_range =
         2 * columns().filter(|column| column.max >= 0.9 * max).count() >= features.len();
     (are_counts && have_similar_range && (15.0..=255.0).contains(&max)).then_some(max as u8)
@@ -346,25 +347,25 @@ fn is_index(dialect: &Dialect, table: &Table, index: usize) -> bool {
         .get(index)
         .is_some_and(|name| name.is_empty() || name == "Unnamed: 0");
     let is_only_unnamed = !names.iter().skip(index + 1).any(String::is_empty);
-    let are_distinct = column.values.len() as u64 == table.rows.min(MAX_CLASSES as u64 + 1);
+    let are_distinct = column.values.len() as u64 == table.num_rows.min(MAX_CLASSES as u64 + 1);
     // The numbers need not be in order, as rows may have been shuffled.
-    let holds_numbers = column.num_numbers == table.rows && column.is_integer;
+    let holds_numbers = column.num_numbers == table.num_rows && column.is_integer;
     let is_id = names
         .get(index)
         .is_some_and(|name| name.eq_ignore_ascii_case("id"));
     index == 0
-        && (table.rows > 2 && column.is_row_counter
+        && (table.num_rows > 2 && column.is_row_counter
             || is_unnamed
-                && (column.num_texts == table.rows && are_distinct
+                && (column.num_strings == table.num_rows && are_distinct
                     || is_only_unnamed && holds_numbers)
-            || is_id && table.rows > 20 && holds_numbers && are_distinct)
+            || is_id && table.num_rows > 20 && holds_numbers && are_distinct)
 }
 
 /// Returns the distinct strings of each categorical feature, keyed by column index.
 fn categories_by_column(table: &Table, features: &[usize]) -> BTreeMap<usize, Vec<String>> {
     let categorical = features
         .iter()
-        .filter(|index| table.columns[**index].num_texts > 0);
+        .filter(|index| table.columns[**index].num_strings > 0);
     let sorted_categories = |column: &ColumnProfile| {
         column
             .values_in_order()
@@ -458,14 +459,14 @@ fn describe_column(
         Role::Label
     } else if features.binary_search(&index).is_err() {
         Role::Unused
-    } else if settings.texts.contains_key(&index) {
+    } else if settings.categories.contains_key(&index) {
         Role::Text
     } else {
         Role::Number
     };
     let values = if column.is_empty() {
         String::new()
-    } else if column.num_texts == 0 {
+    } else if column.num_strings == 0 {
         format!(
             "{} to {}",
             format_rounded(column.min),
@@ -473,14 +474,14 @@ fn describe_column(
         )
     } else {
         const MAX_LISTED: usize = 4;
-        let texts = column.values_in_order();
-        let listed: Vec<String> = texts
+        let categories = column.values_in_order();
+        let listed: Vec<String> = categories
             .iter()
             .take(MAX_LISTED)
             .map(|(text, _)| printable(text))
             .collect();
-        let ellipsis = if texts.len() > MAX_LISTED {
-            format!(", ... ({} values)", texts.len())
+        let ellipsis = if categories.len() > MAX_LISTED {
+            format!(", ... ({} values)", categories.len())
         } else {
             String::new()
         };

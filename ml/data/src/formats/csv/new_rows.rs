@@ -8,7 +8,7 @@ use std::path::Path;
 
 use self::positions::{OpenTable, Positions};
 use super::cell::{Cell, may_be_thousands, parse_cell, parse_number};
-use super::decimals::DecimalSigns;
+use super::decimals::DecimalSeparators;
 use super::names::NameIndex;
 use super::options::MissingValues;
 use super::preprocessing::Preprocessing;
@@ -29,11 +29,11 @@ pub struct InferenceRows<'a> {
     records: Records,
     record: Record,
     separator: Separator,
-    decimal_signs: DecimalSigns,
+    decimal_separators: DecimalSeparators,
     /// See [`Preprocessing::centered_means`].
     means: Vec<f64>,
     /// The warnings about the lines before the first row.
-    opening_remarks: Vec<String>,
+    initial_notices: Vec<String>,
     num_filled: u64,
     num_dropped: u64,
     num_empty: u64,
@@ -83,7 +83,7 @@ impl<'a> InferenceRows<'a> {
             records,
             separator,
             positions,
-            remarks,
+            notices,
         } = positions::open_table(path, preprocessing, classes)?;
         Ok(Self {
             path,
@@ -92,15 +92,15 @@ impl<'a> InferenceRows<'a> {
             categories: preprocessing
                 .columns
                 .iter()
-                .map(|column| NameIndex::new(&column.texts))
+                .map(|column| NameIndex::new(&column.categories))
                 .collect(),
             positions,
             records,
             record: Record::default(),
             separator,
-            decimal_signs: DecimalSigns::default(),
+            decimal_separators: DecimalSeparators::default(),
             means: preprocessing.centered_means(),
-            opening_remarks: remarks,
+            initial_notices: notices,
             num_filled: 0,
             num_dropped: 0,
             num_empty: 0,
@@ -152,7 +152,7 @@ impl<'a> InferenceRows<'a> {
             .convert(features)
             .map_err(|problem| DataError::row(self.path, self.record.line, problem))
             .and_then(|row| {
-                self.decimal_signs
+                self.decimal_separators
                     .thousands_error(self.path)
                     .map_or(Ok(row), Err)
             });
@@ -168,7 +168,7 @@ impl<'a> InferenceRows<'a> {
     }
 
     /// Returns one-sentence warnings about the rows read so far.
-    pub fn remarks(&self) -> impl Iterator<Item = String> {
+    pub fn notices(&self) -> impl Iterator<Item = String> {
         let counts = [
             ("missing values filled in", self.num_filled),
             (
@@ -179,9 +179,9 @@ impl<'a> InferenceRows<'a> {
             ("blank lines are not counted as rows", self.num_blank),
         ];
         let counts = counts.into_iter().filter(|(_, count)| *count > 0);
-        (self.opening_remarks.iter().cloned())
+        (self.initial_notices.iter().cloned())
             .chain(counts.map(|(description, count)| format!("{description}: {count}")))
-            .chain(self.decimal_signs.thousands_warning(self.separator))
+            .chain(self.decimal_separators.thousands_warning(self.separator))
     }
 
     /// Returns the class of the last row read, if it has one.
@@ -213,7 +213,7 @@ impl<'a> InferenceRows<'a> {
         }
         let columns = preprocessing.columns.iter().zip(&self.categories);
         for ((column, categories), position) in columns.zip(&self.positions.columns) {
-            let (text, is_number) = (record.field(*position), column.texts.is_empty());
+            let (text, is_number) = (record.field(*position), column.categories.is_empty());
             let not_a_number = || {
                 format!(
                     "{} is {}, expected a finite number; fix the value",
@@ -227,13 +227,13 @@ impl<'a> InferenceRows<'a> {
                     Cell::Missing => None,
                     Cell::Text(_) => {
                         let is_decimal_comma = self.separator == Separator::Semicolon
-                            || self.decimal_signs.has_unambiguous_comma
+                            || self.decimal_separators.has_unambiguous_comma
                             || !may_be_thousands(text);
                         Some(parse_number(text, is_decimal_comma).ok_or_else(not_a_number)?)
                     }
                 };
                 if let Some(value) = value {
-                    self.decimal_signs.record(record.line, text);
+                    self.decimal_separators.record(record.line, text);
                     let feature = Some(column.feature(value, preprocessing.scale))
                         .filter(|feature| feature.is_finite());
                     features.push(feature.ok_or_else(not_a_number)?);
@@ -244,7 +244,7 @@ impl<'a> InferenceRows<'a> {
             {
                 features.extend(
                     (0..)
-                        .take(column.texts.len())
+                        .take(column.categories.len())
                         .map(|index: u32| f32::from(index == category)),
                 );
                 continue;
@@ -265,7 +265,10 @@ impl<'a> InferenceRows<'a> {
                 }
             };
             self.num_filled += 1;
-            features.extend(std::iter::repeat_n(fill_value, column.texts.len().max(1)));
+            features.extend(std::iter::repeat_n(
+                fill_value,
+                column.categories.len().max(1),
+            ));
         }
         Ok(Row::Read)
     }

@@ -46,7 +46,8 @@ pub struct Field {
     #[serde(rename = "place")]
     pub index: usize,
     /// The categories, each of which is a one-hot feature. Empty for a numeric column.
-    pub texts: Vec<String>,
+    #[serde(rename = "texts")]
+    pub categories: Vec<String>,
     /// A number that is subtracted from both the values and their mean before they are rounded to
     /// f32. It affects only the precision of the result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -73,7 +74,7 @@ impl Preprocessing {
     pub fn num_features(&self) -> usize {
         self.columns
             .iter()
-            .map(|column| column.texts.len().max(1))
+            .map(|column| column.categories.len().max(1))
             .sum()
     }
 
@@ -81,7 +82,7 @@ impl Preprocessing {
     pub(super) fn offsets(&self) -> impl Iterator<Item = f64> {
         self.columns.iter().flat_map(|column| {
             let offset = column.offset.map_or(0.0, |offset| offset / self.scale);
-            std::iter::repeat_n(offset, column.texts.len().max(1))
+            std::iter::repeat_n(offset, column.categories.len().max(1))
         })
     }
 
@@ -111,8 +112,8 @@ impl Preprocessing {
             .all(|column| !column.name.is_empty() && seen.insert(&column.name))
     }
 
-    /// Updates `found` so that the table at `path` is read as the saved model expects: with the
-    /// model's order of categories and `classes`, and its means and standard deviations.
+    /// Updates `inspection` so that the table at `path` is read as the saved model expects: with
+    /// the model's order of categories and `classes`, and its means and standard deviations.
     ///
     /// # Errors
     /// Returns an error if the table's columns conflict with the model's, for example if they are
@@ -121,12 +122,12 @@ impl Preprocessing {
         &self,
         classes: &[String],
         path: &Path,
-        found: &mut Inspection,
+        inspection: &mut Inspection,
     ) -> Result<(), DataError> {
         let to_error = |problem| DataError::unsuitable(path, problem);
         let mut settings: ParseSettings =
-            crate::settings::deserialize(&found.reading).map_err(to_error)?;
-        let columns = found.columns.iter().enumerate();
+            crate::settings::deserialize(&inspection.parse_settings).map_err(to_error)?;
+        let columns = inspection.columns.iter().enumerate();
         let features: Vec<_> = columns
             .filter(|(_, column)| matches!(column.role, Role::Number | Role::Text))
             .collect();
@@ -152,27 +153,27 @@ impl Preprocessing {
                         "{mismatch}; reorder the columns to match the model"
                     )));
                 }
-                found.warnings.push(format!(
+                inspection.warnings.push(format!(
                     "{mismatch}, so the columns are treated as new features and preprocessed \
                      from scratch"
                 ));
                 return Ok(());
             }
             if column.role == Role::Number
-                && !saved.texts.is_empty()
+                && !saved.categories.is_empty()
                 && !saved
-                    .texts
+                    .categories
                     .iter()
                     .any(|text| parse_number(text, false).is_some())
             {
                 return Err(to_error(format!(
                     "{quoted_name} contains numbers, but the model in model.from expects {}; use \
                      those values",
-                    quoted_list(&saved.texts)
+                    quoted_list(&saved.categories)
                 )));
             }
-            let categories = settings.texts.remove(&position).unwrap_or_default();
-            let known = NameIndex::new(&saved.texts);
+            let categories = settings.categories.remove(&position).unwrap_or_default();
+            let known = NameIndex::new(&saved.categories);
             if let Some(unknown) = categories.iter().find(|text| known.find(text).is_none()) {
                 return Err(to_error(format!(
                     "{quoted_name} contains {}, for which the model in model.from has no input; \
@@ -180,9 +181,11 @@ impl Preprocessing {
                     quoted(unknown)
                 )));
             }
-            if !saved.texts.is_empty() {
-                settings.texts.insert(position, saved.texts.clone());
-                settings.width = Some(found.columns.len());
+            if !saved.categories.is_empty() {
+                settings
+                    .categories
+                    .insert(position, saved.categories.clone());
+                settings.width = Some(inspection.columns.len());
             }
         }
         if settings.classes.iter().collect::<HashSet<_>>() == classes.iter().collect() {
@@ -192,14 +195,14 @@ impl Preprocessing {
             settings.statistics = Some((self.means.clone(), self.deviations.clone()));
             if crate::settings::serialize(&settings).len() > MAX_SETTINGS_BYTES {
                 settings.statistics = None;
-                found.warnings.push(
+                inspection.warnings.push(
                     "model.from has too many means and standard deviations to store in a \
                      job; computing them from this file instead"
                         .to_owned(),
                 );
             }
         }
-        (found.reading, found.num_features) =
+        (inspection.parse_settings, inspection.num_features) =
             (crate::settings::serialize(&settings), self.num_features());
         Ok(())
     }

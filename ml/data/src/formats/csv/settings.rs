@@ -41,8 +41,8 @@ pub(super) struct ParseSettings {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) features: Vec<(usize, usize)>,
     /// The distinct strings of each categorical field. Each string becomes a one-hot feature.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) texts: BTreeMap<usize, Vec<String>>,
+    #[serde(rename = "texts", skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) categories: BTreeMap<usize, Vec<String>>,
     /// The number subtracted from each field that would otherwise lose digits as an f32.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) offsets: BTreeMap<usize, f64>,

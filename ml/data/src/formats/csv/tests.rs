@@ -1,8 +1,8 @@
 //! Tests with tables that were typed by hand, saved on Windows or exported from spreadsheets. Each
 //! table must either be read like its clean equivalent or be rejected with a reason.
 //!
-//! Inspection returns the detected parse settings in `reading`, as JSON. The string is empty if the
-//! defaults apply.
+//! Inspection returns the detected parse settings in `parse_settings`, as JSON. The string is empty
+//! if the defaults apply.
 
 mod dialects;
 mod labels;
@@ -64,13 +64,13 @@ fn error_text(text: &str, hints: &DataHints) -> String {
 }
 
 fn settings(found: &Inspection) -> ParseSettings {
-    crate::settings::deserialize(&found.reading).expect("valid data.reading")
+    crate::settings::deserialize(&found.parse_settings).expect("valid data.reading")
 }
 
 #[test]
 fn clean_table_has_default_settings() {
     let found = inspect(&clean_table());
-    assert_eq!(found.reading, "");
+    assert_eq!(found.parse_settings, "");
     assert_eq!(
         (found.num_features, found.num_classes, found.count),
         (2, 3, 30)
@@ -133,14 +133,14 @@ fn each_dialect_adds_only_the_settings_it_needs() {
             r#"{"width":4,"label":2,"features":[[0,1]]}"#,
         ),
     ] {
-        assert_eq!(inspect(&text).reading, expected, "{description}");
+        assert_eq!(inspect(&text).parse_settings, expected, "{description}");
     }
     let utf16: Vec<u8> = format!("\u{feff}{clean}")
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
     let found = inspect_bytes("rows.csv", &utf16, &hints()).expect("a table");
-    assert_eq!(found.reading, r#"{"encoding":"utf-16le"}"#);
+    assert_eq!(found.parse_settings, r#"{"encoding":"utf-16le"}"#);
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn column_with_few_distinct_strings_is_categorical() {
     let text: String = (0..30).map(row).collect();
     let inspection = inspect(&format!("sex,age,class\n{text}"));
     assert_eq!(inspection.num_features, 3);
-    assert_eq!(settings(&inspection).texts[&0], ["male", "female"]);
+    assert_eq!(settings(&inspection).categories[&0], ["male", "female"]);
     let rows_with_names: String = (0..30)
         .map(|row| format!("Mr. {row},{},{}\n", row * 3 % 7, row % 3))
         .collect();
@@ -343,7 +343,7 @@ fn missing_values_are_filled_or_reported_with_their_line() {
         assert_eq!(
             inspect_bytes("rows.csv", clean_table().as_bytes(), &fill_hints)
                 .expect("a table")
-                .reading,
+                .parse_settings,
             ""
         );
     }
@@ -409,7 +409,7 @@ fn very_different_feature_scales_cause_a_warning() {
     };
     let found = inspect_bytes("rows.csv", text.as_bytes(), &standardize_hints).expect("a table");
     assert_eq!(
-        (found.warnings.len(), found.reading.as_str()),
+        (found.warnings.len(), found.parse_settings.as_str()),
         (0, r#"{"standardize":true}"#)
     );
 }
@@ -426,7 +426,7 @@ fn json_lines_are_read_as_a_table() {
     };
     let inspection = inspect(&(0..30).map(line).collect::<String>());
     assert_eq!(
-        inspection.reading,
+        inspection.parse_settings,
         r#"{"separator":"{","label":0,"classes":["oak","ash","elm"]}"#
     );
     let names: Vec<&str> = inspection

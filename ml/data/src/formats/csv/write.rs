@@ -40,7 +40,7 @@ pub(super) fn write(
     write_error: MapWriteError<'_>,
 ) -> Result<Metadata, DataError> {
     let path = conversion.source;
-    let settings: ParseSettings = crate::settings::deserialize(conversion.reading)
+    let settings: ParseSettings = crate::settings::deserialize(conversion.parse_settings)
         .map_err(|problem| DataError::unsuitable(path, problem))?;
     let mut reader = RowReader::new(conversion, &settings);
     let mut writer = BufWriter::with_capacity(1 << 20, out);
@@ -124,8 +124,12 @@ fn with_column_names(
 ///
 /// # Errors
 /// Returns an error if the file cannot be read.
-pub fn count_dropped_rows(path: &Path, reading: &str, num_samples: u64) -> Result<u64, DataError> {
-    let settings: ParseSettings = crate::settings::deserialize(reading)
+pub fn count_dropped_rows(
+    path: &Path,
+    parse_settings: &str,
+    num_samples: u64,
+) -> Result<u64, DataError> {
+    let settings: ParseSettings = crate::settings::deserialize(parse_settings)
         .map_err(|problem| DataError::unsuitable(path, problem))?;
     if settings.missing != Some(MissingValues::Drop) {
         return Ok(0);
@@ -174,7 +178,7 @@ impl<'a> RowReader<'a> {
         let num_features = conversion.num_features;
         let width = settings.width.unwrap_or(num_features.saturating_add(1));
         let label = settings.label.unwrap_or(width.saturating_sub(1));
-        let texts = settings.texts.iter();
+        let categories = settings.categories.iter();
         Self {
             settings,
             conversion,
@@ -182,7 +186,7 @@ impl<'a> RowReader<'a> {
             width,
             label,
             columns: Vec::new(),
-            categories: texts
+            categories: categories
                 .map(|(index, names)| (*index, NameIndex::new(names)))
                 .collect(),
             classes: NameIndex::new(&settings.classes),
@@ -230,14 +234,19 @@ impl<'a> RowReader<'a> {
         let column = |index: usize| Field {
             name: String::new(),
             index,
-            texts: self.settings.texts.get(&index).cloned().unwrap_or_default(),
+            categories: self
+                .settings
+                .categories
+                .get(&index)
+                .cloned()
+                .unwrap_or_default(),
             offset: self.settings.offsets.get(&index).copied(),
         };
         let columns: Vec<Field> = fields
             .filter(|field| *field != self.label)
             .map(column)
             .collect();
-        let num_features = columns.iter().map(|column| column.texts.len().max(1));
+        let num_features = columns.iter().map(|column| column.categories.len().max(1));
         let num_features = num_features.sum::<usize>();
         if num_features != self.num_features {
             return Err(format!(
@@ -280,7 +289,7 @@ impl<'a> RowReader<'a> {
         self.row.clear();
         for column in &self.columns {
             let (field, text) = (column.index, record.field(column.index));
-            let categories = (!column.texts.is_empty()).then(|| &self.categories[&field]);
+            let categories = (!column.categories.is_empty()).then(|| &self.categories[&field]);
             match categories {
                 None => {
                     let value = match parse_cell(text, *decimal_comma) {
@@ -325,7 +334,7 @@ impl<'a> RowReader<'a> {
                         _ => 0.0,
                     };
                     let start = self.row.len();
-                    self.row.resize(start + column.texts.len(), fill_value);
+                    self.row.resize(start + column.categories.len(), fill_value);
                     if let Some(position) = position {
                         self.row[start + position] = 1.0;
                     }

@@ -6,18 +6,23 @@ use crate::testing::inspect_bytes;
 #[test]
 fn text_is_decoded_unless_it_is_plain_utf8() {
     let hints = DataHints::for_format(&FORMAT);
-    let reading = |bytes: &[u8]| inspect_bytes("a.txt", bytes, &hints).map(|found| found.reading);
+    let parse_settings = |bytes: &[u8]| {
+        inspect_bytes("a.txt", bytes, &hints).map(|inspection| inspection.parse_settings)
+    };
     let text = "Ein Märchen. Es war einmal eine süße Dirne, die hatte jedermann lieb. ".repeat(9);
-    assert_eq!(reading(text.as_bytes()), Ok(String::new()));
+    assert_eq!(parse_settings(text.as_bytes()), Ok(String::new()));
     assert_eq!(
-        reading(format!("\u{feff}{text}").as_bytes()),
+        parse_settings(format!("\u{feff}{text}").as_bytes()),
         Ok(r#"{"encoding":"utf-8"}"#.to_owned())
     );
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    assert_eq!(reading(&utf16), Ok(r#"{"encoding":"utf-16le"}"#.to_owned()));
+    assert_eq!(
+        parse_settings(&utf16),
+        Ok(r#"{"encoding":"utf-16le"}"#.to_owned())
+    );
     let latin = encoding_rs::WINDOWS_1252.encode(&text).0;
     assert_eq!(
-        reading(&latin),
+        parse_settings(&latin),
         Ok(r#"{"encoding":"windows-1252"}"#.to_owned())
     );
     // Text truncated mid-character is accepted: tokens are bytes, so an invalid one is harmless.
@@ -28,7 +33,7 @@ fn text_is_decoded_unless_it_is_plain_utf8() {
     )
     .expect("a text");
     assert_eq!(
-        (truncated.reading.as_str(), &truncated.warnings[..]),
+        (truncated.parse_settings.as_str(), &truncated.warnings[..]),
         (
             "",
             &[
@@ -42,8 +47,8 @@ fn text_is_decoded_unless_it_is_plain_utf8() {
         &[&b"\xef\xbb\xbfIt was\nca"[..], &[0xc3]].concat(),
         &hints,
     );
-    assert_eq!(with_bom.map(|found| found.warnings.len()), Ok(1));
-    let problem = reading(&[7, 0, 1, 200, 3, 4, 5, 6, 9, 1]).expect_err("binary data");
+    assert_eq!(with_bom.map(|inspection| inspection.warnings.len()), Ok(1));
+    let problem = parse_settings(&[7, 0, 1, 200, 3, 4, 5, 6, 9, 1]).expect_err("binary data");
     assert!(
         problem.starts_with("a.txt: this is not a text file"),
         "{problem}"

@@ -82,7 +82,7 @@ pub(super) fn inspect(
         ));
     }
     Ok(Inspection {
-        reading: crate::settings::serialize(&settings),
+        parse_settings: crate::settings::serialize(&settings),
         num_classes: u32::try_from(stats.max + 1).unwrap_or(u32::MAX),
         summary: format!(
             "{} as {}, up to {}{}",

@@ -16,21 +16,23 @@ fn only_plausible_token_type_is_inferred() {
         num_classes: Some(400),
         ..DataHints::for_format(&FORMAT)
     };
-    let reading = |bytes: &[u8]| inspect_bytes("a.bin", bytes, &hints).map(|found| found.reading);
+    let parse_settings = |bytes: &[u8]| {
+        inspect_bytes("a.bin", bytes, &hints).map(|inspection| inspection.parse_settings)
+    };
     assert_eq!(
-        reading(&encode_ids(|id| (id as u16).to_le_bytes())),
+        parse_settings(&encode_ids(|id| (id as u16).to_le_bytes())),
         Ok(String::new())
     );
     assert_eq!(
-        reading(&encode_ids(u32::to_le_bytes)),
+        parse_settings(&encode_ids(u32::to_le_bytes)),
         Ok(r#"{"token_type":"u32"}"#.to_owned())
     );
     assert_eq!(
-        reading(&encode_ids(|id| u64::from(id).to_le_bytes())),
+        parse_settings(&encode_ids(|id| u64::from(id).to_le_bytes())),
         Ok(r#"{"token_type":"i64"}"#.to_owned())
     );
     // A file of zeros is valid as any type.
-    let problem = reading(&[0; 64]).expect_err("ambiguous");
+    let problem = parse_settings(&[0; 64]).expect_err("ambiguous");
     assert!(
         problem.ends_with("specify it with data.token_type"),
         "{problem}"
@@ -40,17 +42,17 @@ fn only_plausible_token_type_is_inferred() {
         ..hints.clone()
     };
     assert_eq!(
-        inspect_bytes("a.bin", &[0; 64], &explicit).map(|found| found.count),
+        inspect_bytes("a.bin", &[0; 64], &explicit).map(|inspection| inspection.count),
         Ok(16)
     );
     let large_vocabulary = DataHints {
         num_classes: Some(50_257),
         ..hints
     };
-    let found =
+    let inspection =
         inspect_bytes("a.bin", &encode_ids(u32::to_le_bytes), &large_vocabulary).expect("tokens");
     assert_eq!(
-        found.warnings,
+        inspection.warnings,
         [
             "data.vocabulary is 50,257, but the largest token is 396; check that the \
              vocabulary matches this file"
@@ -74,18 +76,24 @@ fn assert_types_are_preserved(vocabulary: u32) {
     let ids = (0..4000_u32).map(|index| index * 7919 % 128_256);
     let u32_bytes: Vec<u8> = ids.clone().flat_map(u32::to_le_bytes).collect();
     let u64_bytes: Vec<u8> = ids.flat_map(|id| u64::from(id).to_le_bytes()).collect();
-    for (bytes, reading) in [
+    for (bytes, parse_settings) in [
         (u32_bytes, r#"{"token_type":"u32"}"#),
         (u64_bytes, r#"{"token_type":"i64"}"#),
     ] {
-        let found = inspect_bytes("a.bin", &bytes, &hints).expect("tokens");
-        assert_eq!((found.reading.as_str(), found.count), (reading, 4000));
+        let inspection = inspect_bytes("a.bin", &bytes, &hints).expect("tokens");
+        assert_eq!(
+            (inspection.parse_settings.as_str(), inspection.count),
+            (parse_settings, 4000)
+        );
     }
     let u16_bytes: Vec<u8> = (0..4000_u32)
         .flat_map(|index| ((index * 7919 % 65_536) as u16).to_le_bytes())
         .collect();
-    let found = inspect_bytes("a.bin", &u16_bytes, &hints).expect("tokens");
-    assert_eq!((found.reading.as_str(), found.count), ("", 4000));
+    let inspection = inspect_bytes("a.bin", &u16_bytes, &hints).expect("tokens");
+    assert_eq!(
+        (inspection.parse_settings.as_str(), inspection.count),
+        ("", 4000)
+    );
 }
 
 #[test]

@@ -18,7 +18,7 @@ pub(super) fn write(
     out: &File,
     write_error: MapWriteError<'_>,
 ) -> Result<Metadata, DataError> {
-    let settings: ParseSettings = crate::settings::deserialize(conversion.reading)
+    let settings: ParseSettings = crate::settings::deserialize(conversion.parse_settings)
         .map_err(|problem| DataError::unsuitable(conversion.source, problem))?;
     let mut out = BufWriter::with_capacity(1 << 20, out);
     let (count, token_bytes) = write_ids(conversion, settings.token_type, &mut out, write_error)?;

@@ -254,15 +254,15 @@ impl SequentialModel for GptLearner {
                 ],
             }
         };
-        let [saved, passing] = count_values(num_samples);
-        let kept = match self.recompute {
+        let [saved, temporary] = count_values(num_samples);
+        let retained = match self.recompute {
             Recompute::None => saved,
             Recompute::Blocks => saved.min(num_samples * context * width),
         };
         Activations {
-            kept,
+            kept: retained,
             recorded: 0,
-            passing: passing + saved - kept,
+            passing: temporary + saved - retained,
             evaluating: count_values(num_samples.min(WINDOWS_PER_EVALUATION))
                 .iter()
                 .sum(),
@@ -287,14 +287,14 @@ impl SequentialModel for GptLearner {
         let tokens = self.validate_batch(shard.batch)?;
         let stack = self.stack(&range, parameters, self.dropout(shard));
         let (rows, saved) = stack.forward(tokens, input.map(|input| self.to_token_rows(input)));
-        let kept = BackwardState {
+        let retained = BackwardState {
             learner: self,
             range,
             shard,
             tokens,
             saved,
         };
-        Ok((self.to_sample_rows(rows), Box::new(kept)))
+        Ok((self.to_sample_rows(rows), Box::new(retained)))
     }
 
     fn finish<'a>(

@@ -2,18 +2,18 @@
 //! check which keys change the identity, which changes allow resuming, and that the identity is
 //! stable across builds.
 //!
-//! A `Work` holds the identity together with the job's resolved settings (`table`).
+//! A `TrainingSettings` holds the identity together with the job's resolved settings (`table`).
 
 use std::path::Path;
 
 use expect_test::expect;
-use muster_trainer::job::{Change, JobDraft, Override, Work};
+use muster_trainer::job::{Change, JobDraft, Override, TrainingSettings};
 
 use crate::jobs::{check, schema};
 
 const JOB: &str = include_str!("../../../testdata/identity.toml");
 
-fn resolve_work(settings: &str, base_dir: &str, data_digest: &str) -> Work {
+fn resolve_work(settings: &str, base_dir: &str, data_digest: &str) -> TrainingSettings {
     let settings: Vec<_> = settings
         .split_whitespace()
         .map(|setting| Override::parse(setting).unwrap())

@@ -30,7 +30,7 @@ learning_rate = 0.001
 /// Formats the keys that affect a job's results, excluding the optimizer and schedule. Such keys
 /// are marked `Affects::State` or `Affects::Steps`.
 fn identity_keys(spec: &JobSpec) -> String {
-    let entries = spec.work.table.iter();
+    let entries = spec.table().iter();
     let relevant = entries.filter(|(key, entry)| {
         let is_other = key.starts_with("optim") || key.starts_with("sched");
         !is_other && matches!(entry.affects, Affects::State | Affects::Steps)

@@ -62,9 +62,9 @@ fn assignment_lost_with_a_daemon_is_resent() {
 fn process_that_reconnects_late_receives_queued_messages() {
     let mut agent = agent_with_adopted_process(key(2, 0));
     last_outputs(&mut agent, [Input::Connected, assignment(key(3, 1))]);
-    assert_eq!(last_outputs(&mut agent, [order(key(3, 1), stop())]), []);
+    assert_eq!(last_outputs(&mut agent, [directive(key(3, 1), stop())]), []);
     let sent = last_outputs(&mut agent, [Input::RankReconnected(key(2, 0))]);
-    let stop = ToRank::Order(order_message(key(3, 1), stop()));
+    let stop = ToRank::Directive(directive_message(key(3, 1), stop()));
     assert_eq!(
         sent,
         [

@@ -27,7 +27,7 @@ fn closed_report_is_resent_until_the_process_enters_another_world() {
     let mut agent = running_agent(key(1, 2));
     let outcome = closed();
     // An informational report does not replace the one that must be resent.
-    let informational = Report::CheckpointUnwritten(v1::CheckpointUnwritten::default());
+    let informational = Report::CheckpointWriteFailed(v1::CheckpointWriteFailed::default());
     let reports = [&outcome, &informational].map(|outcome| report(key(1, 2), outcome.clone()));
     let inputs = [Input::Disconnected].into_iter().chain(reports);
     assert_eq!(
@@ -93,7 +93,7 @@ fn reports_that_may_have_been_lost_are_resent_on_a_new_stream() {
         report(key(1, 0), part(1)),
         report(key(1, 0), part(2)),
         report(key(1, 0), part(2)),
-        order(key(1, 0), committed(1)),
+        directive(key(1, 0), committed(1)),
         Input::Disconnected,
     ];
     last_outputs(&mut agent, inputs);
@@ -133,8 +133,8 @@ fn checkpoint_parts_survive_a_new_world_but_not_a_new_history() {
             report_output(key(2, 0), part(8))
         ]
     );
-    // This order stays valid until the next rollback, so it may name an older generation.
-    last_outputs(&mut agent, [order(key(1, 2), committed(4))]);
+    // This directive stays valid until the next rollback, so it may name an older generation.
+    last_outputs(&mut agent, [directive(key(1, 2), committed(4))]);
     let (_, resent) = reconnect(&mut agent);
     assert_eq!(resent, [report_output(key(2, 0), part(8))]);
     let rolled_back = with_history(2, key(3, 0));

@@ -60,10 +60,10 @@ impl Activity {
         let Activity { kind, step, since } = *self;
         let elapsed = now.saturating_sub(since);
         (kind != ActivityKind::Idle && elapsed >= REPORT_THRESHOLD).then(|| v1::Busy {
-            doing: kind.description(),
+            activity: kind.description(),
             step,
-            for_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
-            waits: matches!(
+            duration_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
+            is_waiting: matches!(
                 kind,
                 ActivityKind::Connecting | ActivityKind::Reducing | ActivityKind::Transferring
             ),
@@ -85,10 +85,15 @@ mod tests {
         assert_eq!(control.busy(start), None);
         let busy = control.busy(later).unwrap();
         assert_eq!(
-            (busy.doing.as_str(), busy.step, busy.for_ms, busy.waits),
+            (
+                busy.activity.as_str(),
+                busy.step,
+                busy.duration_ms,
+                busy.is_waiting
+            ),
             ("has been computing shard 3", 7, 20_000, false)
         );
         control.begin(ActivityKind::Reducing, 7, start);
-        assert!(control.busy(later).unwrap().waits);
+        assert!(control.busy(later).unwrap().is_waiting);
     }
 }

@@ -139,7 +139,7 @@ fn fetches_the_state_from_all_reachable_ranks_and_then_later_steps() {
         fixture.connect(2),
         [state_request(2, 1, 0, 2), state_request(1, 1, 1, 2)]
     );
-    assert_eq!(fixture.report.unreached.len(), 1);
+    assert_eq!(fixture.report.unreachable_peers.len(), 1);
     assert_eq!(fixture.deliver_part(1, 1, 7), []);
     assert_eq!(
         (fixture.report.bytes_taken, fixture.report.bytes_total),

@@ -60,10 +60,10 @@ impl Holdings {
     pub(super) fn to_proto(&self) -> v1::Holdings {
         v1::Holdings {
             step: self.step,
-            shards: convert::shards(&self.shards),
+            shards: convert::ranges_to_proto(&self.shards),
             reduced: self.has_reduced_vector,
             evaluated: self.is_evaluated,
-            kept: convert::shards(&self.segments),
+            segments: convert::ranges_to_proto(&self.segments),
             partial: self.lacks_parameters,
         }
     }

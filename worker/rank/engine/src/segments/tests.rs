@@ -11,10 +11,10 @@ fn assignment(rank: u32, gather: bool) -> v1::Assignment {
     let moves = moves.map(|(segment, from, to)| v1::SegmentMove { segment, from, to });
     v1::Assignment {
         rank,
-        layout: vec![v1::EqualRanks {
+        layout: vec![v1::LayoutEntry {
             num_ranks: 3,
             start: 0,
-            shards_each: 1,
+            shards_per_rank: 1,
         }],
         state_segments: (0..NUM_SEGMENTS)
             .map(|segment| v1::SegmentHolders {
@@ -22,10 +22,10 @@ fn assignment(rank: u32, gather: bool) -> v1::Assignment {
                 shadow: None,
             })
             .collect(),
-        finish: Some(v1::FinishStep {
+        finish: Some(v1::RecoveryPlan {
             moves: moves.to_vec(),
             gather,
-            ..v1::FinishStep::default()
+            ..v1::RecoveryPlan::default()
         }),
         ..v1::Assignment::default()
     }

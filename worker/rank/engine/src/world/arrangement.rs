@@ -184,7 +184,7 @@ impl<P: Process> Work<P> {
         let is_one_pool = offers
             .iter()
             .all(|offer| offer.resources.host.pool == offers[0].resources.host.pool);
-        model.fewest_ranks(&self.spec.workers, |size| {
+        model.required_ranks(&self.spec.workers, |size| {
             let num_present = limits.len().min(size as usize);
             let mut limit = limits[num_present - 1];
             if is_one_pool {
@@ -269,7 +269,7 @@ pub(crate) fn report_arrangement<P: Process>(
 ) {
     process.update(|control| {
         if control.key().generation == generation {
-            control.report(Report::Arranged(arrangement));
+            control.report(Report::Arrangement(arrangement));
         }
     });
 }

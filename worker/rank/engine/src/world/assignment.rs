@@ -54,7 +54,9 @@ impl<P: Process> Work<P> {
             Some(finish) => finish
                 .parts
                 .iter()
-                .map(|part| convert::runs(part.shards.clone()).map_err(|error| fatal(&error)))
+                .map(|part| {
+                    convert::ranges_from_proto(part.shards.clone()).map_err(|error| fatal(&error))
+                })
                 .collect::<Result<_, _>>()?,
         };
         let segments = SegmentPlan::from_assignment(assignment).map_err(|error| fatal(&error))?;

@@ -97,7 +97,7 @@ impl<P: Process> Work<P> {
             data_ms: data_us / f64::from(saturating_u32(times.rank_timings.len()).max(1)) / 1000.0,
             checkpoint_ms: f64::from(checkpoint_us.unwrap_or_default()) / 1000.0,
             evaluate_ms: millis(time_spent.evaluating),
-            paces: rank_timings().map(Into::into).collect(),
+            rank_timings: rank_timings().map(Into::into).collect(),
             skipped: report
                 .skipped
                 .map(|reason| reason.to_string())

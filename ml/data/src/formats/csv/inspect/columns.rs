@@ -8,7 +8,7 @@ use crate::error::DataError;
 use crate::formats::csv::cell::{
     Cell, class_name, may_be_text, normalize_nfc, parse_cell, parse_number,
 };
-use crate::formats::csv::decimals::{DecimalSigns, Occurrence};
+use crate::formats::csv::decimals::{DecimalSeparators, Occurrence};
 use crate::formats::csv::names::name_key;
 use crate::formats::csv::options::ParserVersion;
 use crate::formats::csv::records::Record;
@@ -28,7 +28,7 @@ pub(super) const MAX_CLASSES: usize = 1 << 16;
 #[derive(Clone, Debug, Default)]
 pub(super) struct ColumnProfile {
     pub(super) num_numbers: u64,
-    pub(super) num_texts: u64,
+    pub(super) num_strings: u64,
     pub(super) num_missing: u64,
     pub(super) first_text: Occurrence,
     pub(super) first_missing: Occurrence,
@@ -40,10 +40,10 @@ pub(super) struct ColumnProfile {
     /// growing once there are too many for a feature or a label.
     pub(super) values: HashMap<String, ValueStats>,
     /// The name of each distinct value, in order of first appearance.
-    spellings: Vec<String>,
+    value_names: Vec<String>,
     /// The first name that parser version 1 changes, such as `01`.
-    pub(super) first_respelled: Occurrence,
-    decimals: DecimalSigns,
+    pub(super) first_normalized: Occurrence,
+    decimals: DecimalSeparators,
     /// A hash of all values in row order.
     pub(super) hash: u64,
     /// A hash of how the values partition the rows. It is equal for columns that form the same
@@ -59,7 +59,7 @@ pub(super) struct ValueStats {
     /// The value's index in order of first appearance.
     pub(super) order: usize,
     /// The number of rows that have the value.
-    pub(super) rows: u64,
+    pub(super) num_rows: u64,
     /// The first line that has the value.
     pub(super) line: u64,
 }
@@ -67,8 +67,8 @@ pub(super) struct ValueStats {
 /// The profiles of all columns of a table.
 #[derive(Clone, Debug)]
 pub(super) struct Table {
-    pub(super) rows: u64,
-    /// The number of rows that consist only of separators, which `rows` does not include.
+    pub(super) num_rows: u64,
+    /// The number of rows that consist only of separators, which `num_rows` does not include.
     pub(super) num_empty_rows: u64,
     pub(super) columns: Vec<ColumnProfile>,
 }
@@ -93,7 +93,7 @@ pub(super) fn profile(
         ..ColumnProfile::default()
     };
     let mut columns = vec![empty_profile; dialect.width];
-    let (mut rows, mut num_empty_rows) = (0, 0);
+    let (mut num_rows, mut num_empty_rows) = (0, 0);
     while records.read_next(&mut record)? {
         if record.is_empty() {
             num_empty_rows += u64::from(!record.is_blank_line());
@@ -122,15 +122,15 @@ pub(super) fn profile(
             if matches!(parsed, Cell::Number(_)) {
                 column.decimals.record(record.line, text);
             }
-            column.add(rows, (record.line, text), parsed, *is_tracked, version);
+            column.add(num_rows, (record.line, text), parsed, *is_tracked, version);
         }
-        rows += 1;
+        num_rows += 1;
     }
     for column in &mut columns {
         column.resolve_ambiguous();
     }
     Ok(Table {
-        rows,
+        num_rows,
         num_empty_rows,
         columns,
     })
@@ -167,16 +167,19 @@ impl Table {
         let columns = self.columns.iter().enumerate();
         let mixed = columns.filter(|(_, column)| {
             column.num_numbers > 0
-                && column.num_texts > 1
+                && column.num_strings > 1
                 && column.values.len() <= MAX_MIXED_CATEGORIES
         });
         mixed.map(|(index, _)| index).collect()
     }
 
     /// Returns the decimal separators in these columns.
-    pub(super) fn decimal_signs(&self, columns: impl Iterator<Item = usize>) -> DecimalSigns {
-        let signs = columns.map(|index| self.columns[index].decimals.clone());
-        signs.fold(DecimalSigns::default(), DecimalSigns::merge)
+    pub(super) fn decimal_separators(
+        &self,
+        columns: impl Iterator<Item = usize>,
+    ) -> DecimalSeparators {
+        let separators = columns.map(|index| self.columns[index].decimals.clone());
+        separators.fold(DecimalSeparators::default(), DecimalSeparators::merge)
     }
 }
 
@@ -203,7 +206,7 @@ impl ColumnProfile {
                 self.hash_word(value.to_bits());
             }
             Cell::Text(text) => {
-                self.num_texts += 1;
+                self.num_strings += 1;
                 self.is_row_counter = false;
                 if self.first_text.is_none() {
                     self.first_text = Some((line, text.to_owned()));
@@ -239,12 +242,12 @@ impl ColumnProfile {
         let Some(name) = name else {
             return;
         };
-        if self.first_respelled.is_none()
+        if self.first_normalized.is_none()
             && !is_text
             && name != raw_text
             && name != name_key(raw_text)
         {
-            self.first_respelled = Some((line, raw_text.to_owned()));
+            self.first_normalized = Some((line, raw_text.to_owned()));
         }
         let max_values = if tracks_numbers {
             MAX_CLASSES
@@ -253,15 +256,15 @@ impl ColumnProfile {
         };
         let mut order = self.values.len();
         if let Some(value) = self.values.get_mut(&*name) {
-            value.rows += 1;
+            value.num_rows += 1;
             order = value.order;
         } else if order <= max_values || is_ambiguous {
             let value = ValueStats {
                 order,
-                rows: 1,
+                num_rows: 1,
                 line,
             };
-            self.spellings.push(match version {
+            self.value_names.push(match version {
                 ParserVersion::V1 => name.to_string(),
                 ParserVersion::V2 => normalize_nfc(raw_text).into_owned(),
             });
@@ -275,31 +278,31 @@ impl ColumnProfile {
     /// a string among other two-letter codes.
     fn resolve_ambiguous(&mut self) {
         let has_plus = self.values.contains_key("+");
-        let has_texts = self.num_texts > 0 && self.num_numbers == 0;
+        let has_strings = self.num_strings > 0 && self.num_numbers == 0;
         let is_code =
             |word: &String| word.len() == 2 && word.bytes().all(|byte| byte.is_ascii_uppercase());
-        let has_codes = has_texts && self.values.keys().all(is_code);
+        let has_codes = has_strings && self.values.keys().all(is_code);
         let is_ambiguous = |word: &str| may_be_text(word) || word == "NA";
         let is_text = |word: &str| match word {
             "-" => has_plus,
             "NA" => has_codes,
-            _ => has_texts,
+            _ => has_strings,
         };
         let mut num_placeholder_strings = 0;
         let mut missing = Vec::new();
         self.values.retain(|word, value| {
             let is_retained = !is_ambiguous(word) || is_text(word);
             if !is_retained {
-                missing.push((value.line, word.clone(), value.rows));
+                missing.push((value.line, word.clone(), value.num_rows));
             } else if is_ambiguous(word) {
-                num_placeholder_strings += value.rows;
+                num_placeholder_strings += value.num_rows;
             }
             is_retained
         });
-        self.num_texts += num_placeholder_strings;
+        self.num_strings += num_placeholder_strings;
         missing.sort_unstable();
-        for (line, word, rows) in missing {
-            self.num_missing += rows;
+        for (line, word, num_rows) in missing {
+            self.num_missing += num_rows;
             let earliest = self.first_missing.get_or_insert((line, word.clone()));
             if line < earliest.0 {
                 *earliest = (line, word);
@@ -321,12 +324,12 @@ impl ColumnProfile {
 
     /// Whether no row has a value.
     pub(super) fn is_empty(&self) -> bool {
-        self.num_numbers + self.num_texts == 0
+        self.num_numbers + self.num_strings == 0
     }
 
     /// Whether all non-missing values are the same string.
     pub(super) fn is_constant_text(&self) -> bool {
-        self.num_texts > 0 && self.num_numbers == 0 && self.values.len() == 1
+        self.num_strings > 0 && self.num_numbers == 0 && self.values.len() == 1
     }
 
     /// Whether f32 rounds the numbers noticeably, because they are large but close together. Such a
@@ -334,29 +337,29 @@ impl ColumnProfile {
     pub(super) fn loses_digits(&self) -> bool {
         let (magnitude, range) = (self.max.abs().max(self.min.abs()), self.max - self.min);
         let is_exact = self.is_integer && magnitude <= f64::from(1 << f32::MANTISSA_DIGITS);
-        self.num_texts == 0 && !is_exact && range > 0.0 && range * 4096.0 < magnitude
+        self.num_strings == 0 && !is_exact && range > 0.0 && range * 4096.0 < magnitude
     }
 
     /// Whether a label candidate has too few rows per value to hold classes.
     pub(super) fn has_mostly_unique_values(&self) -> bool {
         let num_values = self.values.len() as u64;
-        num_values > 5 && num_values * 2 > self.num_numbers + self.num_texts
+        num_values > 5 && num_values * 2 > self.num_numbers + self.num_strings
     }
 
     /// Whether the column has many distinct strings, most of which occur once.
     pub(super) fn is_free_text(&self) -> bool {
-        self.num_texts > 20 && self.values.len() as u64 * 2 > self.num_texts
+        self.num_strings > 20 && self.values.len() as u64 * 2 > self.num_strings
     }
 
     /// Whether the column is categorical with some numeric category names, such as `4`, `front` and
     /// `rear`. A value that occurs only once is treated as a typo.
     pub(super) fn is_category(&self) -> bool {
-        let mut rows = self.values.values().map(|value| value.rows);
-        self.num_texts > 0
+        let mut counts = self.values.values().map(|value| value.num_rows);
+        self.num_strings > 0
             && self.num_numbers > 0
             && self.values.len() <= MAX_MIXED_CATEGORIES
-            && rows.clone().sum::<u64>() == self.num_numbers + self.num_texts
-            && rows.all(|rows| rows > 1)
+            && counts.clone().sum::<u64>() == self.num_numbers + self.num_strings
+            && counts.all(|num_rows| num_rows > 1)
     }
 
     /// Returns the distinct values in order of first appearance.
@@ -364,7 +367,7 @@ impl ColumnProfile {
         let mut values: Vec<(&str, ValueStats)> = self
             .values
             .values()
-            .map(|value| (self.spellings[value.order].as_str(), *value))
+            .map(|value| (self.value_names[value.order].as_str(), *value))
             .collect();
         values.sort_unstable_by_key(|(_, value)| value.order);
         values

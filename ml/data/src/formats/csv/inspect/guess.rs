@@ -35,10 +35,10 @@ pub(super) enum ColumnKind {
 }
 
 impl ColumnKind {
-    pub(super) fn from_profile(column: &ColumnProfile, rows: u64) -> Self {
+    pub(super) fn from_profile(column: &ColumnProfile, num_rows: u64) -> Self {
         let (num_values, range) = (column.values.len(), column.max - column.min);
-        if column.num_texts > 0 {
-            return match may_be_label(column, rows, &Options::default()) {
+        if column.num_strings > 0 {
+            return match may_be_label(column, num_rows, &Options::default()) {
                 true if num_values <= MAX_FEW_NAMES => Self::Names,
                 true => Self::OtherClasses,
                 false => Self::Other,
@@ -47,7 +47,7 @@ impl ColumnKind {
         // Distinct numbers are tracked only for candidates. Elsewhere, the range bounds them.
         let is_tracked = num_values > 0;
         let has_classes = match is_tracked {
-            true => may_be_label(column, rows, &Options::default()),
+            true => may_be_label(column, num_rows, &Options::default()),
             false => column.is_integer && (1.0..10.0).contains(&range),
         };
         match has_classes {
@@ -77,12 +77,12 @@ pub(super) fn choose(
     table: &Table,
     candidates: &Candidates,
 ) -> Result<usize, DataError> {
-    let content = |index: usize| ColumnKind::from_profile(&table.columns[index], table.rows);
+    let content = |index: usize| ColumnKind::from_profile(&table.columns[index], table.num_rows);
     let reject = |reason: String| {
         // A few rows say nothing about the contents of a column.
-        if table.rows < 4 {
-            let rows = format_count(table.rows, "row");
-            let problem = format!("the table has only {rows}; add rows, or set data.label");
+        if table.num_rows < 4 {
+            let num_rows = format_count(table.num_rows, "row");
+            let problem = format!("the table has only {num_rows}; add rows, or set data.label");
             return DataError::label(path, problem);
         }
         let choices = match list_alternatives(dialect, table, None, None) {
@@ -101,23 +101,23 @@ pub(super) fn choose(
     };
     let mut named = candidates.preferred.iter().copied();
     let has_classes =
-        |index: &usize| may_be_label(&table.columns[*index], table.rows, &Options::default());
+        |index: &usize| may_be_label(&table.columns[*index], table.num_rows, &Options::default());
     if let Some(index) = named.clone().find(has_classes) {
         return Ok(index);
     }
     if let Some(index) = named.find(|index| content(*index) == ColumnKind::Quantity) {
         return Err(reject_quantity("the likely label", index));
     }
-    let mut suggestive = candidates.suggestive.iter().copied();
-    let suggestive = suggestive.find(|index| content(*index).holds_classes());
+    let mut possible = candidates.possible.iter().copied();
+    let possible = possible.find(|index| content(*index).holds_classes());
     if !candidates.has_order {
-        return suggestive.ok_or_else(|| reject("no key has a typical label name".to_owned()));
+        return possible.ok_or_else(|| reject("no key has a typical label name".to_owned()));
     }
     let last = table.last_varying_column();
     if content(last) == ColumnKind::Names {
         return Ok(last);
     }
-    suggestive
+    possible
         .or_else(|| choose_by_position(dialect, table, last))
         .ok_or_else(|| match content(last) {
             ColumnKind::Quantity => reject_quantity("the last column", last),
@@ -127,11 +127,11 @@ pub(super) fn choose(
 
 /// Chooses between the first column and the last one, which holds no class names.
 fn choose_by_position(dialect: &Dialect, table: &Table, last: usize) -> Option<usize> {
-    let content = |index: usize| ColumnKind::from_profile(&table.columns[index], table.rows);
+    let content = |index: usize| ColumnKind::from_profile(&table.columns[index], table.num_rows);
     let num_values = |index: usize| table.columns[index].values.len();
     // A label may follow a column of identifiers.
     let is_id = table.columns[0].has_mostly_unique_values()
-        && (table.columns[0].num_texts > 0 || table.columns[0].is_integer);
+        && (table.columns[0].num_strings > 0 || table.columns[0].is_integer);
     let first = usize::from(is_id && last > 1 && content(1) == ColumnKind::Names);
     let is_wide = dialect.width >= MIN_IMAGE_COLUMNS;
     let is_first = match (content(first), content(last)) {
@@ -178,8 +178,8 @@ pub(super) fn describe_guess(
     let is_regression = label != last
         && dialect.names.is_some()
         && dialect.separator != Separator::JsonLines
-        && ColumnKind::from_profile(&table.columns[last], table.rows) == ColumnKind::Quantity;
-    let caution = match is_regression {
+        && ColumnKind::from_profile(&table.columns[last], table.num_rows) == ColumnKind::Quantity;
+    let warning = match is_regression {
         true => format!(
             "; the last column ({}) is a quantity, and Muster predicts only classes",
             dialect.column_name(last)
@@ -188,7 +188,7 @@ pub(super) fn describe_guess(
     };
     let name = dialect.column_name(label);
     Some(format!(
-        "guessed that the label is {name} ({alternatives}){caution}"
+        "guessed that the label is {name} ({alternatives}){warning}"
     ))
 }
 
@@ -203,7 +203,7 @@ fn list_alternatives(
     let mut columns: Vec<(ColumnKind, usize)> = (0..)
         .zip(&table.columns)
         .filter(|(_, column)| num_classes.is_none_or(|count| column.values.len() == count as usize))
-        .map(|(index, column)| (ColumnKind::from_profile(column, table.rows), index))
+        .map(|(index, column)| (ColumnKind::from_profile(column, table.num_rows), index))
         .filter(|(content, index)| content.holds_classes() && Some(*index) != label)
         .collect();
     columns.sort_unstable();

@@ -32,7 +32,7 @@ pub(super) fn is_number(field: &str) -> bool {
 /// - It has an evenly spaced series, such as years or wavelengths, next to strings that no other
 ///   row has.
 pub(super) fn is_header(first: &[String], data_rows: &[&[String]]) -> bool {
-    let mut num_texts = 0;
+    let mut num_strings = 0;
     // The first row's strings that are above a numeric column and do not recur in that column.
     let mut names: HashSet<&String> = HashSet::new();
     // Whether a field of the first row recurs in its non-numeric column, as a class label usually
@@ -56,7 +56,7 @@ pub(super) fn is_header(first: &[String], data_rows: &[&[String]]) -> bool {
             let has_point = |field: &String| field.contains('.');
             num_decimals += usize::from(!has_point(field) && column_values.clone().all(has_point));
         } else if holds_numbers && is_text(field) {
-            num_texts += 1;
+            num_strings += 1;
             if !column_values.clone().any(|other| other == field) {
                 names.insert(field);
             }
@@ -100,9 +100,9 @@ pub(super) fn is_header(first: &[String], data_rows: &[&[String]]) -> bool {
         || num_decimals > 0 && header_numbers.len() > 1 && data_rows.len() > 9
         || header_numbers.len() > 3 && last_field_is_unique
         || header_numbers.len() > 7;
-    match (num_texts, header_numbers.len()) {
+    match (num_strings, header_numbers.len()) {
         // Two different strings above numeric columns are unlikely to both be typos.
-        (2.., _) if names.len() == num_texts => true,
+        (2.., _) if names.len() == num_strings => true,
         (1.., _) if has_row_names => true,
         _ if value_recurs => false,
         (1.., 0) => true,

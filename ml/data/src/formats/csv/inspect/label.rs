@@ -17,7 +17,7 @@ use crate::formats::csv::settings::Separator;
 const WEAK_LABEL_NAMES: [&str; 5] = ["kind", "type", "category", "result", "y"];
 
 /// Names that suggest a label if the column holds classes, in parser version 2.
-const SUGGESTIVE_NAMES: [&str; 12] = [
+const POSSIBLE_NAMES: [&str; 12] = [
     "y", "response", "result", "status", "churn", "default", "purchase", "choice", "category",
     "kind", "type", "quality",
 ];
@@ -27,7 +27,7 @@ pub(super) struct Candidates {
     /// The preferred candidates. The first one that holds classes is the label.
     pub(super) preferred: Vec<usize>,
     /// The columns whose names only suggest a label, most reliable first.
-    pub(super) suggestive: Vec<usize>,
+    pub(super) possible: Vec<usize>,
     /// Whether the user specified the column.
     is_explicit: bool,
     /// Whether column order is meaningful. The order of JSON keys is not.
@@ -50,7 +50,7 @@ impl Candidates {
             let preferred = vec![position.map_err(|problem| DataError::label(path, problem))?];
             return Ok(Self {
                 preferred,
-                suggestive: Vec::new(),
+                possible: Vec::new(),
                 is_explicit: true,
                 has_order,
                 last,
@@ -78,8 +78,8 @@ impl Candidates {
                 .filter_map(|name| find_unique(&[*name]))
                 .collect()
         };
-        let (preferred, suggestive) = match uses_contents(options) {
-            true => (find_each(&LABEL_NAMES), find_each(&SUGGESTIVE_NAMES)),
+        let (preferred, possible) = match uses_contents(options) {
+            true => (find_each(&LABEL_NAMES), find_each(&POSSIBLE_NAMES)),
             false => (
                 find_unique(&LABEL_NAMES)
                     .or(weak_match)
@@ -90,7 +90,7 @@ impl Candidates {
         };
         Ok(Self {
             preferred,
-            suggestive,
+            possible,
             is_explicit: false,
             has_order,
             last,
@@ -102,7 +102,7 @@ impl Candidates {
     pub(super) fn contains(&self, index: usize) -> bool {
         index == 0
             || self.preferred.contains(&index)
-            || self.suggestive.contains(&index)
+            || self.possible.contains(&index)
             || (!self.is_explicit && self.has_order && index >= self.last)
     }
 }
@@ -205,7 +205,7 @@ pub(super) fn choose(
         .flatten();
     let by_order = by_order.filter(|_| candidates.has_order);
     let mut found = candidates.preferred.iter().copied().chain(by_order);
-    let found = found.find(|index| may_be_label(&table.columns[*index], table.rows, options));
+    let found = found.find(|index| may_be_label(&table.columns[*index], table.num_rows, options));
     found.ok_or_else(|| {
         if !candidates.has_order {
             let problem = "no key has a typical label name; select the label key with data.label, e.g. \
@@ -226,7 +226,7 @@ pub(super) fn describe(column: &ColumnProfile) -> String {
         _ if column.is_empty() => "empty".to_owned(),
         1 => "only one value".to_owned(),
         num_values if num_values > MAX_CLASSES => "too many distinct values".to_owned(),
-        num_values if column.num_texts == 0 && !column.is_integer => {
+        num_values if column.num_strings == 0 && !column.is_integer => {
             format!("{num_values} distinct decimals")
         }
         num_values => format!("{num_values} distinct values"),
@@ -234,25 +234,25 @@ pub(super) fn describe(column: &ColumnProfile) -> String {
 }
 
 /// Whether a column could be the label: it has few distinct values, and most of them repeat.
-pub(super) fn may_be_label(column: &ColumnProfile, rows: u64, options: &Options<'_>) -> bool {
+pub(super) fn may_be_label(column: &ColumnProfile, num_rows: u64, options: &Options<'_>) -> bool {
     let num_values = column.values.len();
-    if !(2..=MAX_CLASSES).contains(&num_values) || (column.num_texts == 0 && !column.is_integer) {
+    if !(2..=MAX_CLASSES).contains(&num_values) || (column.num_strings == 0 && !column.is_integer) {
         return false;
     }
     match options.num_classes {
         Some(expected) => {
             num_values == expected as usize
                 || has_class_indices(column, expected)
-                || has_few_invalid_rows(column, expected, rows)
+                || has_few_invalid_rows(column, expected, num_rows)
         }
-        None => num_values as u64 * 2 <= rows || column.num_texts > 0 && rows < 8,
+        None => num_values as u64 * 2 <= num_rows || column.num_strings > 0 && num_rows < 8,
     }
 }
 
 /// Whether all values are valid 0-based class indices.
 fn has_class_indices(column: &ColumnProfile, num_classes: u32) -> bool {
     let range = 0.0..f64::from(num_classes);
-    column.num_texts == 0
+    column.num_strings == 0
         && column.is_integer
         && range.contains(&column.min)
         && range.contains(&column.max)
@@ -260,19 +260,19 @@ fn has_class_indices(column: &ColumnProfile, num_classes: u32) -> bool {
 
 /// Whether all but a few rows hold a valid class index, or one of `num_classes` names. Such a
 /// column is the label, and the invalid rows are rejected later.
-fn has_few_invalid_rows(column: &ColumnProfile, num_classes: u32, rows: u64) -> bool {
-    if column.num_texts > 0 && column.num_numbers == 0 {
-        let mut sizes: Vec<u64> = column.values.values().map(|value| value.rows).collect();
-        sizes.sort_unstable_by_key(|rows| std::cmp::Reverse(*rows));
+fn has_few_invalid_rows(column: &ColumnProfile, num_classes: u32, num_rows: u64) -> bool {
+    if column.num_strings > 0 && column.num_numbers == 0 {
+        let mut sizes: Vec<u64> = column.values.values().map(|value| value.num_rows).collect();
+        sizes.sort_unstable_by_key(|num_rows| std::cmp::Reverse(*num_rows));
         let rare_rows: u64 = sizes.iter().skip(num_classes as usize).sum();
-        return sizes.len() > num_classes as usize && rare_rows * 20 <= rows;
+        return sizes.len() > num_classes as usize && rare_rows * 20 <= num_rows;
     }
     let is_valid = |name: &str| name.parse().is_ok_and(|class: u32| class < num_classes);
     let valid_values = column.values.iter().filter(|(name, _)| is_valid(name));
-    let (num_valid, valid_rows) = valid_values.fold((0, 0), |(num_valid, rows), (_, value)| {
-        (num_valid + 1, rows + value.rows)
+    let (num_valid, valid_rows) = valid_values.fold((0, 0), |(num_valid, num_rows), (_, value)| {
+        (num_valid + 1, num_rows + value.num_rows)
     });
-    num_valid == num_classes && (rows - valid_rows) * 20 <= rows
+    num_valid == num_classes && (num_rows - valid_rows) * 20 <= num_rows
 }
 
 /// The classes of a label.
@@ -296,7 +296,8 @@ pub(super) fn extract_classes(
     let is_rejected = options.version >= ParserVersion::V2
         && options.num_classes.is_none()
         && column.has_mostly_unique_values();
-    if values.len() > MAX_CLASSES || (column.num_texts == 0 && !column.is_integer) || is_rejected {
+    if values.len() > MAX_CLASSES || (column.num_strings == 0 && !column.is_integer) || is_rejected
+    {
         return Err(bad_label(format!(
             "the label has {} rather than classes, and Muster does not predict quantities; bin \
              its values into classes, or select the label column with data.label",
@@ -313,17 +314,17 @@ pub(super) fn extract_classes(
             "the label is {} in all {} rows, but training needs at least two classes; \
              select the label column with data.label",
             quoted(name),
-            value.rows
+            value.num_rows
         )));
     }
     let row_counts = |values: &[(&str, super::columns::ValueStats)]| -> Vec<(String, u64)> {
         values
             .iter()
-            .map(|(name, value)| ((*name).to_owned(), value.rows))
+            .map(|(name, value)| ((*name).to_owned(), value.num_rows))
             .collect()
     };
     let as_number = |name: &str| cell::parse_any_number(name).unwrap_or(f64::MAX);
-    if column.num_texts == 0 {
+    if column.num_strings == 0 {
         // Numeric classes are ordered by value rather than by first appearance.
         values.sort_by(|(a, _), (b, _)| as_number(a).total_cmp(&as_number(b)));
         let is_zero_based = values.len() as f64 == column.max + 1.0 && column.min == 0.0;
@@ -356,7 +357,7 @@ pub(super) fn extract_classes(
     {
         let (rarest, value) = values
             .iter()
-            .min_by_key(|(_, value)| value.rows)
+            .min_by_key(|(_, value)| value.num_rows)
             .copied()
             .expect("there are at least two classes");
         let spelling_note = find_similar_spellings(&values).map_or_else(String::new, |(a, b)| {
@@ -366,7 +367,7 @@ pub(super) fn extract_classes(
             "the label has {count} classes, but data.num_classes is {expected}; the rarest \
              is {} ({} of the rows){spelling_note}",
             quoted(rarest),
-            value.rows
+            value.num_rows
         );
         return Err(DataError::row(path, value.line, problem));
     }
@@ -408,7 +409,7 @@ fn find_type_outlier<'a>(
     column: &ColumnProfile,
     values: &[NamedValue<'a>],
 ) -> Option<(&'a str, u64, &'static str)> {
-    let (is_number, others) = match (column.num_numbers, column.num_texts) {
+    let (is_number, others) = match (column.num_numbers, column.num_strings) {
         (3.., 1) => (false, "a number"),
         (1, 3..) => (true, "text"),
         _ => return None,

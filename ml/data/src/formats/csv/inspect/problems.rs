@@ -53,7 +53,7 @@ pub(super) fn feature_problem(
     let column = &table.columns[index];
     let name = dialect.column_name(index);
     // Free text is reported below, even if some of it happens to be numeric.
-    let is_free_text = column.is_free_text() && column.num_texts > column.num_numbers;
+    let is_free_text = column.is_free_text() && column.num_strings > column.num_numbers;
     if column.num_numbers > 0
         && !column.is_category()
         && !is_free_text
@@ -64,7 +64,7 @@ pub(super) fn feature_problem(
             index + 1,
             quoted(text)
         );
-        let problem = match column.num_numbers > column.num_texts {
+        let problem = match column.num_numbers > column.num_strings {
             true => mismatch,
             false => format!(
                 "{mismatch}, as in other rows of {name}; fix it, or exclude the column with \
@@ -88,7 +88,7 @@ pub(super) fn feature_problem(
         return Some((*line, problem));
     }
     let num_distinct = column.values.len();
-    if column.num_texts > 0 && num_distinct > MAX_DISTINCT_STRINGS {
+    if column.num_strings > 0 && num_distinct > MAX_DISTINCT_STRINGS {
         return Some((
             0,
             too_many_values_problem(dialect, table, index, label, "more than 1,000"),
@@ -108,13 +108,13 @@ pub(super) fn feature_problem(
         return Some((*line, missing_value_problem(index, text)));
     }
     let label_column = &table.columns[label];
-    let is_duplicate = column.hash == label_column.hash && table.rows > 2;
+    let is_duplicate = column.hash == label_column.hash && table.num_rows > 2;
     // With few rows this can be a coincidence. If both columns are numeric, the feature may be a
     // real measurement.
     let is_one_to_one = column.partition_hash == label_column.partition_hash
         && num_distinct > 0
-        && column.num_texts + label_column.num_texts > 0
-        && table.rows > 20;
+        && column.num_strings + label_column.num_strings > 0
+        && table.num_rows > 20;
     (column.num_missing == 0 && (is_duplicate || is_one_to_one)).then(|| {
         let relation = if is_duplicate {
             "is the same as the label"
@@ -165,7 +165,7 @@ fn too_many_values_problem(
     let is_usable = |other: &usize| {
         let column = &table.columns[*other];
         let is_feature =
-            column.num_texts == 0 || column.num_numbers == 0 && column.values.len() <= 20;
+            column.num_strings == 0 || column.num_numbers == 0 && column.values.len() <= 20;
         *other != label && !column.is_empty() && is_feature && !is_index(dialect, table, *other)
     };
     let usable_columns = (0..dialect.width)

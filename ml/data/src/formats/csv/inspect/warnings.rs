@@ -39,7 +39,7 @@ pub(super) fn dropped_rows(
         format!(
             "dropped {} of {} because of missing values: {}",
             format_integer(num_dropped),
-            format_count(table.rows, "row"),
+            format_count(table.num_rows, "row"),
             listed.join(", ")
         )
     })
@@ -61,8 +61,8 @@ pub(super) fn label(
              data.parser_version = 2 to read it as a header"
         ));
     }
-    let is_quantity = column.num_texts == 0
-        && ColumnKind::from_profile(column, table.rows) == ColumnKind::Quantity;
+    let is_quantity = column.num_strings == 0
+        && ColumnKind::from_profile(column, table.num_rows) == ColumnKind::Quantity;
     if options.num_classes.is_none()
         && (column.has_mostly_unique_values() || is_quantity && classes.count > 20)
     {
@@ -70,14 +70,14 @@ pub(super) fn label(
             "the label, {name}, has {} in {}; if it is a quantity, bin its values, because Muster \
              predicts only classes",
             format_count(u64::from(classes.count), "distinct value"),
-            format_count(table.rows, "row")
+            format_count(table.num_rows, "row")
         ));
     }
     let values = column.values_in_order();
     if let Some(names) = &dialect.names {
         let (_, value) = values.iter().find(|(class, _)| *class == names[label])?;
         // Concatenating files repeats their header.
-        return (value.rows * 20 < table.rows).then(|| {
+        return (value.num_rows * 20 < table.num_rows).then(|| {
             format!(
                 "line {} looks like a repeated header, but is read as a sample of class {name}; \
                  remove it",
@@ -86,8 +86,8 @@ pub(super) fn label(
         });
     }
     let (class, value) = values.first()?;
-    let is_lone = value.line == first_line && value.rows == 1;
-    (is_lone && table.rows >= 4 * values.len() as u64).then(|| {
+    let is_lone = value.line == first_line && value.num_rows == 1;
+    (is_lone && table.num_rows >= 4 * values.len() as u64).then(|| {
         format!(
             "line {first_line} is the only row of class {}; if it is a header, give the columns \
              names that are not numbers",
@@ -106,7 +106,7 @@ pub(super) fn names(
     const MAX_WARNINGS: usize = 4;
     let warning = |index: usize| {
         let (column, name) = (&table.columns[index], dialect.column_name(index));
-        if let Some((line, text)) = &column.first_respelled {
+        if let Some((line, text)) = &column.first_normalized {
             return Some(format!(
                 "{} in {name} on line {line} is read as a number, which renames it and may merge \
                  it with other values; set data.parser_version = 2 to keep its spelling",
@@ -117,7 +117,7 @@ pub(super) fn names(
             return Some(format!(
                 "\"NA\" in {name} ({}) is read as a code like the other values; if it means a \
                  missing value, leave those fields empty",
-                format_count(value.rows, "row")
+                format_count(value.num_rows, "row")
             ));
         }
         let [a, b] = find_lookalikes(column)?.map(quoted);
@@ -126,7 +126,9 @@ pub(super) fn names(
              spelling"
         ))
     };
-    let columns = [label].into_iter().chain(settings.texts.keys().copied());
+    let columns = [label]
+        .into_iter()
+        .chain(settings.categories.keys().copied());
     columns.filter_map(warning).take(MAX_WARNINGS).collect()
 }
 
@@ -169,7 +171,7 @@ pub(super) fn scales(
     let magnitude = |index: &usize| {
         let column = &table.columns[*index];
         let largest = column.max.abs().max(column.min.abs());
-        (column.num_numbers > 0 && column.num_texts == 0 && largest > 0.0)
+        (column.num_numbers > 0 && column.num_strings == 0 && largest > 0.0)
             .then_some((largest, *index))
     };
     let magnitudes: Vec<(f64, usize)> = features.iter().filter_map(magnitude).collect();

@@ -28,7 +28,7 @@ pub(super) struct OpenTable {
     pub(super) separator: Separator,
     pub(super) positions: Positions,
     /// One-sentence warnings about skipped lines and ignored names.
-    pub(super) remarks: Vec<String>,
+    pub(super) notices: Vec<String>,
 }
 
 /// The positions of a model's columns in a table.
@@ -73,7 +73,7 @@ pub(super) fn open_table(
             detected.accept_likely_header();
         }
     }
-    let finish = |separator, start: Start, positions, remark: Option<String>| {
+    let finish = |separator, start: Start, positions, notice: Option<String>| {
         let mut records = open(separator)?;
         records.keys.clone_from(&json_keys);
         records.skip_to(start.line)?;
@@ -81,7 +81,7 @@ pub(super) fn open_table(
             records,
             separator,
             positions,
-            remarks: start.remark().into_iter().chain(remark).collect(),
+            notices: start.notice().into_iter().chain(notice).collect(),
         })
     };
     let mut name_problem = None;
@@ -122,13 +122,13 @@ pub(super) fn open_table(
     if let Some(problem) = name_problem.filter(|_| names.is_some()) {
         return Err(to_error(problem));
     }
-    let remark = names.map(|names| {
+    let notice = names.map(|names| {
         format!(
             "the model has no unique column names, so {} are matched by position, in this order",
             quoted_list(&names)
         )
     });
-    finish(separator, start, positions, remark)
+    finish(separator, start, positions, notice)
 }
 
 /// The start of a table's rows.
@@ -163,7 +163,7 @@ impl Start {
         }
     }
 
-    fn remark(&self) -> Option<String> {
+    fn notice(&self) -> Option<String> {
         let lines = match self.skipped[..] {
             [] => return None,
             [line] => format!("line {line}"),
@@ -184,7 +184,7 @@ fn count_known_names(
     if record.len() != positions.width {
         return None;
     }
-    let features = model.columns.iter().map(|column| &column.texts[..]);
+    let features = model.columns.iter().map(|column| &column.categories[..]);
     let label = positions.label.as_ref().map(|position| (classes, position));
     let count = |(names, position): (&[String], &usize)| {
         let text = record.field(*position);

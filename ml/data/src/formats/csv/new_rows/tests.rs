@@ -24,23 +24,23 @@ fn build_samples(
         parser_version: Some(ParserVersion::LATEST),
         ..DataHints::for_format(&FORMAT)
     };
-    let mut found = inspection::find(&source, &hints)?;
+    let mut inspection = inspection::find(&source, &hints)?;
     if let Some(pretrained) = pretrained {
         pretrained.preprocessing().unwrap().align_with_model(
             &pretrained.table_stats().classes,
             &source,
-            &mut found,
+            &mut inspection,
         )?;
     }
     let spec = DataSpec {
         digest: digest_file(&source)?,
         source,
         format: &FORMAT,
-        shape: vec![found.num_features as u32],
-        num_classes: found.num_classes,
+        shape: vec![inspection.num_features as u32],
+        num_classes: inspection.num_classes,
         scale: 3.0,
         holdout: 0.2,
-        reading: found.reading,
+        parse_settings: inspection.parse_settings,
     };
     Samples::open_in(&Cache::new(folder.path()), &spec)
 }
@@ -203,13 +203,13 @@ fn row_outcomes(trained: &Samples, text: &str) -> (String, Vec<String>) {
     while let Some(row) = rows.read(&mut Vec::new()).expect(text) {
         outcomes.push(if row == Row::Read { 'r' } else { '-' });
     }
-    (outcomes, rows.remarks().collect())
+    (outcomes, rows.notices().collect())
 }
 
 #[test]
 fn every_input_row_has_one_outcome() {
     let trained = build_samples(TREES, MissingValues::Mean, None).unwrap();
-    for (text, expected, remark) in [
+    for (text, expected, notice) in [
         ("3,\n3,clay\n4,sand\n", "rrr", "missing values filled in: 1"),
         (
             "3,,\n5,,\n4,sand,fir\n",
@@ -253,11 +253,11 @@ fn every_input_row_has_one_outcome() {
             "missing values filled in: 2",
         ),
     ] {
-        let (outcomes, remarks) = row_outcomes(&trained, text);
+        let (outcomes, notices) = row_outcomes(&trained, text);
         assert_eq!(outcomes, expected, "{text:?}");
         assert!(
-            remarks.iter().any(|text| text.contains(remark)),
-            "{text:?}: {remarks:?}"
+            notices.iter().any(|text| text.contains(notice)),
+            "{text:?}: {notices:?}"
         );
     }
     assert_eq!(
@@ -277,11 +277,11 @@ fn first_row_of_known_categories_is_not_a_header() {
         );
     }
     let unnamed = build_samples(&rows, MissingValues::Mean, None).unwrap();
-    let (outcomes, remarks) = row_outcomes(&unnamed, "colour,size\nblue,small\n");
+    let (outcomes, notices) = row_outcomes(&unnamed, "colour,size\nblue,small\n");
     assert_eq!(outcomes, "r");
     assert!(
-        remarks[1].contains("\"colour\", \"size\" are matched by position"),
-        "{remarks:?}"
+        notices[1].contains("\"colour\", \"size\" are matched by position"),
+        "{notices:?}"
     );
 }
 
@@ -294,10 +294,10 @@ fn possible_thousands_separators_are_rejected_or_reported() {
         assert!(error.to_string().contains("use one notation"), "{error}");
     }
     for rows in ["30;8.000\n", "30;8,000\n"] {
-        let (_, remarks) = row_outcomes(&trained, &format!("age;income\n{rows}"));
+        let (_, notices) = row_outcomes(&trained, &format!("age;income\n{rows}"));
         assert!(
-            remarks[0].contains("is read as a decimal fraction"),
-            "{remarks:?}"
+            notices[0].contains("is read as a decimal fraction"),
+            "{notices:?}"
         );
     }
     assert_eq!(

@@ -15,7 +15,7 @@ fn default_is_empty_and_other_settings_round_trip() {
         width: Some(9),
         label: Some(0),
         features: vec![(1, 3), (5, 5)],
-        texts: BTreeMap::from([(5, vec!["a".to_owned(), "b \"c\"".to_owned()])]),
+        categories: BTreeMap::from([(5, vec!["a".to_owned(), "b \"c\"".to_owned()])]),
         offsets: BTreeMap::from([(1, 1.7e9)]),
         classes: vec!["oak".to_owned(), "é".to_owned()],
         missing: Some(MissingValues::Value(0.5)),

@@ -129,10 +129,14 @@ fn header_is_detected_for_any_column_names() {
             ["length", "width", "kind"],
         ),
     ] {
-        let found = inspect(&text);
-        let columns = found.columns.iter().map(|column| column.name.as_str());
+        let inspection = inspect(&text);
+        let columns = inspection.columns.iter().map(|column| column.name.as_str());
         assert_eq!(columns.take(3).collect::<Vec<_>>(), names, "{description}");
-        assert_eq!((found.count, found.num_classes), (60, 3), "{description}");
+        assert_eq!(
+            (inspection.count, inspection.num_classes),
+            (60, 3),
+            "{description}"
+        );
     }
 }
 
@@ -207,9 +211,9 @@ fn none_and_minus_are_classes_among_similar_values() {
     assert_eq!(classes(["+", "-"]), ["+", "-"]);
     assert_eq!(classes(["None", "Apnea"]), ["None", "Apnea"]);
     let sign = |row: usize| ["+", "-"][row % 2];
-    let signs = rows(|row| format!("{},{},{}", sign(row), sign(row / 2), sign(row / 4)));
+    let separators = rows(|row| format!("{},{},{}", sign(row), sign(row / 2), sign(row / 4)));
     assert_eq!(
-        inspect(&signs).count,
+        inspect(&separators).count,
         60,
         "a row of only minus signs is counted"
     );
@@ -224,8 +228,8 @@ fn none_and_minus_are_classes_among_similar_values() {
         missing: Some(MissingValues::Drop),
         ..hints()
     };
-    let found = inspect_bytes("rows.csv", text.as_bytes(), &drop_hints).expect("a table");
-    assert_eq!(found.columns[0].missing, 1);
+    let inspection = inspect_bytes("rows.csv", text.as_bytes(), &drop_hints).expect("a table");
+    assert_eq!(inspection.columns[0].missing, 1);
 }
 
 #[test]
@@ -253,7 +257,7 @@ fn column_with_many_distinct_numbers_is_a_feature() {
     let text: String = (0..3000)
         .map(|row| format!("{}.5,{}.25,{}\n", row * 7 % 2999, row * 11 % 2999, row % 3))
         .collect();
-    assert_eq!(inspect(&text).reading, "");
+    assert_eq!(inspect(&text).parse_settings, "");
 }
 
 #[test]
@@ -281,7 +285,7 @@ fn feature_equivalent_to_the_label_is_rejected() {
 fn ambiguous_fields_are_split_as_intended() {
     let decimals = numeric_table().replace(',', " ").replace('.', ",");
     assert_eq!(
-        inspect(&decimals).reading,
+        inspect(&decimals).parse_settings,
         r#"{"separator":" ","decimal_comma":true}"#
     );
     let quoted = rows(|row| {
@@ -295,11 +299,14 @@ fn ambiguous_fields_are_split_as_intended() {
     });
     let inspection = inspect(&format!("\"Name\",  \"Age\", \"Kind\"\n{quoted}"));
     let settings = settings(&inspection);
-    assert_eq!(settings.texts[&0], ["a, 0", "a, 1"]);
+    assert_eq!(settings.categories[&0], ["a, 0", "a, 1"]);
     assert_eq!(settings.classes, TREES);
     assert_eq!(inspection.columns[2].name, "Kind");
     // DOS writes this character after the last row.
-    assert_eq!(inspect(&format!("{}\u{1a}", numeric_table())).reading, "");
+    assert_eq!(
+        inspect(&format!("{}\u{1a}", numeric_table())).parse_settings,
+        ""
+    );
 }
 
 #[test]
@@ -353,12 +360,12 @@ fn misleading_input_is_rejected_with_its_cause() {
     );
     // An excluded column may have any content.
     let sums = rows(|row| format!("{}.5,\"1,{row:03}\",{}", row * 7 % 13, TREES[row % 3]));
-    let found = inspect_bytes(
+    let inspection = inspect_bytes(
         "rows.csv",
         format!("length,sum,kind\n{sums}").as_bytes(),
         &selected_columns,
     );
-    assert_eq!(found.map(|found| found.num_features), Ok(1));
+    assert_eq!(inspection.map(|inspection| inspection.num_features), Ok(1));
 }
 
 /// Modelled on the drive type column of R's `mpg` data set.
@@ -379,7 +386,7 @@ fn categories_can_have_numeric_names() {
     };
     let car = inspect(&rows(""));
     assert_eq!(car.num_features, 4);
-    assert_eq!(settings(&car).texts[&0], ["4", "f", "r"]);
+    assert_eq!(settings(&car).categories[&0], ["4", "f", "r"]);
     // A value that occurs only once is a typo.
     let problem = error_text(&rows("s"), &hints());
     assert!(problem.contains("expected a finite number"), "{problem}");

@@ -35,7 +35,7 @@ fn version_1_keeps_the_settings_of_release_2_and_warns() {
         standardize: true,
         ..hints()
     };
-    for (text, reading, warning) in [
+    for (text, parse_settings, warning) in [
         (
             with_classes(&["01", "001", "02"]),
             r#"{"first_line":2,"classes":["1","2"],"standardize":true}"#,
@@ -64,9 +64,9 @@ fn version_1_keeps_the_settings_of_release_2_and_warns() {
             "\"01\" in \"code\" on line 2 is read as a number",
         ),
     ] {
-        let found = inspect_with(&text, &hints);
-        assert_eq!(found.reading, reading);
-        assert_warns(&found, warning);
+        let inspection = inspect_with(&text, &hints);
+        assert_eq!(inspection.parse_settings, parse_settings);
+        assert_warns(&inspection, warning);
     }
 }
 
@@ -85,9 +85,9 @@ fn classes_keep_their_spelling() {
         (&["NA", "EU", "AS"], &["NA", "EU", "AS"]),
         (&["0", "1"], &[]),
     ] {
-        let found = inspect_with(&with_classes(written), &latest_hints());
-        assert_eq!(settings(&found).classes, expected);
-        assert_eq!(found.count, 60);
+        let inspection = inspect_with(&with_classes(written), &latest_hints());
+        assert_eq!(settings(&inspection).classes, expected);
+        assert_eq!(inspection.count, 60);
     }
 }
 
@@ -139,9 +139,13 @@ fn header_may_consist_of_years_or_counts() {
         "1,2,answer",
         "15,700,Class",
     ] {
-        let found = inspect_with(&with_header(header), &latest_hints());
-        assert_eq!((found.count, found.num_classes), (60, 2), "{header}");
-        let names: Vec<String> = found
+        let inspection = inspect_with(&with_header(header), &latest_hints());
+        assert_eq!(
+            (inspection.count, inspection.num_classes),
+            (60, 2),
+            "{header}"
+        );
+        let names: Vec<String> = inspection
             .columns
             .into_iter()
             .map(|column| column.name)
@@ -166,13 +170,13 @@ fn summary_counts_only_the_rows_that_are_used() {
         missing: Some(MissingValues::Drop),
         ..latest_hints()
     };
-    let found = inspect_with(&text, &hints);
+    let inspection = inspect_with(&text, &hints);
     assert_eq!(
-        found.summary,
+        inspection.summary,
         "54 rows, 2 features, 2 classes in \"label\" (0: 27, 1: 27); a header, ignoring 1 empty row"
     );
     assert_eq!(
-        found.warnings,
+        inspection.warnings,
         [
             "dropped 5 of 59 rows because of missing values: 4 in \"label\" (first \"NA\" on line 3), \
           1 in \"x\" (first \"?\" on line 2), 1 in \"y\" (first \"\" on line 2)"

@@ -62,7 +62,7 @@ fn sharded_state_is_partial_until_parameters_are_gathered() {
     let holdings = closed_holdings(&mut machine);
     let segments = vec![v1::Shards { start: 0, end: 16 }];
     assert_eq!(
-        (holdings.step, holdings.partial, holdings.kept),
+        (holdings.step, holdings.partial, holdings.segments),
         (Some(2), true, segments)
     );
 
@@ -77,7 +77,7 @@ fn sharded_state_is_partial_until_parameters_are_gathered() {
     let holdings = closed_holdings(&mut machine);
     let segments = vec![v1::Shards { start: 3, end: 4 }];
     assert_eq!(
-        (holdings.step, holdings.partial, holdings.kept),
+        (holdings.step, holdings.partial, holdings.segments),
         (Some(5), true, segments)
     );
 }
@@ -92,7 +92,7 @@ fn rank_keeps_every_segment_that_it_has_reported() {
     machine.close(1, Cause::default());
     assert!(!machine.try_retain_segments(vec![IndexRange::new(0, 8)]));
     let segments = vec![v1::Shards { start: 0, end: 16 }];
-    assert_eq!(closed_holdings(&mut machine).kept, segments);
+    assert_eq!(closed_holdings(&mut machine).segments, segments);
 }
 
 #[test]

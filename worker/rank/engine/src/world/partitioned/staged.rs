@@ -9,7 +9,7 @@ use muster_cluster::partition::{self, Op};
 use muster_collective::{Accumulator, Pool};
 use muster_trainer::Metrics;
 use muster_trainer::sequential::Parameters;
-use muster_trainer::shard_pass::{self, Rows, ShardPass};
+use muster_trainer::shard_pass::{self, BoundaryValues, ShardPass};
 
 use super::WorkloadRunner;
 use crate::control::ActivityKind;
@@ -99,14 +99,15 @@ impl<P: Process> WorkloadRunner<'_, P> {
         parameters: &Parameters,
     ) -> Result<(), RankError> {
         let ([previous, next], sections) = (self.neighbours(), self.workload.sections.clone());
-        self.receive_rows(previous, &mut shard_pass.rows).await?;
+        self.receive_rows(previous, &mut shard_pass.boundary)
+            .await?;
         self.work
             .process
             .reach(LifecyclePoint::Compute(shard_pass.shard().0))
             .await;
         let rows = self.compute(shard_pass.shard(), || {
             shard_pass.forward(sections, parameters)?;
-            shard_pass.rows.take_output()
+            shard_pass.boundary.take_output()
         })?;
         self.send_rows(next.or(previous), &rows).await
     }
@@ -117,14 +118,14 @@ impl<P: Process> WorkloadRunner<'_, P> {
         parameters: &Parameters,
     ) -> Result<(), RankError> {
         let [previous, next] = self.neighbours();
-        self.receive_rows(next, &mut shard_pass.rows).await?;
+        self.receive_rows(next, &mut shard_pass.boundary).await?;
         self.work
             .process
             .reach(LifecyclePoint::Backward(shard_pass.shard().0))
             .await;
         let rows = self.compute(shard_pass.shard(), || {
             shard_pass.backward(parameters);
-            shard_pass.rows.take_output()
+            shard_pass.boundary.take_output()
         })?;
         self.send_rows(previous, &rows).await
     }
@@ -175,14 +176,14 @@ impl<P: Process> WorkloadRunner<'_, P> {
                 self.send(previous, vec![1]).await?;
             }
             let mut samples = self.read_chunk(chunk).await?;
-            self.receive_rows(previous, &mut samples.rows).await?;
+            self.receive_rows(previous, &mut samples.boundary).await?;
             let rows = self.evaluate(chunk, || {
                 all_metrics.extend(samples.forward(
                     self.model,
                     self.workload.sections.clone(),
                     &parameters,
                 )?);
-                samples.rows.take_output()
+                samples.boundary.take_output()
             })?;
             if let Some((next, _)) = next {
                 self.receive(next).await?;
@@ -213,7 +214,11 @@ impl<P: Process> WorkloadRunner<'_, P> {
         ]
     }
 
-    async fn receive_rows(&mut self, from: Neighbour, rows: &mut Rows) -> Result<(), RankError> {
+    async fn receive_rows(
+        &mut self,
+        from: Neighbour,
+        rows: &mut BoundaryValues,
+    ) -> Result<(), RankError> {
         let Some((from, boundary)) = from else {
             return Ok(());
         };

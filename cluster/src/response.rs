@@ -8,7 +8,7 @@ use crate::ids::{Generation, History, JobName, Step, WorkerName};
 use crate::job::Change;
 
 /// The result of applying a command.
-pub type Answer = Result<Effect, Refusal>;
+pub type CommandResult = Result<Effect, Refusal>;
 
 /// The change that a command made.
 #[derive(Clone, Debug, PartialEq)]
@@ -147,14 +147,14 @@ pub enum Refusal {
         outcome_name: &'static str,
     },
     /// The command refers to a world other than the job's newest one.
-    #[error("rejected {command} for generation {got}: job {job} is at generation {current}")]
+    #[error("rejected {command} for generation {actual}: job {job} is at generation {current}")]
     Stale {
         /// The job that the command refers to.
         job: JobName,
         /// A description of the rejected command, for the message.
         command: &'static str,
         /// The generation that the command was created for.
-        got: Generation,
+        actual: Generation,
         /// The job's current generation.
         current: Generation,
     },
