@@ -115,6 +115,7 @@ impl Sim {
             net: Net::new(seed),
             oracle: Oracle::new(),
             bug,
+            collective: super::group::CollectiveMode::from_seed(seed),
             files: Rc::new(RefCell::new(Files::new(seed % 7 == 2))),
             delayed_reports: Vec::new(),
             hit_failpoints: Vec::new(),

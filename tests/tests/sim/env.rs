@@ -13,6 +13,7 @@ use std::rc::Rc;
 use muster_proto::v1;
 
 use super::files::Files;
+use super::group::CollectiveMode;
 use super::net::{Net, Node, StreamId, Time};
 use super::oracle::Oracle;
 
@@ -172,6 +173,7 @@ pub(crate) struct Env {
     pub(crate) net: Net,
     pub(crate) oracle: Oracle,
     pub(crate) bug: PlantedBug,
+    pub(crate) collective: CollectiveMode,
     pub(crate) files: Rc<RefCell<Files>>,
     pub(crate) delayed_reports: Vec<DelayedReport>,
     pub(crate) hit_failpoints: Vec<(Failpoint, Node)>,

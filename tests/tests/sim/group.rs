@@ -8,10 +8,30 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use muster_cluster::ids::{RankId, Step};
+use muster_cluster::ids::{RankId, ShardId, Step};
 use muster_collective::frame::{Body, Cause, Frame, Part};
-use muster_collective::reduction::{Input, Output};
-use muster_collective::{Error, LossReason, Membership, Operation, Pool, Reduced, Reduction};
+use muster_collective::reduction::{Input, Output, OverlappedReduction};
+use muster_collective::{
+    Error, LossReason, Membership, Operation, Pool, Reduced, Reduction, Subtree, Topology,
+};
+
+/// The way in which all ranks of a run perform collective operations.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CollectiveMode {
+    /// The topology's radix. With 2, even a few ranks forward each other's frames.
+    pub(crate) radix: usize,
+    /// Whether an all-reduce starts during the last shard.
+    pub(crate) overlaps: bool,
+}
+
+impl CollectiveMode {
+    pub(crate) fn from_seed(seed: u64) -> Self {
+        Self {
+            radix: if seed.is_multiple_of(2) { 8 } else { 2 },
+            overlaps: seed.is_multiple_of(3),
+        }
+    }
+}
 
 /// An event on a connection to another rank.
 #[derive(Clone, Debug)]
@@ -23,7 +43,9 @@ pub(crate) enum Incoming {
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) membership: Membership,
+    topology: Arc<Topology>,
     pool: Pool,
+    overlap: Option<OverlappedReduction>,
     sequence: u64,
     running: Option<Reduction>,
     /// The result of an operation that completed immediately, held until [`Self::poll`] returns it.
@@ -45,13 +67,16 @@ pub(crate) struct Group {
 
 impl Group {
     pub(crate) fn new(
-        membership: Membership,
+        topology: Arc<Topology>,
         pool: Pool,
         accepts_any_generation: bool,
         is_revoked: Arc<AtomicBool>,
     ) -> Self {
+        let membership = topology.membership();
         Self {
             membership,
+            topology,
+            overlap: None,
             pool,
             sequence: 0,
             running: None,
@@ -106,10 +131,42 @@ impl Group {
         self.failure.get_or_insert(error).clone()
     }
 
+    /// Starts the next operation early, while this rank computes `last_shard`.
+    pub(crate) fn begin_overlap(&mut self, operation: &Operation, last_shard: ShardId) {
+        if self.membership.size > 1 && self.overlap.is_none() {
+            let (topology, pool) = (&self.topology, &self.pool);
+            let overlap =
+                OverlappedReduction::new(topology, self.sequence, operation, last_shard, pool);
+            self.overlap = Some(overlap.unwrap());
+        }
+    }
+
+    /// Supplies part of the last shard's gradient, and processes the sums that have arrived.
+    pub(crate) fn supply_overlap(&mut self, other_sums: &[Subtree], offset: usize, values: &[f32]) {
+        let Some(mut overlap) = self.overlap.take().filter(|_| self.check_usable().is_ok()) else {
+            return;
+        };
+        let mut outputs = Vec::new();
+        overlap
+            .supply(other_sums, offset, values, &mut outputs)
+            .unwrap();
+        while let Some(incoming) = self.inbox.pop_front() {
+            self.route(incoming).unwrap();
+        }
+        self.early_frames = overlap
+            .receive(self.early_frames.drain(..), &mut outputs)
+            .into();
+        self.overlap = Some(overlap);
+        self.execute(outputs);
+    }
+
     /// Starts an operation. Call [`Self::poll`] to complete it.
     pub(crate) fn start(&mut self, operation: Operation) -> Result<(), Error> {
         self.check_usable()?;
-        let mut reduction = Reduction::new(self.membership, self.sequence, operation, &self.pool)?;
+        let mut reduction = match self.overlap.take() {
+            Some(overlap) => overlap.complete(operation, None)?,
+            None => Reduction::new(&self.topology, self.sequence, operation, &self.pool)?,
+        };
         let mut inputs = vec![Input::Start];
         let early_frames = std::mem::take(&mut self.early_frames).into_iter();
         inputs.extend(early_frames.map(|(from, frame)| Input::Frame { from, frame }));
@@ -180,6 +237,7 @@ impl Group {
 
     /// Sends a message to another rank.
     pub(crate) fn send(&mut self, to: RankId, bytes: Vec<u8>) {
+        assert!(self.topology.peers().contains(&to), "no link to rank {to}");
         let part = Part {
             part: 0,
             num_parts: 1,
@@ -237,9 +295,10 @@ impl Group {
                 Ok(Some(input))
             }
             Body::Heartbeat => Ok(None),
-            Body::Metadata(_) | Body::PartialSum { .. } | Body::TotalSum { .. } => {
-                self.match_frame(from, frame)
-            }
+            Body::Metadata { .. }
+            | Body::Bundle(_)
+            | Body::PartialSum { .. }
+            | Body::TotalSum { .. } => self.match_frame(from, frame),
         }
     }
 

@@ -17,7 +17,7 @@ use muster_collective::{Accumulator, Pool};
 use muster_trainer::best::BestStatus;
 use muster_trainer::checkpoint::{CheckpointError, Files};
 use muster_trainer::recipe::{self, Recipe};
-use muster_trainer::sequential::SequentialModel;
+use muster_trainer::sequential::{PartHook, SequentialModel};
 use muster_trainer::shard_pass::ShardSamples;
 use muster_trainer::sums::SegmentSums;
 use muster_trainer::{
@@ -311,6 +311,16 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
     fn contribute(&mut self, shard: ShardId, out: &mut Vector) -> Result<ShardMetadata, Error> {
         self.check_parameters("computes");
         self.trainer.contribute(shard, out)
+    }
+
+    fn contribute_with_hook(
+        &mut self,
+        shard: ShardId,
+        out: &mut Vector,
+        on_gradient: PartHook<'_>,
+    ) -> Result<ShardMetadata, Error> {
+        self.check_parameters("computes");
+        self.trainer.contribute_with_hook(shard, out, on_gradient)
     }
 
     fn apply(

@@ -343,9 +343,7 @@ impl Rank {
         match (&self.process, message) {
             (Some(process), message) => process.update(|control| control.handle_message(message)),
             (None, ToRank::Assignment(assignment)) => {
-                let files = env.files.clone();
-                let process = RankProcess::new(self.pid, env.bug, assignment.clone(), files);
-                process.shared().now = env.net.now;
+                let process = RankProcess::new(self.pid, assignment.clone(), env);
                 let address = address(self.pid, self.host);
                 let lifecycle = run(process.clone(), assignment, address, env.bug);
                 self.tasks.push(Box::pin(lifecycle));

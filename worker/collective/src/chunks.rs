@@ -1,14 +1,14 @@
 //! Partitioning of the flat parameter vector for an all-reduce.
 //!
-//! The vector is split into *stripes*, and each stripe into one *piece* (or chunk) per rank. That
-//! rank is the piece's *owner* and computes its sum. Pieces are sent individually, so every part of
-//! the vector loads all links equally.
+//! The vector is split into *stripes*, and each stripe into at most one *piece* (or chunk) per
+//! rank. That rank is the piece's *owner* and computes its total. Pieces are sent individually, so
+//! every part of the vector loads all links equally.
 //!
 //! The partitioning does not affect the results: every element is summed in the same fixed order.
 
 use std::ops::Range;
 
-use muster_cluster::RankId;
+use crate::topology::Topology;
 
 /// Chunks start at a multiple of this many elements (4 KiB), so that no two owners share a page.
 const BLOCK_ELEMENTS: usize = 1024;
@@ -17,17 +17,30 @@ const BLOCK_ELEMENTS: usize = 1024;
 /// while the next one is transferred. It is large enough to amortize its header and checksum.
 pub(crate) const PIECE_ELEMENTS: usize = 64 * 1024;
 
+/// In a world that is not flat, a short stripe has only as many pieces as it takes to keep them
+/// within this length (64 KiB). The number of frames then does not grow with the world.
+const SHORT_PIECE_ELEMENTS: usize = 16 * 1024;
+
 /// The partitioning of a parameter buffer of `num_elements` among `num_owners` ranks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Chunks {
     pub(crate) num_elements: usize,
-    pub(crate) num_owners: u32,
+    num_owners: usize,
+    is_flat: bool,
 }
 
 impl Chunks {
+    pub(crate) fn new(num_elements: usize, topology: &Topology) -> Self {
+        Self {
+            num_elements,
+            num_owners: topology.membership().len(),
+            is_flat: topology.is_flat(),
+        }
+    }
+
     /// Returns the length of every stripe except the last.
     pub(crate) fn stripe_elements(&self) -> usize {
-        PIECE_ELEMENTS * self.num_owners.max(1) as usize
+        PIECE_ELEMENTS * self.num_owners
     }
 
     pub(crate) fn num_stripes(&self) -> usize {
@@ -44,35 +57,34 @@ impl Chunks {
         bound(stripe)..bound(stripe.saturating_add(1))
     }
 
-    /// Splits the elements into one chunk per rank, aligned to `block_elements`, and returns the
-    /// chunk of `owner`.
-    pub(crate) fn aligned_chunk(&self, owner: RankId, block_elements: usize) -> Range<usize> {
-        let num_blocks = self.num_elements.div_ceil(block_elements) as u128;
-        let bound = |owner: u32| {
-            let block = num_blocks * u128::from(owner) / u128::from(self.num_owners.max(1));
-            let block = usize::try_from(block).expect("a fraction of a usize fits in a usize");
-            block.saturating_mul(block_elements).min(self.num_elements)
-        };
-        bound(owner.0)..bound(owner.0 + 1)
-    }
-
-    /// Returns the number of pieces that `owner` has. Some owners get none of a short last stripe.
-    pub(crate) fn num_pieces(&self, owner: RankId) -> usize {
-        let num_full = self.num_elements / self.stripe_elements();
-        num_full + usize::from(self.piece(owner, num_full).is_some())
-    }
-
-    /// Returns the elements of a stripe that `owner` sums, or `None` if there are none.
-    pub(crate) fn piece(&self, owner: RankId, stripe: usize) -> Option<Range<usize>> {
+    /// Returns the element ranges of a stripe's pieces, by slot. In a short stripe, some are empty.
+    pub(crate) fn pieces(&self, stripe: usize) -> impl Iterator<Item = Range<usize>> + use<> {
         let stripe = self.stripe(stripe);
-        let local_range = Self {
-            num_elements: stripe.len(),
-            ..*self
-        }
-        .aligned_chunk(owner, BLOCK_ELEMENTS);
-        (!local_range.is_empty())
-            .then(|| stripe.start + local_range.start..stripe.start + local_range.end)
+        let num_slots = match self.is_flat {
+            true => self.num_owners,
+            false => stripe
+                .len()
+                .div_ceil(SHORT_PIECE_ELEMENTS)
+                .min(self.num_owners),
+        };
+        (0..num_slots).map(move |slot| aligned_chunk(&stripe, slot, num_slots, BLOCK_ELEMENTS))
     }
+}
+
+/// Splits `range` into `count` chunks of whole blocks, and returns chunk `index`.
+pub(crate) fn aligned_chunk(
+    range: &Range<usize>,
+    index: usize,
+    count: usize,
+    block_elements: usize,
+) -> Range<usize> {
+    let num_blocks = range.len().div_ceil(block_elements) as u128;
+    let bound = |index: usize| {
+        let block = num_blocks * index as u128 / count.max(1) as u128;
+        let block = usize::try_from(block).expect("a fraction of a usize fits in a usize");
+        range.start + block.saturating_mul(block_elements).min(range.len())
+    };
+    bound(index)..bound(index + 1)
 }
 
 #[cfg(test)]
@@ -82,17 +94,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_tile_the_arena_in_order(num_elements in 0usize..3_000_000, num_owners in 1u32..20) {
-            let chunks = Chunks { num_elements, num_owners };
+        fn pieces_tile_the_vector_in_order(
+            num_elements in 0usize..3_000_000, num_owners in 1usize..20, is_flat in any::<bool>(),
+        ) {
+            let chunks = Chunks { num_elements, num_owners, is_flat };
             let mut next = 0;
-            for stripe in 0..=chunks.num_stripes() {
+            for stripe in 0..chunks.num_stripes() {
                 prop_assert_eq!(chunks.stripe(stripe).start, next);
-                for owner in (0..num_owners).map(RankId) {
-                    let piece = chunks.piece(owner, stripe);
-                    prop_assert_eq!(piece.is_some(), stripe < chunks.num_pieces(owner));
-                    let Some(range) = piece else { continue };
+                let is_last = stripe + 1 == chunks.num_stripes();
+                let num_slots = chunks.pieces(stripe).count();
+                prop_assert!(num_slots == num_owners || is_last && num_slots < num_owners);
+                for range in chunks.pieces(stripe) {
                     prop_assert_eq!(range.start, next);
-                    prop_assert!(!range.is_empty() && range.len() <= PIECE_ELEMENTS);
+                    prop_assert!(range.len() <= PIECE_ELEMENTS);
                     next = range.end;
                     prop_assert!(next == num_elements || next % BLOCK_ELEMENTS == 0);
                 }

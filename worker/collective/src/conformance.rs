@@ -9,6 +9,7 @@
 
 mod borrowing;
 mod device;
+mod large_worlds;
 mod overlap;
 mod peer_failures;
 mod shared;
@@ -35,6 +36,7 @@ use crate::memory;
 use crate::queue::WhenFull;
 use crate::reduction::{Input, Operation, Output, Reduced, Reduction};
 use crate::testing::{bits, shard_values, tree_sum};
+use crate::topology::{DirectPeers, Topology, TopologyOptions};
 use crate::values::Pool;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,7 +48,15 @@ const IMMEDIATE_LIMIT: Duration = Duration::from_secs(10);
 type Driver = fn(u32, Generation) -> Vec<Group>;
 
 fn memory_world(size: u32, generation: Generation) -> Vec<Group> {
-    memory::groups(History(1), generation, size)
+    let hosts = vec![(); size as usize];
+    let topology = |rank| {
+        let membership = tcp::world(rank, size, generation);
+        let options = TopologyOptions::new(membership, DirectPeers::Only([].into()));
+        Topology::new(options, &hosts)
+            .expect("the rank is in range")
+            .into()
+    };
+    memory::groups_with((0..size).map(topology).collect())
 }
 
 macro_rules! conformance {
@@ -90,6 +100,10 @@ conformance!(
     frame_with_wrong_sender_fails_the_connection,
     step_mismatch_is_detected,
     invalid_operation_leaves_the_group_usable,
+    large_world_matches_the_tree_sum_bitwise,
+    large_world_gathers_short_and_long_metadata,
+    crash_reaches_ranks_without_a_link_to_it,
+    timeout_in_a_large_world_blames_only_the_missing_rank,
     ranks_may_hold_no_shard,
     borrowed_shard_is_summed_and_then_released,
     sending_early_does_not_change_the_result,
@@ -121,6 +135,11 @@ use device::{
     library_failure_is_distinguished_from_a_lost_rank, mismatched_device_reductions_are_detected,
     revocation_interrupts_blocked_device_transfers, timeout_interrupts_blocked_device_transfers,
     unreleased_memory_is_reported_as_stuck,
+};
+use large_worlds::{
+    crash_reaches_ranks_without_a_link_to_it, large_world_gathers_short_and_long_metadata,
+    large_world_matches_the_tree_sum_bitwise,
+    timeout_in_a_large_world_blames_only_the_missing_rank,
 };
 use overlap::{
     early_send_errors_are_reported_by_the_operation, sending_early_does_not_change_the_result,

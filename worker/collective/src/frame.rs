@@ -1,7 +1,9 @@
 //! The frames that ranks exchange, and their wire format.
 //!
 //! A frame is a 64-byte header followed by a payload. All integers are little-endian. *Metadata* is
-//! opaque data that a rank sends to all others in an operation. A *sum* is a partial result of an
+//! opaque data that a rank sends to all others in an operation, and a *bundle* holds the metadata
+//! of several ranks.
+//! A *sum* is a partial result of an
 //! all-reduce, and a *total* is a final result; both are sent in chunks called *pieces*. A
 //! *goodbye* announces that the sender is leaving.
 //!
@@ -9,15 +11,15 @@
 //! |---|---|
 //! | 0..4 | the magic number `MSTR` |
 //! | 4..6 | format version |
-//! | 6 | kind: 1 metadata, 2 sum, 3 total, 4 message, 5 goodbye, 6 alive (heartbeat) |
+//! | 6 | kind: 1 metadata, 2 sum, 3 total, 4 message, 5 goodbye, 6 heartbeat, 7 bundle |
 //! | 7 | the cause of a goodbye, otherwise 0 |
 //! | 8..16, 16..24 | history, generation |
 //! | 24..32 | step |
 //! | 32..40 | sequence number of the operation within this generation |
 //! | 40..44 | sender rank |
 //! | 44..48 | piece index, part index, or the rank that a goodbye blames |
-//! | 48..52, 52..56 | sum: its shard range (end exclusive); metadata or message: part count, 0 |
-//! | 56..60 | payload length in bytes; 0 for goodbye and alive |
+//! | 48..52, 52..56 | sum: its shard range; otherwise the part count, and metadata's origin |
+//! | 56..60 | payload length in bytes; 0 for goodbye and heartbeat |
 //! | 60..64 | CRC-32 (IEEE) of bytes 0..60 and the payload; 0 in shared memory |
 //!
 //! [`crate::reduction`] and [`crate::group`] define when a rank may send each kind of frame.
@@ -49,7 +51,7 @@ pub const HEADER_BYTES: usize = 64;
 pub const MAX_PAYLOAD_BYTES: usize = 4 << 20;
 
 const MAGIC: [u8; 4] = *b"MSTR";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 
 /// One message from one rank to another.
 #[derive(Clone, Debug, PartialEq)]
@@ -71,20 +73,27 @@ pub struct Frame {
 /// The content of a frame.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body {
-    /// A part of the metadata that the sender addresses to every rank.
-    Metadata(Part),
-    /// A piece of one of the sender's partial sums, sent to the rank that owns (sums) that piece.
+    /// A part of the metadata that one rank broadcasts.
+    Metadata {
+        /// The rank whose metadata this is. The sender may only be forwarding it.
+        origin: RankId,
+        /// The part.
+        part: Part,
+    },
+    /// A part of the collected metadata of several ranks.
+    Bundle(Part),
+    /// A piece of a partial sum, on its way to the rank that owns that piece.
     PartialSum {
-        /// The index of this piece among those that the receiver owns.
+        /// The index of the piece within the vector.
         piece: u32,
         /// The summed shards.
         subtree: IndexRange,
         /// The subtree sum for the piece's elements.
         values: Values,
     },
-    /// A piece that the sender owns, summed over all shards.
+    /// A piece summed over all shards, on its way from its owner to all ranks.
     TotalSum {
-        /// The index of this piece among those that the sender owns.
+        /// The index of the piece within the vector.
         piece: u32,
         /// The total for the piece's elements.
         values: Values,
@@ -96,6 +105,13 @@ pub enum Body {
     /// A heartbeat from a sender with nothing else to send. The transport consumes this frame and
     /// does not pass it on.
     Heartbeat,
+}
+
+impl Body {
+    /// Returns whether this frame carries metadata, of one rank or of several.
+    pub(crate) fn is_metadata(&self) -> bool {
+        matches!(self, Self::Metadata { .. } | Self::Bundle(_))
+    }
 }
 
 /// The reason why a rank leaves.
@@ -178,7 +194,9 @@ impl Frame {
     #[must_use]
     pub fn num_bytes(&self) -> usize {
         let payload = match &self.body {
-            Body::Metadata(part) | Body::Message(part) => part.bytes.len(),
+            Body::Metadata { part, .. } | Body::Bundle(part) | Body::Message(part) => {
+                part.bytes.len()
+            }
             Body::PartialSum { values, .. } | Body::TotalSum { values, .. } => {
                 values.len() * size_of::<f32>()
             }
@@ -190,7 +208,9 @@ impl Frame {
     /// Returns the payload bytes, without copying on little-endian CPUs.
     pub(crate) fn payload(&self) -> Cow<'_, [u8]> {
         match &self.body {
-            Body::Metadata(part) | Body::Message(part) => Cow::Borrowed(&part.bytes),
+            Body::Metadata { part, .. } | Body::Bundle(part) | Body::Message(part) => {
+                Cow::Borrowed(&part.bytes)
+            }
             Body::PartialSum { values, .. } | Body::TotalSum { values, .. } => le_bytes(values),
             Body::Goodbye(_) | Body::Heartbeat => Cow::Borrowed(&[]),
         }
@@ -207,7 +227,7 @@ impl Frame {
     /// Encodes the header without a checksum.
     pub(crate) fn unchecksummed_header(&self) -> [u8; HEADER_BYTES] {
         let (kind, cause, fields) = match &self.body {
-            Body::Metadata(part) => (1, 0, [part.part, part.num_parts, 0]),
+            Body::Metadata { origin, part } => (1, 0, [part.part, part.num_parts, origin.0]),
             Body::PartialSum { piece, subtree, .. } => (2, 0, [*piece, subtree.start, subtree.end]),
             Body::TotalSum { piece, .. } => (3, 0, [*piece, 0, 0]),
             Body::Message(part) => (4, 0, [part.part, part.num_parts, 0]),
@@ -216,6 +236,7 @@ impl Frame {
             Body::Goodbye(Cause::Lost(rank)) => (5, 2, [rank.0, 0, 0]),
             Body::Goodbye(Cause::Failed) => (5, 3, [0; 3]),
             Body::Heartbeat => (6, 0, [0; 3]),
+            Body::Bundle(part) => (7, 0, [part.part, part.num_parts, 0]),
         };
         let length = u32::try_from(self.num_bytes() - HEADER_BYTES)
             .expect("a payload is at most MAX_PAYLOAD_BYTES");

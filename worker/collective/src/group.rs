@@ -4,8 +4,9 @@
 //! operations, buffers frames from ranks that are one operation ahead, and turns any failure into a
 //! typed error within milliseconds. The caller decides how to recover from a lost rank.
 //!
-//! In every operation, each rank sends all others its metadata (opaque bytes). A rank that leaves
-//! sends a final *goodbye* frame with the reason, so that peers do not mistake it for a crash.
+//! A rank that leaves sends its peers a final *goodbye* frame with the reason, so that they do not
+//! mistake it for a crash. Peers that fail as a result do the same, so the cause of a failure
+//! reaches ranks that have no link to the failed one.
 
 mod collectives;
 mod counters;
@@ -13,6 +14,7 @@ mod messages;
 mod on_sent;
 mod overlap;
 mod revoker;
+mod running;
 mod single_rank;
 mod straggler;
 mod transport;
@@ -24,15 +26,15 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use muster_cluster::tree::IndexRange;
 use muster_cluster::{RankId, Step};
 
 use crate::error::{Error, LossReason};
 use crate::frame::{Body, Cause, Frame, Reassembler, Refusal};
 use crate::membership::Membership;
 use crate::queue::{PushError, TakeStatus, WhenFull};
-use crate::reduction::{Input, Operation, Output, Reduced, Reduction};
-use crate::values::{Pool, Values};
+use crate::reduction::{Input, OverlappedReduction};
+use crate::topology::Topology;
+use crate::values::Pool;
 
 pub use counters::Counters;
 pub use on_sent::OnSent;
@@ -53,6 +55,7 @@ pub(crate) use transport::{Event, Inbox, Transport};
 #[derive(Debug)]
 pub struct Group {
     membership: Membership,
+    topology: Arc<Topology>,
     transport: Box<dyn Transport>,
     revoker: Revoker,
     inbox: Arc<Inbox>,
@@ -61,7 +64,7 @@ pub struct Group {
     sequence: u64,
     is_running: bool,
     /// The next all-reduce, if it already overlaps with computation.
-    overlap: Option<Box<overlap::OverlappedReduction>>,
+    overlap: Option<Box<OverlappedReduction>>,
     /// The number of frames sent for the running or overlapped operation.
     num_sent: u64,
     /// Events that were taken from the inbox but not processed yet.
@@ -73,7 +76,7 @@ pub struct Group {
     lost_peers: Vec<(RankId, LossReason)>,
     failure: Option<Error>,
     counters: Counters,
-    straggler: Option<(RankId, Duration)>,
+    stragglers: StragglerTracker,
     on_sent: Option<OnSent>,
     is_closed: bool,
 }
@@ -94,11 +97,12 @@ enum NextEvent {
 
 impl Group {
     pub(crate) fn new(
-        membership: Membership,
+        topology: Arc<Topology>,
         transport: Box<dyn Transport>,
         revoker: Revoker,
         counters: Counters,
     ) -> Self {
+        let membership = topology.membership();
         Self {
             inbox: revoker.inbox(),
             mailboxes: membership.ranks().map(|_| Mailbox::default()).collect(),
@@ -111,10 +115,11 @@ impl Group {
             next_op_frames: VecDeque::new(),
             lost_peers: Vec::new(),
             failure: None,
-            straggler: None,
+            stragglers: StragglerTracker::new(&topology),
             on_sent: None,
             is_closed: false,
             membership,
+            topology,
             transport,
             revoker,
             counters,
@@ -127,6 +132,12 @@ impl Group {
         self.membership
     }
 
+    /// Returns the links and routes of this rank.
+    #[must_use]
+    pub fn topology(&self) -> &Arc<Topology> {
+        &self.topology
+    }
+
     /// Returns the counts of sent, received and rejected traffic.
     #[must_use]
     pub fn counters(&self) -> &Counters {
@@ -135,10 +146,10 @@ impl Group {
 
     /// Returns the last operation's straggler and the time spent waiting for it. The straggler is
     /// the rank whose frame arrived last, and the time is measured from when all ranks had started.
-    /// Returns `None` in a single-rank world.
+    /// Returns `None` if this rank received nothing from which to tell.
     #[must_use]
     pub fn straggler(&self) -> Option<(RankId, Duration)> {
-        self.straggler
+        self.stragglers.slowest()
     }
 
     /// Returns a handle that revokes this group's generation from another thread.
@@ -185,101 +196,6 @@ impl Group {
         error
     }
 
-    fn run(
-        &mut self,
-        operation: Operation,
-        borrowed: Option<(IndexRange, Values)>,
-        timeout: Duration,
-    ) -> Result<Reduced, Error> {
-        self.check_usable()?;
-        let machine = match self.overlap.take() {
-            Some(overlap) => overlap
-                .machine
-                .complete(operation, borrowed)
-                .map_err(|error| self.fail(error))?,
-            None => Reduction::without_local_input(
-                self.membership,
-                self.sequence,
-                &operation,
-                &self.pool,
-            )?
-            .with_local_input(operation, borrowed)?,
-        };
-        let deadline = Instant::now().checked_add(timeout);
-        self.is_running = true;
-        self.transport.begin_polling();
-        let result = self.drive(machine, deadline);
-        self.transport.end_polling();
-        self.is_running = false;
-        self.sequence += 1;
-        self.num_sent = 0;
-        result.map_err(|error| self.fail(error))
-    }
-
-    fn drive(
-        &mut self,
-        mut machine: Reduction,
-        deadline: Option<Instant>,
-    ) -> Result<Reduced, Error> {
-        let mut outputs = Vec::new();
-        let mut tracker = StragglerTracker::new(&self.membership);
-        let mut inputs: VecDeque<Input> = VecDeque::from([Input::Start]);
-        for (from, frame) in self.next_op_frames.drain(..) {
-            inputs.push_back(Input::Frame { from, frame });
-        }
-        // Apply losses after the frames: a rank may have sent everything needed before it left.
-        for (rank, reason) in &self.lost_peers {
-            inputs.push_back(Input::Lost {
-                rank: *rank,
-                reason: *reason,
-            });
-        }
-        loop {
-            let input = match inputs.pop_front() {
-                Some(input) => input,
-                None => match self.next_event(deadline) {
-                    NextEvent::Event(event) => match self.route_event(event)? {
-                        Some(input) => input,
-                        None => continue,
-                    },
-                    NextEvent::Revoked => Input::Revoke,
-                    NextEvent::TimedOut => Input::Deadline,
-                },
-            };
-            if let Input::Frame { from, frame } = &input {
-                tracker.record_frame(*from, &frame.body);
-            }
-            machine.handle(input, &mut outputs);
-            if self.execute(&mut outputs)? {
-                self.straggler = tracker.slowest();
-                return Ok(machine.finish().expect("a finished reduction has a result"));
-            }
-        }
-    }
-
-    /// Executes the state machine's outputs while the rank is polling. Returns whether the
-    /// operation is done.
-    fn execute(&mut self, outputs: &mut Vec<Output>) -> Result<bool, Error> {
-        for output in outputs.drain(..) {
-            let (to, frame) = match output {
-                Output::Send { to, frame } => (to, frame),
-                Output::Done => return Ok(true),
-                Output::Failed(error) => return Err(error),
-            };
-            if self.transmit(to, frame, WhenFull::Fail) == Err(PushError::Full) {
-                let detail = "it is not accepting any more frames".to_owned();
-                return Err(Error::Protocol { rank: to, detail });
-            }
-            self.num_sent += 1;
-            if let Some(on_sent) = &mut self.on_sent {
-                self.transport.end_polling();
-                on_sent.notify(self.num_sent, to);
-                self.transport.begin_polling();
-            }
-        }
-        Ok(false)
-    }
-
     /// Handles a transport event. Returns the resulting state machine input, or `None` if the event
     /// was buffered for later or discarded.
     fn route_event(&mut self, event: Event) -> Result<Option<Input>, Error> {
@@ -319,9 +235,10 @@ impl Group {
             }
             // Heartbeats are consumed by the link, so no transport delivers one.
             Body::Heartbeat => Ok(None),
-            Body::Metadata(_) | Body::PartialSum { .. } | Body::TotalSum { .. } => {
-                self.dispatch_frame(from, frame)
-            }
+            Body::Metadata { .. }
+            | Body::Bundle(_)
+            | Body::PartialSum { .. }
+            | Body::TotalSum { .. } => self.dispatch_frame(from, frame),
         }
     }
 
@@ -401,8 +318,7 @@ impl Group {
     }
 
     fn check_peer(&self, rank: RankId) -> Result<(), Error> {
-        let is_peer = rank.0 < self.membership.size && rank != self.membership.rank;
-        if is_peer {
+        if self.topology.peers().contains(&rank) {
             Ok(())
         } else {
             Err(self.no_such_rank(rank))

@@ -8,7 +8,8 @@
 //! 1. [`membership`]: the ranks of a world, and the generation number that fences off traffic from
 //!    older worlds.
 //! 2. [`accumulator`]: sums a rank's own shards along a fixed reduction tree.
-//! 3. [`reduction`]: the sans-IO state machine of one all-reduce.
+//! 3. [`topology`] and [`reduction`]: the links and routes among the ranks, and the sans-IO state
+//!    machine of one all-reduce along them.
 //! 4. [`frame`]: the messages between ranks, and their wire format.
 //! 5. [`group`]: a rank's handle, which is the same for every transport.
 //! 6. The transports: [`memory`] (threads in one process) and [`tcp`] (processes; those on the same
@@ -56,6 +57,8 @@
 //! Guarantees:
 //!
 //! - Results are bitwise identical for any number of ranks.
+//! - A rank has a fixed number of threads, and its links and frames per operation grow with the
+//!   logarithm of the number of ranks.
 //! - Every operation returns a result or a typed error in bounded time.
 //! - Unknown peers and stale generations are rejected and counted.
 //! - Once an operation over device memory returns, nothing accesses its vectors, unless the error
@@ -79,6 +82,7 @@ mod queue;
 pub mod reduction;
 mod slots;
 pub mod tcp;
+pub mod topology;
 mod values;
 
 #[cfg(test)]
@@ -91,4 +95,5 @@ pub use error::{Error, LossReason};
 pub use group::{Counters, Group, OnSent, Revoker};
 pub use membership::Membership;
 pub use reduction::{Operation, Reduced, Reduction};
+pub use topology::{DirectPeers, Topology, TopologyOptions};
 pub use values::{Pool, Subtree, Summand, Values};

@@ -2,7 +2,7 @@
 //!
 //! - A rank that is waiting for frames performs the IO itself, because waking a thread takes longer
 //!   than a small reduction. It spins, then yields, then sleeps. While it sleeps or computes, a
-//!   background thread per link (`pump`) takes over.
+//!   fixed number of background threads (`pump`) take over.
 //! - A link's *outbox* (its send queue) accepts the frames of a collective without blocking. These
 //!   frames share memory with vectors that are live anyway, and the protocol bounds their number.
 //! - The rank's *inbox* (its receive queue) has one bounded lane per peer. For backpressure, a link
@@ -16,12 +16,12 @@ mod pump;
 mod shared;
 pub(crate) mod silence;
 mod stream;
+mod waker;
 mod wire;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
-use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -36,6 +36,7 @@ use crate::queue::{PushError, TakeStatus, WhenFull};
 use crate::values::Pool;
 use context::{LinkContext, RankActivity};
 use link::Link;
+use waker::Waker;
 use wire::SendStatus;
 
 pub(crate) use context::Host;
@@ -53,12 +54,17 @@ const SPIN_DURATION: Duration = Duration::from_micros(5);
 /// The idle time after which a rank goes to sleep.
 const YIELD_DURATION: Duration = Duration::from_micros(500);
 
+/// The number of link threads if the host has spare cores. Otherwise there is one.
+const MAX_THREADS: usize = 4;
+
 /// The connections of one rank.
 #[derive(Debug)]
 pub(crate) struct Links {
     context: Arc<LinkContext>,
     /// The links, sorted by peer.
     links: Vec<Arc<Link>>,
+    /// The waker of each thread.
+    wakers: Vec<Arc<Waker>>,
     threads: Vec<JoinHandle<()>>,
     /// Disconnects when the last thread exits. Nothing is ever sent on this channel.
     threads_exited: Receiver<()>,
@@ -67,7 +73,7 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    /// Starts a thread for each of `connections`, which are indexed by rank. Events go to `inbox`.
+    /// Starts the threads for `connections`, which are indexed by rank. Events go to `inbox`.
     pub(crate) fn start(
         membership: Membership,
         connections: Vec<Option<Connection>>,
@@ -87,37 +93,51 @@ impl Links {
         let mut links = Self {
             context: Arc::new(context),
             links: Vec::new(),
+            wakers: Vec::new(),
             threads: Vec::new(),
             threads_exited,
             linger: Duration::ZERO,
         };
-        for (peer, connection) in membership.ranks().zip(connections) {
-            if let Some(connection) = connection
-                && let Err(error) = links.add(peer, connection, exit_guard.clone())
-            {
-                links.context.inbox.clear();
-                links.join();
-                return Err(error);
-            }
+        let connections = membership.ranks().zip(connections);
+        let connections = connections.filter_map(|(peer, connection)| Some((peer, connection?)));
+        if let Err(error) = links.spawn(connections.collect(), &exit_guard) {
+            links.context.inbox.clear();
+            links.join();
+            return Err(error);
         }
         Ok(links)
     }
 
-    fn add(
+    fn spawn(
         &mut self,
-        peer: RankId,
-        connection: Connection,
-        exit_guard: Sender<()>,
+        connections: Vec<(RankId, Connection)>,
+        exit_guard: &Sender<()>,
     ) -> Result<(), Error> {
-        let link = Arc::new(Link::new(peer, connection, &self.context)?);
-        self.links.push(Arc::clone(&link));
-        let name = format!("link {} to {peer}", self.context.membership.rank);
-        let thread = thread::Builder::new().name(name).spawn(move || {
-            pump::serve(&link);
-            drop(exit_guard);
-        });
-        self.threads
-            .push(thread.map_err(Error::system("start a thread for a connection"))?);
+        let max_threads = if self.context.host.has_spare_cpus() {
+            MAX_THREADS
+        } else {
+            1
+        };
+        let num_threads = connections.len().min(max_threads);
+        for _ in 0..num_threads {
+            self.wakers.push(Arc::new(Waker::new()?));
+        }
+        for ((peer, connection), waker) in connections.into_iter().zip(self.wakers.iter().cycle()) {
+            let link = Link::new(peer, connection, &self.context, Arc::clone(waker))?;
+            self.links.push(Arc::new(link));
+        }
+        for (index, waker) in self.wakers.iter().cloned().enumerate() {
+            let links = self.links.iter().skip(index).step_by(num_threads);
+            let (links, exit_guard): (Vec<_>, _) = (links.cloned().collect(), exit_guard.clone());
+            let thread = thread::Builder::new()
+                .name("links".to_owned())
+                .spawn(move || {
+                    pump::serve(&links, &waker);
+                    drop(exit_guard);
+                });
+            self.threads
+                .push(thread.map_err(Error::system("start a thread for connections"))?);
+        }
         Ok(())
     }
 
@@ -137,12 +157,8 @@ impl Links {
     fn sleep(&self, into: &mut VecDeque<Event>, deadline: Option<Instant>) -> TakeStatus {
         let previous_activity = self.context.activity();
         self.context.set_activity(RankActivity::Asleep);
-        for link in &self.links {
-            link.flush();
-            if link.needs_wakeup.load(SeqCst) {
-                link.wake();
-            }
-        }
+        self.links.iter().for_each(|link| link.flush());
+        self.wakers.iter().for_each(|waker| waker.wake_if_needed());
         let taken = self.context.inbox.take(into, deadline);
         self.context.set_activity(previous_activity);
         taken

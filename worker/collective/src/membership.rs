@@ -32,14 +32,10 @@ impl Membership {
         (0..self.size).map(RankId)
     }
 
-    /// Returns all other ranks, starting after this one. The rotation keeps all ranks from sending
-    /// to rank 0 first.
+    /// Returns all other ranks in ascending order.
     pub(crate) fn peers(&self) -> impl Iterator<Item = RankId> + use<> {
-        let (rank, size) = (u64::from(self.rank.0), u64::from(self.size));
-        (1..size).map(move |step| {
-            let peer = (rank + step) % size;
-            RankId(u32::try_from(peer).expect("a remainder modulo a u32 fits in a u32"))
-        })
+        let this_rank = self.rank;
+        self.ranks().filter(move |rank| *rank != this_rank)
     }
 
     /// Returns the reason why this membership is invalid, or `None` if it is valid.

@@ -9,41 +9,43 @@ use crate::frame::Frame;
 use crate::group::{self, Counters, Event, Group, Inbox, Revoker, Transport};
 use crate::membership::Membership;
 use crate::queue::{PushError, WhenFull};
+use crate::topology::Topology;
 
 /// Creates one [`Group`] per rank, in rank order. Move each group to its rank's thread.
 #[must_use]
 pub fn groups(history: History, generation: Generation, size: u32) -> Vec<Group> {
-    let revokers: Vec<Revoker> = (0..size).map(|_| Revoker::default()).collect();
+    let membership = |rank| Membership {
+        history,
+        generation,
+        rank: RankId(rank),
+        size,
+    };
+    let hosts = vec![(); size as usize];
+    let topology = |rank| Topology::new(membership(rank), &hosts).expect("the rank is in range");
+    groups_with((0..size).map(topology).map(Arc::new).collect())
+}
+
+/// Creates one [`Group`] for each rank's topology, given in rank order.
+pub(crate) fn groups_with(topologies: Vec<Arc<Topology>>) -> Vec<Group> {
+    let revokers: Vec<Revoker> = topologies.iter().map(|_| Revoker::default()).collect();
     let inboxes: Arc<[Arc<Inbox>]> = revokers.iter().map(Revoker::inbox).collect();
-    let group = |(rank, revoker): (u32, Revoker)| {
-        let rank = RankId(rank);
-        let membership = Membership {
-            history,
-            generation,
-            rank,
-            size,
-        };
+    let group = |(topology, revoker): (Arc<Topology>, Revoker)| {
         revoker.claim();
-        if size == 1 {
-            return group::single_rank(membership, revoker, Counters::default());
+        if inboxes.len() == 1 {
+            return group::single_rank(topology, revoker, Counters::default());
         }
         let transport = MemoryTransport {
-            membership,
+            topology: Arc::clone(&topology),
             inboxes: Arc::clone(&inboxes),
         };
-        Group::new(
-            membership,
-            Box::new(transport),
-            revoker,
-            Counters::default(),
-        )
+        Group::new(topology, Box::new(transport), revoker, Counters::default())
     };
-    (0..size).zip(revokers).map(group).collect()
+    topologies.into_iter().zip(revokers).map(group).collect()
 }
 
 #[derive(Debug)]
 struct MemoryTransport {
-    membership: Membership,
+    topology: Arc<Topology>,
     inboxes: Arc<[Arc<Inbox>]>,
 }
 
@@ -53,7 +55,11 @@ impl MemoryTransport {
             .inboxes
             .get(Membership::index(to))
             .ok_or(PushError::Closed)?;
-        inbox.push(Membership::index(self.membership.rank), event, when_full)
+        inbox.push(
+            Membership::index(self.topology.membership().rank),
+            event,
+            when_full,
+        )
     }
 }
 
@@ -62,7 +68,7 @@ impl Transport for MemoryTransport {
         self.push(
             to,
             Event::Frame {
-                from: self.membership.rank,
+                from: self.topology.membership().rank,
                 frame,
             },
             when_full,
@@ -70,8 +76,8 @@ impl Transport for MemoryTransport {
     }
 
     fn leave(&mut self, goodbye: Option<Frame>) {
-        let rank = self.membership.rank;
-        for peer in self.membership.peers() {
+        let rank = self.topology.membership().rank;
+        for peer in self.topology.peers().iter().copied() {
             let event = match &goodbye {
                 Some(frame) => Event::Frame {
                     from: rank,

@@ -1,6 +1,6 @@
 //! The TCP transport, for ranks in separate processes or on separate hosts.
 //!
-//! Each pair of ranks shares one connection of one or more streams. The lower rank dials; the
+//! Two ranks that the [`Topology`] links share one connection of one or more streams. The lower rank dials; the
 //! higher rank binds its [`Listener`] before publishing the address. Streams belong to one world (a
 //! process group, identified by its generation number). A new world reconnects to the same port and
 //! repeats the [`handshake`]. Ranks on the same host use shared memory instead (`tcp/local.rs`).
@@ -16,6 +16,7 @@ pub mod seal;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZero;
+use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{SockAddr, Socket, Type};
@@ -23,7 +24,7 @@ use socket2::{SockAddr, Socket, Type};
 use crate::error::Error;
 use crate::group::{self, Counters, Group, Revoker};
 use crate::links::{Host, Links};
-use crate::membership::Membership;
+use crate::topology::{Topology, TopologyOptions};
 
 pub use seal::Token;
 
@@ -96,9 +97,10 @@ fn listen(addr: &SockAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Connects this rank to all other ranks of its world, and returns once all connections are
-/// established. `peers` holds the listener addresses in rank order; this rank's entry is not
-/// dialed. The port stays bound for later worlds. Connections that arrive between calls wait until
+/// Connects this rank to its peers, and returns once those connections are established. `options`
+/// selects the peers; a plain [`Membership`](crate::Membership) selects all ranks. `peers` holds the
+/// listener addresses in rank order, and ranks with the same IP address count as one host.
+/// The port stays bound for later worlds. Connections that arrive between calls wait until
 /// the next call accepts or rejects them.
 ///
 /// Unknown peers, other generations and idle connections are rejected and counted
@@ -119,7 +121,7 @@ fn listen(addr: &SockAddr, kind: Type) -> io::Result<Socket> {
 /// - [`Error::System`] if a socket or thread cannot be created.
 pub fn connect(
     listener: &Listener,
-    membership: Membership,
+    options: impl Into<TopologyOptions>,
     peers: &[SocketAddr],
     token: Token,
     detect_timeout: Duration,
@@ -127,15 +129,9 @@ pub fn connect(
     timeout: Duration,
 ) -> Result<Group, Error> {
     let invalid = |detail| Error::Invalid { detail };
-    if let Some(detail) = membership.validation_error() {
-        return Err(invalid(detail));
-    }
-    if peers.len() != membership.len() {
-        let (len, size) = (peers.len(), membership.size);
-        return Err(invalid(format!(
-            "got {len} addresses for a world of {size} ranks"
-        )));
-    }
+    let hosts: Vec<IpAddr> = peers.iter().map(SocketAddr::ip).collect();
+    let topology = Arc::new(Topology::new(options, &hosts)?);
+    let membership = topology.membership();
     if detect_timeout.is_zero() {
         return Err(invalid(
             "the failure detection timeout must not be zero".to_owned(),
@@ -146,16 +142,18 @@ pub fn connect(
     }
     let mut counters = Counters::default();
     if membership.size == 1 {
-        return Ok(group::single_rank(membership, revoker.clone(), counters));
+        return Ok(group::single_rank(topology, revoker.clone(), counters));
     }
     let is_local = |peer: &&SocketAddr| peer.ip() == listener.addr.ip();
     let host = Host {
         num_ranks: peers.iter().filter(is_local).count().max(1),
         num_cpus: listener.num_cpus,
     };
+    let linked_addresses = topology.peers().iter().map(|rank| &peers[rank.0 as usize]);
     let connector = mesh::Connector {
         listener,
-        num_local_peers: host.num_ranks - 1,
+        num_local_peers: linked_addresses.filter(is_local).count(),
+        linked: topology.peers(),
         membership,
         peers,
         token,
@@ -175,7 +173,7 @@ pub fn connect(
         detect_timeout,
         revoker.inbox(),
     )?;
-    let group = Group::new(membership, Box::new(links), revoker.clone(), counters);
+    let group = Group::new(topology, Box::new(links), revoker.clone(), counters);
     match connected {
         Ok(()) => Ok(group),
         // Send a goodbye (disconnect notice): peers that are already connected would mistake a

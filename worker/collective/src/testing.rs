@@ -2,7 +2,32 @@
 //!
 //! A shard is one micro-batch of a training step.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use muster_cluster::tree::{self, IndexRange};
+use muster_cluster::{Generation, History, RankId};
+
+use crate::{DirectPeers, Membership, Topology, TopologyOptions};
+
+/// Returns the topology of each rank of a world without direct peers. `hosts` is indexed by rank.
+pub(crate) fn topologies(hosts: &[usize], radix: usize) -> Vec<Arc<Topology>> {
+    let size = hosts.len() as u32;
+    let topology = |rank| {
+        let options = TopologyOptions {
+            membership: Membership {
+                history: History(1),
+                generation: Generation(1),
+                rank: RankId(rank),
+                size,
+            },
+            direct_peers: DirectPeers::Only(BTreeSet::new()),
+            radix,
+        };
+        Arc::new(Topology::new(options, hosts).expect("the options are valid"))
+    };
+    (0..size).map(topology).collect()
+}
 
 /// Generates a shard's test gradient: zeros and magnitudes from 1e-6 to 1e6, of both signs. A
 /// different summation order changes the result in almost every element.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use muster_cluster::ids::{Generation, History, RankId};
 use muster_collective::tcp::{self, Token};
-use muster_collective::{Membership, Revoker};
+use muster_collective::{DirectPeers, Membership, Revoker, TopologyOptions};
 use muster_proto::v1;
 use muster_rank_engine::process;
 use muster_rank_engine::{Connector, RankError};
@@ -76,13 +76,14 @@ impl Connector for WorldConnector {
     async fn connect(
         self,
         addresses: Vec<String>,
+        direct_peers: DirectPeers,
         has_state: bool,
     ) -> Result<WorldLinks, RankError> {
         let generation = self.membership.generation.0;
         let overlap = transport::overlap()?;
         let mut group = tcp::connect(
             &self.listener,
-            self.membership,
+            TopologyOptions::new(self.membership, direct_peers),
             &parse(&addresses)?,
             self.token,
             self.detect_timeout,
@@ -108,7 +109,7 @@ impl Connector for WorldConnector {
             links.group().set_on_sent(on_sent);
         }
         let group = links.group();
-        let has_network = group.counters().num_shared_links + 1 < group.membership().size as usize;
+        let has_network = group.counters().num_shared_links < group.topology().peers().len();
         Ok(WorldLinks {
             min_overlap_elements: match overlap {
                 Some(true) => 0,

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use muster_cluster::ids::RankId;
+use muster_cluster::ids::{RankId, ShardId};
 use muster_collective::{Error, Operation};
 use muster_rank_engine::process::{Links, ReducedStep, StepSum};
 use muster_rank_engine::{PartialSums, ReducedVector};
@@ -73,6 +73,17 @@ impl SimLinks {
     }
 }
 
+fn operation(sum: StepSum<'_>) -> Operation {
+    Operation {
+        step: sum.step,
+        num_shards: sum.num_shards,
+        num_elements: sum.held.num_elements(),
+        holdings: sum.holdings,
+        local_sums: sum.held.subtrees().unwrap(),
+        metadata: sum.metadata,
+    }
+}
+
 impl Links for SimLinks {
     async fn send(&mut self, to: RankId, bytes: Vec<u8>) -> Result<(), Error> {
         self.connections.borrow_mut().group.send(to, bytes);
@@ -110,19 +121,20 @@ impl Links for SimLinks {
     }
 
     async fn reduce(&mut self, sum: StepSum<'_>) -> Result<ReducedStep, Error> {
-        let PartialSums::Host(held) = sum.held else {
-            unreachable!("the simulated model always runs on the host")
-        };
-        let operation = Operation {
-            step: sum.step,
-            num_shards: sum.num_shards,
-            num_elements: sum.held.num_elements(),
-            holdings: sum.holdings,
-            local_sums: held.subtrees(),
-            metadata: sum.metadata,
-        };
-        let reduced = self.run_operation(operation).await?;
+        let reduced = self.run_operation(operation(sum)).await?;
         Ok((ReducedVector::Host(reduced.vector), reduced.all_metadata))
+    }
+
+    fn begin_overlap(&mut self, sum: StepSum<'_>, last: ShardId) {
+        if self.process.shared().collective.overlaps {
+            let group = &mut self.connections.borrow_mut().group;
+            group.begin_overlap(&operation(sum), last);
+        }
+    }
+
+    fn supply_overlap(&mut self, held: &PartialSums, offset: usize, values: &[f32]) {
+        let group = &mut self.connections.borrow_mut().group;
+        group.supply_overlap(&held.subtrees().unwrap(), offset, values);
     }
 
     fn straggler(&mut self) -> Option<(RankId, Duration)> {

@@ -1,4 +1,4 @@
-//! Connection setup for a new world (a job's process group). Each rank dials all higher ranks.
+//! Connection setup for a new world (a job's process group). Each rank dials its higher peers.
 //! Models `worker/collective/src/tcp/mesh.rs`.
 //!
 //! A generation is the number of a world. A job's history is an id that increases at each rollback
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 use muster_cluster::ids::{Generation, History, RankId};
-use muster_collective::{Error, Membership, Pool};
+use muster_collective::{DirectPeers, Error, Membership, Pool, Topology, TopologyOptions};
 use muster_proto::v1;
 use muster_rank_engine::process::{Connector, Revoker};
 use muster_rank_engine::{Process as _, RankError};
@@ -37,6 +37,7 @@ const REDIAL_DELAY: Time = 10 * MS;
 #[derive(Debug)]
 pub(super) struct Mesh {
     membership: Membership,
+    topology: Arc<Topology>,
     peers: Vec<(u32, u32)>,
     pub(super) streams: BTreeMap<RankId, StreamId>,
     /// The ranks still to be dialed, each with its attempt in progress, if any.
@@ -47,14 +48,13 @@ pub(super) struct Mesh {
 
 impl Mesh {
     fn is_complete(&self) -> bool {
-        self.streams.len() + 1 == self.membership.size as usize
+        self.missing_ranks().is_empty()
     }
 
     fn missing_ranks(&self) -> Vec<RankId> {
-        let ranks = (0..self.membership.size).map(RankId);
-        let this_rank = self.membership.rank;
-        ranks
-            .filter(|rank| *rank != this_rank && !self.streams.contains_key(rank))
+        let peers = self.topology.peers().iter().copied();
+        peers
+            .filter(|rank| !self.streams.contains_key(rank))
             .collect()
     }
 
@@ -121,19 +121,29 @@ impl Connector for SimConnector {
     async fn connect(
         self,
         addresses: Vec<String>,
+        direct_peers: DirectPeers,
         _has_state: bool,
     ) -> Result<SimLinks, RankError> {
-        let higher = self.membership.rank.0 + 1..self.membership.size;
+        let peers = addresses
+            .iter()
+            .map(|address| parse_address(address).unwrap());
+        let peers: Vec<(u32, u32)> = peers.collect();
+        let hosts: Vec<u32> = peers.iter().map(|(_, host)| *host).collect();
+        let options = TopologyOptions {
+            membership: self.membership,
+            direct_peers,
+            radix: self.process.shared().collective.radix,
+        };
+        let topology = Arc::new(Topology::new(options, &hosts).unwrap());
+        let higher = topology.peers().range(self.membership.rank..);
         let timer = {
             let mut shared = self.process.shared();
             shared.mesh = Some(Mesh {
                 membership: self.membership,
-                peers: addresses
-                    .iter()
-                    .filter_map(|address| parse_address(address))
-                    .collect(),
+                topology: Arc::clone(&topology),
+                peers,
                 streams: BTreeMap::new(),
-                dials: higher.map(|rank| (RankId(rank), None)).collect(),
+                dials: higher.map(|rank| (*rank, None)).collect(),
                 early_events: Vec::new(),
             });
             shared.requests.push(Request::ConnectMesh);
@@ -148,7 +158,7 @@ impl Connector for SimConnector {
         let accepts_any_generation = self.process.shared().bug == PlantedBug::IgnoreGeneration;
         let is_revoked = Arc::clone(&self.is_revoked);
         let mut group = Group::new(
-            self.membership,
+            topology,
             Pool::default(),
             accepts_any_generation,
             is_revoked,
@@ -175,7 +185,7 @@ impl Connector for SimConnector {
 }
 
 impl Rank {
-    /// Starts dialing all higher ranks.
+    /// Starts dialing the higher peers.
     pub(super) fn begin_mesh(&self, env: &mut Env) {
         let shared = self.shared();
         let Some(mesh) = shared.as_ref().and_then(|shared| shared.mesh.as_ref()) else {

@@ -16,8 +16,9 @@ use muster_rank_engine::feed::{Feed, FeedRequest};
 use muster_rank_engine::segments::SegmentPlan;
 use muster_rank_engine::{Control, OutgoingPart};
 
-use super::super::env::{Failpoint, PlantedBug};
+use super::super::env::{Env, Failpoint, PlantedBug};
 use super::super::files::Files;
+use super::super::group::CollectiveMode;
 use super::super::model::Change;
 use super::super::net::{StreamId, Time};
 use super::links::{Connections, SimLinks};
@@ -57,6 +58,7 @@ pub(super) struct SharedState {
     pub(super) pid: u32,
     pub(super) now: Time,
     pub(super) bug: PlantedBug,
+    pub(super) collective: CollectiveMode,
     pub(super) control: Control<SimLinks>,
     pub(super) feed: Feed<OutgoingPart, Arc<AppliedStep>>,
     pub(super) requests: Vec<Request>,
@@ -81,16 +83,12 @@ pub(super) struct SharedState {
 pub(crate) struct RankProcess(Rc<RefCell<SharedState>>);
 
 impl RankProcess {
-    pub(super) fn new(
-        pid: u32,
-        bug: PlantedBug,
-        assignment: v1::Assignment,
-        files: Rc<RefCell<Files>>,
-    ) -> Self {
+    pub(super) fn new(pid: u32, assignment: v1::Assignment, env: &Env) -> Self {
         Self(Rc::new(RefCell::new(SharedState {
             pid,
-            now: 0,
-            bug,
+            now: env.net.now,
+            bug: env.bug,
+            collective: env.collective,
             control: Control::new(assignment),
             feed: Feed::new(MAX_QUEUED_STEPS),
             requests: Vec::new(),
@@ -100,7 +98,7 @@ impl RankProcess {
             num_timers: 0,
             mesh: None,
             groups: Vec::new(),
-            files,
+            files: Rc::clone(&env.files),
             segments: None,
         })))
     }

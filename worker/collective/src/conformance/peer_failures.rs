@@ -96,7 +96,7 @@ pub(super) fn assert_crash_is_reported(driver: Driver, num_frames: Option<usize>
 
 /// Sends `num_frames` of an operation's initial frames (`None`: all), then simulates a crash.
 pub(super) fn crash_during(group: Group, operation: Operation, num_frames: Option<usize>) {
-    let machine = Reduction::new(group.membership(), 0, operation, &Pool::default());
+    let machine = Reduction::new(group.topology(), 0, operation, &Pool::default());
     let mut outputs = Vec::new();
     machine
         .expect("the operation is valid")

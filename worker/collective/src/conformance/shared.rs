@@ -22,7 +22,10 @@ pub(super) fn shared_world(size: u32, generation: Generation) -> Vec<Group> {
         DETECT_TIMEOUT,
     );
     for group in &groups {
-        assert_eq!(group.counters().num_shared_links, groups.len() - 1);
+        assert_eq!(
+            group.counters().num_shared_links,
+            group.topology().peers().len()
+        );
     }
     groups
 }
@@ -40,10 +43,9 @@ pub(super) fn mixed_world(size: u32, generation: Generation) -> Vec<Group> {
         listener.with_streams(NonZero::new(3 - rank as u8 % 2).expect("two or three"))
     });
     let groups = connect_world(listeners.collect(), generation, DETECT_TIMEOUT);
-    assert_eq!(
-        groups[0].counters().num_shared_links,
-        (groups.len() - 1) / 2
-    );
+    let peers = groups[0].topology().peers().iter();
+    let num_even_peers = peers.filter(|peer| peer.0 % 2 == 0).count();
+    assert_eq!(groups[0].counters().num_shared_links, num_even_peers);
     groups
 }
 

@@ -13,6 +13,7 @@ use crate::tcp::mesh::HELLO_TIMEOUT;
 use crate::tcp::seal::HANDSHAKE_BYTES;
 use crate::tcp::{Listener, Token, connect};
 use crate::values::{Pool, Values};
+use crate::{DirectPeers, TopologyOptions};
 
 pub(super) const TOKEN: Token = Token(*b"sixteen letters.");
 
@@ -48,7 +49,7 @@ pub(super) fn connect_rank(
     let revoker = Revoker::default();
     let group = connect(
         listener,
-        world,
+        TopologyOptions::new(world, DirectPeers::Only([].into())),
         addrs,
         TOKEN,
         detect_timeout,
@@ -375,7 +376,7 @@ fn malformed_frame_is_rejected_and_blamed_on_its_sender() {
                 .body
             {
                 Body::Goodbye(cause) => break cause,
-                other => assert!(matches!(other, Body::Metadata(_)), "{other:?}"),
+                other => assert!(matches!(other, Body::Metadata { .. }), "{other:?}"),
             }
         };
         drop(raw);

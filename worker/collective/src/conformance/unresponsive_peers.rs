@@ -26,7 +26,7 @@ fn read_goodbye(raw: &mut impl Read) -> Cause {
         match frame.body {
             Body::Goodbye(cause) => return cause,
             other => assert!(
-                matches!(other, Body::Metadata(_) | Body::Heartbeat),
+                matches!(other, Body::Metadata { .. } | Body::Heartbeat),
                 "{other:?}"
             ),
         }

@@ -26,7 +26,7 @@ use std::ops::Range;
 use muster_cluster::RankId;
 use muster_cluster::tree::{self, IndexRange};
 
-use crate::chunks::{Chunks, PIECE_ELEMENTS};
+use crate::chunks::{PIECE_ELEMENTS, aligned_chunk};
 use crate::reduction::holders;
 
 /// Buckets and chunks begin at a multiple of this many elements.
@@ -147,13 +147,8 @@ impl Schedule {
     /// bucket.
     #[must_use]
     pub fn chunk(&self, bucket: usize, owner: RankId) -> Range<usize> {
-        let bucket = self.bucket(bucket);
-        let chunks = Chunks {
-            num_elements: bucket.len(),
-            num_owners: self.size,
-        };
-        let chunk = chunks.aligned_chunk(owner, BLOCK_ELEMENTS);
-        bucket.start + chunk.start..bucket.start + chunk.end
+        let (index, count) = (owner.0 as usize, self.size as usize);
+        aligned_chunk(&self.bucket(bucket), index, count, BLOCK_ELEMENTS)
     }
 
     /// Returns the subtrees to be summed and their holders, in tree order.

@@ -148,7 +148,10 @@ fn decode(header: &[u8; HEADER_BYTES], payload: Payload<Values>) -> Result<Frame
         bytes: bytes.into(),
     };
     let body = match (header[6], header[7], payload) {
-        (1, 0, Payload::Bytes(bytes)) if first < second => Body::Metadata(part(bytes)),
+        (1, 0, Payload::Bytes(bytes)) if first < second => Body::Metadata {
+            origin: RankId(third),
+            part: part(bytes),
+        },
         (2, 0, Payload::Values(values)) if second < third => Body::PartialSum {
             piece: first,
             subtree: IndexRange::new(second, third),
@@ -164,6 +167,7 @@ fn decode(header: &[u8; HEADER_BYTES], payload: Payload<Values>) -> Result<Frame
         (5, 2, _) => Body::Goodbye(Cause::Lost(RankId(first))),
         (5, 3, _) => Body::Goodbye(Cause::Failed),
         (6, 0, _) => Body::Heartbeat,
+        (7, 0, Payload::Bytes(bytes)) if first < second => Body::Bundle(part(bytes)),
         _ => return Err(Refusal::Field),
     };
     Ok(Frame {
@@ -187,7 +191,7 @@ fn parse_header(header: &[u8; HEADER_BYTES]) -> Result<(u8, usize), Refusal> {
     }
     let length = usize::try_from(u32_at(header, 56)).map_err(|_| Refusal::Length)?;
     let is_allowed = match header[6] {
-        1 | 4 => length <= MAX_PAYLOAD_BYTES,
+        1 | 4 | 7 => length <= MAX_PAYLOAD_BYTES,
         2 | 3 => length <= MAX_PAYLOAD_BYTES && length.is_multiple_of(size_of::<f32>()),
         5 | 6 => length == 0,
         _ => return Err(Refusal::Field),

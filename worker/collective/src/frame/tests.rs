@@ -17,11 +17,14 @@ fn examples() -> Vec<Frame> {
     let part = Part {
         part: 1,
         num_parts: 3,
-        bytes: Bytes::from_static(b"a note"),
+        bytes: Bytes::from_static(b"metadata"),
     };
     let values = Values::new(vec![1.5, -0.0, f32::MIN_POSITIVE, f32::INFINITY, -3.25e7]);
     let bodies = [
-        Body::Metadata(part.clone()),
+        Body::Metadata {
+            origin: RankId(6),
+            part: part.clone(),
+        },
         Body::PartialSum {
             piece: 7,
             subtree: IndexRange::new(4, 8),
@@ -38,6 +41,7 @@ fn examples() -> Vec<Frame> {
         Body::Goodbye(Cause::Lost(RankId(3))),
         Body::Goodbye(Cause::Failed),
         Body::Heartbeat,
+        Body::Bundle(part),
     ];
     let frame = |body| Frame {
         history: History(2),
@@ -51,8 +55,8 @@ fn examples() -> Vec<Frame> {
 }
 
 #[test]
-fn version_1_frames_match_the_recorded_fixture() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/frames-v1.bin");
+fn version_2_frames_match_the_recorded_fixture() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/frames-v2.bin");
     let written: Vec<u8> = examples().iter().flat_map(encode).collect();
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(path, &written).expect("write the fixture");
@@ -89,7 +93,7 @@ fn refusal_with(offset: usize, bytes: &[u8]) -> Refusal {
 #[test]
 fn each_invalid_field_is_rejected_with_its_reason() {
     assert_eq!(refusal_with(0, b"HTTP"), Refusal::Magic);
-    assert_eq!(refusal_with(4, &2u16.to_le_bytes()), Refusal::Version);
+    assert_eq!(refusal_with(4, &1u16.to_le_bytes()), Refusal::Version);
     assert_eq!(refusal_with(6, &[9]), Refusal::Field);
     assert_eq!(refusal_with(7, &[1]), Refusal::Field);
     assert_eq!(refusal_with(48, &9u32.to_le_bytes()), Refusal::Field);
@@ -138,13 +142,13 @@ proptest! {
     #[test]
     fn arbitrary_bytes_are_decoded_or_rejected(noise in prop::collection::vec(any::<u8>(), 0..300)) {
         let _ = Frame::read(&mut noise.as_slice(), &Pool::default());
-        let mut after_magic = [b"MSTR\x01\x00".to_vec(), noise].concat();
+        let mut after_magic = [b"MSTR\x02\x00".to_vec(), noise].concat();
         after_magic.resize(after_magic.len().max(HEADER_BYTES), 0);
         prop_assert!(Frame::read(&mut after_magic.as_slice(), &Pool::default()).is_err());
     }
 
     #[test]
-    fn single_bit_flip_is_always_detected(example in 0usize..9, offset in any::<prop::sample::Index>(), bit in 0u8..8) {
+    fn single_bit_flip_is_always_detected(example in 0usize..10, offset in any::<prop::sample::Index>(), bit in 0u8..8) {
         let mut bytes = encode(&examples()[example]);
         let offset = offset.index(bytes.len());
         bytes[offset] ^= 1 << bit;

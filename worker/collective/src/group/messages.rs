@@ -18,7 +18,7 @@ const MAX_MESSAGES: usize = 4096;
 const REVOCATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Group {
-    /// Sends a message to another rank, and returns once it is queued. Blocks while the receiver's
+    /// Sends a message to one of the topology's peers, and returns once it is queued. Blocks while the receiver's
     /// queue is full. A message to a lost rank is dropped; the next operation that needs that rank
     /// reports the loss.
     ///

@@ -1,11 +1,13 @@
 //! The group for a world (a process group) of one rank, which needs no communication.
 
+use std::sync::Arc;
+
 use muster_cluster::RankId;
 
 use super::{Counters, Group, Revoker, Transport};
 use crate::frame::Frame;
-use crate::membership::Membership;
 use crate::queue::{PushError, WhenFull};
+use crate::topology::Topology;
 
 /// The no-op transport of a single-rank world.
 #[derive(Debug)]
@@ -22,6 +24,6 @@ impl Transport for NoopTransport {
 }
 
 /// Creates the group for a single-rank world. It uses no threads, sockets or copies.
-pub(crate) fn single_rank(membership: Membership, revoker: Revoker, counters: Counters) -> Group {
-    Group::new(membership, Box::new(NoopTransport), revoker, counters)
+pub(crate) fn single_rank(topology: Arc<Topology>, revoker: Revoker, counters: Counters) -> Group {
+    Group::new(topology, Box::new(NoopTransport), revoker, counters)
 }

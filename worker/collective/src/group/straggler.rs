@@ -1,57 +1,59 @@
 //! Straggler detection. Finds the rank whose slow sending or summing delays an operation after all
 //! ranks have started.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use muster_cluster::RankId;
 
 use crate::frame::Body;
-use crate::membership::Membership;
+use crate::topology::Topology;
 
-/// Tracks which ranks have started an operation, and which rank sent the last frame.
+/// Tracks when all ranks had started an operation, and which peer's frame arrived last.
 #[derive(Debug)]
 pub(super) struct StragglerTracker {
-    /// For each rank, whether its metadata is still outstanding. The metadata frame marks the
-    /// rank's start; partial sums may arrive before it.
-    missing: Vec<bool>,
-    num_missing: usize,
-    /// The time at which the last peer started.
+    /// The peers whose partial sums come from a single host, each with the number of ranks that it
+    /// represents. Any other frame may be late because its sender was waiting too. `None` in a flat
+    /// world, where all frames count.
+    branches: Option<BTreeMap<RankId, usize>>,
     all_started_at: Option<Instant>,
-    last_sender: Option<RankId>,
+    last_frame: Option<(RankId, Instant)>,
 }
 
 impl StragglerTracker {
-    pub(super) fn new(membership: &Membership) -> Self {
-        let missing: Vec<bool> = membership
-            .ranks()
-            .map(|rank| rank != membership.rank)
-            .collect();
-        let num_missing = missing.iter().filter(|missing| **missing).count();
+    pub(super) fn new(topology: &Topology) -> Self {
         Self {
-            missing,
-            num_missing,
-            all_started_at: (num_missing == 0).then(Instant::now),
-            last_sender: None,
+            branches: (!topology.is_flat()).then(|| topology.single_host_branches()),
+            all_started_at: None,
+            last_frame: None,
         }
+    }
+
+    /// Forgets the previous operation.
+    pub(super) fn begin(&mut self) {
+        (self.all_started_at, self.last_frame) = (None, None);
     }
 
     /// Records a frame of the operation that arrived from a peer.
     pub(super) fn record_frame(&mut self, from: RankId, body: &Body) {
-        self.last_sender = Some(from);
-        if matches!(body, Body::Metadata(_))
-            && let Some(missing) = self.missing.get_mut(Membership::index(from))
-            && std::mem::take(missing)
-        {
-            self.num_missing -= 1;
-            if self.num_missing == 0 {
-                self.all_started_at = Some(Instant::now());
-            }
+        if self.branches.as_ref().is_none_or(|branches| {
+            matches!(body, Body::PartialSum { .. }) && branches.contains_key(&from)
+        }) {
+            self.last_frame = Some((from, Instant::now()));
         }
     }
 
-    /// Returns the sender of the last frame and the time since all ranks started. Call it when the
-    /// operation ends.
+    pub(super) fn record_all_started(&mut self) {
+        self.all_started_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Returns the sender of the last frame, and the time from the last rank's start to that frame.
+    /// Only one rank per group hears from the representative of a branch, so the time is counted
+    /// once for each rank in the branch.
     pub(super) fn slowest(&self) -> Option<(RankId, Duration)> {
-        Some((self.last_sender?, self.all_started_at?.elapsed()))
+        let (sender, arrived_at) = self.last_frame?;
+        let weight = self.branches.as_ref().map_or(1, |sizes| sizes[&sender]);
+        let wait = arrived_at.saturating_duration_since(self.all_started_at?);
+        Some((sender, wait * u32::try_from(weight).ok()?))
     }
 }

@@ -46,7 +46,23 @@ impl Group {
         }
     }
 
-    /// Returns whether another rank has started the next operation.
+    /// Like [`Self::all_gather`], but visible to [`Self::has_peer_started_next`] on this rank's
+    /// neighbors in the topology. It costs every rank one frame per rank.
+    #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
+    pub(crate) fn all_gather_eagerly(
+        &mut self,
+        bytes: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<Vec<u8>>, Error> {
+        self.check_usable()?;
+        let operation = crate::Operation::exchange(bytes);
+        let mut machine =
+            crate::Reduction::new(&self.topology, self.sequence, operation, &self.pool)?;
+        machine.broadcast_metadata();
+        Ok(self.run_machine(machine, timeout)?.all_metadata)
+    }
+
+    /// Returns whether a peer has started the next operation.
     #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
     pub(crate) fn has_peer_started_next(&self) -> bool {
         !self.next_op_frames.is_empty()

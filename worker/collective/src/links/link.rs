@@ -1,17 +1,15 @@
-//! The connection to one peer, shared by the rank and the link's background thread.
+//! The connection to one peer, shared by the rank and a link thread.
 
 use std::io::{ErrorKind, Read};
 use std::net::Shutdown;
-use std::os::fd::OwnedFd;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use muster_cluster::{RankId, Step};
-use rustix::event::{EventfdFlags, eventfd};
 use socket2::Socket;
 
 use super::context::LinkContext;
 use super::outbox::Outbox;
+use super::waker::Waker;
 use super::wire::{RecvHalf, SendHalf, SendStatus};
 use super::{shared, stream};
 use crate::error::{Error, LossReason};
@@ -41,10 +39,9 @@ pub(super) struct Link {
     /// The receive state. Frames are read and pushed to the inbox under this lock to keep them in
     /// order.
     pub(super) input: Mutex<Input>,
-    /// An eventfd that wakes the link thread.
-    pub(super) waker: OwnedFd,
-    /// Whether the thread might miss an incoming frame, so the rank must wake it before sleeping.
-    pub(super) needs_wakeup: AtomicBool,
+    waker: Arc<Waker>,
+    /// Whether the link uses shared memory.
+    pub(super) is_shared: bool,
     /// Whether the thread has a spare core on which to move large frames concurrently with the
     /// rank.
     pub(super) has_dedicated_core: bool,
@@ -74,9 +71,11 @@ impl Link {
         peer: RankId,
         connection: Connection,
         context: &Arc<LinkContext>,
+        waker: Arc<Waker>,
     ) -> Result<Self, Error> {
         let sockets: Vec<_> = connection.sockets.into_iter().map(Arc::new).collect();
-        let has_dedicated_core = connection.slots.is_none() && context.host.has_spare_cpus();
+        let is_shared = connection.slots.is_some();
+        let has_dedicated_core = !is_shared && context.host.has_spare_cpus();
         let (send_half, recv_half) = if let Some(slots) = connection.slots {
             shared::new_halves(&sockets[0], slots, context.pool.clone())
         } else {
@@ -88,9 +87,7 @@ impl Link {
             let heartbeat = Frame::new(&context.membership, 0, Step::default(), Body::Heartbeat);
             stream::new_halves(&sockets, heartbeat, context.pool.clone())
         };
-        let waker = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK);
         Ok(Self {
-            waker: waker.map_err(|error| Error::system("create an eventfd")(error.into()))?,
             context: Arc::clone(context),
             outbox: Outbox::default(),
             send_half: Mutex::new(send_half),
@@ -99,16 +96,16 @@ impl Link {
                 state: InputState::Open,
                 watched_socket: None,
             }),
-            needs_wakeup: AtomicBool::new(true),
+            waker,
             peer,
             sockets,
+            is_shared,
             has_dedicated_core,
         })
     }
 
     pub(super) fn wake(&self) {
-        // The write fails only if a wakeup is already pending.
-        let _ = rustix::io::write(&self.waker, &1u64.to_ne_bytes());
+        self.waker.wake();
     }
 
     /// Sends a small batch from the rank's thread, unless the link thread is already sending.
@@ -156,9 +153,19 @@ impl Link {
         })
     }
 
-    /// Delivers the next frame, or the loss of the peer, to the inbox. Returns whether more may
-    /// follow.
+    /// Delivers the next frame, or the loss of the peer, to the inbox, along with any small frames
+    /// that were read with it. Returns whether more may follow.
     pub(super) fn receive(&self, input: &mut Input) -> bool {
+        let made_progress = self.receive_one(input);
+        while made_progress
+            && input.state == InputState::Open
+            && input.recv_half.has_buffered()
+            && self.receive_one(input)
+        {}
+        made_progress
+    }
+
+    fn receive_one(&self, input: &mut Input) -> bool {
         match input.state {
             InputState::Open => match input.recv_half.receive() {
                 Ok(None) => return false,

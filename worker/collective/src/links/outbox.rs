@@ -55,7 +55,7 @@ impl Outbox {
         match frame.body {
             Body::PartialSum { .. } => sums.push_back(frame),
             Body::TotalSum { .. } => frames.push_back(frame),
-            Body::Metadata(_) => {
+            Body::Metadata { .. } | Body::Bundle(_) => {
                 let can_overtake = |queued: &Frame| {
                     queued.sequence == frame.sequence
                         && matches!(queued.body, Body::PartialSum { .. } | Body::TotalSum { .. })
@@ -140,7 +140,7 @@ mod tests {
                 values,
             },
             't' => Body::TotalSum { piece, values },
-            'n' => Body::Metadata(Part {
+            'n' => Body::Bundle(Part {
                 part: 0,
                 num_parts: 1,
                 bytes: Vec::new().into(),

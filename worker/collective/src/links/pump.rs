@@ -1,8 +1,8 @@
-//! The background thread of a link (a connection to one peer). The thread moves frames while the
-//! rank is not polling, sends heartbeats, and detects a silent peer.
+//! A link thread, which serves several links (connections to peers). It moves frames while the rank
+//! is not polling, sends heartbeats, and detects silent peers.
 
 use std::net::Shutdown;
-use std::sync::atomic::Ordering::SeqCst;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -10,22 +10,45 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::context::{RankActivity, lock};
 use super::link::{InputState, Link};
 use super::silence::{SilenceTimer, heartbeat_interval};
+use super::waker::Waker;
 use super::wire::SendStatus;
 use crate::error::LossReason;
 use crate::membership::Membership;
 
-/// The average interval between checks of whether the rank is still polling, across all link
-/// threads. Notifying the threads instead would cost one system call per link and operation.
+/// The interval between checks of whether the rank is still polling, per link of the thread.
+/// Notifying the thread instead would cost one system call per operation.
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
-/// The maximum poll interval per thread, regardless of the number of links. This bounds how long a
-/// peer waits for buffer space.
+/// The maximum poll interval, regardless of the number of links. This bounds how long a peer waits
+/// for buffer space.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(16);
 
+/// The longest wait, which keeps deadlines from overflowing.
+const MAX_WAIT: Duration = Duration::from_secs(3600);
+
+/// The thread's state for one link.
 struct LinkPump<'a> {
     link: &'a Link,
     silence: SilenceTimer,
     last_heartbeat: Instant,
     has_sent_all: bool,
+    /// Whether to ask the peer for a wakeup in the next step.
+    wants_wakeup: bool,
+    next: Next,
+}
+
+/// The condition for a link's next step.
+#[derive(Clone, Copy)]
+enum Next {
+    Now,
+    Wait {
+        /// The sockets to wait on, by index.
+        interests: [Option<(usize, PollFlags)>; 2],
+        deadline: Instant,
+        /// Whether any incoming frame ends the wait.
+        is_watching: bool,
+    },
+    /// Both directions of the connection are closed.
+    Never,
 }
 
 /// The outcome of a receive attempt.
@@ -40,62 +63,142 @@ enum RecvStatus {
     Closed,
 }
 
-/// Runs the link thread until both directions of the connection are closed.
-pub(super) fn serve(link: &Link) {
-    let (context, now) = (&link.context, Instant::now());
-    let mut pump = LinkPump {
-        link,
-        silence: SilenceTimer::new(context.detect_timeout, now),
-        last_heartbeat: now,
-        has_sent_all: false,
-    };
-    let poll_interval = MAX_POLL_INTERVAL.min(POLL_INTERVAL * (context.membership.size - 1));
-    let mut wants_wakeup = false;
+/// Runs a link thread until all its links are closed.
+pub(super) fn serve(links: &[Arc<Link>], waker: &Waker) {
+    let now = Instant::now();
+    let mut pumps: Vec<_> = links.iter().map(|link| LinkPump::new(link, now)).collect();
+    let poll_interval = MAX_POLL_INTERVAL.min(POLL_INTERVAL * links.len() as u32);
     loop {
         // Set the flag before reading the rank's activity: either this thread sees that the rank is
         // asleep, or the rank sees the flag.
-        link.needs_wakeup.store(true, SeqCst);
-        let activity = context.activity();
-        let recv_status = pump.receive(
-            wants_wakeup,
-            activity != RankActivity::Polling || link.has_dedicated_core,
-        );
-        let send_status = pump.send();
-        if recv_status == RecvStatus::Closed && pump.has_sent_all {
+        waker.set_needed(true);
+        let (activity, now) = (links[0].context.activity(), Instant::now());
+        for pump in pumps
+            .iter_mut()
+            .filter(|pump| matches!(pump.next, Next::Now))
+        {
+            pump.next = pump.step(activity, now, poll_interval);
+        }
+        pumps.retain(|pump| !matches!(pump.next, Next::Never));
+        if pumps.is_empty() {
             return;
         }
-        let has_requested_wakeup = std::mem::take(&mut wants_wakeup);
+        let is_watching = |pump: &LinkPump<'_>| {
+            matches!(
+                pump.next,
+                Next::Wait {
+                    is_watching: true,
+                    ..
+                }
+            )
+        };
+        waker.set_needed(!pumps.iter().all(is_watching));
+        wait(&mut pumps, waker);
+    }
+}
+
+/// Blocks until at least one link is due, and marks the due links. A wakeup or a deadline marks all
+/// of them, which keeps their timers aligned.
+fn wait(pumps: &mut [LinkPump<'_>], waker: &Waker) {
+    let (mut fds, mut owners) = (vec![PollFd::new(waker, PollFlags::IN)], Vec::new());
+    let (mut first_deadline, mut is_any_due) = (None::<Instant>, false);
+    for (index, pump) in pumps.iter().enumerate() {
+        let Next::Wait {
+            interests,
+            deadline,
+            ..
+        } = pump.next
+        else {
+            is_any_due = true;
+            continue;
+        };
+        let link = pump.link;
+        first_deadline = Some(first_deadline.map_or(deadline, |first| first.min(deadline)));
+        for (socket, flags) in interests.into_iter().flatten() {
+            fds.push(PollFd::new(&link.sockets[socket], flags));
+            owners.push(index);
+        }
+    }
+    let Some(deadline) = first_deadline else {
+        return;
+    };
+    let timeout = match is_any_due {
+        true => Duration::ZERO,
+        false => deadline.saturating_duration_since(Instant::now()),
+    };
+    // An interrupted poll is treated as an early wakeup.
+    let _ = poll(&mut fds, Timespec::try_from(timeout).ok().as_ref());
+    let is_woken = !fds[0].revents().is_empty();
+    if is_woken {
+        waker.reset();
+    }
+    if is_woken || deadline <= Instant::now() {
+        pumps.iter_mut().for_each(|pump| pump.next = Next::Now);
+    }
+    for (fd, index) in fds[1..].iter().zip(owners) {
+        if !fd.revents().is_empty() {
+            pumps[index].next = Next::Now;
+        }
+    }
+}
+
+impl<'a> LinkPump<'a> {
+    fn new(link: &'a Link, now: Instant) -> Self {
+        Self {
+            link,
+            silence: SilenceTimer::new(link.context.detect_timeout, now),
+            last_heartbeat: now,
+            has_sent_all: false,
+            wants_wakeup: false,
+            next: Next::Now,
+        }
+    }
+
+    /// Moves at most one batch of frames in each direction, and returns when to continue.
+    fn step(&mut self, activity: RankActivity, now: Instant, poll_interval: Duration) -> Next {
+        let link = self.link;
+        let has_requested_wakeup = std::mem::take(&mut self.wants_wakeup);
+        let recv_status = self.receive(
+            has_requested_wakeup,
+            activity != RankActivity::Polling || link.has_dedicated_core,
+        );
+        let send_status = self.send(now);
+        if recv_status == RecvStatus::Closed && self.has_sent_all {
+            return Next::Never;
+        }
+        let wait = |interests, timeout: Duration, is_watching| Next::Wait {
+            interests,
+            deadline: now + timeout.min(self.until_heartbeat(now)).min(MAX_WAIT),
+            is_watching,
+        };
         if activity == RankActivity::Polling
             && !(link.has_dedicated_core && send_status != SendStatus::Idle)
         {
-            pump.wait([None, None], poll_interval);
-            continue;
+            return wait([None, None], poll_interval, false);
         }
         let (input, timeout) = match recv_status {
-            _ if send_status == SendStatus::Progress => continue,
-            RecvStatus::Progress => continue,
+            _ if send_status == SendStatus::Progress => return Next::Now,
+            RecvStatus::Progress => return Next::Now,
             RecvStatus::Idle(socket, remaining) => (Some((socket, PollFlags::IN)), remaining),
             RecvStatus::Full => (None, poll_interval),
             RecvStatus::Closed => (None, Duration::MAX),
         };
-        if !has_requested_wakeup
-            && (activity == RankActivity::Asleep || send_status == SendStatus::Blocked)
+        let is_asleep = activity == RankActivity::Asleep;
+        if link.is_shared
+            && !has_requested_wakeup
+            && (is_asleep || send_status == SendStatus::Blocked)
         {
             // The peer sends no wakeup for anything it did before it saw the request. So request
             // the wakeup first, then check once more before sleeping.
-            wants_wakeup = true;
-            continue;
+            self.wants_wakeup = true;
+            return Next::Now;
         }
         let space =
             (send_status == SendStatus::Blocked).then(|| lock(&link.send_half).request_space());
-        if activity == RankActivity::Asleep && recv_status != RecvStatus::Full {
-            link.needs_wakeup.store(false, SeqCst);
-        }
-        pump.wait([input, space], timeout);
+        let is_watching = (is_asleep || !link.is_shared) && recv_status != RecvStatus::Full;
+        wait([input, space], timeout, is_watching)
     }
-}
 
-impl LinkPump<'_> {
     fn receive(&mut self, wants_wakeup: bool, will_watch: bool) -> RecvStatus {
         let link = self.link;
         let mut input = lock(&link.input);
@@ -130,11 +233,11 @@ impl LinkPump<'_> {
         }
     }
 
-    fn send(&mut self) -> SendStatus {
+    fn send(&mut self, now: Instant) -> SendStatus {
         let link = self.link;
         let mut send_half = lock(&link.send_half);
-        if self.until_heartbeat().is_zero() {
-            self.last_heartbeat = Instant::now();
+        if self.until_heartbeat(now).is_zero() {
+            self.last_heartbeat = now;
             send_half.send_heartbeat(&link.outbox);
         }
         let is_closed = link.outbox.is_closed();
@@ -148,27 +251,8 @@ impl LinkPump<'_> {
         send_status
     }
 
-    fn until_heartbeat(&self) -> Duration {
+    fn until_heartbeat(&self, now: Instant) -> Duration {
         heartbeat_interval(self.link.context.detect_timeout)
-            .saturating_sub(self.last_heartbeat.elapsed())
-    }
-
-    /// Blocks until an awaited socket is ready, the thread is woken, a heartbeat is due, or
-    /// `timeout` passes.
-    fn wait(&self, interests: [Option<(usize, PollFlags)>; 2], timeout: Duration) {
-        let Link { waker, sockets, .. } = self.link;
-        let mut fds = vec![PollFd::new(waker, PollFlags::IN)];
-        fds.extend(
-            interests
-                .into_iter()
-                .flatten()
-                .map(|(index, flags)| PollFd::new(&sockets[index], flags)),
-        );
-        let timeout = Timespec::try_from(timeout.min(self.until_heartbeat())).ok();
-        // An interrupted poll is treated as an early wakeup.
-        let _ = poll(&mut fds, timeout.as_ref());
-        if !fds[0].revents().is_empty() {
-            let _ = rustix::io::read(waker, &mut [0; 8]);
-        }
+            .saturating_sub(now - self.last_heartbeat)
     }
 }

@@ -180,6 +180,10 @@ impl RecvHalf for Reader {
         }))
     }
 
+    fn has_buffered(&self) -> bool {
+        !self.inputs[self.active_stream].buffer().is_empty()
+    }
+
     fn active_socket(&self) -> usize {
         self.active_stream
     }

@@ -53,7 +53,7 @@ pub(super) fn leaves(
         holdings,
         ..
     } = operation;
-    if num_elements.div_ceil(PIECE_ELEMENTS) > u32::MAX as usize {
+    if num_elements.div_ceil(PIECE_ELEMENTS) + membership.len() > u32::MAX as usize {
         return Err(format!(
             "{num_elements} elements exceed the maximum number of pieces"
         ));

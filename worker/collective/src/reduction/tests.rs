@@ -4,26 +4,32 @@
 //! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. A
 //! rank's holdings are the partial gradient sums that it has.
 
-use std::collections::VecDeque;
+mod large_worlds;
 
-use muster_cluster::{Generation, History};
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use muster_cluster::tree;
 use proptest::prelude::*;
 
 use super::*;
-use crate::testing::{bits, tree_sum};
+use crate::frame::Part;
+use crate::membership::Membership;
+use crate::testing::{bits, topologies, tree_sum};
 use crate::values::{Pool, Subtree};
-
-fn world(rank: u32, size: u32) -> Membership {
-    Membership {
-        history: History(0),
-        generation: Generation(1),
-        rank: RankId(rank),
-        size,
-    }
-}
 
 /// Creates one state machine per rank. Rank `r` holds the sums of the shard ranges `holdings[r]`.
 fn machines(holdings: &[Vec<IndexRange>], num_shards: u32, num_elements: usize) -> Vec<Reduction> {
+    let topologies = topologies(&vec![0; holdings.len()], 8);
+    machines_in(&topologies, holdings, num_shards, num_elements)
+}
+
+fn machines_in(
+    topologies: &[Arc<Topology>],
+    holdings: &[Vec<IndexRange>],
+    num_shards: u32,
+    num_elements: usize,
+) -> Vec<Reduction> {
     let size = holdings.len() as u32;
     let machine = |rank: u32| {
         let local_sums = holdings[rank as usize]
@@ -36,12 +42,17 @@ fn machines(holdings: &[Vec<IndexRange>], num_shards: u32, num_elements: usize) 
             num_elements,
             holdings: holdings.to_vec(),
             local_sums,
-            metadata: vec![rank as u8; rank as usize * 3],
+            metadata: metadata(rank as usize),
         };
-        Reduction::new(world(rank, size), 0, operation, &Pool::default())
+        Reduction::new(&topologies[rank as usize], 0, operation, &Pool::default())
             .expect("the operation is valid")
     };
     (0..size).map(machine).collect()
+}
+
+/// Returns a rank's metadata. Every seventh is too long for a bundle.
+fn metadata(rank: usize) -> Vec<u8> {
+    vec![rank as u8; if rank % 7 == 6 { 9000 } else { rank * 3 }]
 }
 
 fn subtree(run: IndexRange, num_elements: usize) -> Subtree {
@@ -80,12 +91,13 @@ fn scattered(
 /// starts, or the oldest frame between two ranks arrives.
 fn run(mut machines: Vec<Reduction>, mut choose: impl FnMut(u32) -> u32) -> Vec<Reduced> {
     let size = machines.len();
-    let mut wires: Vec<VecDeque<Frame>> = vec![VecDeque::new(); size * size];
+    let mut wires: BTreeMap<usize, VecDeque<Frame>> = BTreeMap::new();
     let mut unstarted: Vec<usize> = (0..size).collect();
     let mut num_done = 0;
     let mut outputs = Vec::new();
     loop {
-        let ready: Vec<usize> = (0..wires.len()).filter(|w| !wires[*w].is_empty()).collect();
+        wires.retain(|_, frames| !frames.is_empty());
+        let ready: Vec<usize> = wires.keys().copied().collect();
         let num_choices = unstarted.len() + ready.len();
         if num_choices == 0 {
             break;
@@ -95,7 +107,8 @@ fn run(mut machines: Vec<Reduction>, mut choose: impl FnMut(u32) -> u32) -> Vec<
             (unstarted.swap_remove(choice), Input::Start)
         } else {
             let wire = ready[choice - unstarted.len()];
-            let frame = wires[wire].pop_front().expect("the wire is not empty");
+            let frame = wires.get_mut(&wire).and_then(VecDeque::pop_front);
+            let frame = frame.expect("the wire is not empty");
             (
                 wire % size,
                 Input::Frame {
@@ -108,10 +121,12 @@ fn run(mut machines: Vec<Reduction>, mut choose: impl FnMut(u32) -> u32) -> Vec<
         for output in outputs.drain(..) {
             match output {
                 Output::Send { to, frame } => {
-                    assert_ne!(Membership::index(to), rank, "no rank sends to itself");
-                    wires[rank * size + Membership::index(to)].push_back(frame);
+                    assert!(machines[rank].topology.peers().contains(&to));
+                    let wire = wires.entry(rank * size + Membership::index(to));
+                    wire.or_default().push_back(frame);
                 }
-                Output::Done => num_done += 1,
+                Output::Done if unstarted.is_empty() => num_done += 1,
+                Output::Done => panic!("rank {rank} finished before {unstarted:?} started"),
                 Output::Failed(error) => panic!("rank {rank}: {error}"),
             }
         }
@@ -125,7 +140,7 @@ fn run(mut machines: Vec<Reduction>, mut choose: impl FnMut(u32) -> u32) -> Vec<
 
 fn assert_reduced(results: &[Reduced], num_shards: u32, num_elements: usize) {
     let expected = bits(&tree_sum(IndexRange::new(0, num_shards), num_elements));
-    let all_metadata: Vec<Vec<u8>> = (0..results.len()).map(|r| vec![r as u8; r * 3]).collect();
+    let all_metadata: Vec<Vec<u8>> = (0..results.len()).map(metadata).collect();
     for (rank, result) in results.iter().enumerate() {
         assert!(
             bits(&result.vector) == expected,
@@ -313,18 +328,28 @@ fn every_protocol_violation_is_blamed_on_its_sender() {
         num_parts,
         bytes: Bytes::new(),
     };
+    let metadata_frame = |origin, part| {
+        with_body(Body::Metadata {
+            origin: RankId(origin),
+            part,
+        })
+    };
     let violations: &[(&str, Vec<Frame>)] = &[
         ("metadata twice", vec![metadata.clone(), metadata.clone()]),
-        ("out of order", vec![with_body(Body::Metadata(part(1, 2)))]),
-        ("out of order", vec![with_body(Body::Metadata(part(0, 2)))]),
+        ("out of order", vec![metadata_frame(1, part(1, 2))]),
+        ("out of order", vec![metadata_frame(1, part(0, 2))]),
+        ("wrong rank", vec![metadata_frame(0, part(0, 1))]),
+        ("wrong rank", vec![metadata_frame(2, part(0, 1))]),
+        ("wrong rank", vec![with_body(Body::Bundle(part(0, 1)))]),
+        ("wrong rank", vec![total(0, 1024)]),
         ("a second sum", vec![sum.clone(), sum.clone()]),
         ("does not exist", vec![sum_frame(u32::MAX, 1, 2, 1024)]),
         ("which has 1024", vec![sum_frame(0, 1, 2, 1000)]),
         ("does not hold", vec![sum_frame(0, 0, 1, 1024)]),
         ("does not hold", vec![sum_frame(0, 0, 2, 1024)]),
-        ("does not exist", vec![total(1, 976)]),
-        ("which has 976", vec![total(0, 1024)]),
-        ("a second time", vec![total(0, 976), total(0, 976)]),
+        ("does not exist", vec![total(2, 976)]),
+        ("which has 976", vec![total(1, 1024)]),
+        ("a second time", vec![total(1, 976), total(1, 976)]),
         (
             "not part of an all-reduce",
             vec![with_body(Body::Message(part(0, 1)))],
@@ -374,7 +399,8 @@ fn invalid_operations_are_rejected_before_anything_is_sent() {
         local_sums: vec![subtree(IndexRange::new(0, 2), 10)],
         metadata: Vec::new(),
     };
-    let check = |operation| Reduction::new(world(0, 2), 0, operation, &Pool::default()).map(|_| ());
+    let topology = topologies(&[0, 0], 8).remove(0);
+    let check = |operation| Reduction::new(&topology, 0, operation, &Pool::default()).map(|_| ());
     assert_eq!(check(valid()), Ok(()));
     let run = |start, end| vec![IndexRange::new(start, end)];
     let invalid_cases = [
@@ -441,6 +467,4 @@ fn invalid_operations_are_rejected_before_anything_is_sent() {
             other => panic!("expected {expected:?}: {other:?}"),
         }
     }
-    let invalid = Reduction::new(world(2, 2), 0, valid(), &Pool::default());
-    assert!(matches!(invalid, Err(Error::Invalid { .. })));
 }

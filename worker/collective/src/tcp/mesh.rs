@@ -1,8 +1,8 @@
-//! Connects one rank to every other rank in its world (the job's current process group). A single
+//! Connects one rank to its peers in a world (the job's current process group). A single
 //! non-blocking loop accepts connections, reads pending handshakes and dials higher ranks, so none
 //! of these can block the others.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -37,12 +37,14 @@ const MAX_EXTRA_INCOMING: usize = 64;
 /// peer. Networks often rate-limit a single stream or pin it to one path.
 const MIN_STREAMS: usize = 4;
 
-/// Connects one rank to all peers in its world.
+/// Connects one rank to its peers.
 #[derive(Debug)]
 pub(super) struct Connector<'a> {
     pub(super) listener: &'a Listener,
     /// The number of peers on this host.
     pub(super) num_local_peers: usize,
+    /// The ranks to connect to.
+    pub(super) linked: &'a BTreeSet<RankId>,
     pub(super) membership: Membership,
     pub(super) peers: &'a [SocketAddr],
     pub(super) token: Token,
@@ -121,8 +123,9 @@ impl Connector<'_> {
         let mut last_check = now;
         let mut next_heartbeat = now.checked_add(heartbeat_interval(self.detect_timeout));
         let mut dials: Vec<Dial> = self
-            .membership
-            .ranks()
+            .linked
+            .iter()
+            .copied()
             .filter(|peer| *peer > self.membership.rank)
             .map(|peer| Dial {
                 peer,
@@ -137,8 +140,9 @@ impl Connector<'_> {
             .collect();
         loop {
             let missing: Vec<RankId> = self
-                .membership
-                .peers()
+                .linked
+                .iter()
+                .copied()
                 .filter(|peer| {
                     streams[Membership::index(*peer)]
                         .as_ref()
@@ -152,9 +156,9 @@ impl Connector<'_> {
                 return Err(Error::Revoked);
             }
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                let mut waiting_for = missing;
-                waiting_for.sort_unstable();
-                return Err(Error::TimedOut { waiting_for });
+                return Err(Error::TimedOut {
+                    waiting_for: missing,
+                });
             }
             self.wait(&incoming, &dials)?;
             self.accept(&mut incoming, counters);
@@ -292,7 +296,12 @@ impl Connector<'_> {
                 HandshakeStatus::Partial => Refusal::Silent,
                 HandshakeStatus::Refused(refusal) => refusal,
                 HandshakeStatus::Complete(hello) => match self.check(&hello, Kind::Hello) {
-                    Ok(()) if hello.from < self.membership.rank => {
+                    Ok(())
+                        if self
+                            .linked
+                            .range(..self.membership.rank)
+                            .any(|r| *r == hello.from) =>
+                    {
                         // A rank redials only after its previous connection failed, so keep the
                         // newest one.
                         if let Some((stream, slots)) = self.welcome(pending, hello.from) {
@@ -400,7 +409,7 @@ impl Connector<'_> {
     }
 
     fn num_streams(&self, peer: RankId) -> u8 {
-        let num_remote = self.peers.len() - 1 - self.num_local_peers;
+        let num_remote = self.linked.len() - self.num_local_peers;
         match self.listener.num_streams {
             Some(count) => count.get(),
             None if self.peers[Membership::index(peer)].ip() == self.listener.addr.ip() => 1,

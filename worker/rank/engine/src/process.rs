@@ -16,7 +16,7 @@ use std::time::Duration;
 use muster_cluster::ids::{ProcessId, RankId, ShardId, Step};
 use muster_cluster::state::FileRef;
 use muster_cluster::tree::IndexRange;
-use muster_collective::{Error, Pool};
+use muster_collective::{DirectPeers, Error, Pool};
 use muster_proto::v1;
 use muster_trainer::checkpoint::{Bytes, CheckpointError, File, FileKind};
 use muster_trainer::sums::SegmentSums;
@@ -155,6 +155,7 @@ pub trait Connector {
     fn revoker(&self) -> Revoker;
 
     /// Connects to the ranks at `addresses` and checks that they are compatible with this rank.
+    /// Only `direct_peers` are sure to be reachable by point-to-point messages.
     /// `has_state` is true if this rank already holds the training state that the job resumes from.
     ///
     /// # Errors
@@ -162,6 +163,7 @@ pub trait Connector {
     fn connect(
         self,
         addresses: Vec<String>,
+        direct_peers: DirectPeers,
         has_state: bool,
     ) -> impl Future<Output = Result<Self::Links, RankError>>;
 }

@@ -22,8 +22,11 @@
 
 mod exchange;
 
+use std::collections::BTreeSet;
+
 use muster_cluster::ids::RankId;
 use muster_cluster::state::{CatchUp, RecoveryPlan};
+use muster_collective::DirectPeers;
 use muster_proto::{convert, v1};
 
 use crate::control::RendezvousResult;
@@ -61,6 +64,11 @@ impl<P: Process> Work<P> {
         let mut rendezvous = Rendezvous {
             generation: assignment.generation,
             connector,
+            direct_peers: match self.rules.is_partitioned {
+                // The ranks choose their arrangement only after they have connected.
+                true => DirectPeers::All,
+                false => DirectPeers::Only(transfer_peers(finish.as_ref(), local_rank)),
+            },
             outgoing: Vec::new(),
             last,
             records,
@@ -104,6 +112,30 @@ impl<P: Process> Work<P> {
     }
 }
 
+/// Returns the ranks that `plan` has `rank` send state to or receive state from.
+fn transfer_peers(plan: Option<&RecoveryPlan>, rank: RankId) -> BTreeSet<RankId> {
+    let Some(plan) = plan else {
+        return BTreeSet::new();
+    };
+    let catch_ups = (0u32..)
+        .map(RankId)
+        .zip(&plan.parts)
+        .flat_map(|(to, part)| {
+            let senders = match &part.catch_up {
+                Some(CatchUp::Reduced { from }) => std::slice::from_ref(from),
+                Some(CatchUp::State { from }) => from,
+                None => &[],
+            };
+            senders.iter().map(move |from| (*from, to))
+        });
+    let moves = plan.moves.iter().map(|segment| (segment.from, segment.to));
+    let transfers = catch_ups.chain(moves);
+    let pairs = transfers.flat_map(|(from, to)| [(from, to), (to, from)]);
+    pairs
+        .filter_map(|(one, other)| (one == rank).then_some(other))
+        .collect()
+}
+
 impl<P: Process> Rendezvous<P> {
     /// Whether this rank must receive data before it can compute.
     pub(crate) fn needs_transfer(&self) -> bool {
@@ -129,7 +161,10 @@ impl<P: Process> Rendezvous<P> {
         let peers = wait_for(process, |control| control.peers(generation)).await?;
         let addresses = convert::addresses(&peers).map_err(|error| fatal(&error))?;
         let has_state = self.need.is_none();
-        let mut links = self.connector.connect(addresses, has_state).await?;
+        let mut links = self
+            .connector
+            .connect(addresses, self.direct_peers, has_state)
+            .await?;
         let exchange = Exchange {
             process,
             generation,

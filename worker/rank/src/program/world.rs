@@ -10,9 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use muster_cluster::ids::RankId;
 use muster_collective::tcp;
-use muster_collective::{Error as CollectiveError, Group, Revoker};
+use muster_collective::{DirectPeers, Error as CollectiveError, Group, Revoker, TopologyOptions};
 use muster_program::environment::Framework;
 use muster_program::failure::{describe, log_length, log_since};
 use muster_program::keeper::ExitReason;
@@ -123,7 +122,7 @@ impl ProgramRunner<'_> {
     ) -> Result<Group, RankError> {
         let group = tcp::connect(
             &self.listener,
-            membership(assignment),
+            TopologyOptions::new(membership(assignment), DirectPeers::Only([].into())),
             addresses,
             token(assignment)?,
             Duration::from_millis(assignment.detect_ms.max(1)),
@@ -283,17 +282,18 @@ impl PeerMonitor {
         group.close_in_background();
     }
 
-    /// Whether the store has been used. Rank 0 observes this and notifies the other ranks.
+    /// Whether the store has been used. Rank 0 observes this, and each rank notifies its children in the topology.
     fn poll_store(&self, group: &mut Group) -> bool {
-        let Some(store) = &self.store else {
-            return group.recv(RankId(0), Duration::ZERO).is_ok();
+        let was_used = match (&self.store, group.topology().parent()) {
+            (Some(store), _) => store.was_used() || self.pmi.as_ref().is_some_and(Pmi::was_used),
+            (None, parent) => parent.is_some_and(|rank| group.recv(rank, Duration::ZERO).is_ok()),
         };
-        if !store.was_used() && !self.pmi.as_ref().is_some_and(Pmi::was_used) {
+        if !was_used {
             return false;
         }
-        for rank in 1..group.membership().size {
+        for child in group.topology().children() {
             // A lost rank is detected at the next poll.
-            let _ = group.send(RankId(rank), vec![1], POLL_INTERVAL);
+            let _ = group.send(child, vec![1], POLL_INTERVAL);
         }
         true
     }

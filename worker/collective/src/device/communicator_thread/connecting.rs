@@ -48,7 +48,7 @@ fn exchange_results(
     let remaining = deadline.map_or(Duration::MAX, |deadline| {
         deadline.saturating_duration_since(Instant::now())
     });
-    let replies = group.all_gather(encoded, remaining)?;
+    let replies = group.all_gather_eagerly(encoded, remaining)?;
     for (rank, reply) in group.membership().ranks().zip(&replies) {
         if let Some((_, detail)) = reply.split_first() {
             let detail = String::from_utf8_lossy(detail);

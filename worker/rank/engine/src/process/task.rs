@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use muster_cluster::ids::RankId;
 use muster_cluster::state::CatchUp;
+use muster_collective::DirectPeers;
 use muster_proto::v1;
 use muster_trainer::Snapshot;
 use muster_trainer::checkpoint::{FileKind, Meta};
@@ -37,6 +38,8 @@ impl<P: Process> Task<P> {
 pub struct Rendezvous<P: Process> {
     pub(crate) generation: u64,
     pub(crate) connector: P::Connector,
+    /// The ranks with which this one exchanges point-to-point messages in the new world.
+    pub(crate) direct_peers: DirectPeers,
     pub(crate) outgoing: Vec<(RankId, OutgoingTransfer)>,
     pub(crate) last: Option<Arc<AppliedStep>>,
     /// The records to send to joining ranks.
