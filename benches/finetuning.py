@@ -120,10 +120,10 @@ def measure_pause(case: Case) -> dict[str, float]:
     """Kill the second rank's program after a backward pass. A pause is the time that a step takes beyond the usual."""
     result = run(case, "muster", kills=True)
     before = range(WARM_UP_STEPS + 1, KILL_AT_STEP)
-    usual = statistics.median(result.step_s[step] for step in before)
+    typical = statistics.median(result.step_s[step] for step in before)
     compute = statistics.median(result.compute_s[step] for step in before)
-    pause = result.step_s[KILL_AT_STEP] - usual
-    later = max(seconds for step, seconds in result.step_s.items() if step > KILL_AT_STEP) - usual
+    pause = result.step_s[KILL_AT_STEP] - typical
+    later = max(seconds for step, seconds in result.step_s.items() if step > KILL_AT_STEP) - typical
     return {
         "pause s": pause,
         "lost compute s": compute,

@@ -51,12 +51,12 @@ def column(events: list[Event], kind: str, field: str) -> list[Any]:
     return [event[field] for event in events if event["event"] == kind]
 
 
-def draw(calm: list[Event], killed: list[Event], path: str) -> None:
+def draw(baseline: list[Event], killed: list[Event], path: str) -> None:
     plt.rcParams.update({"svg.fonttype": "none", "font.size": 11, "axes.spines.top": False, "axes.spines.right": False})
     figure, (loss, ranks) = plt.subplots(2, sharex=True, figsize=(8.4, 3.9), height_ratios=(4, 1), layout="constrained")
     steps = column(killed, "step", "step")
     curves = (
-        (calm, "1 rank, undisturbed", "#b9cde5", 5.0),
+        (baseline, "1 rank, undisturbed", "#b9cde5", 5.0),
         (killed, f"{NUM_RANKS} ranks, {len(column(killed, 'lost', 'rank'))} kills", "#12355b", 0.9),
     )
     for events, label, color, width in curves:
@@ -83,11 +83,11 @@ def draw(calm: list[Event], killed: list[Event], path: str) -> None:
 
 
 def main(muster: str, path: str) -> None:
-    calm, killed = train(muster, 1, range(0)), train(muster, NUM_RANKS, KILL_STEPS)
+    baseline, killed = train(muster, 1, range(0)), train(muster, NUM_RANKS, KILL_STEPS)
     for kind, field in (("step", "step"), ("step", "loss"), ("finished", "arena_hash")):
-        if column(calm, kind, field) != column(killed, kind, field):
+        if column(baseline, kind, field) != column(killed, kind, field):
             raise SystemExit(f"the runs differ in {field}")
-    draw(calm, killed, path)
+    draw(baseline, killed, path)
 
 
 if __name__ == "__main__":

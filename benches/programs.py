@@ -91,9 +91,9 @@ def with_ddp(name: str) -> None:
     dist.destroy_process_group()
 
 
-def measure(muster: str, name: str, which: str) -> float:
-    shards = ["--shards", "2", "--fresh"] if which == "muster" else []
-    command = [muster, "run", "--nproc", "2", *shards, "--", sys.executable, __file__, which, name]
+def measure(muster: str, name: str, variant: str) -> float:
+    shards = ["--shards", "2", "--fresh"] if variant == "muster" else []
+    command = [muster, "run", "--nproc", "2", *shards, "--", sys.executable, __file__, variant, name]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     return max(float(line.split()[-1]) for line in output.splitlines() if " step " in line and "[" in line)
 

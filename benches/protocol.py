@@ -27,13 +27,13 @@ def program() -> None:
         "num_samples": 8,
     }
     rank = create_host(hello, 1, 16, 48)
-    answer, step, times = rank.ask(0, Status()), 0, [time.perf_counter()]
-    while answer.action == COMPUTE:
-        while answer.action == COMPUTE:
-            answer = rank.ask(step, ShardResult(answer.shard, 1, bytes(32)))
-        assert answer.action == UPDATE, answer
+    reply, step, times = rank.request(0, Status()), 0, [time.perf_counter()]
+    while reply.action == COMPUTE:
+        while reply.action == COMPUTE:
+            reply = rank.request(step, ShardResult(reply.shard, 1, bytes(32)))
+        assert reply.action == UPDATE, reply
         step += 1
-        answer = rank.ask(step, Status())
+        reply = rank.request(step, Status())
         times.append(time.perf_counter())
     steps = [after - before for before, after in zip(times[WARM_UP_STEPS:], times[WARM_UP_STEPS + 1 :], strict=False)]
     print("ms per step:", round(statistics.median(steps) * 1e3, 3), flush=True)

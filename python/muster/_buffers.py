@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 # The dtypes that float32 cannot hold exactly.
-_WIDE = (torch.int32, torch.int64, torch.float64)
+_WIDE_DTYPES = (torch.int32, torch.int64, torch.float64)
 
 
 class Buffers:
@@ -58,7 +58,7 @@ class Buffers:
         self.reclaim()
         return [buffer.clone() for buffer in self._tensors]
 
-    def contribute(self, before: Sequence[Tensor], outputs: Sequence[Tensor]) -> list[int]:
+    def write_contribution(self, before: Sequence[Tensor], outputs: Sequence[Tensor]) -> list[int]:
         """Write a shard's results to ``outputs``, restore the buffers, and return the indices of those that changed."""
         self.reclaim()
         changed = []
@@ -70,7 +70,7 @@ class Buffers:
                 output.zero_()
             else:
                 # A difference is small enough for float32 even if the value is not.
-                output.copy_(buffer - old if buffer.dtype in _WIDE else buffer)
+                output.copy_(buffer - old if buffer.dtype in _WIDE_DTYPES else buffer)
             if is_changed:
                 changed.append(index)
                 buffer.copy_(old)
@@ -81,9 +81,9 @@ class Buffers:
         for index in changed:
             buffer, mean = self._tensors[index], means[index]
             if share != 1:
-                unchanged = 0 if buffer.dtype in _WIDE else buffer.to(mean)
+                unchanged = 0 if buffer.dtype in _WIDE_DTYPES else buffer.to(mean)
                 mean = unchanged + (mean - unchanged) / share
-            if buffer.dtype in _WIDE:
+            if buffer.dtype in _WIDE_DTYPES:
                 buffer.add_((mean if buffer.is_floating_point() else mean.round()).to(buffer))
             else:
                 buffer.copy_(mean)
@@ -111,4 +111,4 @@ def fits_float32(tensor: Tensor) -> bool:
     """Return whether a tensor can be stored as float32 without rounding."""
     if tensor.is_complex():
         return False
-    return tensor.dtype not in _WIDE or torch.equal(tensor.float().to(tensor.dtype), tensor)
+    return tensor.dtype not in _WIDE_DTYPES or torch.equal(tensor.float().to(tensor.dtype), tensor)

@@ -22,7 +22,7 @@ _WRAPPED_LISTS = ("datasets", "ex_iterables")
 
 
 @dataclass(frozen=True)
-class Place:
+class BatchPosition:
     """The position of a batch in the data. A value is None if it is known only after all shards have been read."""
 
     epoch: int
@@ -76,10 +76,10 @@ class Samples(IndexedDataset):
         self.batch_size = batch_size
         self._orders: dict[int, list[int]] = {}
 
-    def place(self, step: int) -> Place:
+    def batch_position(self, step: int) -> BatchPosition:
         """Return the position of a step. It belongs to the epoch of its first sample."""
         epoch, offset = divmod(step * self.batch_size, self.length)
-        return Place(epoch, offset // self.batch_size, offset + self.batch_size >= self.length, self.batch_size)
+        return BatchPosition(epoch, offset // self.batch_size, offset + self.batch_size >= self.length, self.batch_size)
 
     def indices(self, step: int, shard: int, num_shards: int) -> list[int]:
         """Return the sample indices of a shard. Steps take consecutive samples, and may span epoch boundaries."""
@@ -133,16 +133,16 @@ def read_sample(dataset: Any, index: Any) -> Any:
         raise RuntimeError(f"cannot read sample {index} of {name}: {type(error).__name__}: {error}") from error
 
 
-def share_of(length: int, number: int, count: int) -> slice:
+def even_slice(length: int, number: int, count: int) -> slice:
     """Return one of ``count`` consecutive parts of a sequence, whose lengths differ by at most 1."""
     return slice(length * number // count, length * (number + 1) // count)
 
 
-def shard_of(length: int, shard: int, num_shards: int, full_length: int | None) -> slice:
+def shard_slice(length: int, shard: int, num_shards: int, full_length: int | None) -> slice:
     """Return a shard of a batch. BatchNorm needs two samples, so a short batch may leave shards empty."""
     if full_length and full_length >= 2 * num_shards:
         num_shards = min(num_shards, max(1, length // 2))
-    return share_of(length, shard, num_shards) if shard < num_shards else slice(0, 0)
+    return even_slice(length, shard, num_shards) if shard < num_shards else slice(0, 0)
 
 
 def count_samples(batch: Any) -> int | None:
@@ -155,7 +155,7 @@ def count_samples(batch: Any) -> int | None:
     return next((count for count in map(count_samples, parts) if count is not None), None)
 
 
-def with_wrapped(source: Any) -> list[Any]:
+def unwrap_all(source: Any) -> list[Any]:
     """Return a loader, sampler or dataset, followed by all those that it wraps."""
     found, seen = [source], {id(source)}
     for outer in found:
@@ -171,7 +171,7 @@ def with_wrapped(source: Any) -> list[Any]:
 def set_epoch(source: Any, epoch: int) -> None:
     """Call ``set_epoch`` on a loader, sampler or dataset, and on those that it wraps."""
     # The outermost object comes last, because it may pass another number on.
-    for part in reversed(with_wrapped(source)):
+    for part in reversed(unwrap_all(source)):
         if hasattr(part, "set_epoch"):
             part.set_epoch(epoch)
 

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from muster._data import IndexedDataset, count_samples
 from muster._loader import Batches
 from muster._rank import ShardResult
-from muster._results import Results, concatenate, means, to_exchanged
+from muster._results import Results, concatenate, means, to_transferable
 from muster._serialize import dumps, loads
 
 Measure = Callable[[Any], Mapping[str, Any]]
@@ -58,7 +58,7 @@ class DatasetEvaluator:
         weight = len(positions) if is_batched else count_samples(batch) or 1
         outputs = self._measure(batch)
         if self.compute_metrics is not None:
-            return weight, {name: to_exchanged(name, value, allow_list=True) for name, value in outputs.items()}
+            return weight, {name: to_transferable(name, value, allow_list=True) for name, value in outputs.items()}
         for name, value in outputs.items():
             if isinstance(value, torch.Tensor) and value.numel() != 1:
                 raise ValueError(

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from muster._export import write
 from muster._monitor import Warnings
-from muster._rank import FINISH, LOAD_STATE, UPDATE, Answer
+from muster._rank import FINISH, LOAD_STATE, UPDATE, Reply
 from muster._state import State
 
 
@@ -16,7 +16,7 @@ class FirstRank:
         self._state, self._warnings = state, warnings
         self.is_first = warnings.is_printing = os.environ.get("MUSTER_IS_FIRST") != "0"
         self.callbacks: list[Callable[[], None]] = []
-        self._has_called_back = False
+        self._has_run_callbacks = False
         # The files that the first rank exported since the last update, with the versions of the parameters.
         self._exports: dict[str, list[int]] = {}
 
@@ -27,22 +27,22 @@ class FirstRank:
         else:
             self._exports[os.path.abspath(path)] = self._versions()
 
-    def on_answer(self, answer: Answer) -> None:
-        """Take over the first rank's duties if the host says so. Call this before carrying out the answer."""
-        self.is_first = self._warnings.is_printing = answer.is_first
-        is_acting = answer.is_first and answer.action != LOAD_STATE
-        if is_acting or answer.action in (UPDATE, LOAD_STATE, FINISH):
+    def on_reply(self, reply: Reply) -> None:
+        """Take over the first rank's duties if the reply assigns them. Call this before carrying out the reply."""
+        self.is_first = self._warnings.is_printing = reply.is_first
+        is_active = reply.is_first and reply.action != LOAD_STATE
+        if is_active or reply.action in (UPDATE, LOAD_STATE, FINISH):
             exports, self._exports = self._exports, {}
-            for path, versions in exports.items() if is_acting else ():
+            for path, versions in exports.items() if is_active else ():
                 if versions == self._versions():
                     self.export(path)
                 else:
                     problem = f"the first rank failed, and may not have exported {path} in the last step"
                     self._warnings.warn(path, problem)
-        if is_acting and not self._has_called_back:
+        if is_active and not self._has_run_callbacks:
             for callback in self.callbacks:
                 callback()
-        self._has_called_back = is_acting
+        self._has_run_callbacks = is_active
 
     def _versions(self) -> list[int]:
         return [parameter._version for _, parameter in self._state.parameters]

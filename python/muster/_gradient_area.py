@@ -75,9 +75,9 @@ class GradientArea:
         if math.isfinite(sum(float((block if factor == 1 else block.mul_(factor)).sum()) for block in self._blocks)):
             return ""
         for (name, _), view in zip(self._named, self.views, strict=True):
-            is_bad = ~view.isfinite().flatten()
-            if is_bad.any():
-                element = int(is_bad.byte().argmax())
+            is_not_finite = ~view.isfinite().flatten()
+            if is_not_finite.any():
+                element = int(is_not_finite.byte().argmax())
                 return f"{str(float(view.flatten()[element])).replace('nan', 'NaN')} in {name}, element {element}"
         return ""
 

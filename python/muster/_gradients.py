@@ -34,9 +34,9 @@ class NotFinite:
         """Return the error that stops a run at ``step``."""
         cause = f"the sum of the shards' gradients overflows ({self.description})"
         if self.shard is not None:
-            more = " ..." if len(self.rows) > _MAX_LISTED_SAMPLES else ""
+            ellipsis = " ..." if len(self.rows) > _MAX_LISTED_SAMPLES else ""
             samples = (
-                f"its samples are {self.rows[:_MAX_LISTED_SAMPLES]}{more} of the dataset, and " if self.rows else ""
+                f"its samples are {self.rows[:_MAX_LISTED_SAMPLES]}{ellipsis} of the dataset, and " if self.rows else ""
             )
             cause = (
                 f"the gradient of shard {self.shard} is not finite ({self.description}); {samples}{self.num_others}"
@@ -71,7 +71,7 @@ class Gradients:
         # A parameter that was updated without a gradient that a plain loop would have accumulated.
         self.discarded: str | None = None
         # A parameter that is skipped in this step, although a plain loop would give it a gradient of zeros.
-        self.resting: str | None = None
+        self.skipped_name: str | None = None
         self.num_optimizer_steps = 0
         self._scale = 1.0
         self.not_finite: NotFinite | None = None
@@ -93,8 +93,8 @@ class Gradients:
             else:
                 parameter.grad = None
 
-    def contribute(self, results: Results, unit: float, is_first: bool, is_last: bool) -> None:
-        """Move a micro-batch's gradient, times its weight in multiples of ``unit``, to the shared memory.
+    def write_contribution(self, results: Results, unit_weight: float, is_first: bool, is_last: bool) -> None:
+        """Move a micro-batch's gradient, times its weight in multiples of ``unit_weight``, to the shared memory.
 
         The micro-batches of a shard are added up.
         """
@@ -108,7 +108,7 @@ class Gradients:
             if not parameter.requires_grad:
                 results.frozen.append(index)
             parameter.grad = None
-        factor = results.weight / unit
+        factor = results.weight / unit_weight
         if is_first:
             self.area.store(gradients)
         else:
@@ -120,12 +120,12 @@ class Gradients:
             results.not_finite = description if needs_check else ""
 
     def receive(
-        self, shards: Sequence[Sequence[Results]], unit: float, step: int, rows: Callable[[int], list[int]]
+        self, shards: Sequence[Sequence[Results]], unit_weight: float, step: int, rows: Callable[[int], list[int]]
     ) -> None:
         """Set each ``.grad`` from the mean in the shared memory. ``rows`` returns the samples of a shard."""
         results = [result for shard in shards for result in shard if result.num_samples] or shards[0]
         total_weight = math.fsum(result.weight for result in results)
-        self._step, self._scale = step, unit * len(shards) / total_weight if total_weight else 1.0
+        self._step, self._scale = step, unit_weight * len(shards) / total_weight if total_weight else 1.0
         in_sum = self.area.scale_and_check(self._scale)
         affected = [number for number, shard in enumerate(shards) if shard[-1].not_finite]
         if affected:
@@ -136,7 +136,7 @@ class Gradients:
         # As in a plain loop, optimizers skip a parameter without a gradient: no momentum or weight decay applies.
         unused = set.intersection(*(set(result.without_gradient) for result in results))
         if self._zeroes_gradients and unused & self._had_gradient:
-            self.resting = self._named[min(unused & self._had_gradient)][0]
+            self.skipped_name = self._named[min(unused & self._had_gradient)][0]
         self._had_gradient |= set(range(len(self._parameters))) - unused
         frozen = set(results[-1].frozen)
         is_skipped = self.skips_update()

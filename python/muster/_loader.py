@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from muster._data import Place, read_sample, set_epoch, shard_of, share_of, single_threaded, with_wrapped
+from muster._data import BatchPosition, even_slice, read_sample, set_epoch, shard_slice, single_threaded, unwrap_all
 from muster._random import seed_for
 
 
@@ -42,7 +42,7 @@ class Batches:
         self.loader, self.seed = loader, seed
         self._is_batched = loader.batch_sampler is not None
         self._sampler: Any = loader.batch_sampler if self._is_batched else loader.sampler
-        self._samplers = with_wrapped(self._sampler)
+        self._samplers = unwrap_all(self._sampler)
         if distributed := next((each for each in self._samplers if isinstance(each, DistributedSampler)), None):
             raise TypeError(
                 f"{type(distributed).__name__} gives each rank its own samples, but Muster divides every batch among"
@@ -93,7 +93,7 @@ class Batches:
         with single_threaded():
             if self._is_batched and getattr(dataset, "__getitems__", None):
                 seed_for(self.seed, *positions[0])
-                samples = _read_together(dataset, [indices[offset] for _, offset in positions])
+                samples = _read_batch(dataset, [indices[offset] for _, offset in positions])
             else:
                 for epoch, offset in positions:
                     seed_for(self.seed, epoch, offset)
@@ -113,7 +113,9 @@ class Batches:
             set_epoch(self._sampler, number)
             # One more batch than expected reveals a sampler that is longer than it claims.
             batches = islice(self._sampler, self._num_batches + (self._num_batches == self._lengths[0]))
-            epoch = Epoch([_plain(index) for index in (batch if self._is_batched else [batch])] for batch in batches)
+            epoch = Epoch(
+                [_to_builtin(index) for index in (batch if self._is_batched else [batch])] for batch in batches
+            )
         if (found := len(epoch.starts) - 1) != self._num_batches:
             count = found if found < self._num_batches else "more"
             raise _length_error(f"{self._num_batches} batches", f"{count} in epoch {number + 1}")
@@ -130,10 +132,10 @@ class LoaderPlan:
         self.read_at = batches.read_at
         self._epoch: int | None = None
 
-    def place(self, step: int) -> Place:
+    def batch_position(self, step: int) -> BatchPosition:
         """Return the position of a step in its epoch."""
         epoch, index = divmod(step, self.steps_per_epoch)
-        return Place(epoch, index, index + 1 == self.steps_per_epoch, sum(map(len, self.offsets(step))))
+        return BatchPosition(epoch, index, index + 1 == self.steps_per_epoch, sum(map(len, self.offsets(step))))
 
     def select(self, step: int) -> None:
         """Prepare the dataset for reading a step."""
@@ -153,27 +155,27 @@ class LoaderPlan:
         starts = self._epoch_of(step).starts[first : first + self._accumulate + 1]
         return [range(start, stop) for start, stop in pairwise(starts)]
 
-    def divide(self, step: int, shard: int, num_shards: int) -> list[range]:
+    def split_offsets(self, step: int, shard: int, num_shards: int) -> list[range]:
         """Return a shard's offsets, grouped by batch: the samples of different batches may not fit together."""
         batches = self.offsets(step)
         if self._keep_whole and num_shards <= self._accumulate:
-            return batches[share_of(len(batches), shard, num_shards)]
-        whole, full_length = (
+            return batches[even_slice(len(batches), shard, num_shards)]
+        batch_offsets, full_length = (
             range(batches[0].start, batches[-1].stop),
             self._accumulate * self._epoch_of(step).starts[1],
         )
-        own = whole[shard_of(len(whole), shard, num_shards, full_length)]
-        return [range(max(batch.start, own.start), min(batch.stop, own.stop)) for batch in batches]
+        shard_offsets = batch_offsets[shard_slice(len(batch_offsets), shard, num_shards, full_length)]
+        return [range(max(batch.start, shard_offsets.start), min(batch.stop, shard_offsets.stop)) for batch in batches]
 
     def parts(self, step: int, shard: int, num_shards: int) -> list[list[tuple[int, int]]]:
-        """Return the ``(epoch, offset)`` pairs of each group of :meth:`divide` that has samples."""
+        """Return the ``(epoch, offset)`` pairs of each group of :meth:`split_offsets` that has samples."""
         epoch = step // self.steps_per_epoch
-        return [[(epoch, offset) for offset in part] for part in self.divide(step, shard, num_shards) if part]
+        return [[(epoch, offset) for offset in part] for part in self.split_offsets(step, shard, num_shards) if part]
 
     def indices(self, step: int, shard: int, num_shards: int) -> list[Any]:
         """Return the dataset indices of a shard."""
         indices = self._epoch_of(step).indices
-        return [indices[offset] for part in self.divide(step, shard, num_shards) for offset in part]
+        return [indices[offset] for part in self.split_offsets(step, shard, num_shards) for offset in part]
 
     def _epoch_of(self, step: int) -> Epoch:
         return self.batches.epoch(step // self.steps_per_epoch)
@@ -187,7 +189,7 @@ def initialize_worker(loader: DataLoader[Any], number: int, num_workers: int) ->
 
 
 @contextmanager
-def as_only_worker(loader: DataLoader[Any]) -> Iterator[None]:
+def single_worker_info(loader: DataLoader[Any]) -> Iterator[None]:
     """Make ``get_worker_info()`` describe this process as the loader's only worker, if it is meant to have workers."""
     previous = torch.utils.data.get_worker_info()
     if loader.num_workers:
@@ -203,7 +205,7 @@ def _set_worker_info(loader: DataLoader[Any], number: int, num_workers: int) -> 
     worker._worker_info = worker.WorkerInfo(id=number, num_workers=num_workers, seed=0, dataset=loader.dataset)
 
 
-def _read_together(dataset: Any, indices: list[Any]) -> Any:
+def _read_batch(dataset: Any, indices: list[Any]) -> Any:
     try:
         return dataset.__getitems__(indices)
     except Exception as error:
@@ -218,7 +220,7 @@ def _length(value: Any) -> int | None:
         return None
 
 
-def _plain(index: Any) -> Any:
+def _to_builtin(index: Any) -> Any:
     """Convert an index from a tensor or NumPy type, whose ``repr`` is abbreviated and differs between versions."""
     return index.tolist() if hasattr(index, "tolist") else index
 

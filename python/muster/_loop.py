@@ -24,8 +24,8 @@ from muster._rank import (
     EVALUATED,
     FINISH,
     LOAD_STATE,
-    Answer,
     Host,
+    Reply,
     ShardResult,
     Status,
     create_host,
@@ -130,16 +130,16 @@ class OuterLoop:
             variables, first_step = LoopVariables(caller), None
             # A phase ends without a request, so the code before the next loop is part of its last update.
             while schedule.number == number and not schedule.may_begin_next_phase(self.step):
-                answer = self._ask(self._status(**self._status_fields))
+                reply = self._request(self._status(**self._status_fields))
                 self._status_fields = {}
-                if answer.action == LOAD_STATE:
+                if reply.action == LOAD_STATE:
                     continue
-                if answer.action == FINISH:
+                if reply.action == FINISH:
                     self._finish()
                     return
                 self._print_notices()
                 first_step = self.step if first_step is None else first_step
-                step._begin(answer)
+                step._begin(reply)
                 step._monitor.watch()
                 self._is_counted = False
                 # Random numbers drawn before the inner loop must also be the same on every rank.
@@ -288,41 +288,41 @@ class OuterLoop:
         key = (self._run_seed * 1_000_003 + step) * 1_000_003 + shard + micro_batch * 2_654_435_761
         seed(key % (1 << 62))
 
-    def _report_shard(self, result: ShardResult) -> Answer:
+    def _report_shard(self, result: ShardResult) -> Reply:
         """Report a shard, and return the next action for the inner loop."""
         assert self._current is not None
-        answer = self._ask(result)
-        while answer.action == LOAD_STATE:
-            answer = self._ask(self._status())
+        reply = self._request(result)
+        while reply.action == LOAD_STATE:
+            reply = self._request(self._status())
             self._current._seek()
-        return answer
+        return reply
 
-    def _ask(self, done: ShardResult | Status) -> Answer:
+    def _request(self, result: ShardResult | Status) -> Reply:
         """Return the next action for the training loop, after any evaluation. `LOAD_STATE` is already carried out."""
         assert self._host is not None
         while True:
-            answer = self._host.ask(self.step, done)
-            self._first_rank.on_answer(answer)
-            if answer.action in (EVALUATE, COMBINE):
-                done = self._evaluate(answer, self._host.num_shards)
-            elif answer.action == EVALUATED:
-                self._finish_evaluation(answer.metrics)
-                done = self._status()
+            reply = self._host.request(self.step, result)
+            self._first_rank.on_reply(reply)
+            if reply.action in (EVALUATE, COMBINE):
+                result = self._evaluate(reply, self._host.num_shards)
+            elif reply.action == EVALUATED:
+                self._finish_evaluation(reply.metrics)
+                result = self._status()
             else:
-                if answer.action == LOAD_STATE:
-                    self.step, self._is_stopping = answer.step, False
+                if reply.action == LOAD_STATE:
+                    self.step, self._is_stopping = reply.step, False
                     self._state.load()
                     self._schedule.check_position(self.step)
-                return answer
+                return reply
 
-    def _evaluate(self, answer: Answer, num_shards: int) -> ShardResult:
+    def _evaluate(self, reply: Reply, num_shards: int) -> ShardResult:
         evaluation = self._evaluation
         assert evaluation is not None and self._host is not None
-        self._seed(num_shards + 1 + answer.shard)
-        if answer.action == EVALUATE:
+        self._seed(num_shards + 1 + reply.shard)
+        if reply.action == EVALUATE:
             with self._state.protecting_parameters(self._host.memory_file):
-                return evaluation.chunk(answer.shard, self._state.modules)
-        metrics, evaluator = evaluation.combine(answer.payloads), evaluation.evaluator
+                return evaluation.chunk(reply.shard, self._state.modules)
+        metrics, evaluator = evaluation.combine(reply.payloads), evaluation.evaluator
         if isinstance(evaluator, DatasetEvaluator) and evaluator.compute_metrics is None and evaluator.num_chunks > 1:
             self._warnings.check_metric_names(metrics, "pass compute_metrics to run.evaluate")
         return ShardResult(0, metrics=metrics)

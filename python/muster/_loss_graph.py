@@ -116,15 +116,15 @@ class Loss:
         # Only sizes are read here: reading a saved tensor would repeat a checkpointed forward pass.
         left, right = _sizes(node, "self"), _sizes(node, "mat2")
         if kind == "Mm" and left and right:
-            is_across = len(inputs) == 2 and ((left[0] == right[1] and left[0] % size == 0) or left[1] == size)
+            is_across_samples = len(inputs) == 2 and ((left[0] == right[1] and left[0] % size == 0) or left[1] == size)
         elif kind in ("Mean", "Sum", "Var", "Std"):
-            is_across = _saved(node, "dim") == (0,) and (not left or (len(left) > 1 and left[0] == size))
+            is_across_samples = _saved(node, "dim") == (0,) and (not left or (len(left) > 1 and left[0] == size))
         elif kind.endswith("BatchNorm"):
             # Instance normalization uses the same operation, on a view that has one sample.
             return bool(_saved(node, "training")) and _kind(node.next_functions[0][0]) != "View"
         else:
-            is_across = kind == "Pdist" or (kind in ("Cdist", "EuclideanDist") and len(inputs) == 2)
-        return is_across and all(map(reads_samples, inputs))
+            is_across_samples = kind == "Pdist" or (kind in ("Cdist", "EuclideanDist") and len(inputs) == 2)
+        return is_across_samples and all(map(reads_samples, inputs))
 
 
 def reads_samples(root: Node) -> bool:

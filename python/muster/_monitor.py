@@ -141,25 +141,25 @@ class Monitor:
         found = self._module_findings() if self._is_first_shard else {}
         self._is_first_shard = False
         results.denominators = loss.denominators
-        alone = f"a micro-batch of {self._num_samples} instead of the batch of {self._batch_size}"
+        subset = f"a micro-batch of {self._num_samples} instead of the batch of {self._batch_size}"
         is_weight = [
             any(math.isclose(divisor, results.weight, rel_tol=1e-4) for divisor in divisors)
             for divisors in loss.suspect_divisors
         ]
         if results.weight and not all(is_weight):
             found["sum"] = (
-                f"the loss is a sum over {alone}, and gradients are averaged over micro-batches, so they are smaller"
+                f"the loss is a sum over {subset}, and gradients are averaged over micro-batches, so they are smaller"
                 " than in a plain loop; divide the sum by the size of the micro-batch"
             )
         if loss.nonlinear:
             found["nonlinear"] = (
-                f"the loss is not a mean over samples: it applies {loss.nonlinear} to {alone}, so results depend on the"
-                " number of shards; use a mean of per-sample losses, or one shard"
+                f"the loss is not a mean over samples: it applies {loss.nonlinear} to {subset}, so results depend on"
+                " the number of shards; use a mean of per-sample losses, or one shard"
             )
         if loss.mixing and not (loss.mixing.endswith("BatchNorm") and self._batch_norms):
             found["mixing"] = (
                 f"the loss seems to combine different samples ({loss.mixing}), as in-batch negatives do, but sees only"
-                f" {alone}, so results depend on the number of shards; use fewer shards"
+                f" {subset}, so results depend on the number of shards; use fewer shards"
             )
         unexpected = [index for index in results.changed_buffers if index not in self._expected_buffers]
         if unexpected and self._is_sharded:

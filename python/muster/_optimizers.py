@@ -17,7 +17,7 @@ from muster._weights import HalfWeight, Weight
 UNFREEZE_ADVICE = "declare it with muster.Run(..., unfreeze=[module or parameter]), so that memory is reserved for it"
 
 # The values in an optimizer's state that are not tensors, by the index of their parameter.
-Numbers = dict[int, dict[str, Any]]
+ScalarState = dict[int, dict[str, Any]]
 
 
 class OptimizerState:
@@ -45,13 +45,13 @@ class OptimizerState:
         self._initial_groups = self._group_ids()
         self.num_initial_groups = len(self._initial_groups)
         # The position and the place in the memory of each slot, by the `id` of its parameter and by its key.
-        self._places: dict[int, dict[str, tuple[int, Tensor]]] = {}
+        self._slots_by_parameter: dict[int, dict[str, tuple[int, Tensor]]] = {}
         self._is_attached = False
         self.is_present = bytes(len(self.slots))
         """Whether each slot had a value at the last save."""
-        self.numbers: Numbers = {}
+        self.numbers: ScalarState = {}
         if type(optimizer) in (Adam, AdamW) or any(isinstance(weight, HalfWeight) for weight in weights):
-            _wrap(optimizer, "step", self._stepping)
+            _wrap(optimizer, "step", self._step_context)
             _wrap(optimizer, "load_state_dict", self._using_masters)
 
     def parameter_indices(self) -> list[int]:
@@ -80,9 +80,9 @@ class OptimizerState:
 
     def attach(self, views: Sequence[Tensor]) -> None:
         """Use ``views`` as the places of the slots."""
-        self._places, self._is_attached = {}, True
+        self._slots_by_parameter, self._is_attached = {}, True
         for position, (slot, view) in enumerate(zip(self.slots, views, strict=True)):
-            self._places.setdefault(id(slot.parameter), {})[slot.key] = position, view
+            self._slots_by_parameter.setdefault(id(slot.parameter), {})[slot.key] = position, view
 
     def save(self) -> None:
         """Move the tensors to the memory, and update :attr:`is_present` and :attr:`numbers`."""
@@ -90,9 +90,9 @@ class OptimizerState:
         for parameter, state in self.optimizer.state.items():
             if (index := self._indices.get(id(parameter))) is None:
                 continue
-            places, others = self._places.get(id(parameter), {}), []
+            parameter_slots, others = self._slots_by_parameter.get(id(parameter), {}), []
             for key, value in state.items():
-                position, view = places.get(key, (-1, None))
+                position, view = parameter_slots.get(key, (-1, None))
                 if view is not None and value is view:
                     is_present[position] = True
                 elif not torch.is_tensor(value):
@@ -114,7 +114,7 @@ class OptimizerState:
         self.is_present, self.numbers, self._is_attached = bytes(is_present), dict(sorted(numbers.items())), True
 
     def load(
-        self, is_present: Sequence[int], numbers: Numbers, groups: Sequence[dict[str, Any]], added: list[list[int]]
+        self, is_present: Sequence[int], numbers: ScalarState, groups: Sequence[dict[str, Any]], added: list[list[int]]
     ) -> None:
         """Reverse :meth:`save`, given the settings of all ``groups`` and the result of :meth:`added_groups`."""
         optimizer = self.optimizer
@@ -122,7 +122,7 @@ class OptimizerState:
         optimizer.state.clear()
         for (parameter, key, device, *_), has_value in zip(self.slots, is_present, strict=True):
             if has_value:
-                _, view = self._places[id(parameter)][key]
+                _, view = self._slots_by_parameter[id(parameter)][key]
                 optimizer.state[parameter][key] = view.to(device, copy=True) if is_on_device(device) else view
         for index, values in numbers.items():
             optimizer.state[self._weights[index].parameter].update(values)
@@ -137,7 +137,7 @@ class OptimizerState:
         self._is_attached = False
         for (parameter, key, *_), copy in zip(self.slots, private, strict=True):
             state = self.optimizer.state.get(parameter, {})
-            if state.get(key) is self._places[id(parameter)][key][1]:
+            if state.get(key) is self._slots_by_parameter[id(parameter)][key][1]:
                 state[key] = copy
 
     def _group_ids(self) -> list[list[int]]:
@@ -154,7 +154,7 @@ class OptimizerState:
                 stack.enter_context(weight.as_master())
             yield
 
-    def _stepping(self) -> AbstractContextManager[None]:
+    def _step_context(self) -> AbstractContextManager[None]:
         if self._is_attached and type(self.optimizer) in (Adam, AdamW) and not all(self.is_present):
             self._create_moments()
         return self._using_masters()
@@ -165,11 +165,11 @@ class OptimizerState:
             for parameter in group["params"]:
                 if parameter.grad is None or self.optimizer.state.get(parameter) or is_on_device(parameter.device):
                     continue
-                places = self._places.get(id(parameter), {})
+                parameter_slots = self._slots_by_parameter.get(id(parameter), {})
                 # The saved state must stay intact, because this step may still be refused.
-                is_free = not any(self.is_present[position] for position, _ in places.values())
-                if places and is_free and bool(group["amsgrad"]) == ("max_exp_avg_sq" in places):
-                    self.optimizer.state[parameter] = {key: view.zero_() for key, (_, view) in places.items()}
+                is_free = not any(self.is_present[position] for position, _ in parameter_slots.values())
+                if parameter_slots and is_free and bool(group["amsgrad"]) == ("max_exp_avg_sq" in parameter_slots):
+                    self.optimizer.state[parameter] = {key: view.zero_() for key, (_, view) in parameter_slots.items()}
 
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:

@@ -7,7 +7,7 @@ from typing import Any, Generic, TypeVar
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from muster._data import Place
+from muster._data import BatchPosition
 from muster._loader import Batches, LoaderPlan
 from muster._sources import DatasetSource, IterableSource, LoaderSource, Source, StreamSource
 from muster._stream import Stream
@@ -170,7 +170,7 @@ class Schedule:
         self._position.setdefault("samples", step * (self.phases[0].source.batch_size or 0))
         self._position.update(phase=self.number + 1, start=step, source=None, cursor=None)
 
-    def seek(self, step: int) -> tuple[Phase, Place, int]:
+    def seek(self, step: int) -> tuple[Phase, BatchPosition, int]:
         """Select the batch after ``step`` completed steps. Returns its phase and place, and the round on it."""
         self._position.pop("stopped", None)
         phase = self.phases[self.number]

@@ -25,7 +25,7 @@ from typing import Any, Protocol
 
 import torch
 
-from muster._signals import STOP_SIGNALS, survive
+from muster._signals import STOP_SIGNALS, install_noop_handler
 
 # The step and shard that identify a batch.
 BatchKey = tuple[int, int]
@@ -102,7 +102,7 @@ def _serve(
         return
     # Leave the stop signals to the parent, and do not run the handlers inherited from it.
     for number in STOP_SIGNALS:
-        survive(number)
+        install_noop_handler(number)
     for other_connection in inherited:
         other_connection.close()
     torch.set_num_threads(1)

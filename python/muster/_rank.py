@@ -20,8 +20,8 @@ COMPUTE, UPDATE, LOAD_STATE, FINISH, EVALUATE, EVALUATED, COMBINE = 1, 2, 3, 4, 
 
 _VERSION = 2
 
-_ASK = struct.Struct("<QII32sI")
-_ANSWER = struct.Struct("<IIQII")
+_REQUEST_HEADER = struct.Struct("<QII32sI")
+_REPLY_HEADER = struct.Struct("<IIQII")
 _LENGTH = struct.Struct("<I")
 
 
@@ -33,7 +33,7 @@ class ShardResult:
     num_samples: int = 0
     digest: bytes = bytes(32)
     payload: bytes = b""
-    # The metrics of an evaluation, in answer to `COMBINE`.
+    # The metrics of an evaluation, in response to `COMBINE`.
     metrics: dict[str, float] = field(default_factory=dict)
 
 
@@ -46,7 +46,7 @@ class Status:
 
 
 @dataclass(frozen=True)
-class Answer:
+class Reply:
     """The next action that the host requests."""
 
     action: int
@@ -74,7 +74,7 @@ class Host(Protocol):
     # The job's `train.not_finite`, if it is set.
     not_finite: str | None
 
-    def ask(self, step: int, done: ShardResult | Status) -> Answer: ...
+    def request(self, step: int, result: ShardResult | Status) -> Reply: ...
 
     def report_leaving(self, step: int, status: Status) -> None: ...
 
@@ -112,19 +112,21 @@ class Rank:
         self.memory = torch.from_file(welcome["memory"], shared=True, size=length, dtype=torch.float32)
         self.memory_file = os.open(welcome["memory"], os.O_RDONLY)
 
-    def ask(self, step: int, done: ShardResult | Status) -> Answer:
-        self._send(step, done)
-        action, shard, step, is_first, length = _ANSWER.unpack(_receive_exactly(self._connection, _ANSWER.size))
+    def request(self, step: int, result: ShardResult | Status) -> Reply:
+        self._send(step, result)
+        action, shard, step, is_first, length = _REPLY_HEADER.unpack(
+            _receive_exactly(self._connection, _REPLY_HEADER.size)
+        )
         body = _receive_exactly(self._connection, length)
         if action == EVALUATED:
             metrics = {name: float(value) for name, value in json.loads(body or "{}").items()}
-            return Answer(action, shard, step, bool(is_first), metrics=metrics)
+            return Reply(action, shard, step, bool(is_first), metrics=metrics)
         payloads, end = [], 0
         while end < length:
             start = end + _LENGTH.size
             end = start + _LENGTH.unpack_from(body, end)[0]
             payloads.append(body[start:end])
-        return Answer(action, shard, step, bool(is_first), payloads)
+        return Reply(action, shard, step, bool(is_first), payloads)
 
     def report_leaving(self, step: int, status: Status) -> None:
         # A forked child may unwind the loop too. If the rank is gone, the program is about to be terminated.
@@ -132,14 +134,20 @@ class Rank:
             with suppress(OSError):
                 self._send(step, status)
 
-    def _send(self, step: int, done: ShardResult | Status) -> None:
+    def _send(self, step: int, result: ShardResult | Status) -> None:
         # Send the metrics as strings, because JSON cannot represent NaN or infinity.
-        texts = {name: repr(value) for name, value in done.metrics.items()}
-        metrics = json.dumps(texts).encode() if texts else b""
-        if isinstance(done, Status):
-            head, payload = _ASK.pack(step, 0, 0, bytes(32), len(metrics)), json.dumps(done.fields).encode()
+        strings = {name: repr(value) for name, value in result.metrics.items()}
+        metrics = json.dumps(strings).encode() if strings else b""
+        if isinstance(result, Status):
+            head, payload = (
+                _REQUEST_HEADER.pack(step, 0, 0, bytes(32), len(metrics)),
+                json.dumps(result.fields).encode(),
+            )
         else:
-            head, payload = _ASK.pack(step, done.shard + 1, done.num_samples, done.digest, len(metrics)), done.payload
+            head, payload = (
+                _REQUEST_HEADER.pack(step, result.shard + 1, result.num_samples, result.digest, len(metrics)),
+                result.payload,
+            )
         self._connection.sendall(head + metrics + _LENGTH.pack(len(payload)) + payload)
 
 
@@ -171,36 +179,36 @@ class InProcessHost:
         self.not_finite: str | None = None
         self._payloads: list[bytes] = []
 
-    def ask(self, step: int, done: ShardResult | Status) -> Answer:
-        if isinstance(done, Status):
+    def request(self, step: int, result: ShardResult | Status) -> Reply:
+        if isinstance(result, Status):
             self._payloads = []
-            self._is_evaluation_requested = bool(done.fields.get("evaluate"))
-            if done.fields.get("stop") or done.fields.get("exhausted"):
+            self._is_evaluation_requested = bool(result.fields.get("evaluate"))
+            if result.fields.get("stop") or result.fields.get("exhausted"):
                 self._total_steps = step
         if self._evaluation and self._evaluated < step:
             every = self._evaluation["every"]
             if self._is_evaluation_requested or (every and (step == self._total_steps or step % every == 0)):
-                return self._evaluate(step, done, self._evaluation["num_chunks"])
-        if isinstance(done, Status):
-            return Answer(COMPUTE if step < self._total_steps else FINISH)
-        self._add(done.shard)
-        self._payloads.append(done.payload)
-        if done.shard + 1 < self.num_shards:
-            return Answer(COMPUTE, done.shard + 1)
-        return Answer(UPDATE, payloads=self._payloads)
+                return self._evaluate(step, result, self._evaluation["num_chunks"])
+        if isinstance(result, Status):
+            return Reply(COMPUTE if step < self._total_steps else FINISH)
+        self._add(result.shard)
+        self._payloads.append(result.payload)
+        if result.shard + 1 < self.num_shards:
+            return Reply(COMPUTE, result.shard + 1)
+        return Reply(UPDATE, payloads=self._payloads)
 
     def report_leaving(self, step: int, status: Status) -> None:
         """Do nothing: there is no checkpoint to save."""
 
-    def _evaluate(self, step: int, done: ShardResult | Status, num_chunks: int) -> Answer:
-        if isinstance(done, ShardResult):
+    def _evaluate(self, step: int, result: ShardResult | Status, num_chunks: int) -> Reply:
+        if isinstance(result, ShardResult):
             if len(self._payloads) == num_chunks:
                 self._evaluated = step
-                return Answer(EVALUATED, metrics=dict(sorted(done.metrics.items())))
-            self._payloads.append(done.payload)
+                return Reply(EVALUATED, metrics=dict(sorted(result.metrics.items())))
+            self._payloads.append(result.payload)
         if len(self._payloads) < num_chunks:
-            return Answer(EVALUATE, len(self._payloads))
-        return Answer(COMBINE, payloads=self._payloads)
+            return Reply(EVALUATE, len(self._payloads))
+        return Reply(COMBINE, payloads=self._payloads)
 
     def _add(self, shard: int) -> None:
         """Add a shard's gradient to the binary reduction tree. The last shard's is replaced by the mean."""

@@ -34,7 +34,7 @@ def install_handlers() -> None:
     os.environ[_CHILD_VARIABLE] = "1"
     for number in STOP_SIGNALS:
         if signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler):
-            survive(number)
+            install_noop_handler(number)
     os.register_at_fork(before=_block, after_in_parent=_unblock, after_in_child=_restore_defaults)
     atexit.register(_ignore_during_exit)
     # The worker requests stack dumps with this signal, and finds the file by its name. Portable builds of Python lack
@@ -43,7 +43,7 @@ def install_handlers() -> None:
         faulthandler.register(signal.SIGURG, ctypes.CDLL(None).memfd_create(b"muster-stacks", _MFD_CLOEXEC))
 
 
-def survive(number: int) -> None:
+def install_noop_handler(number: int) -> None:
     """Make a signal harmless to this process. Unlike with ``SIG_IGN``, programs that it executes are unaffected."""
     signal.signal(number, _do_nothing)
     # Native code may not retry an interrupted system call.

@@ -9,8 +9,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from muster._data import Place, Samples, count_samples, digest, shard_of, share_of, single_threaded
-from muster._loader import LoaderPlan, as_only_worker, initialize_worker
+from muster._data import BatchPosition, Samples, count_samples, digest, even_slice, shard_slice, single_threaded
+from muster._loader import LoaderPlan, initialize_worker, single_worker_info
 from muster._prefetch import Prefetcher
 from muster._random import seed_for
 from muster._stream import START, Cursor, Reader, Stream, copy_of, digest_of
@@ -55,23 +55,25 @@ class Source:
     def close(self) -> None:
         """Stop background work."""
 
-    def seek(self, number: int, cursor: Any) -> Place:
+    def seek(self, number: int, cursor: Any) -> BatchPosition:
         """Select a batch, given the result of :meth:`advance` for the batch before it, or None for the first one."""
         self._number = number
-        return Place(0, number, False, self.batch_size)
+        return BatchPosition(0, number, False, self.batch_size)
 
     def read(self, shard: int) -> ShardData:
         """Read a shard of the selected batch."""
-        size = len(range(self.batch_size)[share_of(self.batch_size, shard, self.num_shards)]) if self.batch_size else 1
+        size = (
+            len(range(self.batch_size)[even_slice(self.batch_size, shard, self.num_shards)]) if self.batch_size else 1
+        )
         return ShardData([(shard, size)] if size else [], digest([self._number, shard]))
 
     def rows(self, shard: int) -> list[int]:
         """Return the dataset indices of a shard of the selected batch, if samples have indices."""
         return []
 
-    def advance(self, reports: Sequence[Any], place: Place) -> tuple[Any, bool]:
+    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
         """Return the cursor after the selected batch and whether it ends an epoch, given the reports of all shards."""
-        return None, bool(place.ends_epoch)
+        return None, bool(position.ends_epoch)
 
     def cursor_at(self, number: int, epoch: int, index: int) -> Any:
         """Return the cursor before a batch, without reading the earlier ones."""
@@ -91,14 +93,14 @@ class _MicroBatches:
 
     def read(self, step: int, shard: int, num_shards: int) -> list[MicroBatch]:
         parts = [part for group in self._plan.parts(step, shard, num_shards) for part in _split(group, self._max_size)]
-        return [_counted(self._plan.read_at(part), len(part) if self._is_batched else None) for part in parts]
+        return [_with_sample_count(self._plan.read_at(part), len(part) if self._is_batched else None) for part in parts]
 
 
 class IndexedSource(Source):
     """A source whose samples can be read by index, in any order."""
 
     def __init__(self, plan: Samples | LoaderPlan, micro_batch_size: int | None, workers: int) -> None:
-        super().__init__(plan.place(0).batch_size)
+        super().__init__(plan.batch_position(0).batch_size)
         self._plan, self._workers = plan, workers
         self._micro_batches = _MicroBatches(plan, micro_batch_size)
         self._prefetcher: Prefetcher | None = None
@@ -113,9 +115,9 @@ class IndexedSource(Source):
             self._prefetcher.close()
             self._prefetcher = None
 
-    def seek(self, number: int, cursor: Any) -> Place:
+    def seek(self, number: int, cursor: Any) -> BatchPosition:
         self._number = number
-        return self._plan.place(number)
+        return self._plan.batch_position(number)
 
     def read(self, shard: int) -> ShardData:
         if self._workers > 0:
@@ -191,23 +193,23 @@ class LoaderSource(IndexedSource):
     def num_batches(self, epochs: float) -> int:
         return math.ceil(epochs * self._loader_plan.steps_per_epoch)
 
-    def seek(self, number: int, cursor: Any) -> Place:
+    def seek(self, number: int, cursor: Any) -> BatchPosition:
         self._loader_plan.select(number)
-        place = super().seek(number, cursor)
-        if place.index and cursor != self._report():
+        position = super().seek(number, cursor)
+        if position.index and cursor != self._report():
             raise RuntimeError(
-                f"the DataLoader's order in epoch {place.epoch + 1} differs from the one that this run has started, so"
-                " samples would be repeated or skipped; restore the sampler and its seed, or start over with --fresh"
+                f"the DataLoader's order in epoch {position.epoch + 1} differs from the one that this run has started,"
+                " so samples would be repeated or skipped; restore the sampler and its seed, or start over with --fresh"
             )
-        return place if self._is_batched else replace(place, batch_size=None)
+        return position if self._is_batched else replace(position, batch_size=None)
 
-    def advance(self, reports: Sequence[Any], place: Place) -> tuple[Any, bool]:
+    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
         if any(report != self._report() for report in reports):
             raise RuntimeError(
-                f"the ranks disagree on the DataLoader's order in epoch {place.epoch + 1}; its sampler must not depend"
-                " on the rank, the time, or the order of a set or a directory listing"
+                f"the ranks disagree on the DataLoader's order in epoch {position.epoch + 1}; its sampler must not"
+                " depend on the rank, the time, or the order of a set or a directory listing"
             )
-        return self._report(), bool(place.ends_epoch)
+        return self._report(), bool(position.ends_epoch)
 
     def cursor_at(self, number: int, epoch: int, index: int) -> Any:
         return self._loader_plan.order_digest(number)
@@ -234,14 +236,14 @@ class _SequentialSource(Source):
     def num_epochs(self, cursor: Any) -> int:
         return cursor[0] if cursor else 0
 
-    def seek(self, number: int, cursor: Any) -> Place:
+    def seek(self, number: int, cursor: Any) -> BatchPosition:
         self._epoch, index, self._cursors = cursor or (0, 0, None)
-        return Place(self._epoch, index, None, None)
+        return BatchPosition(self._epoch, index, None, None)
 
-    def _advance(self, cursors: Sequence[Any], place: Place) -> tuple[Any, bool]:
+    def _advance(self, cursors: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
         if any(cursor[1] for cursor in cursors):
-            return (place.epoch, place.index + 1, list(cursors)), False
-        return (place.epoch + 1, 0, None), True
+            return (position.epoch, position.index + 1, list(cursors)), False
+        return (position.epoch + 1, 0, None), True
 
     def _empty_error(self) -> RuntimeError:
         return RuntimeError(f"the stream has no batch in epoch {self._epoch + 1}; check that it found its files")
@@ -272,45 +274,49 @@ class IterableSource(_SequentialSource):
             limit and limit * size,
             (seed,),
             multiple,
-            partial(as_only_worker, loader),
+            partial(single_worker_info, loader),
         )
 
-    def seek(self, number: int, cursor: Any) -> Place:
+    def seek(self, number: int, cursor: Any) -> BatchPosition:
         index = super().seek(number, cursor).index
         self._samples, self._next = self._reader.read(self._epoch, self._cursors[0] if self._cursors else START)
         if not self._samples:
             raise self._empty_error()
         self._index = index
-        return Place(self._epoch, index, not self._next[1], len(self._samples) if self._loader.batch_size else None)
+        return BatchPosition(
+            self._epoch, index, not self._next[1], len(self._samples) if self._loader.batch_size else None
+        )
 
     def read(self, shard: int) -> ShardData:
         size, micro_batches = self._loader.batch_size, []
         if size and self._keep_whole and self.num_shards <= self._accumulate:
             batches = [self._samples[start : start + size] for start in range(0, len(self._samples), size)]
-            parts = batches[share_of(len(batches), shard, self.num_shards)]
+            parts = batches[even_slice(len(batches), shard, self.num_shards)]
             samples = [sample for part in parts for sample in part]
         else:
-            samples = self._samples[shard_of(len(self._samples), shard, self.num_shards, size and self.batch_size)]
+            samples = self._samples[shard_slice(len(self._samples), shard, self.num_shards, size and self.batch_size)]
             parts = _split(samples, self._micro_batch_size)
         seed_for(self._seed, self._epoch, self._index, shard)
         with single_threaded():
             # A shard may be computed again, after the program has changed its samples in place.
             for part in copy_of(parts):
-                micro_batches.append(_counted(self._loader.collate_fn(part if size else part[0]), size and len(part)))
+                micro_batches.append(
+                    _with_sample_count(self._loader.collate_fn(part if size else part[0]), size and len(part))
+                )
         return ShardData(micro_batches, digest_of(samples), self._report(shard))
 
     def _report(self, shard: int) -> Any:
         # Equal positions need not have equal states, so all ranks adopt that of the first shard.
         return self._reader.digest(self._index), None if shard else self._next
 
-    def advance(self, reports: Sequence[Any], place: Place) -> tuple[Any, bool]:
+    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
         if len({batch_digest for batch_digest, _ in reports}) > 1:
             raise RuntimeError(
                 f"the ranks read different samples from {type(self._loader.dataset).__name__} in batch"
-                f" {place.index + 1} of epoch {place.epoch + 1}; it must yield the same samples in every process, or"
-                " use muster.Stream to give each shard its own"
+                f" {position.index + 1} of epoch {position.epoch + 1}; it must yield the same samples in every process,"
+                " or use muster.Stream to give each shard its own"
             )
-        return self._advance([reports[0][1]], place)
+        return self._advance([reports[0][1]], position)
 
     def cursor_at(self, number: int, epoch: int, index: int) -> Any:
         return epoch, index, [(index, None, None)]
@@ -331,20 +337,20 @@ class StreamSource(_SequentialSource):
             self._readers[shard] = Reader(open_stream, self._accumulate, self._limit, (self._seed, shard))
         batches, cursor = self._readers[shard].read(self._epoch, self._cursors[shard] if self._cursors else START)
         # A shard may be computed again, after the program has changed its batches in place.
-        micro_batches = [_counted(copy_of(batch), None) for batch in batches]
+        micro_batches = [_with_sample_count(copy_of(batch), None) for batch in batches]
         return ShardData(micro_batches, digest_of(batches), (bool(batches), cursor))
 
-    def advance(self, reports: Sequence[Any], place: Place) -> tuple[Any, bool]:
+    def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:
         if not any(has_batches for has_batches, _ in reports):
             raise self._empty_error()
-        return self._advance([cursor for _, cursor in reports], place)
+        return self._advance([cursor for _, cursor in reports], position)
 
 
-def _counted(batch: Any, num_samples: int | None) -> MicroBatch:
+def _with_sample_count(batch: Any, num_samples: int | None) -> MicroBatch:
     return batch, num_samples or count_samples(batch) or 1
 
 
 def _split(items: list[Any], max_size: int | None) -> list[list[Any]]:
     """Split a shard into the fewest micro-batches of nearly equal size."""
     count = -(-len(items) // (max_size or len(items) or 1))
-    return [items[share_of(len(items), number, count)] for number in range(count)]
+    return [items[even_slice(len(items), number, count)] for number in range(count)]

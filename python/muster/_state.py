@@ -192,14 +192,16 @@ class State:
         self.position.update(saved.get("position", {}))
         self._load_parts(saved)
         toggled = set(saved["toggled"])
-        for number, ((_, parameter), was) in enumerate(zip(self.parameters, self._was_trainable, strict=True)):
-            parameter.requires_grad_(was != (number in toggled))
+        for number, ((_, parameter), was_trainable) in enumerate(
+            zip(self.parameters, self._was_trainable, strict=True)
+        ):
+            parameter.requires_grad_(was_trainable != (number in toggled))
         # Keys that the program has gained since keep their initial values.
         for key in saved["deleted_keys"]:
             self.values.pop(key, None)
-        gained = {key: value for key, value in self.values.items() if key not in saved["values"]}
+        new_values = {key: value for key, value in self.values.items() if key not in saved["values"]}
         self.values.clear()
-        self.values.update({**saved["values"], **gained})
+        self.values.update({**saved["values"], **new_values})
         self._extra.reset()
         self.save()
 
@@ -271,7 +273,9 @@ class State:
     def _load_parts(self, saved: dict[str, Any]) -> None:
         """Load the optimizers and the other parts, with the settings that the program has changed since."""
         added = saved.get("added_groups", [[] for _ in saved["groups"]])
-        num_groups = [len(groups) - len(more) for groups, more in zip(saved["groups"], added, strict=True)]
+        num_groups = [
+            len(groups) - len(added_groups) for groups, added_groups in zip(saved["groups"], added, strict=True)
+        ]
         expected = [state.num_initial_groups for state in self.optimizer_states]
         if len(saved["others"]) != len(self.others) or num_groups != expected:
             raise RuntimeError(
@@ -297,7 +301,11 @@ class State:
             "has_state": b"".join(state.is_present for state in self.optimizer_states),
             "order": self.order,
             "buffers": exact_buffers,
-            "toggled": [number for number, ((_, parameter), was) in enumerate(flags) if parameter.requires_grad != was],
+            "toggled": [
+                number
+                for number, ((_, parameter), was_trainable) in enumerate(flags)
+                if parameter.requires_grad != was_trainable
+            ],
             "values": self.values,
             "deleted_keys": [key for key in self._initial_keys if key not in self.values],
             "settings": self._settings.serialized,

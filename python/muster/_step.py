@@ -11,12 +11,12 @@ from typing import Any
 
 from torch import Tensor
 
-from muster._data import Place
+from muster._data import BatchPosition
 from muster._gradients import Gradients
 from muster._monitor import Monitor, Warnings
 from muster._phases import Schedule
-from muster._rank import COMPUTE, UPDATE, Answer, Host, ShardResult
-from muster._results import Results, add, concatenate, means, sums, to_exchanged
+from muster._rank import COMPUTE, UPDATE, Host, Reply, ShardResult
+from muster._results import Results, add, concatenate, means, sums, to_transferable
 from muster._state import State
 
 # The limit on the values of `add` and `gather` for all shards of a step.
@@ -37,7 +37,7 @@ class Driver:
     # Seeds the random number generators for a shard and a micro-batch in it.
     seed: Callable[[int, int], None]
     # Reports a shard, and returns the next action.
-    ask: Callable[[ShardResult], Answer]
+    request: Callable[[ShardResult], Reply]
     stop: Callable[[], None]
 
 
@@ -59,44 +59,44 @@ class Step:
         self._gradients = Gradients(state, host.memory[: sum(sizes[:num])], views[:num], driver.not_finite)
         self._buffer_views = views[num:]
         self._monitor = Monitor(state, driver.warnings, host.num_shards)
-        self._place, self._round_number = Place(0, 0, False, None), 0
+        self._batch_position, self._round_number = BatchPosition(0, 0, False, None), 0
         self._phase = driver.schedule.phases[0]
         # The arguments of `Schedule.record_step`, once all shards have been read.
         self._progress: tuple[Any, int, bool, bool] = (None, 0, False, False)
         self._results: Results | None = None
         self._sums: dict[str, Any] = {}
         self._gathered: dict[str, Any] = {}
-        self._answer = Answer(COMPUTE)
+        self._reply = Reply(COMPUTE)
         self._is_open = self._has_diverged = False
 
     @property
     def epoch(self) -> int:
         """The number of completed epochs of this phase."""
-        return self._place.epoch
+        return self._batch_position.epoch
 
     @property
     def index(self) -> int:
         """The number of this step's batch within its epoch, starting from 0."""
-        return self._place.index
+        return self._batch_position.index
 
     @property
     def begins_epoch(self) -> bool:
         """Whether this is the first step of an epoch."""
-        return self._place.index == 0 and self._round_number == 0
+        return self._batch_position.index == 0 and self._round_number == 0
 
     @property
     def ends_epoch(self) -> bool:
         """Whether this is the last step of an epoch. With a :class:`Stream`, read it after the inner loop."""
-        if self._place.ends_epoch is None:
+        if self._batch_position.ends_epoch is None:
             self._require_closed("step.ends_epoch of a muster.Stream")
-        return bool(self._place.ends_epoch) and self._is_last_round()
+        return bool(self._batch_position.ends_epoch) and self._is_last_round()
 
     @property
     def batch_size(self) -> int:
         """The number of samples in this step. With a :class:`Stream`, read it after the inner loop."""
-        if self._place.batch_size is None:
+        if self._batch_position.batch_size is None:
             self._require_closed("step.batch_size of this data")
-        return self._place.batch_size or 0
+        return self._batch_position.batch_size or 0
 
     @property
     def round(self) -> Any:
@@ -112,7 +112,7 @@ class Step:
     def shard(self) -> int:
         """The shard of the current micro-batch."""
         self._current("step.shard")
-        return self._answer.shard
+        return self._reply.shard
 
     @property
     def num_samples(self) -> int:
@@ -146,13 +146,13 @@ class Step:
         """Add numbers or tensors of the current micro-batch to :attr:`sums`, such as the counts for an F1 score."""
         totals = self._current("step.add").sums
         for name, value in values.items():
-            copy = to_exchanged(name, value, allow_list=False)
+            copy = to_transferable(name, value, allow_list=False)
             totals[name] = add(name, totals[name], copy) if name in totals else copy
 
     def gather(self, **values: Any) -> None:
         """Append tensors, numbers or lists of the current micro-batch to :attr:`gathered`. No gradient flows back."""
         results = self._current("step.gather")
-        copies = {name: to_exchanged(name, value, allow_list=True) for name, value in values.items()}
+        copies = {name: to_transferable(name, value, allow_list=True) for name, value in values.items()}
         results.gathered = concatenate([results.gathered, copies])
 
     def __iter__(self) -> Iterator[Any]:
@@ -168,10 +168,10 @@ class Step:
                 " change them after optimizer.step()",
             )
         self._gradients.watch_leftovers()
-        while self._answer.action == COMPUTE:
-            self._answer = self._driver.ask((yield from self._compute(self._answer.shard)))
-        assert self._answer.action == UPDATE, self._answer
-        self._receive([Results.decode(payload) for payload in self._answer.payloads])
+        while self._reply.action == COMPUTE:
+            self._reply = self._driver.request((yield from self._compute(self._reply.shard)))
+        assert self._reply.action == UPDATE, self._reply
+        self._receive([Results.decode(payload) for payload in self._reply.payloads])
         self._is_open = False
 
     def _compute(self, shard: int) -> Generator[Any, None, ShardResult]:
@@ -182,7 +182,9 @@ class Step:
         for number, (batch, num_samples) in enumerate(data.micro_batches):
             driver.seed(shard, number)
             self._results = results = Results(num_samples, checksum=state.checksum, num_samples=num_samples)
-            self._monitor.begin_micro_batch(num_samples, self._place.batch_size or num_samples * self.num_shards)
+            self._monitor.begin_micro_batch(
+                num_samples, self._batch_position.batch_size or num_samples * self.num_shards
+            )
             # For later micro-batches, the shared memory holds the sum so far.
             with self._gradients.area.moving_gradients() if number == 0 else nullcontext():
                 yield batch
@@ -195,29 +197,29 @@ class Step:
                 )
             self._monitor.check_gradients()
             is_last = number + 1 == len(data.micro_batches)
-            self._gradients.contribute(results, self._unit(), number == 0, is_last)
+            self._gradients.write_contribution(results, self._unit_weight(), number == 0, is_last)
             if is_last:
-                results.changed_buffers = state.buffers.contribute(before, self._buffer_views)
+                results.changed_buffers = state.buffers.write_contribution(before, self._buffer_views)
             self._monitor.end_micro_batch(results)
             all_results.append(results)
         if not all_results:
             all_results.append(Results(0, checksum=state.checksum))
-            self._gradients.contribute(all_results[0], self._unit(), True, True)
-            state.buffers.contribute(before, self._buffer_views)
+            self._gradients.write_contribution(all_results[0], self._unit_weight(), True, True)
+            state.buffers.write_contribution(before, self._buffer_views)
         all_results[-1].report = data.report
         limit = _MAX_EXCHANGED_BYTES // self.num_shards // len(all_results)
         payload = b"".join(results.encode(limit) for results in all_results)
         return ShardResult(shard, sum(results.num_samples for results in all_results), data.digest, payload)
 
-    def _unit(self) -> float:
+    def _unit_weight(self) -> float:
         """Return the weight of an average shard, whose gradient needs no scaling."""
-        return (self._place.batch_size or self.num_shards) / self.num_shards
+        return (self._batch_position.batch_size or self.num_shards) / self.num_shards
 
     def _receive(self, shards: list[list[Results]]) -> None:
         """Combine the results of all shards."""
         driver, state = self._driver, self._driver.state
         results = [result for shard in shards for result in shard]
-        cursor, ends_epoch = self._phase.source.advance([shard[-1].report for shard in shards], self._place)
+        cursor, ends_epoch = self._phase.source.advance([shard[-1].report for shard in shards], self._batch_position)
         num_samples = sum(result.num_samples for result in results)
         self._progress = cursor, num_samples, ends_epoch, self._is_last_round()
         self._has_diverged = len({result.checksum for result in results}) > 1
@@ -227,13 +229,13 @@ class Step:
                 " on every rank, not under `if run.is_first`, and only from shared values such as run.means"
             )
         self._monitor.receive(results)
-        self._gradients.receive(shards, self._unit(), driver.step(), self._phase.source.rows)
-        self._place = replace(self._place, ends_epoch=ends_epoch, batch_size=num_samples)
-        if self._gradients.resting:
+        self._gradients.receive(shards, self._unit_weight(), driver.step(), self._phase.source.rows)
+        self._batch_position = replace(self._batch_position, ends_epoch=ends_epoch, batch_size=num_samples)
+        if self._gradients.skipped_name:
             driver.warnings.warn(
                 "resting",
-                f"{self._gradients.resting} has no gradient in this step, so optimizers skip it, whereas a plain loop"
-                " would keep applying momentum and weight decay to the zeros that zero_grad() leaves; for the same"
+                f"{self._gradients.skipped_name} has no gradient in this step, so optimizers skip it, whereas a plain"
+                " loop would keep applying momentum and weight decay to the zeros that zero_grad() leaves; for the same"
                 " behavior in both, call zero_grad(set_to_none=True)",
             )
         if not self._gradients.skips_update():
@@ -246,14 +248,14 @@ class Step:
             driver.stop()
         driver.seed(self.num_shards, 0)
 
-    def _begin(self, answer: Answer) -> None:
-        self._answer, self._is_open = answer, True
+    def _begin(self, reply: Reply) -> None:
+        self._reply, self._is_open = reply, True
         self._gradients.begin_step()
         self._seek()
 
     def _seek(self) -> None:
         """Select the data of the step that follows the current state."""
-        self._phase, self._place, self._round_number = self._driver.schedule.seek(self._driver.step())
+        self._phase, self._batch_position, self._round_number = self._driver.schedule.seek(self._driver.step())
 
     def _is_last_round(self) -> bool:
         return self._round_number + 1 == len(self._phase.rounds)

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import Tensor
 
-from muster._data import set_epoch, single_threaded, with_wrapped
+from muster._data import set_epoch, single_threaded, unwrap_all
 from muster._random import seed_for
 from muster._serialize import dumps, loads
 
@@ -141,9 +141,7 @@ class Reader:
         if self._stream is not previous:
             self._initial_state = self._state()
             # Hugging Face Datasets omits its shuffle buffer from the state, which one group may not reveal.
-            self._trusts_state &= not any(
-                "BufferShuffled" in type(part).__name__ for part in with_wrapped(self._stream)
-            )
+            self._trusts_state &= not any("BufferShuffled" in type(part).__name__ for part in unwrap_all(self._stream))
         elif state is None:
             # An epoch must not depend on what this process happened to read before.
             state = self._initial_state

@@ -38,16 +38,16 @@ def find_slots(optimizer: optim.Optimizer, trained: Collection[int], added: Sequ
     is_tiny = type(optimizer) in _ELEMENTWISE
     parameters = [*(parameter for group in optimizer.param_groups for parameter in group["params"]), *added]
     # The objects that replace others in the copy, by the `id` of the original.
-    stand_ins: dict[int, Any] = {}
+    proxies: dict[int, Any] = {}
     for parameter in parameters:
-        stand_in = stand_ins[id(parameter)] = _stand_in(parameter, id(parameter) in trained, is_tiny)
+        proxy = proxies[id(parameter)] = _create_proxy(parameter, id(parameter) in trained, is_tiny)
         for value in optimizer.state.get(parameter, {}).values() if is_tiny and parameter.dim() else ():
             if torch.is_tensor(value) and value.shape == parameter.shape:
-                stand_ins[id(value)] = value.new_zeros(stand_in.shape)
-    trial = copy.deepcopy(optimizer, stand_ins)
+                proxies[id(value)] = value.new_zeros(proxy.shape)
+    trial = copy.deepcopy(optimizer, proxies)
     try:
         if added:
-            trial.add_param_group({"params": [stand_ins[id(parameter)] for parameter in added]})
+            trial.add_param_group({"params": [proxies[id(parameter)] for parameter in added]})
         # Call the class's method: a scheduler may have patched the instance's `step` with a wrapper that steps the
         # original optimizer.
         type(trial).step(trial)
@@ -61,20 +61,20 @@ def find_slots(optimizer: optim.Optimizer, trained: Collection[int], added: Sequ
         for parameter in parameters
         # Adagrad creates state for frozen parameters too, which never changes.
         if id(parameter) in trained
-        for key, value in sorted(trial.state[stand_ins[id(parameter)]].items())
+        for key, value in sorted(trial.state[proxies[id(parameter)]].items())
         if torch.is_tensor(value)
     ]
 
 
-def _stand_in(parameter: Tensor, is_trained: bool, is_tiny: bool) -> Tensor:
+def _create_proxy(parameter: Tensor, is_trained: bool, is_tiny: bool) -> Tensor:
     """Return a parameter for the trial. One that is trained is float32, like master weights, and has a gradient."""
     shape = (2,) if is_tiny and parameter.dim() else parameter.shape
     if not is_trained:
         # Pages that are never written take no memory.
         return nn.Parameter(torch.empty(shape, dtype=parameter.dtype, device=parameter.device), requires_grad=False)
     if is_tiny:
-        stand_in = nn.Parameter(torch.ones(shape, dtype=torch.float32, device=parameter.device))
+        proxy = nn.Parameter(torch.ones(shape, dtype=torch.float32, device=parameter.device))
     else:
-        stand_in = nn.Parameter(parameter.data.to(torch.float32, copy=True))
-    stand_in.grad = torch.zeros_like(stand_in)
-    return stand_in
+        proxy = nn.Parameter(parameter.data.to(torch.float32, copy=True))
+    proxy.grad = torch.zeros_like(proxy)
+    return proxy

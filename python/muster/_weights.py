@@ -163,8 +163,8 @@ def discarding_changes(
 
     ``private`` is a copy-on-write mapping of the weights, so not even a crash leaves a change in the memory.
     """
-    outside = [weight for weight in weights if not weight.is_in_memory()]
-    parameters = [*(weight.parameter for weight in outside), *(parameter for _, parameter in frozen)]
+    external = [weight for weight in weights if not weight.is_in_memory()]
+    parameters = [*(weight.parameter for weight in external), *(parameter for _, parameter in frozen)]
     originals = [parameter.data for parameter in parameters]
     before = [_fingerprint(parameter) for parameter in parameters]
     for weight, copy in zip(weights, private, strict=True):

@@ -18,15 +18,15 @@ class RestartingHost(InProcessHost):
         super().__init__(num_shards, hello["total_steps"], num_elements, length, hello["evaluation"])
         self.crashes, self.digests = set(crashes), []
 
-    def ask(self, step, done):
-        if not isinstance(done, Status):
-            self.digests.append(done.digest)
+    def request(self, step, result):
+        if not isinstance(result, Status):
+            self.digests.append(result.digest)
         elif step in self.crashes:
             self.crashes.remove(step)
             self.step = step
             raise Crash
 
-        return super().ask(step, done)
+        return super().request(step, result)
 
 
 def run_program(program, crashes=(), restarted=None):

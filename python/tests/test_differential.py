@@ -135,19 +135,19 @@ class Loop:
 
     def expected_warnings(self):
         """Return the warnings that explain a different result, and those that do not."""
-        excuses, others = set(), set()
+        mismatch_warnings, others = set(), set()
         if self.shards > 1:
             if self.loss in LOSS_WARNINGS:
-                excuses.add(LOSS_WARNINGS[self.loss])
+                mismatch_warnings.add(LOSS_WARNINGS[self.loss])
             if LOSSES[self.loss][1] and not self.is_weighed:
-                excuses.add("step.weigh(n)")
+                mismatch_warnings.add("step.weigh(n)")
             if self.norm == "batch":
-                excuses.add("batch normalization")
+                mismatch_warnings.add("batch normalization")
             if self.buffer != "constant":
                 others.add("changes the buffer mean")
         if self.scheduler is not SCHEDULERS[0] and not self.passes_scheduler:
             others.add("scheduler was not passed")
-        return excuses, others
+        return mismatch_warnings, others
 
 
 class DifferentialTest(unittest.TestCase):
@@ -160,10 +160,10 @@ class DifferentialTest(unittest.TestCase):
         initial, expected = loop.train(uses_muster=False)
         with captured_warnings() as warnings:
             _, found = loop.train(uses_muster=True)
-        excuses, others = loop.expected_warnings()
-        for phrase in excuses | others:
+        mismatch_warnings, others = loop.expected_warnings()
+        for phrase in mismatch_warnings | others:
             self.assertTrue(any(phrase in warning for warning in warnings), (phrase, warnings))
-        if excuses:
+        if mismatch_warnings:
             return "warned"
         self.assertEqual(len(warnings), len(others), warnings)
         # Rounding in float32 causes about 1e-6 of relative error; omitting a shard's weight causes more than 1e-2.

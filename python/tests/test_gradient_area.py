@@ -22,7 +22,7 @@ def two_passes(model, x):
     model(x).mean().backward()
 
 
-def kept_without_a_copy(model, x):
+def retained_without_copy(model, x):
     model(x).square().mean().backward()
     first = [parameter.grad for parameter in model.parameters()]
     model.zero_grad(set_to_none=True)
@@ -57,7 +57,7 @@ def gradients(model):
 
 class GradientAreaTest(unittest.TestCase):
     def test_mean_is_bitwise_that_of_the_gradients_that_the_loop_leaves(self):
-        for backward in (plain, two_passes, kept_without_a_copy, swapped, replaced_through_data, discarded):
+        for backward in (plain, two_passes, retained_without_copy, swapped, replaced_through_data, discarded):
             with self.subTest(backward.__name__):
                 model, data = build()
                 optimizer = torch.optim.SGD(model.parameters(), 0.1)

@@ -218,11 +218,11 @@ class LoaderTest(unittest.TestCase):
             self.assertEqual((run.means, run.evaluation), ({"mean": 1}, {"mean": 1}))
 
     def test_getitems_reads_a_micro_batch_at_once(self):
-        class Together(list):
+        class BatchedReads(list):
             def __getitems__(self, rows):
                 return [max(rows)] * len(rows)
 
-        self.assertEqual(train(DataLoader(Together(range(8)), 8), epochs=1)[1][0][3], [1, 1, 3, 3, 5, 5, 7, 7])
+        self.assertEqual(train(DataLoader(BatchedReads(range(8)), 8), epochs=1)[1][0][3], [1, 1, 3, 3, 5, 5, 7, 7])
 
     def test_evaluation_after_each_epoch(self):
         model, optimizer, run = start()

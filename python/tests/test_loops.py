@@ -16,7 +16,7 @@ from unittest import mock
 import muster
 import torch
 from muster._data import Samples
-from muster._rank import LOAD_STATE, UPDATE, Answer, InProcessHost, Rank, ShardResult, Status
+from muster._rank import LOAD_STATE, UPDATE, InProcessHost, Rank, Reply, ShardResult, Status
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset, TensorDataset
 
@@ -149,11 +149,11 @@ class RecoveredHost(InProcessHost):
         self._is_new = True
         self._payloads = crashed._payloads
 
-    def ask(self, step: int, done: ShardResult | Status) -> Answer:
+    def request(self, step: int, result: ShardResult | Status) -> Reply:
         if self._is_new:
             self._is_new = False
-            return Answer(UPDATE, payloads=self._payloads)
-        return super().ask(step, done)
+            return Reply(UPDATE, payloads=self._payloads)
+        return super().request(step, result)
 
 
 class FastForwardHost(InProcessHost):
@@ -165,13 +165,13 @@ class FastForwardHost(InProcessHost):
         self._state_ahead: Tensor | None = memory[num:]
         self._step_ahead = step
 
-    def ask(self, step: int, done: ShardResult | Status) -> Answer:
-        if isinstance(done, ShardResult) and done.shard == 1 and step == 1 and self._state_ahead is not None:
+    def request(self, step: int, result: ShardResult | Status) -> Reply:
+        if isinstance(result, ShardResult) and result.shard == 1 and step == 1 and self._state_ahead is not None:
             self.memory[len(self._gradient) :] = self._state_ahead
             self._state_ahead = None
             self._sums.clear()
-            return Answer(LOAD_STATE, step=self._step_ahead)
-        return super().ask(step, done)
+            return Reply(LOAD_STATE, step=self._step_ahead)
+        return super().request(step, result)
 
 
 def weights(job: Job) -> dict[str, Tensor]:

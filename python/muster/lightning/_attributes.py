@@ -16,7 +16,7 @@ from torchmetrics import Metric, MetricCollection
 
 from muster._serialize import dumps, loads
 from muster._structure import probe
-from muster.lightning._code import is_library, is_rank_local_attribute, mentions, reads_collection
+from muster.lightning._code import is_library, is_rank_local_attribute, reads_collection, references_name
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import ListPacker, pack, unpack_list
 
@@ -212,13 +212,13 @@ class Attributes:
         return dumps([probe(each) for each in islice(readable, _MAX_PROBES)])
 
     def _start_saving(self, slot: Path, value: Any) -> None:
-        is_of_model = [id(each) in self._model_ids for each in _tensors(value)]
+        belongs_to_model = [id(each) in self._model_ids for each in _tensors(value)]
         # Loading would replace references to the model's tensors with copies.
-        if self._is_in_own_state(slot) or (is_of_model and all(is_of_model)):
+        if self._is_in_own_state(slot) or (belongs_to_model and all(belongs_to_model)):
             self._unsaved.add(slot)
         elif isinstance(value, nn.Module) and (slot not in self._baseline or self._baseline[slot].value is not value):
             self._warn_unsaved(slot, "it is a model that was created after on_train_start")
-        elif any(is_of_model) and not isinstance(value, nn.Module):
+        elif any(belongs_to_model) and not isinstance(value, nn.Module):
             self._warn_unsaved(slot, "it holds both the model's tensors and others")
         elif is_rank_local_attribute(type(self._owner(slot[0])), slot[1]):
             self._warn_unsaved(slot, "it seems to depend on the clock or the rank")
@@ -231,7 +231,7 @@ class Attributes:
 
     def _is_in_own_state(self, slot: Path) -> bool:
         owner = self._owner(slot[0])
-        return not isinstance(owner, nn.Module) and mentions(owner.state_dict, slot[1])
+        return not isinstance(owner, nn.Module) and references_name(owner.state_dict, slot[1])
 
     def _warn_unsaved(self, slot: Path, reason: str) -> None:
         self._unsaved.add(slot)

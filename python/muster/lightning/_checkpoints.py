@@ -24,7 +24,7 @@ class Checkpoints:
         self.is_training = False
         self.num_requested = 0
         # The number, kind, path and arguments of each operation that the first rank may not have carried out.
-        self._due: list[tuple[int, str, str, Any]] = []
+        self._pending: list[tuple[int, str, str, Any]] = []
         # Looking at the disk instead would give ranks different answers, while the first one writes.
         self._existing: set[str] = set()
 
@@ -37,12 +37,15 @@ class Checkpoints:
             if callback.dirpath is None and not has_version:
                 callback.dirpath = os.path.join(root, self._record.job, "checkpoints")
             elif callback.dirpath is not None and "://" not in str(callback.dirpath):
-                folder = self._record.settle(callback.state_key, partial(os.path.relpath, callback.dirpath))
+                folder = self._record.get_or_choose(callback.state_key, partial(os.path.relpath, callback.dirpath))
                 callback.dirpath = os.path.realpath(folder)
 
     def begin_training(self) -> None:
         """Take over the file operations of the ``ModelCheckpoint`` callbacks."""
-        self.is_training, self._existing = True, set(self._record.settle("existing checkpoints", self._list_files))
+        self.is_training, self._existing = (
+            True,
+            set(self._record.get_or_choose("existing checkpoints", self._list_files)),
+        )
         for callback in self._callbacks():
             callback.file_exists = lambda path, *_: str(path) in self._existing
             callback._link_checkpoint = lambda _, target, path: self._request("link", path, str(target))
@@ -71,23 +74,23 @@ class Checkpoints:
 
     def flush(self) -> None:
         """Carry out the operations that no rank has completed."""
-        for number, kind, path, arguments in self._due:
-            self._record.do_once(f"checkpoint {number} {path}", partial(self._execute, kind, path, arguments))
+        for number, kind, path, arguments in self._pending:
+            self._record.run_once(f"checkpoint {number} {path}", partial(self._execute, kind, path, arguments))
         if not self.is_training or not is_on_rank():
-            self._due = []
+            self._pending = []
 
     def forget(self, num_requested: int) -> None:
         """Drop the operations up to a number, which the first rank is known to have carried out."""
-        self._due = [operation for operation in self._due if operation[0] > num_requested]
+        self._pending = [operation for operation in self._pending if operation[0] > num_requested]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the operations that are due, and the private state of the callbacks."""
         fields = [{key: vars(each)[key] for key in _FIELDS if key in vars(each)} for each in self._callbacks()]
-        return {"count": self.num_requested, "due": self._due, "existing": sorted(self._existing), "fields": fields}
+        return {"count": self.num_requested, "due": self._pending, "existing": sorted(self._existing), "fields": fields}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Reverse :meth:`state_dict`."""
-        self.num_requested, self._due, self._existing = state["count"], state["due"], set(state["existing"])
+        self.num_requested, self._pending, self._existing = state["count"], state["due"], set(state["existing"])
         for callback, fields in zip(self._callbacks(), state["fields"], strict=False):
             vars(callback).update(fields)
 
@@ -99,7 +102,7 @@ class Checkpoints:
                 self._execute(kind, path, arguments)
             return
         self.num_requested += 1
-        self._due.append((self.num_requested, kind, path, arguments))
+        self._pending.append((self.num_requested, kind, path, arguments))
         (self._existing.discard if kind == "remove" else self._existing.add)(path)
         if self._trainer.is_global_zero or not self.is_training:
             self.flush()

@@ -21,7 +21,7 @@ _RANK_LOCAL_NAME = re.compile(
 )
 
 # The instructions that consume a whole collection, in any version of Python.
-_READING = re.compile(r"CALL|JUMP|TO_BOOL|UNARY_NOT|GET_ITER")
+_READ_OPCODES = re.compile(r"CALL|JUMP|TO_BOOL|UNARY_NOT|GET_ITER")
 
 _UNFREEZING = re.compile(r"requires_grad_|freeze|trainable")
 
@@ -94,7 +94,7 @@ def may_average(module: Any) -> bool:
     return any(any(map(_AVERAGING.search, code.co_names)) for hook in hooks for code in _codes(hook))
 
 
-def mentions(function: Any, name: str) -> bool:
+def references_name(function: Any, name: str) -> bool:
     """Return whether a function refers to an attribute or global variable."""
     return any(name in code.co_names for code in _codes(function))
 
@@ -118,7 +118,9 @@ def _is_rank_local_code(code: CodeType) -> bool:
 @cache
 def _read_collections(code: CodeType) -> set[str]:
     pairs = pairwise(dis.get_instructions(code))
-    return {first.argval for first, second in pairs if first.opname == "LOAD_ATTR" and _READING.search(second.opname)}
+    return {
+        first.argval for first, second in pairs if first.opname == "LOAD_ATTR" and _READ_OPCODES.search(second.opname)
+    }
 
 
 def _written_attributes(code: CodeType) -> set[str]:

@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 from torch.utils.data import DataLoader
 
-from muster._data import count_samples, shard_of, share_of, single_threaded
+from muster._data import count_samples, even_slice, shard_slice, single_threaded
 from muster._loader import Batches, LoaderPlan
 from muster._random import seed_for
 from muster._sources import IterableSource, LoaderSource, MicroBatch, ShardData
@@ -41,11 +41,11 @@ class Layout:
         count = self.num_parts(num_shards)
         full_length = self.batch_size or self.min_size * count
         parts = [
-            (number, rows[shard_of(len(rows), part, count, full_length)])
+            (number, rows[shard_slice(len(rows), part, count, full_length)])
             for number, rows in enumerate(batches)
             for part in range(count)
         ]
-        return [(number, rows) for number, rows in parts[share_of(len(parts), shard, num_shards)] if rows]
+        return [(number, rows) for number, rows in parts[even_slice(len(parts), shard, num_shards)] if rows]
 
 
 class _Plan(LoaderPlan):
@@ -55,7 +55,7 @@ class _Plan(LoaderPlan):
         super().__init__(batches, layout.batches_per_step)
         self._layout = layout
 
-    def divide(self, step: int, shard: int, num_shards: int) -> list[range]:
+    def split_offsets(self, step: int, shard: int, num_shards: int) -> list[range]:
         return [rows for _, rows in self._layout.parts(self.offsets(step), shard, num_shards)]
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from lightning.pytorch import Trainer
 from torch.utils.data import DataLoader
 
-from muster._data import with_wrapped
+from muster._data import unwrap_all
 from muster._serialize import loads
 from muster.lightning._attributes import Snapshot
 from muster.lightning._packing import pack
@@ -22,7 +22,7 @@ class DatasetSettings:
     def __init__(self, trainer: Trainer, warn: Callable[[str, str], None]) -> None:
         validation = trainer.fit_loop.epoch_loop.val_loop._combined_loader
         loaders = [trainer.train_dataloader, *(validation.flattened if validation is not None else ())]
-        datasets = (part for each in loaders if isinstance(each, DataLoader) for part in with_wrapped(each.dataset))
+        datasets = (part for each in loaders if isinstance(each, DataLoader) for part in unwrap_all(each.dataset))
         self._datasets, self._warn = [part for part in datasets if hasattr(part, "__dict__")], warn
         self._values: dict[Slot, bytes] = {}
 

@@ -12,13 +12,13 @@ from lightning.pytorch.utilities.seed import isolate_rng
 from torch.utils.data import DataLoader, IterableDataset
 
 from muster._phases import UNKNOWN_STEPS, Steps
-from muster._rank import EVALUATE, Answer
+from muster._rank import EVALUATE, Reply
 from muster._run import Run
 from muster._serialize import dumps, loads
 from muster._step import Step
 from muster._structure import probe
 from muster.lightning._checkpoints import Checkpoints
-from muster.lightning._code import may_average, may_unfreeze, mentions
+from muster.lightning._code import may_average, may_unfreeze, references_name
 from muster.lightning._data import IndexedData, IterableData, Layout
 from muster.lightning._effects import Effects
 from muster.lightning._outputs import Outputs
@@ -84,7 +84,7 @@ class Fit:
         # Lightning's own logic for resuming would repeat or skip hooks.
         for loop in (self._loop, self._epoch_loop, val_loop):
             loop._restarting = False
-        _set_all(self._epoch_loop.batch_progress.total, self._epoch_loop.batch_progress.total.processed)
+        _set_counter(self._epoch_loop.batch_progress.total, self._epoch_loop.batch_progress.total.processed)
         self._epoch_loop._batches_that_stepped = trainer.global_step
         if trainer.enable_validation:
             trainer.validating = True
@@ -95,7 +95,7 @@ class Fit:
         self._effects = effects = Effects(trainer, lambda topic, message: self._run._warnings.warn(topic, message))
         self._validation = None
         if trainer.enable_validation and not val_loop.skip:
-            self._validation = Validation(trainer, effects, self._seed, self._validate_alone, self._end_step)
+            self._validation = Validation(trainer, effects, self._seed, self._validate_locally, self._end_step)
         self._progress = Progress(trainer, effects, self._checkpoints, self._validation)
         reserve_bytes = trainer._reserve_bytes
         if reserve_bytes is None:
@@ -132,7 +132,7 @@ class Fit:
         for step in self._remaining_steps():
             self._follow_first_rank()
             if not is_announced:
-                self._announce(step)
+                self._print_batch_size(step)
                 is_announced = True
             try:
                 self._step(step)
@@ -160,7 +160,7 @@ class Fit:
             for _ in step:
                 step.weigh(0)
                 step.gather(stops=[True])
-            self._require_alike(step, "records")
+            self._require_agreement(step, "records")
             self._end_epoch()
             return
         self._training.begin(step)
@@ -171,7 +171,7 @@ class Fit:
                 " interrupted; change them in on_train_batch_end or on_train_epoch_end",
             )
         self._training.compute(step)
-        self._require_alike(step, "stops")
+        self._require_agreement(step, "stops")
         self._follow_first_rank()
         # The first rank has taken part in this step, so it has written the files of the previous one.
         self._checkpoints.forget(num_requested)
@@ -181,7 +181,7 @@ class Fit:
         else:
             self._end_step()
 
-    def _require_alike(self, step: Step, name: str) -> None:
+    def _require_agreement(self, step: Step, name: str) -> None:
         """Raise an error if other ranks have gathered ``name``, and so disagree with this one on a stop."""
         if name in step.gathered:
             raise RuntimeError(
@@ -203,20 +203,20 @@ class Fit:
         for progress in (loop.batch_progress, loop.scheduler_progress, loop.automatic_optimization.optim_progress):
             progress.reset_on_run()
         loop.val_loop.batch_progress.total.reset()
-        _set_all(loop.batch_progress.current, step.index * self._trainer.accumulate_grad_batches)
+        _set_counter(loop.batch_progress.current, step.index * self._trainer.accumulate_grad_batches)
         self._progress.is_in_epoch = True
 
-    def _validate_alone(self) -> list[Any]:
+    def _validate_locally(self) -> list[Any]:
         """Compute all chunks of the validation, with the seeds that the ranks have used."""
         run = self._run
         assert self._validation is not None and run._host is not None
         with isolate_rng():
-            requests = (Answer(EVALUATE, chunk) for chunk in range(self._validation.num_chunks))
+            requests = (Reply(EVALUATE, chunk) for chunk in range(self._validation.num_chunks))
             return [loads(run._evaluate(request, run._host.num_shards).payload) for request in requests]
 
     def _set_epoch(self, epoch: int) -> None:
-        _set_all(self._loop.epoch_progress.total, epoch)
-        _set_all(self._loop.epoch_progress.current, epoch)
+        _set_counter(self._loop.epoch_progress.total, epoch)
+        _set_counter(self._loop.epoch_progress.current, epoch)
 
     def _end_step(self) -> None:
         """Run the part of a step that follows validation."""
@@ -245,21 +245,21 @@ class Fit:
     def _follow_first_rank(self) -> None:
         self._outputs.set_first(self._run.is_first, self._progress.is_in_epoch, self._progress.is_validating)
 
-    def _announce(self, step: Step) -> None:
+    def _print_batch_size(self, step: Step) -> None:
         """Print the global batch size, once the number of shards is known."""
         trainer, per_step = self._trainer, self._trainer.accumulate_grad_batches
         num_parts = self._data.layout.num_parts(step.num_shards)
         omit_false_warnings(step, is_split=num_parts > 1)
         size = trainer.train_dataloader.batch_size or self._data.sizes()[0]
-        division = f"each batch is split into {num_parts} micro-batches" if num_parts > 1 else "batches stay whole"
+        split_note = f"each batch is split into {num_parts} micro-batches" if num_parts > 1 else "batches stay whole"
         if per_step * num_parts < step.num_shards:
-            division += f", so at most {per_step * num_parts} of the ranks can have work"
+            split_note += f", so at most {per_step * num_parts} of the ranks can have work"
         unit = "" if trainer.train_dataloader.batch_sampler is not None else " of the dataset's own batches"
         if self._run.is_first:
             logging.getLogger("muster").warning(
                 f"global batch size: {size * per_step}{unit} (batch_size={None if unit else size} x"
                 f" accumulate_grad_batches={per_step}) on any number of ranks; with {step.num_shards} shards,"
-                f" {division}. DDP on N devices would use {size * per_step} x N; to match it, set"
+                f" {split_note}. DDP on N devices would use {size * per_step} x N; to match it, set"
                 f" accumulate_grad_batches={per_step} x N"
             )
         self._warn_about_steps()
@@ -269,7 +269,7 @@ class Fit:
         trainer, per_step = self._trainer, self._trainer.accumulate_grad_batches
         for name in ("training_step", "validation_step"):
             method = getattr(trainer.lightning_module, name)
-            if mentions(method, "logger") or mentions(method, "loggers"):
+            if references_name(method, "logger") or references_name(method, "loggers"):
                 self._run._warnings.warn(
                     f"logger in {name}",
                     f"{name} uses the logger directly, so it records only the data that the first rank happens to"
@@ -285,7 +285,7 @@ class Fit:
             )
 
 
-def _set_all(counter: Any, value: int) -> None:
+def _set_counter(counter: Any, value: int) -> None:
     """Set all stages of one of Lightning's progress counters."""
     for field in fields(counter):
         setattr(counter, field.name, value)

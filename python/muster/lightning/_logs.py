@@ -28,7 +28,7 @@ class Entry(NamedTuple):
     options: dict[str, Any]
     batch_size: float | None
     # Whether the user passed `batch_size`.
-    is_size_stated: bool
+    is_size_explicit: bool
 
 
 class Logs(_ResultCollection):
@@ -130,11 +130,11 @@ def merge_entries(
         if isinstance(first.value, Tensor) and len(group) > 1:
             values = [float(entry.value) for entry in entries]
             # A stated size that never varies is usually the loader's, and says nothing about a micro-batch.
-            is_weighted_by_size = first.is_size_stated and len(set(sizes)) > 1
+            is_weighted_by_size = first.is_size_explicit and len(set(sizes)) > 1
             value = reduce(first, values, sizes if is_weighted_by_size else [weight for _, weight in group])
-            merger.learn(values, value)
+            merger.remember(values, value)
             dtype = first.value.dtype if first.value.is_floating_point() else torch.get_default_dtype()
-            size = sizes[0] if first.is_size_stated and set(sizes) == {merger.full_size} else sum(sizes)
+            size = sizes[0] if first.is_size_explicit and set(sizes) == {merger.full_size} else sum(sizes)
             first = first._replace(value=torch.tensor(value, dtype=dtype), batch_size=size)
         merged.append(first)
     return merged

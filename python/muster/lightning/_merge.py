@@ -21,7 +21,7 @@ class Merger:
         self.sizes, self.full_size = list(sizes), full_size
         self._scalars: dict[tuple[float, ...], float] = {}
 
-    def learn(self, values: Sequence[float], merged: float) -> None:
+    def remember(self, values: Sequence[float], merged: float) -> None:
         """Remember how a loss or logged value was reduced, for other occurrences of the same numbers."""
         self._scalars.setdefault(_key(values), merged)
 

@@ -34,7 +34,7 @@ class Metrics:
         for prefix, root in roots:
             for name, part in root.named_modules(prefix=prefix) if isinstance(root, nn.Module) else ():
                 if isinstance(part, MetricCollection):
-                    _separate(part)
+                    _unshare_states(part)
                 elif isinstance(part, Metric) and id(part) not in self.names:
                     self.by_name[name], self.names[id(part)] = part, name
         self._packers: dict[tuple[str, str], ListPacker] = defaultdict(ListPacker)
@@ -183,7 +183,7 @@ def _is_additive(metric: Metric) -> bool:
     return not metric.full_state_update and not is_wrapper and bool(metric._defaults) and all(states)
 
 
-def _separate(collection: MetricCollection) -> None:
+def _unshare_states(collection: MetricCollection) -> None:
     """Stop a collection from sharing states between metrics, which it decides from the first update in a process."""
     collection._enable_compute_groups = collection._groups_checked = False
     collection._groups = {}

@@ -43,11 +43,11 @@ class Outputs:
         trainer = self._trainer
         for number, logger in enumerate(trainer.loggers if is_on_rank() else ()):
             if isinstance(logger, CSVLogger | TensorBoardLogger):
-                version = self._record.settle(f"version {number}", partial(getattr, logger, "version"))
+                version = self._record.get_or_choose(f"version {number}", partial(getattr, logger, "version"))
                 if logger._version != version:
                     logger._version, logger._experiment = version, None
         if is_on_rank() and trainer.is_global_zero and not self._record.claim("first rank"):
-            self._continue_files()
+            self._append_to_log_files()
 
     def set_first(self, is_first: bool, is_in_epoch: bool, is_validating: bool) -> None:
         """Start or stop writing, if this process has become or ceased to be the first rank."""
@@ -59,7 +59,7 @@ class Outputs:
             if bar:
                 bar.disable()
             return
-        self._continue_files()
+        self._append_to_log_files()
         if getattr(trainer, "enable_autolog_hparams", True):
             _log_hyperparams(trainer)
         if bar and self._has_bar:
@@ -70,7 +70,7 @@ class Outputs:
             if is_validating:
                 bar.on_validation_start(trainer, trainer.lightning_module)
 
-    def _continue_files(self) -> None:
+    def _append_to_log_files(self) -> None:
         for logger in self._trainer.loggers:
             if isinstance(logger, CSVLogger):
                 logger._experiment = _AppendingWriter(logger.log_dir)

@@ -1,4 +1,4 @@
-"""A file in which the ranks of a job settle choices that Lightning would broadcast, such as the logger's version.
+"""A file in which the ranks of a job agree on choices that Lightning would broadcast, such as the logger's version.
 
 These choices are made before the ranks are connected, and again by every restarted process, so they cannot be part of
 the training state.
@@ -35,7 +35,7 @@ class JobRecord:
         self.job = os.environ.get("MUSTER_RANK_JOB", "job")
         self._folder = Path("." if "://" in root else root, ".muster").absolute()
 
-    def settle(self, key: str, choose: Callable[[], Value]) -> Value:
+    def get_or_choose(self, key: str, choose: Callable[[], Value]) -> Value:
         """Return the value that the first process of this run has chosen. A resumed run keeps it."""
         if not is_on_rank():
             return choose()
@@ -48,9 +48,9 @@ class JobRecord:
     def claim(self, key: str) -> bool:
         """Return True for the first call in this run, in any process."""
         token = os.urandom(8).hex()
-        return self.settle(key, lambda: token) == token
+        return self.get_or_choose(key, lambda: token) == token
 
-    def do_once(self, key: str, action: Callable[[], object]) -> None:
+    def run_once(self, key: str, action: Callable[[], object]) -> None:
         """Carry out an action, unless a process has completed it since the job was submitted. Others wait for it."""
         if not is_on_rank():
             action()

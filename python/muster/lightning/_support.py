@@ -1,4 +1,4 @@
-"""Refusal of the options, callbacks and modules that cannot give right results on Muster."""
+"""Checks that reject the options, callbacks and modules that would give incorrect results on Muster."""
 
 import inspect
 from collections.abc import Mapping
@@ -11,18 +11,18 @@ _TORCHRUN_MODE = "or keep Lightning's own Trainer, which `muster run` starts as 
 
 _PRECISIONS = ("32-true", "bf16-mixed", "16-mixed", "bf16-true")
 
-_BY_CLOCK = "each rank would decide by its own clock"
-_TRIALS = "its trial runs would count as training; find the value in a separate run"
-_AVERAGE = "its averaged model is not part of the state that survives a failure"
+_CLOCK_REASON = "each rank would decide by its own clock"
+_TRIALS_REASON = "its trial runs would count as training; find the value in a separate run"
+_AVERAGING_REASON = "its averaged model is not part of the state that survives a failure"
 
 # The reason for each refused base class, by name, because older versions of Lightning lack some.
 _REFUSED_CLASSES = {
-    "Timer": f"{_BY_CLOCK}; use max_steps in place of it or of max_time",
-    "BatchSizeFinder": _TRIALS,
-    "LearningRateFinder": _TRIALS,
+    "Timer": f"{_CLOCK_REASON}; use max_steps in place of it or of max_time",
+    "BatchSizeFinder": _TRIALS_REASON,
+    "LearningRateFinder": _TRIALS_REASON,
     "GradientAccumulationScheduler": "the global batch size of a run is fixed; use accumulate_grad_batches",
-    "StochasticWeightAveraging": _AVERAGE,
-    "WeightAveraging": _AVERAGE,
+    "StochasticWeightAveraging": _AVERAGING_REASON,
+    "WeightAveraging": _AVERAGING_REASON,
     "ModelPruning": "it replaces parameters during training",
     "BaseFinetuning": "it adds parameter groups during training; give the optimizer all parameters, and set their"
     " requires_grad in on_train_epoch_start",
@@ -33,23 +33,25 @@ _REFUSED_CLASSES = {
 }
 
 
-def refuse(what: str, reason: str) -> NoReturn:
+def refuse(feature: str, reason: str) -> NoReturn:
     """Raise the error for an unsupported feature."""
-    raise NotImplementedError(f"muster.lightning does not support {what}: {reason}. Remove it, {_TORCHRUN_MODE}")
+    raise NotImplementedError(f"muster.lightning does not support {feature}: {reason}. Remove it, {_TORCHRUN_MODE}")
 
 
 def check_placement(options: Mapping[str, Any]) -> None:
     """Refuse the arguments with which Lightning would start or connect processes itself."""
     strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")
-    same_batch = "use `muster run --nproc N`, and multiply accumulate_grad_batches by N to keep DDP's global batch"
+    batch_size_advice = (
+        "use `muster run --nproc N`, and multiply accumulate_grad_batches by N to keep DDP's global batch"
+    )
     if strategy not in ("auto", "single_device"):
         name = repr(strategy) if isinstance(strategy, str) else type(strategy).__name__
         is_ddp = "ddp" in name.lower()
-        refuse(f"strategy={name}", same_batch if is_ddp else "every rank holds the whole model and optimizer")
+        refuse(f"strategy={name}", batch_size_advice if is_ddp else "every rank holds the whole model and optimizer")
     if devices not in ("auto", 1, "1", [0], "0,"):
-        refuse(f"devices={devices!r}", f"Muster gives each rank one device; {same_batch}")
+        refuse(f"devices={devices!r}", f"Muster gives each rank one device; {batch_size_advice}")
     if options.get("num_nodes", 1) != 1:
-        refuse(f"num_nodes={options['num_nodes']}", f"Muster places the ranks; {same_batch}")
+        refuse(f"num_nodes={options['num_nodes']}", f"Muster places the ranks; {batch_size_advice}")
     if options.get("sync_batchnorm"):
         refuse("sync_batchnorm=True", "shards exchange nothing during the forward pass")
 
@@ -71,10 +73,10 @@ def check_fit(trainer: Trainer) -> None:
     if trainer.reload_dataloaders_every_n_epochs:
         refuse("reload_dataloaders_every_n_epochs", "the number of batches per epoch must be known at the start")
     if getattr(trainer, "_val_check_time_interval", None) is not None:
-        refuse("a time as val_check_interval", f"{_BY_CLOCK}; pass a number of batches")
+        refuse("a time as val_check_interval", f"{_CLOCK_REASON}; pass a number of batches")
     for part in (*trainer.callbacks, trainer.strategy.checkpoint_io, trainer.accelerator):
         for base in type(part).__mro__:
             if base.__name__ in _REFUSED_CLASSES and base.__module__.startswith("lightning."):
                 refuse(type(part).__name__, _REFUSED_CLASSES[base.__name__])
         if isinstance(part, ModelCheckpoint) and part._train_time_interval is not None:
-            refuse("ModelCheckpoint(train_time_interval=...)", f"{_BY_CLOCK}; use every_n_train_steps")
+            refuse("ModelCheckpoint(train_time_interval=...)", f"{_CLOCK_REASON}; use every_n_train_steps")

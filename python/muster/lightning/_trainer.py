@@ -72,7 +72,7 @@ class Trainer(pl.Trainer):
     def _run(self, model: pl.LightningModule, ckpt_path: Any = None, **kwargs: Any) -> Any:
         if self.state.fn == TrainerFn.FITTING:
             # "last" must not come to mean a checkpoint that this run has written.
-            ckpt_path = self._record.settle("ckpt_path", lambda: ckpt_path and str(ckpt_path))
+            ckpt_path = self._record.get_or_choose("ckpt_path", lambda: ckpt_path and str(ckpt_path))
         return super()._run(model, ckpt_path=ckpt_path, **kwargs)
 
     def _prepare(self) -> None:
@@ -88,7 +88,7 @@ class Trainer(pl.Trainer):
             if owner is not None and is_overridden("prepare_data", owner):
                 place = socket.gethostname() if owner.prepare_data_per_node else "any machine"
                 key = f"prepare_data of {type(owner).__name__} on {place}"
-                self._record.do_once(key, partial(call_hook, self, "prepare_data"))
+                self._record.run_once(key, partial(call_hook, self, "prepare_data"))
 
 
 class _Strategy(SingleDeviceStrategy):

@@ -135,7 +135,7 @@ class TrainingStep:
         if with_loss:
             values = [float(record["loss"]) for record in with_loss]
             losses.append(weighted_mean(values, [record["weight"] for record in with_loss]))
-            merger.learn(values, losses[0])
+            merger.remember(values, losses[0])
             loss = with_loss[0]["loss"].new_tensor(losses[0]) / trainer.accumulate_grad_batches
             output["loss"] = loss.to(trainer.lightning_module.device)
         weights = [record["weight"] if with_loss else record["size"] for record in records]

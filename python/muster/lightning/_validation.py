@@ -32,10 +32,10 @@ class Validation:
         effects: Effects,
         seed: int,
         compute_all: Callable[[], list[Any]],
-        then: Callable[[], None],
+        on_end: Callable[[], None],
     ) -> None:
-        """``compute_all`` evaluates all chunks in this process. ``then`` completes the step that was validated."""
-        self._trainer, self._effects, self._compute_all, self._then = trainer, effects, compute_all, then
+        """``compute_all`` evaluates all chunks in this process. ``on_end`` completes the step that was validated."""
+        self._trainer, self._effects, self._compute_all, self._on_end = trainer, effects, compute_all, on_end
         self._loop = loop = trainer.fit_loop.epoch_loop.val_loop
         if not loop._is_sequential:
             refuse("a validation CombinedLoader in another mode than 'sequential'", "pass a list of loaders instead")
@@ -75,7 +75,7 @@ class Validation:
 
     def compute(self, chunk: int) -> list[Record]:
         trainer = self._trainer
-        self._require_begun()
+        self._require_started()
         # After a failure, a rank that has finished the validation repeats it for those that have not.
         if self._records_step == self.step:
             return self._records[chunk]
@@ -103,7 +103,7 @@ class Validation:
 
     def combine(self, values: list[list[Record]]) -> dict[str, float]:
         """Keep the records for :meth:`finish`, and return the values that ``validation_step`` logged."""
-        self._require_begun()
+        self._require_started()
         self._records, self._records_step, metrics = values, self.step, self._effects.metrics
         entries: dict[str, list[Entry]] = defaultdict(list)
         with isolated(metrics.by_name.values()):
@@ -139,9 +139,9 @@ class Validation:
             with self._effects.datasets.watch():
                 loop.on_run_end()
         trainer.training, connector._first_loop_iter, self.modes = True, position_in_epoch, None
-        self._then()
+        self._on_end()
 
-    def _require_begun(self) -> None:
+    def _require_started(self) -> None:
         if self.step != self._trainer.global_step:
             raise RuntimeError(
                 f"only some ranks validate after step {self._trainer.global_step}; hooks must change the validation"

@@ -5,15 +5,15 @@ from torchmetrics import Metric, MetricCollection
 from muster._monitor import SPLIT_TOPICS, Warnings
 from muster._step import Step
 
-_WHOLE = "keep batches whole, with as many shards as accumulate_grad_batches"
+_NO_SPLIT_ADVICE = "keep batches whole, with as many shards as accumulate_grad_batches"
 
 # The advice that replaces the last clause of a warning.
 _ADVICE = {
-    "weights": f'return {{"loss": loss, "loss_denominator": n}} from training_step, or {_WHOLE}',
-    "sum": f"use a mean, or {_WHOLE}",
-    "nonlinear": f"use a mean of per-sample losses, or {_WHOLE}",
-    "mixing": _WHOLE,
-    "batch norm": f"use GroupNorm or LayerNorm, or {_WHOLE}",
+    "weights": f'return {{"loss": loss, "loss_denominator": n}} from training_step, or {_NO_SPLIT_ADVICE}',
+    "sum": f"use a mean, or {_NO_SPLIT_ADVICE}",
+    "nonlinear": f"use a mean of per-sample losses, or {_NO_SPLIT_ADVICE}",
+    "mixing": _NO_SPLIT_ADVICE,
+    "batch norm": f"use GroupNorm or LayerNorm, or {_NO_SPLIT_ADVICE}",
     "buffer": "this is right for a running mean, but count or sum with torchmetrics or in on_train_batch_end",
     "gradient": "change gradients in on_before_optimizer_step",
     "data": "change parameters in on_train_batch_end",

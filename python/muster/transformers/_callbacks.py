@@ -29,7 +29,7 @@ class Callbacks(CallbackHandler):
     def __init__(self, stock: CallbackHandler) -> None:
         self.__dict__.update(vars(stock))
         self._is_training = self._is_muted = False
-        self._began_as_first = self._are_trackers_open = False
+        self._started_as_first_rank = self._are_trackers_open = False
         self._attributes: dict[tuple[str, str], Any] = {}
         self._reported: set[str] = set()
 
@@ -42,7 +42,7 @@ class Callbacks(CallbackHandler):
 
     def begin(self, args: Any, state: Any, control: TrainerControl) -> TrainerControl:
         """Send ``on_train_begin`` to all callbacks except trackers, before any saved state is loaded."""
-        self._is_training, self._are_trackers_open, self._began_as_first = True, False, is_first()
+        self._is_training, self._are_trackers_open, self._started_as_first_rank = True, False, is_first()
         control = self.on_train_begin(args, state, control)
         self._attributes = dict(self._unsaved_attributes())
         return control
@@ -51,7 +51,7 @@ class Callbacks(CallbackHandler):
         """Send ``on_train_begin`` to the callbacks that have not received it as the first rank."""
         if self._are_trackers_open:
             return
-        selected = [one for one in self.callbacks if _is_tracker(one) or not self._began_as_first]
+        selected = [one for one in self.callbacks if _is_tracker(one) or not self._started_as_first_rank]
         self._call(selected, "on_train_begin", args, state, TrainerControl())
         self._attributes = dict(self._unsaved_attributes())
         self._are_trackers_open = True

@@ -46,7 +46,7 @@ class TrainerEvaluator:
         self._chunks: list[tuple[Batches, int]] = []
         self._dropped: set[str] = set()
         # Without a strategy, only a callback can request an evaluation.
-        if trainer.args.eval_strategy != "no" and (reason := self._divide()):
+        if trainer.args.eval_strategy != "no" and (reason := self._plan_chunks()):
             self._sets, self._chunks = [], []
             warn(f"each evaluation runs on a single rank, because {reason}")
         self.num_chunks = len(self._chunks) or 1
@@ -54,7 +54,7 @@ class TrainerEvaluator:
 
     def compute(self, chunk: int) -> Any:
         if not self._chunks:
-            return self._evaluate_alone()
+            return self._evaluate_locally()
         trainer, output = self._trainer, self._predict(*self._chunks[chunk])
         trainer.callback_handler.on_prediction_step(trainer.args, trainer.state, transformers.TrainerControl())
         return output
@@ -68,7 +68,7 @@ class TrainerEvaluator:
             metrics.update({one.prefix + name: value for name, value in found.items()})
         return metrics
 
-    def _divide(self) -> str | None:
+    def _plan_chunks(self) -> str | None:
         """List the chunks, or return the reason why that is not possible."""
         trainer = self._trainer
         for name in ("evaluate", "evaluation_loop"):
@@ -115,8 +115,8 @@ class TrainerEvaluator:
         has_inputs = "inputs" in trainer.args.include_for_metrics
         return {
             "losses": None if loss is None else loss.float().repeat(count),
-            "predictions": _plain(logits),
-            "label_ids": _plain(labels),
+            "predictions": _to_builtin(logits),
+            "label_ids": _to_builtin(labels),
             "inputs": inputs[getattr(trainer.model, "main_input_name", "input_ids")] if has_inputs else None,
             "extra": _trl.take_metrics(trainer, "eval"),
         }
@@ -143,14 +143,14 @@ class TrainerEvaluator:
             losses = np.concatenate(losses) if isinstance(losses, list) else losses
             is_finite = np.isfinite(losses)
             metrics["loss"] = (losses[is_finite] if args.logging_nan_inf_filter and is_finite.any() else losses).mean()
-        return self._numbers(metrics)
+        return self._numeric_metrics(metrics)
 
-    def _evaluate_alone(self) -> dict[str, float]:
+    def _evaluate_locally(self) -> dict[str, float]:
         with _without_events(self._trainer):
             metrics = self._trainer.evaluate(ignore_keys=self._ignore_keys)
-        return self._numbers({**metrics, **_trl.take_metrics(self._trainer, "eval")})
+        return self._numeric_metrics({**metrics, **_trl.take_metrics(self._trainer, "eval")})
 
-    def _numbers(self, metrics: Mapping[str, Any]) -> dict[str, float]:
+    def _numeric_metrics(self, metrics: Mapping[str, Any]) -> dict[str, float]:
         """Return the metrics that all ranks can share."""
         for name, value in metrics.items():
             if not isinstance(value, Real) and name not in self._dropped:
@@ -167,12 +167,12 @@ def _is_measurement(name: str) -> bool:
     return is_timing(name) or "_mem_" in name
 
 
-def _plain(value: Any) -> Any:
+def _to_builtin(value: Any) -> Any:
     """Replace ``ModelOutput`` and other containers, which cannot be sent to another rank, with built-in ones."""
     if isinstance(value, Mapping):
-        return {key: _plain(item) for key, item in value.items()}
+        return {key: _to_builtin(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return (list if isinstance(value, list) else tuple)(_plain(item) for item in value)
+        return (list if isinstance(value, list) else tuple)(_to_builtin(item) for item in value)
     return value
 
 

@@ -20,7 +20,9 @@ from muster.transformers._process import claim_output_dir, is_first, set_run
 from muster.transformers._progress import Progress
 from muster.transformers._setup import Setup
 
-_ALIKE = "a callback must act alike on every rank, and not depend on is_world_process_zero, the clock or a file"
+_CONSISTENCY_ADVICE = (
+    "a callback must act alike on every rank, and not depend on is_world_process_zero, the clock or a file"
+)
 
 
 class Loop:
@@ -47,8 +49,8 @@ class Loop:
             reserve_bytes=_history.MAX_BYTES,
             unfreeze=setup.unfreeze,
         )
-        whole = f"pass shards={setup.batching.num_batches} to the trainer, so that it matches the stock one"
-        self._run._warnings.advice = dict.fromkeys(SPLIT_TOPICS, whole)
+        advice = f"pass shards={setup.batching.num_batches} to the trainer, so that it matches the stock one"
+        self._run._warnings.advice = dict.fromkeys(SPLIT_TOPICS, advice)
         set_run(self._run)
         self._run._is_stop_pending = lambda: bool(trainer.control.should_training_stop)
         self._run.on_first(self._become_first)
@@ -67,7 +69,7 @@ class Loop:
                 self._run._warnings.topics.update(SPLIT_TOPICS)
             self._compute(step)
             if not self._num_steps and self._run.is_first:
-                self._announce(step)
+                self._print_batch_size(step)
             self._num_steps += 1
             self._num_samples += step.batch_size
             if paths := step.gathered.get("resume"):
@@ -94,7 +96,7 @@ class Loop:
             if step._has_diverged:
                 raise RuntimeError(
                     f"the ranks disagree on the trainer's state after step {trainer.state.global_step}: its control"
-                    f" flags, log_history, output_dir, scheduler or a callback's exported state; {_ALIKE}"
+                    f" flags, log_history, output_dir, scheduler or a callback's exported state; {_CONSISTENCY_ADVICE}"
                 ) from None
             raise
         if self._progress.num_loads != num_loads and not resume:
@@ -139,9 +141,9 @@ class Loop:
         counters.ends_epoch = step.ends_epoch
         self._fire("on_step_end")
         trainer.callback_handler.warn_about_unsaved_state()
-        self._respond(None)
+        self._apply_control_flags(None)
 
-    def _respond(self, metrics: dict[str, float] | None) -> None:
+    def _apply_control_flags(self, metrics: dict[str, float] | None) -> None:
         """Carry out the control flags. ``metrics`` is this step's evaluation; if one is needed, this runs again."""
         trainer, counters = self._trainer, self._progress.counters
         while True:
@@ -171,7 +173,7 @@ class Loop:
             self._run._schedule.record_stop()
 
     def _finish_evaluation(self, metrics: dict[str, float]) -> None:
-        self._respond(
+        self._apply_control_flags(
             {PREFIX + name: metrics[name] for name in sorted(metrics, key=lambda name: (name != "loss", name))}
         )
 
@@ -196,7 +198,7 @@ class Loop:
             print(f"resuming from {path} at step {trainer.state.global_step}", file=sys.stderr, flush=True)
         if is_own:
             # All ranks were lost, and the script found this run's checkpoint. Finish the step that saved it.
-            self._respond(None)
+            self._apply_control_flags(None)
         else:
             trainer.control = TrainerControl()
             self._evaluate_on_start()
@@ -218,7 +220,7 @@ class Loop:
                 parameter.requires_grad_(flag)
             self.checkpoints.repair()
 
-    def _announce(self, step: Step) -> None:
+    def _print_batch_size(self, step: Step) -> None:
         ranks = set(step.gathered.get("ranks", [None]))
         text = self._setup.batching.describe(step.num_shards, None if None in ranks else len(ranks))
         if self._resume and self._run.step:

@@ -58,7 +58,7 @@ def leave_torchrun_mode(num_shards: int) -> None:
 
 
 def claim_output_dir(output_dir: str) -> None:
-    """Record that the files in ``output_dir`` belong to this job, for scripts that insist on an empty directory."""
+    """Record that the files in ``output_dir`` belong to this job, for scripts that require an empty directory."""
     if "MUSTER_PROGRAM" in os.environ and hasattr(TrainingArguments, "overwrite_output_dir"):
         os.makedirs(output_dir, exist_ok=True)
         if not _is_claimed(output_dir):
@@ -68,25 +68,25 @@ def claim_output_dir(output_dir: str) -> None:
 def follow_first_rank() -> None:
     """Patch the classes. With a process group, or outside Muster, they behave as before."""
     for name in ("process_index", "local_process_index"):
-        setattr(TrainingArguments, name, _unless_first(getattr(TrainingArguments, name), 1))
+        setattr(TrainingArguments, name, _override_on_other_ranks(getattr(TrainingArguments, name), 1))
     for name in ("is_main_process", "is_local_main_process"):
-        setattr(PartialState, name, _unless_first(getattr(PartialState, name), False))
-    TrainingArguments.main_process_first = _one_at_a_time(TrainingArguments.main_process_first)
-    PartialState.main_process_first = _one_at_a_time(PartialState.main_process_first)
-    PartialState.local_main_process_first = _one_at_a_time(PartialState.local_main_process_first)
+        setattr(PartialState, name, _override_on_other_ranks(getattr(PartialState, name), False))
+    TrainingArguments.main_process_first = _with_lock(TrainingArguments.main_process_first)
+    PartialState.main_process_first = _with_lock(PartialState.main_process_first)
+    PartialState.local_main_process_first = _with_lock(PartialState.local_main_process_first)
     if hasattr(TrainingArguments, "overwrite_output_dir"):
-        TrainingArguments.__post_init__ = _accepting_own_files(TrainingArguments.__post_init__)
+        TrainingArguments.__post_init__ = _allow_own_output_files(TrainingArguments.__post_init__)
 
 
 def _has_process_group() -> bool:
     return torch.distributed.is_available() and torch.distributed.is_initialized()
 
 
-def _unless_first(original: property, value: int) -> property:
+def _override_on_other_ranks(original: property, value: int) -> property:
     return property(lambda self: original.__get__(self) if is_first() or _has_process_group() else value)
 
 
-def _one_at_a_time(original: Callable[..., AbstractContextManager[None]]) -> Callable[..., Any]:
+def _with_lock(original: Callable[..., AbstractContextManager[None]]) -> Callable[..., Any]:
     """Replace a barrier with a lock. A rank may start at any time, so it cannot wait for the first one to arrive."""
 
     @contextmanager
@@ -111,8 +111,8 @@ def _one_at_a_time(original: Callable[..., AbstractContextManager[None]]) -> Cal
     return locked
 
 
-def _accepting_own_files(original: Callable[[Any], None]) -> Callable[[Any], None]:
-    """Scripts for Transformers 4 fail if ``output_dir`` has files but no checkpoint, as a restarted rank may find."""
+def _allow_own_output_files(original: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Allow this job's files in ``output_dir``. Transformers 4 scripts fail if it has files but no checkpoint."""
 
     @wraps(original)
     def post_init(args: Any) -> None:

@@ -46,12 +46,12 @@ class TrainerMixin(transformers.Trainer):
         self._global_batch_size, self._shards, self._not_finite = global_batch_size, shards, not_finite
         self._unfreeze = [unfreeze] if isinstance(unfreeze, Unfreezable) else list(unfreeze)
         self._loop: Loop | None = None
-        given = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
-        if isinstance(given.get("args"), transformers.TrainingArguments):
-            check_arguments(given["args"])
-            batching = Batching.choose(given["args"], global_batch_size)
+        arguments = {**inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments, **kwargs}
+        if isinstance(arguments.get("args"), transformers.TrainingArguments):
+            check_arguments(arguments["args"])
+            batching = Batching.choose(arguments["args"], global_batch_size)
             # Waiting for `train` would let a subclass load its model and tokenize its data in both launches.
-            if given.get("train_dataset") is not None:
+            if arguments.get("train_dataset") is not None:
                 leave_torchrun_mode(shards or batching.default_shards)
         super().__init__(*args, **kwargs)
         self.callback_handler: Callbacks = Callbacks(self.callback_handler)

@@ -255,7 +255,7 @@ class StockComparison(LightningTest):
         self.assertEqual(ours.scaler.state_dict(), stock.scaler.state_dict())
 
     def test_frozen_average_that_on_before_zero_grad_updates_matches(self):
-        class SelfTaught(Tagger):
+        class SelfDistilled(Tagger):
             def __init__(self):
                 super().__init__()
                 self.teacher = copy.deepcopy(self.layers).requires_grad_(False)
@@ -268,7 +268,7 @@ class StockComparison(LightningTest):
                 for average, weight in zip(self.teacher.parameters(), self.layers.parameters(), strict=True):
                     average.data.lerp_(weight.data, 0.5)
 
-        self.compare(SelfTaught, gradient_clip_val=0.3)
+        self.compare(SelfDistilled, gradient_clip_val=0.3)
 
     def test_layer_that_a_hook_unfreezes_matches(self):
         class Gradual(Tagger):

@@ -97,13 +97,13 @@ class Refusals(LightningTest):
         self.assertEqual(module.counts, [batch[0].sum() for batch in loader()])
 
     def test_step_that_reads_its_own_list_is_refused(self):
-        class FirstFew(Tagger):
+        class FirstBatches(Tagger):
             def validation_step(self, batch):
                 if len(self.validation_losses) < 2:
                     self.validation_losses.append(1.0)
 
         self.assert_refused_before_training(
-            "validation_step reads FirstFew.validation_losses", FirstFew(), RuntimeError
+            "validation_step reads FirstBatches.validation_losses", FirstBatches(), RuntimeError
         )
 
     def test_computing_a_metric_in_a_step_is_refused(self):
