@@ -122,7 +122,7 @@ impl Coordinators {
             };
             let address = connection.route.current().to_owned();
             let response = async { call(connection.channel()?).await };
-            let mut was_cut_short = false;
+            let mut was_timeout_shortened = false;
             let status = match tokio::time::timeout(attempt_timeout, response).await {
                 Ok(Ok(response)) => {
                     connection.route.record_success();
@@ -133,7 +133,7 @@ impl Coordinators {
                 Err(_) => {
                     // The coordinator may just be slow.
                     longest_attempt *= 2;
-                    was_cut_short = attempt_timeout < leader::ATTEMPT_TIMEOUT;
+                    was_timeout_shortened = attempt_timeout < leader::ATTEMPT_TIMEOUT;
                     Status::unavailable("request timed out")
                 }
             };
@@ -145,7 +145,7 @@ impl Coordinators {
             }
             // An earlier failure is more informative than an attempt that the deadline cut short.
             let has_reason = reasons.iter().any(|(other, _)| *other == address);
-            if !(was_cut_short && has_reason) {
+            if !(was_timeout_shortened && has_reason) {
                 reasons.retain(|(other, _)| *other != address);
                 reasons.push((address, root_cause(&status)));
             }

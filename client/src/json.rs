@@ -162,16 +162,17 @@ pub fn job(job: &v1::JobView) -> Value {
 
 /// Converts the parallel layout of a partitioned model to JSON.
 fn arrangement(arrangement: &v1::Arrangement) -> Value {
-    let field = |field: &v1::Field| {
+    // Each of an arrangement's `fields` is the workload of one rank.
+    let workload = |workload: &v1::Field| {
         json!({
-            "sections": field.sections, "shards": [field.shards_start, field.shards_end],
-            "need_bytes": field.need_bytes, "room_bytes": field.room_bytes,
+            "sections": workload.sections, "shards": [workload.shards_start, workload.shards_end],
+            "need_bytes": workload.need_bytes, "room_bytes": workload.room_bytes,
         })
     };
     json!({
         "name": arrangement.name, "reason": arrangement.reason, "step_ms": arrangement.step_ms,
         "fewest_ranks": arrangement.fewest_ranks,
-        "ranks": arrangement.fields.iter().map(field).collect::<Vec<_>>(),
+        "ranks": arrangement.fields.iter().map(workload).collect::<Vec<_>>(),
     })
 }
 

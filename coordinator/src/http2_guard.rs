@@ -50,7 +50,7 @@ impl RefusalCounter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AllowedUsers {
     /// The user who started the coordinator, and root.
-    Own,
+    CurrentUser,
     /// Every user.
     All,
 }
@@ -203,7 +203,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let refusals = RefusalCounter::default();
-        let mut connections = Box::pin(admit(listener, refusals.clone(), AllowedUsers::Own));
+        let mut connections =
+            Box::pin(admit(listener, refusals.clone(), AllowedUsers::CurrentUser));
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(bytes).await.unwrap();
         client.shutdown().await.unwrap();
@@ -252,7 +253,7 @@ mod tests {
         let run = accept::run(
             listener,
             RefusalCounter::default(),
-            AllowedUsers::Own,
+            AllowedUsers::CurrentUser,
             4,
             sender,
         );

@@ -111,7 +111,7 @@ pub async fn serve(
     shutdown: CancellationToken,
     ready: impl FnOnce(SocketAddr),
 ) -> Result<(), Error> {
-    serve_users(AllowedUsers::Own, options, shutdown, ready).await
+    serve_users(AllowedUsers::CurrentUser, options, shutdown, ready).await
 }
 
 /// Like [`serve`], but serves the given set of local users.

@@ -34,10 +34,10 @@ fn steps_setting() -> String {
 
 /// Returns a job whose second process computes wrong gradients from step 20 on, whenever it audits
 /// or is audited.
-fn faulty_job<'a>(sandbox: &'a Sandbox, num_workers: u32, flaw_kind: &str) -> TrainCommand<'a> {
+fn faulty_job<'a>(sandbox: &'a Sandbox, num_workers: u32, fault_kind: &str) -> TrainCommand<'a> {
     job(sandbox, num_workers)
         .set("train.audit_every=1")
-        .env("MUSTER_TEST_FLAW", &format!("2:20:{flaw_kind}"))
+        .env("MUSTER_TEST_FLAW", &format!("2:20:{fault_kind}"))
 }
 
 /// Checks that a run matches one without audits or failures, and ran every step exactly once.
@@ -113,12 +113,12 @@ fn audits_keep_results_and_accuse_no_rank_even_after_kills() {
 
 #[test]
 fn faulty_rank_among_three_is_identified_and_excluded() {
-    for (flaw_kind, redundancy) in [("once", "full"), ("lasting", "full"), ("lasting", "shadow")] {
+    for (fault_kind, redundancy) in [("once", "full"), ("lasting", "full"), ("lasting", "shadow")] {
         let sandbox = Sandbox::new(BINARY);
         let train =
-            faulty_job(&sandbox, 3, flaw_kind).set(&format!("workers.redundancy={redundancy}"));
+            faulty_job(&sandbox, 3, fault_kind).set(&format!("workers.redundancy={redundancy}"));
         let finished = train.start().finish();
-        let label = format!("{flaw_kind}, {redundancy}");
+        let label = format!("{fault_kind}, {redundancy}");
         assert_matches_baseline(&sandbox, &finished, &label);
         assert_excluded(&finished, 3, &label);
     }
@@ -160,11 +160,11 @@ fn job_fails_if_faulty_rank_cannot_be_identified() {
     ] {
         let sandbox = Sandbox::new(BINARY);
         let train = job(&sandbox, num_workers).set("train.audit_every=1");
-        let flaw = format!(
+        let fault = format!(
             "{num_workers}:20:{}",
             ["once", "lasting"][num_workers as usize - 1]
         );
-        let finished = train.env("MUSTER_TEST_FLAW", &flaw).start().finish();
+        let finished = train.env("MUSTER_TEST_FLAW", &fault).start().finish();
         let (events, stderr) = (&finished.events, &finished.stderr);
         assert_eq!(finished.status.code(), Some(1), "{events:#?}\n{stderr}");
         assert_eq!(finished.state(), "failed");

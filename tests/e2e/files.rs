@@ -37,7 +37,7 @@ fn rows(names: [&str; 3]) -> String {
 }
 
 /// Trains `job` on a data file with this name and contents, and returns the final hashes.
-fn train_and_hash(job: &str, name: &str, bytes: &[u8], set: &[&str]) -> [String; 3] {
+fn train_and_hash(job: &str, name: &str, bytes: &[u8], overrides: &[&str]) -> [String; 3] {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     fs::write(sandbox.path().join("own.toml"), job).unwrap();
     fs::write(sandbox.path().join(name), bytes).unwrap();
@@ -45,9 +45,9 @@ fn train_and_hash(job: &str, name: &str, bytes: &[u8], set: &[&str]) -> [String;
         .train("own.toml")
         .workers(1)
         .set(&format!("data.source={name}"));
-    let finished = set
+    let finished = overrides
         .iter()
-        .fold(train, |train, set| train.set(set))
+        .fold(train, |train, setting| train.set(setting))
         .start()
         .finish();
     assert!(finished.status.success(), "{name}: {}", finished.stderr);
@@ -161,9 +161,7 @@ fn detected_data_format_is_printed_before_training() {
         "warning: train.global_batch_size = 64 exceeds the number of training samples (24)",
     ] {
         assert!(
-            output_text
-                .lines()
-                .any(|output_text| output_text.starts_with(line)),
+            output_text.lines().any(|printed| printed.starts_with(line)),
             "{line}\n{output_text}"
         );
     }

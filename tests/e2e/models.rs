@@ -56,10 +56,10 @@ fn run(sandbox: &Sandbox, line: &str, code: i32) -> [String; 2] {
         .args(line.split_whitespace())
         .output()
         .unwrap();
-    let texts =
+    let outputs =
         [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-    assert_eq!(output.status.code(), Some(code), "{line}: {texts:?}");
-    texts
+    assert_eq!(output.status.code(), Some(code), "{line}: {outputs:?}");
+    outputs
 }
 
 #[track_caller]

@@ -66,10 +66,10 @@ fn coordinator_workers_and_ranks_export_traces() {
     assert!(output.status.success(), "{output:?}");
 
     let requests: Vec<(String, Vec<u8>)> = requests.try_iter().collect();
-    let has_request = |path: &str, texts: &[&str]| {
+    let has_request = |path: &str, strings: &[&str]| {
         requests.iter().any(|(request_path, body)| {
             let body = String::from_utf8_lossy(body);
-            request_path == path && texts.iter().all(|text| body.contains(text))
+            request_path == path && strings.iter().all(|text| body.contains(text))
         })
     };
     assert!(has_request(

@@ -42,10 +42,10 @@ pub enum Error {
         reason: String,
     },
     /// An operating system call failed.
-    #[error("{what}: {source}")]
+    #[error("{context}: {source}")]
     Io {
         /// A description of the failed operation.
-        what: String,
+        context: String,
         /// The underlying error.
         source: io::Error,
     },

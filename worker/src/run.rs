@@ -45,15 +45,15 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
                 reason: error.to_string(),
             },
             _ => Error::Io {
-                what: format!("cannot use {state}"),
+                context: format!("cannot use {state}"),
                 source: error,
             },
         })?;
     let ProbeResult { class, libraries } = probe(&options.program).await?;
     let offer = claim_gpus(&options)?;
-    let io_error = |what: &str| {
-        let what = what.to_owned();
-        move |source| Error::Io { what, source }
+    let io_error = |context: &str| {
+        let context = context.to_owned();
+        move |source| Error::Io { context, source }
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
         .await

@@ -235,12 +235,13 @@ pub(crate) fn job(job: &v1::JobView) -> String {
 /// Formats the parallel layout of a partitioned model: the layers on each rank, and the reason that
 /// this layout was chosen.
 fn arrangement(arrangement: &v1::Arrangement) -> String {
-    let row = |(rank, field): (usize, &v1::Field)| {
+    // Each of an arrangement's `fields` is the workload of one rank.
+    let row = |(rank, workload): (usize, &v1::Field)| {
         vec![
             rank.to_string(),
-            field.sections.clone(),
-            format_bytes(field.need_bytes),
-            format_bytes(field.room_bytes),
+            workload.sections.clone(),
+            format_bytes(workload.need_bytes),
+            format_bytes(workload.room_bytes),
         ]
     };
     let rows: Vec<Vec<String>> = arrangement.fields.iter().enumerate().map(row).collect();

@@ -455,14 +455,14 @@ async fn attempt_cut_short_by_deadline_keeps_earlier_failure() {
     )
     .await;
     // With a shorter deadline, the last attempt is cut short, so the earlier failure is reported.
-    let mut texts = Vec::new();
+    let mut strings = Vec::new();
     for timeout in [1_000, 1_500, 1_900].map(Duration::from_millis) {
         assert!(timeout < leader::ATTEMPT_TIMEOUT);
         let text = hang_failure(timeout).await;
         if text.contains("there is no leader") {
             return;
         }
-        texts.push(text);
+        strings.push(text);
     }
-    panic!("{}", texts.join("\n"));
+    panic!("{}", strings.join("\n"));
 }

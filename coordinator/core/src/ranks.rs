@@ -288,8 +288,12 @@ impl WorldTracker {
     /// Records the parallel layout that the ranks of a partitioned model agreed on. Returns whether
     /// the layout changed.
     pub fn record_arrangement(&mut self, arrangement: &v1::Arrangement) -> bool {
-        let shards = |field: &v1::Field| {
-            IndexRange::new(field.shards_start.min(field.shards_end), field.shards_end)
+        // Each of an arrangement's `fields` is the workload of one rank.
+        let shards = |workload: &v1::Field| {
+            IndexRange::new(
+                workload.shards_start.min(workload.shards_end),
+                workload.shards_end,
+            )
         };
         self.observed.required_ranks = arrangement.fewest_ranks;
         if arrangement.fields.is_empty() {

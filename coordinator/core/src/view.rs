@@ -350,8 +350,9 @@ impl Coordinator {
             stall::describe_activity(&tracker.busy, process, now).map(|(activity, _)| activity)
         };
         let placements = job.world.iter().flat_map(|world| &world.ranks);
-        let field = |rank: u32| self.arrangement(name, job)?.fields.get(rank as usize);
-        let share = |rank| field(rank).map_or(1.0, |field| field.share);
+        // Each of an arrangement's `fields` is the workload of one rank.
+        let workload = |rank: u32| self.arrangement(name, job)?.fields.get(rank as usize);
+        let share = |rank| workload(rank).map_or(1.0, |workload| workload.share);
         let straggler = |process| tracker.and_then(|tracker| tracker.timings.straggler(process));
         (0u32..)
             .zip(placements)
@@ -375,9 +376,10 @@ impl Coordinator {
                         tracker.rank_state_name(RankId(rank), placement.process)
                     })
                     .to_owned(),
-                shards_start: field(rank)
-                    .map_or(placement.shards.start, |field| field.shards_start),
-                shards_end: field(rank).map_or(placement.shards.end, |field| field.shards_end),
+                shards_start: workload(rank)
+                    .map_or(placement.shards.start, |workload| workload.shards_start),
+                shards_end: workload(rank)
+                    .map_or(placement.shards.end, |workload| workload.shards_end),
                 device: placement.location.device.to_string(),
             })
             .collect()

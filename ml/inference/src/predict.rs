@@ -27,17 +27,17 @@ pub struct OutputFormat {
 pub fn predict(
     model: &Model,
     path: &Path,
-    form: OutputFormat,
+    output_format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<Vec<String>, Error> {
     let (mut table, classes) = (model.rows(path)?, &model.card().classes);
-    let mut quoter = CsvQuoter::new(form.is_for_spreadsheet);
+    let mut quoter = CsvQuoter::new(output_format.is_for_spreadsheet);
     let names: Vec<String> = classes
         .iter()
-        .map(|name| form.quote(&mut quoter, name))
+        .map(|name| output_format.quote(&mut quoter, name))
         .collect();
-    if !form.is_json {
-        let columns = classes.iter().filter(|_| form.has_probabilities);
+    if !output_format.is_json {
+        let columns = classes.iter().filter(|_| output_format.has_probabilities);
         let columns: Vec<String> = columns
             .map(|name| format!(",{}", quoter.cell(&format!("p({name})"))))
             .collect();
@@ -56,7 +56,7 @@ pub fn predict(
         let mut scores = chunk.rows.iter().zip(scores.rows()).peekable();
         for row in chunk.read.clone() {
             let row_scores = scores.next_if(|(scored_row, _)| **scored_row == row);
-            form.write_line(
+            output_format.write_line(
                 &mut lines,
                 row,
                 row_scores.map(|(_, scores)| scores),
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn class_names_are_quoted_and_dropped_rows_keep_their_line() {
         let lines = |is_json| {
-            let (form, mut out) = (
+            let (output_format, mut out) = (
                 OutputFormat {
                     is_json,
                     has_probabilities: true,
@@ -146,10 +146,12 @@ mod tests {
                 },
                 Vec::new(),
             );
-            let names = ["a, \"b\"", "c"].map(|name| form.quote(&mut CsvQuoter::new(false), name));
-            form.write_line(&mut out, 1, Some((0, &[0.0, -200.0])), &names)
+            let names =
+                ["a, \"b\"", "c"].map(|name| output_format.quote(&mut CsvQuoter::new(false), name));
+            output_format
+                .write_line(&mut out, 1, Some((0, &[0.0, -200.0])), &names)
                 .unwrap();
-            form.write_line(&mut out, 2, None, &names).unwrap();
+            output_format.write_line(&mut out, 2, None, &names).unwrap();
             String::from_utf8(out).unwrap()
         };
         assert_eq!(lines(false), "1,\"a, \"\"b\"\"\",1.0,1.0,0.0\n2,,,,\n");

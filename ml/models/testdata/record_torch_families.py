@@ -11,7 +11,7 @@ attention, GELU, convolution, batch norm and cross-entropy.
   resnet: width 2, images [2, 16, 16], 3 classes; resnet.samples [4, 2, 16, 16], resnet.labels [4]
     <model>.init.<parameter>       values before the step, including running statistics
     <model>.grad.<parameter>       gradient of the mean cross-entropy, or updated running statistics
-    <model>.loss, <model>.right    mean loss, number of correct predictions
+    <model>.loss, <model>.correct  mean loss, number of correct predictions
     resnet.evaluated               mean loss on the same samples with the updated running statistics
 """
 import sys
@@ -122,7 +122,7 @@ def record(tensors, model, parameters, forward, labels):
     loss = F.cross_entropy(scores, labels)
     loss.backward()
     tensors[f"{model}.loss"] = loss
-    tensors[f"{model}.right"] = (scores.argmax(1) == labels).sum()
+    tensors[f"{model}.correct"] = (scores.argmax(1) == labels).sum()
     for name, value in parameters.items():
         tensors[f"{model}.grad.{name}"] = (value if value.grad is None else value.grad).clone()
 

@@ -11,7 +11,7 @@ from Muster's). All tensors are f32 in PyTorch's layout: a linear weight is [out
     <model>.init.<parameter>           before the step
     <model>.grad.<parameter>           gradient of the mean cross entropy
     <model>.adamw.<parameter>          after one step of AdamW
-    <model>.loss, <model>.right        mean loss, number of correct predictions
+    <model>.loss, <model>.correct      mean loss, number of correct predictions
   mlp.<optimizer>3.<parameter>         after three steps on the batch: sgd, adam, adamw
 
 The hyperparameters are in OPTIMIZERS below and in the test. Weight decay does not apply to biases.

@@ -45,7 +45,7 @@ fn assert_step_matches(learner: &mut dyn Learner, batch: &Batch, name: &str, tol
     // errors.
     let mean = metrics.means()["loss"];
     assert!((mean - loss).abs() < 2e-6, "{mean} here, {loss} in PyTorch");
-    let correct = f64::from(recorded(&format!("{name}.right"))[0]);
+    let correct = f64::from(recorded(&format!("{name}.correct"))[0]);
     assert_eq!(metrics.sums["accuracy"], correct);
     let expected = recorded_params(&format!("{name}.grad"), &layout);
     let is_large = |value: &&f32| value.abs() > 0.01;

@@ -93,7 +93,7 @@ fn assert_gradient_matches(mut learner: Box<dyn Learner>, name: &str) {
     let loss = f64::from(recorded(&recording, &format!("{name}.loss"))[0]);
     // The recorded mean is about 2.3, where f32 values are 2.4e-7 apart.
     assert!((metrics.means()["loss"] - loss).abs() < 5e-7);
-    let correct = f64::from(recorded(&recording, &format!("{name}.right"))[0]);
+    let correct = f64::from(recorded(&recording, &format!("{name}.correct"))[0]);
     assert_eq!(metrics.sums["accuracy"], correct);
     let expected = recorded_params(&recording, &format!("{name}.grad"), &layout);
     assert!(

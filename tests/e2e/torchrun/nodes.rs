@@ -104,8 +104,8 @@ fn elastic_job_follows_its_nodes_and_all_share_its_result() {
     };
     let first = node(0, "a");
     first.wait_for("0-0-of-1");
-    let stranger = node(1, "b");
-    let (_, stderr) = finish(stranger.launcher, 2);
+    let other_job_node = node(1, "b");
+    let (_, stderr) = finish(other_job_node.launcher, 2);
     assert!(
         stderr.contains(r#"--rdzv-id is "b", but "a" on the first node"#),
         "{stderr}"

@@ -18,7 +18,7 @@ const MAX_SAMPLES: u64 = (u32::MAX / 20) as u64;
 
 /// The parameters that determine the samples of each step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Order {
+pub struct SampleOrder {
     /// The number of samples in the dataset.
     pub num_samples: u64,
     /// The number of samples per step.
@@ -26,7 +26,7 @@ pub struct Order {
     seed: i64,
 }
 
-impl Order {
+impl SampleOrder {
     /// Parses the trailer of a state. Returns `None` if it is missing or invalid.
     #[must_use]
     pub fn from_state(state: &[u8]) -> Option<Self> {
@@ -103,7 +103,7 @@ fn trailer_numbers(state: &[u8], magic: [u8; 8]) -> Option<[[u8; 8]; 3]> {
 /// Replays the steps of a job without reading any data.
 #[derive(Debug)]
 pub struct Replay {
-    order: Order,
+    order: SampleOrder,
     num_shards: u32,
     progress: Progress,
     epoch: (u64, Vec<i64>),
@@ -112,7 +112,7 @@ pub struct Replay {
 impl Replay {
     /// Creates a replay positioned before the first step.
     #[must_use]
-    pub fn new(order: Order, num_shards: u32) -> Self {
+    pub fn new(order: SampleOrder, num_shards: u32) -> Self {
         Self {
             order,
             num_shards: num_shards.max(1),
@@ -162,8 +162,8 @@ impl Replay {
 mod tests {
     use super::*;
 
-    fn order(num_samples: u64, seed: i64) -> Order {
-        Order {
+    fn order(num_samples: u64, seed: i64) -> SampleOrder {
+        SampleOrder {
             num_samples,
             batch_size: 4,
             seed,
@@ -197,7 +197,10 @@ mod tests {
             let numbers = numbers.map(u64::to_le_bytes).concat();
             [&[9; 40], &MAGIC[..], &numbers].concat()
         };
-        assert_eq!(Order::from_state(&trailer([5, 4, 7])), Some(order(5, 7)));
+        assert_eq!(
+            SampleOrder::from_state(&trailer([5, 4, 7])),
+            Some(order(5, 7))
+        );
         for invalid in [
             trailer([0, 4, 7]),
             trailer([u64::MAX, 4, 7]),
@@ -205,7 +208,7 @@ mod tests {
             vec![0; 64],
             vec![],
         ] {
-            assert_eq!(Order::from_state(&invalid), None);
+            assert_eq!(SampleOrder::from_state(&invalid), None);
         }
     }
 }

@@ -83,15 +83,15 @@ impl Pmi {
 /// `(machine index,1,number of ranks)`.
 fn process_mapping(hosts: &[IpAddr]) -> String {
     let mut seen_hosts: Vec<IpAddr> = Vec::new();
-    let runs = hosts.chunk_by(|host, next| host == next).map(|run| {
-        let number = seen_hosts.iter().position(|host| *host == run[0]);
+    let blocks = hosts.chunk_by(|host, next| host == next).map(|block| {
+        let number = seen_hosts.iter().position(|host| *host == block[0]);
         let number = number.unwrap_or_else(|| {
-            seen_hosts.push(run[0]);
+            seen_hosts.push(block[0]);
             seen_hosts.len() - 1
         });
-        format!(",({number},1,{})", run.len())
+        format!(",({number},1,{})", block.len())
     });
-    format!("(vector{})", runs.collect::<String>())
+    format!("(vector{})", blocks.collect::<String>())
 }
 
 impl World {

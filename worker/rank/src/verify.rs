@@ -13,7 +13,7 @@ use muster_cluster::job::JobSpec;
 use muster_cluster::state::Manifest;
 use muster_cluster::{Device, error_chain};
 use muster_program::jobs::ProgramSpec;
-use muster_program::order::{Order, Replay as ProgramReplay, SampleCounts};
+use muster_program::order::{Replay as ProgramReplay, SampleCounts, SampleOrder};
 use muster_proto::{convert, v1};
 use muster_rank_engine::checkpoint_identity;
 use muster_trainer::checkpoint::{self, FileKind};
@@ -96,7 +96,7 @@ fn verify_program(
         });
         match state_bytes {
             Ok(state) => {
-                order = Order::from_state(&state).or(order);
+                order = SampleOrder::from_state(&state).or(order);
                 if let Some(counts) = SampleCounts::from_state(&state) {
                     (verified.step, verified.trace) = (manifest.step, manifest.trace.clone());
                     verified.num_samples_read = Some(counts.num_samples);

@@ -26,7 +26,7 @@ pub struct Library {
     /// The version, if the library reports it.
     pub version: Option<String>,
     /// A copy of the library that exists on disk but outside the loader's search path.
-    pub elsewhere: Option<PathBuf>,
+    pub outside_search_path: Option<PathBuf>,
 }
 
 /// The location of libdevice, the device code for CUDA's math functions that the kernel compiler
@@ -38,7 +38,7 @@ pub struct Libdevice {
     /// The file that the compiler finds.
     pub found: Option<PathBuf>,
     /// A copy that exists on disk but outside the compiler's search path.
-    pub elsewhere: Option<PathBuf>,
+    pub outside_search_path: Option<PathBuf>,
 }
 
 /// Searches for the driver, NVML, the kernel compiler (NVRTC) and NCCL.
@@ -50,7 +50,7 @@ pub fn libraries() -> Vec<Library> {
         Library {
             name,
             version: loaded.as_ref().and_then(version),
-            elsewhere: match &loaded {
+            outside_search_path: match &loaded {
                 Some(_) => None,
                 None => find_on_disk(name),
             },
@@ -175,7 +175,7 @@ const TOOLKIT_ROOTS: [&str; 4] = ["/usr/local/cuda", "/opt/cuda", "/usr/lib/cuda
 const LIBDEVICE_PATH: &str = "nvvm/libdevice/libdevice.10.bc";
 
 /// Searches for libdevice: only in `CUDA_PATH` if it is set, otherwise in the usual toolkit
-/// directories. A copy in a Python package is reported only as [`Libdevice::elsewhere`].
+/// directories. A copy in a Python package is reported only as [`Libdevice::outside_search_path`].
 #[must_use]
 pub fn libdevice() -> Libdevice {
     let cuda_path = env::var_os("CUDA_PATH").map(PathBuf::from);
@@ -186,14 +186,14 @@ pub fn libdevice() -> Libdevice {
     let file_in = |root: &PathBuf| Some(root.join(LIBDEVICE_PATH)).filter(|file| file.is_file());
     let found = search_roots.iter().find_map(file_in);
     let others = toolkits().into_iter().chain(python_packages());
-    let elsewhere = match &found {
+    let outside_search_path = match &found {
         Some(_) => None,
         None => others.collect::<Vec<_>>().iter().find_map(file_in),
     };
     Libdevice {
         cuda_path,
         found,
-        elsewhere,
+        outside_search_path,
     }
 }
 

@@ -128,7 +128,7 @@ impl Coordinator {
         let users = if self.open {
             AllowedUsers::All
         } else {
-            AllowedUsers::Own
+            AllowedUsers::CurrentUser
         };
         let peers = peer_map(self.peers)?;
         let peer_address = self.id.and_then(|id| peers.get(&id).cloned());

@@ -36,13 +36,13 @@ pub(crate) struct Predict {
 impl Predict {
     pub(crate) fn run(self) -> Outcome {
         let (model, mut out) = (self.model.open()?, ModelOutput::new());
-        let form = OutputFormat {
+        let output_format = OutputFormat {
             is_json: self.json,
             has_probabilities: self.probabilities,
             is_for_spreadsheet: self.spreadsheet,
         };
         ignore_broken_pipe(
-            predict(&model, &self.data, form, &mut out).and_then(|notices| {
+            predict(&model, &self.data, output_format, &mut out).and_then(|notices| {
                 notices
                     .iter()
                     .for_each(|notice| eprint_line(&format!("warning: {notice}")));

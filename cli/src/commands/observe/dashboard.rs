@@ -66,8 +66,9 @@ impl DashboardCommand {
             key,
             parse_job: Arc::new(resolve_job),
         };
-        let admits =
-            Arc::new(|stream: &_| muster_coordinator::check_user(AllowedUsers::Own, stream));
+        let admits = Arc::new(|stream: &_| {
+            muster_coordinator::check_user(AllowedUsers::CurrentUser, stream)
+        });
         let mut signals = Signals::new()?;
         tokio::select! {
             result = muster_dashboard::serve(listener, client, admits, Some(write_access)) => result?,

@@ -11,16 +11,16 @@ use super::{Coordinator, Options};
 pub enum AdmissionError {
     /// The peer belongs to another cluster, or its group was founded with different members.
     #[error(
-        "member {from} belongs to cluster {theirs}, but this member belongs to cluster \
-         {ours}: their --peers differ, or an address points to another cluster"
+        "member {from} belongs to cluster {remote}, but this member belongs to cluster \
+         {local}: their --peers differ, or an address points to another cluster"
     )]
     ClusterMismatch {
         /// The ID of the connecting member.
         from: u64,
         /// The shortened ID of the peer's cluster.
-        theirs: String,
+        remote: String,
         /// The shortened ID of this coordinator's cluster.
-        ours: String,
+        local: String,
     },
     /// The peer is trying to reach a member with a different ID.
     #[error(
@@ -93,8 +93,8 @@ impl Coordinator {
         if hello.cluster_id != cluster_id {
             return Err(AdmissionError::ClusterMismatch {
                 from: from.id,
-                theirs: short_id(&hello.cluster_id),
-                ours: short_id(cluster_id),
+                remote: short_id(&hello.cluster_id),
+                local: short_id(cluster_id),
             });
         }
         if hello.to != id.0 || from.id == id.0 {

@@ -212,7 +212,7 @@ impl Coordinator {
                         need_bytes: arrangement
                             .fields
                             .iter()
-                            .map(|field| field.need_bytes)
+                            .map(|workload| workload.need_bytes)
                             .collect(),
                     };
                     (key, time, payload)

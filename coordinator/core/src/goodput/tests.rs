@@ -6,12 +6,12 @@
 use super::*;
 
 /// Builds an event at `time` seconds. `history` is an ID that increases at each rollback.
-fn event_at(time: f64, history: u64, what: EventKind) -> Event {
+fn event_at(time: f64, history: u64, kind: EventKind) -> Event {
     Event {
         time,
         job: "job".to_owned(),
         history,
-        what,
+        what: kind,
     }
 }
 
@@ -33,8 +33,8 @@ fn world_event(generation: u64, world_size: u32, from_step: u64) -> EventKind {
 }
 
 /// Builds a one-second step, of which `rendezvous_s` is spent waiting for the other ranks to start.
-/// `waits` holds the milliseconds spent waiting for data and for a checkpoint.
-fn step_event(generation: u64, step: u64, rendezvous_s: f64, waits: (f64, f64)) -> EventKind {
+/// `waits_ms` holds the milliseconds spent waiting for data and for a checkpoint.
+fn step_event(generation: u64, step: u64, rendezvous_s: f64, waits_ms: (f64, f64)) -> EventKind {
     EventKind::Step {
         step,
         loss: 0.0,
@@ -46,11 +46,11 @@ fn step_event(generation: u64, step: u64, rendezvous_s: f64, waits: (f64, f64)) 
         skipped: None,
         total_steps: 10,
         wall_ms: 1000.0,
-        contribute_ms: 1000.0 - 1000.0 * rendezvous_s - waits.1,
+        contribute_ms: 1000.0 - 1000.0 * rendezvous_s - waits_ms.1,
         reduce_ms: 0.0,
         update_ms: 0.0,
-        data_ms: waits.0,
-        checkpoint_ms: waits.1,
+        data_ms: waits_ms.0,
+        checkpoint_ms: waits_ms.1,
         evaluate_ms: 0.0,
     }
 }

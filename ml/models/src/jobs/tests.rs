@@ -78,8 +78,8 @@ kind = "adamw"
 learning_rate = 0.001
 "#;
 
-fn overrides(texts: &[&str]) -> Vec<Override> {
-    texts
+fn overrides(settings: &[&str]) -> Vec<Override> {
+    settings
         .iter()
         .map(|text| Override::parse(text).unwrap())
         .collect()

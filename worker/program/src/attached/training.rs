@@ -21,7 +21,7 @@ use muster_trainer::{
 use super::copies::Copies;
 use super::wire::{Left, Reply};
 use super::{CallError, Position, ProgramTrainer, extra, unavailable};
-use crate::order::{Order, TRAILER_BYTES};
+use crate::order::{SampleOrder, TRAILER_BYTES};
 
 /// The maximum number of samples that an error lists.
 const MAX_LISTED_SAMPLES: usize = 16;
@@ -228,7 +228,7 @@ impl Training for ProgramTrainer {
         let start = end.saturating_sub(TRAILER_BYTES / size_of::<f32>());
         let trailer = self.memory.read_range(start..end);
         let trailer: Vec<u8> = trailer.into_iter().flat_map(f32::to_le_bytes).collect();
-        Order::from_state(&trailer).map_or_else(Vec::new, |order| {
+        SampleOrder::from_state(&trailer).map_or_else(Vec::new, |order| {
             order.shard_samples(step.0, shard.0, self.num_shards)
         })
     }

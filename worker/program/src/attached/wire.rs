@@ -330,10 +330,10 @@ fn format_means(means: &BTreeMap<String, f64>) -> io::Result<Vec<u8>> {
 
 /// Parses metrics by name. Numbers are sent as strings because JSON has no NaN.
 fn parse_sums(json: &[u8]) -> io::Result<BTreeMap<String, f64>> {
-    let texts: BTreeMap<String, String> = parse_json(json)?;
+    let strings: BTreeMap<String, String> = parse_json(json)?;
     let invalid = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
-    if texts.len() > MAX_METRICS {
-        let count = texts.len();
+    if strings.len() > MAX_METRICS {
+        let count = strings.len();
         return Err(invalid(format!(
             "{count} metrics exceed the limit of {MAX_METRICS}"
         )));
@@ -347,7 +347,7 @@ fn parse_sums(json: &[u8]) -> io::Result<BTreeMap<String, f64>> {
             "the metric {name} is {text:?}, which is not a number"
         ))),
     };
-    texts.into_iter().map(sum).collect()
+    strings.into_iter().map(sum).collect()
 }
 
 impl Reply<'_> {

@@ -17,9 +17,9 @@ impl Client {
         Self(stream)
     }
 
-    fn send(&mut self, opcode: u8, texts: &[&str]) {
+    fn send(&mut self, opcode: u8, strings: &[&str]) {
         let mut bytes = vec![opcode];
-        texts
+        strings
             .iter()
             .for_each(|text| write_string(&mut bytes, text.as_bytes()));
         self.0.write_all(&bytes).unwrap();

@@ -182,7 +182,7 @@ fn gpu_problems_come_with_advice() {
     let info = modified(|info| {
         let nccl = &mut info.gpus.libraries[3];
         nccl.loaded = None;
-        nccl.elsewhere = Some("/venv/nvidia/nccl/lib/libnccl.so.2".into());
+        nccl.outside_search_path = Some("/venv/nvidia/nccl/lib/libnccl.so.2".into());
     });
     let suggestion = "LD_LIBRARY_PATH: /venv/nvidia/nccl/lib, and create a symlink libnccl.so to \
          libnccl.so.2";
@@ -190,7 +190,7 @@ fn gpu_problems_come_with_advice() {
 
     let info = modified(|info| {
         info.gpus.libdevice = Libdevice {
-            elsewhere: Some("/venv/nvidia/cu13/nvvm/libdevice/libdevice.10.bc".into()),
+            outside_search_path: Some("/venv/nvidia/cu13/nvvm/libdevice/libdevice.10.bc".into()),
             ..Libdevice::default()
         };
     });

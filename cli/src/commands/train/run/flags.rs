@@ -62,7 +62,7 @@ const FLAGS: [(&str, &str, Support); 31] = [
 /// The torchrun flags on a command line, and the environment's defaults for the others.
 #[derive(Debug, Default)]
 pub(super) struct Flags {
-    given: BTreeMap<&'static str, String>,
+    explicit: BTreeMap<&'static str, String>,
     defaults: BTreeMap<&'static str, String>,
 }
 
@@ -107,7 +107,7 @@ impl FromArgMatches for Flags {
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         for (name, ..) in FLAGS {
             if let Some(value) = matches.get_one::<String>(name) {
-                self.given.insert(name, value.clone());
+                self.explicit.insert(name, value.clone());
             }
         }
         Ok(())
@@ -137,12 +137,12 @@ impl Flags {
 
     /// Whether the flag is on the command line.
     pub(super) fn is_given(&self, name: &str) -> bool {
-        self.given.contains_key(name)
+        self.explicit.contains_key(name)
     }
 
     /// Returns a flag's text. An empty text selects the built-in default, as in torchrun.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
-        let text = self.given.get(name).or_else(|| self.defaults.get(name));
+        let text = self.explicit.get(name).or_else(|| self.defaults.get(name));
         text.map(|text| text.trim()).filter(|text| !text.is_empty())
     }
 

@@ -8,7 +8,7 @@ use super::*;
 
 const OOM_REASON: &str = "the ranks on worker a reached its memory limit of 560 MB";
 
-fn unable_report(reason: &str) -> Report {
+fn host_unusable_report(reason: &str) -> Report {
     Report::HostUnusable(v1::HostUnusable {
         reason: reason.to_owned(),
     })
@@ -39,7 +39,7 @@ fn job_that_no_machine_can_start_fails_in_its_first_world() {
     let (mut harness, ranks) = start_running_job();
     let reason = "/checkpoints does not exist";
     for (session, key) in &ranks {
-        harness.report(*session, key, unable_report(reason));
+        harness.report(*session, key, host_unusable_report(reason));
     }
     let expected = ("failed".to_owned(), reason.to_owned());
     assert_eq!((state(&harness), num_worlds(&harness)), (expected, 1));
@@ -77,7 +77,11 @@ fn rank_with_the_state_survives_when_no_replacement_fits_in_memory() {
 fn machine_is_retried_after_its_worker_restarts() {
     let (mut harness, ranks) = start_running_job();
     let [(a, rank_a), (b, rank_b)] = &ranks;
-    harness.report(*b, rank_b, unable_report("/checkpoints does not exist"));
+    harness.report(
+        *b,
+        rank_b,
+        host_unusable_report("/checkpoints does not exist"),
+    );
     harness.report(*a, rank_a, closed_report(Some(0), &[1], "rank 1 is lost"));
     harness.advance(3_000, &[*a, *b]);
     let standbys = |harness: &Harness| harness.coordinator.job_view(JOB).unwrap().standbys;

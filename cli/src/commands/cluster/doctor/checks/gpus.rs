@@ -142,7 +142,7 @@ fn check_library(library: &Library) -> Finding {
         }
         _ => "it comes with NCCL's packages, and with the Python package nvidia-nccl-cu13",
     };
-    let suggestion = match &library.elsewhere {
+    let suggestion = match &library.outside_search_path {
         Some(file) => {
             let folder = file.parent().unwrap_or(file).display();
             let file_name = file.file_name().unwrap_or_default().to_string_lossy();
@@ -155,7 +155,7 @@ fn check_library(library: &Library) -> Finding {
         }
         None => format!("install it: {package}"),
     };
-    let summary = match &library.elsewhere {
+    let summary = match &library.outside_search_path {
         Some(file) => format!("not found by the loader, but {} exists", file.display()),
         None => "not found".to_owned(),
     };
@@ -179,7 +179,7 @@ fn check_libdevice(device_code: &Libdevice) -> Finding {
         Some(path) => format!("not in CUDA_PATH={}", path.display()),
         None => "no CUDA toolkit found".to_owned(),
     };
-    let suggestion = match &device_code.elsewhere {
+    let suggestion = match &device_code.outside_search_path {
         // .../nvvm/libdevice/libdevice.10.bc
         Some(file) => {
             let root = file.ancestors().nth(3).unwrap_or(file);
