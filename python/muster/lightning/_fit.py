@@ -92,6 +92,8 @@ class Fit:
             val_loop.teardown()
             trainer.training = True
         self._loop.on_run_start()
+        # The initial state must be the same on all ranks, so the first step checks that they agree on this.
+        self._stops_at_start, trainer.should_stop = trainer.should_stop, False
         self._effects = effects = Effects(trainer, lambda topic, message: self._run._warnings.warn(topic, message))
         self._validation = None
         if trainer.enable_validation and not val_loop.skip:
@@ -150,7 +152,9 @@ class Fit:
     def _step(self, step: Step) -> None:
         num_requested = self._checkpoints.num_requested
         weights = self._probe_weights(step)
-        if self._progress.has_stopped:
+        if self._run.step == 0:
+            self._trainer.should_stop |= self._stops_at_start
+        elif self._progress.has_stopped:
             # The run continues with other limits.
             self._trainer.should_stop = self._progress.has_stopped = False
         if not self._progress.is_in_epoch:

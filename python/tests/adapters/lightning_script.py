@@ -146,7 +146,7 @@ class StopAlone(L.Callback):
             trainer.should_stop = True
 
 
-for hook in ("train_epoch_start", "train_batch_end", "validation_end", "train_epoch_end"):
+for hook in ("train_start", "train_epoch_start", "train_batch_end", "validation_end", "train_epoch_end"):
     setattr(StopAlone, f"on_{hook}", lambda self, trainer, *_, hook=hook: self._stop(trainer, hook))
 
 

@@ -152,6 +152,18 @@ class StockComparison(LightningTest):
                 module = type("Stopping", (Tagger,), {hook: stop, "on_train_epoch_end": lambda _: None})
                 self.compare(module, shards=1)
 
+    def test_stop_before_training_changes_no_weight(self):
+        class Stopping(Tagger):
+            def on_train_start(self):
+                self.trainer.should_stop = True
+
+            def on_train_epoch_end(self):
+                pass
+
+        ours = self.fit(Stopping(), loader(), validation_loader())
+        self.assertEqual(ours.global_step, 0)
+        self.assert_close(ours.model.state_dict(), Tagger().state_dict())
+
     def test_checkpoint_callbacks_keep_the_same_files(self):
         def callbacks():
             best = ModelCheckpoint(filename="best", monitor="val_loss", save_top_k=2, save_last="link")

@@ -106,12 +106,18 @@ class Ranks(unittest.TestCase):
             ("train_batch_end:10:0", "only rank 0 of 2 stopped training after step 10", 9),
             ("validation_end:10:1", "only rank 1 of 2 stopped training after step 10", 10),
             ("train_epoch_end:10:0", "only rank 0 of 2 stopped training after step 10", 10),
+            ("train_start:0:0", "only some ranks stopped training before step 1", None),
             ("train_epoch_start:5:0", "only some ranks stopped training before step 6", 5),
             ("train_epoch_start:5:1", "only some ranks stopped training before step 6", 5),
         ]:
             with self.subTest(where, others=others):
                 folder, options = self.folder(f"{where}{others}"), ("--shards", "4", "--json")
                 ended = self.server.run(folder, [SCRIPT, f"stop_alone={where}", *others], 2, options)
-                self.assertEqual((ended.code, ended.steps("checkpoint")), (1, [saved_step]), ended.output)
+                saved_steps = [saved_step] if saved_step else []
+                self.assertEqual((ended.code, ended.steps("checkpoint")), (1, saved_steps), ended.output)
                 self.assertIn(message, ended.events("finished")[0]["reason"])
-                self.assertEqual(self.train(folder, *others, ranks=2)[0], self.expected)
+                result, _ = self.train(folder, *others, ranks=2)
+                self.assertEqual(result["weights"], self.expected["weights"])
+                # A run without a checkpoint starts another log folder.
+                if saved_step:
+                    self.assertEqual(result, self.expected)
