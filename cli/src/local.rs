@@ -23,7 +23,9 @@ use crate::failure::Failure;
 
 pub(crate) use lock::{is_in_use, lock};
 pub(crate) use signals::Signals;
-pub(crate) use supervisor::{ChildSpec, SHUTDOWN_TIMEOUT, Supervisor, start_coordinator};
+pub(crate) use supervisor::{
+    ChildSpec, OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Supervisor, start_coordinator,
+};
 
 /// The configuration of a local coordinator group.
 pub(crate) struct CoordinatorGroup {

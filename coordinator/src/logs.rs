@@ -10,7 +10,7 @@ use std::sync::Arc;
 use muster_proto::{convert, v1};
 use serde::{Deserialize, Serialize};
 use tokio::fs::{self, File, OpenOptions};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::sync::{Mutex, broadcast};
 
 /// A job's file is rotated once it exceeds this size, replacing the previously rotated file.
@@ -39,7 +39,8 @@ struct StoredLine {
 /// A job's current log file.
 #[derive(Debug)]
 struct OpenFile {
-    file: File,
+    /// Flushed before the lock on the files is released.
+    file: BufWriter<File>,
     num_bytes: u64,
     next_seq: u64,
 }
@@ -70,8 +71,17 @@ impl Logs {
         })))
     }
 
-    /// Assigns a sequence number to a line that a rank printed, and stores it.
-    pub(crate) async fn append(&self, line: &v1::LogLine) {
+    /// Assigns sequence numbers to lines that ranks printed, and stores them.
+    pub(crate) async fn append(&self, lines: &[v1::LogLine]) {
+        // Hold the lock so that subscribers receive the lines in sequence order.
+        let mut files = self.0.files.lock().await;
+        for line in lines {
+            self.append_line(&mut files, line).await;
+        }
+        flush(&mut files).await;
+    }
+
+    async fn append_line(&self, files: &mut BTreeMap<String, OpenFile>, line: &v1::LogLine) {
         let Some(key) = &line.key else { return };
         // Validate the job name, because it becomes a file name.
         if convert::job_name(&key.job).is_err() {
@@ -86,9 +96,7 @@ impl Logs {
             generation: key.generation,
             seq: 0,
         };
-        // Hold the lock so that subscribers receive the lines in sequence order.
-        let mut files = self.0.files.lock().await;
-        if let Err(error) = self.write(&mut files, &key.job, &mut record).await {
+        if let Err(error) = self.write(files, &key.job, &mut record).await {
             tracing::warn!("dropped a rank log line of job {}: {error}", key.job);
         }
         // There may be no subscribers.
@@ -118,6 +126,7 @@ impl Logs {
         if let Err(error) = self.write(&mut files, &line.job, &mut record).await {
             tracing::warn!("dropped a rank log line of job {}: {error}", line.job);
         }
+        flush(&mut files).await;
         let _ = self.0.live.send((line.job, record));
     }
 
@@ -132,11 +141,13 @@ impl Logs {
             .get_mut(job)
             .filter(|log_file| log_file.num_bytes > MAX_FILE_BYTES)
         {
+            full_file.file.flush().await?;
             fs::rename(self.path(job, "jsonl"), self.path(job, "1.jsonl")).await?;
             *full_file = self.open_file(job, full_file.next_seq).await?;
         }
         if !files.contains_key(job) {
             if files.len() >= MAX_OPEN_FILES {
+                flush(files).await;
                 files.clear();
             }
             let last = self
@@ -162,7 +173,6 @@ impl Logs {
         let mut text = serde_json::to_vec(&line).map_err(io::Error::other)?;
         text.push(b'\n');
         log_file.file.write_all(&text).await?;
-        log_file.file.flush().await?;
         log_file.num_bytes += text.len() as u64;
         Ok(())
     }
@@ -175,7 +185,7 @@ impl Logs {
             .await?;
         let num_bytes = file.metadata().await?.len();
         Ok(OpenFile {
-            file,
+            file: BufWriter::new(file),
             num_bytes,
             next_seq,
         })
@@ -226,6 +236,14 @@ impl Logs {
     }
 }
 
+async fn flush(files: &mut BTreeMap<String, OpenFile>) {
+    for (job, log_file) in files {
+        if let Err(error) = log_file.file.flush().await {
+            tracing::warn!("cannot write the rank log of job {job}: {error}");
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -253,11 +271,11 @@ mod tests {
     async fn sequence_numbers_continue_after_restart_and_rotation() {
         let folder = tempfile::tempdir().unwrap();
         let logs = Logs::open(folder.path()).unwrap();
-        logs.append(&line("one")).await;
+        logs.append(&[line("one")]).await;
         drop(logs);
         let logs = Logs::open(folder.path()).unwrap();
         let (_, mut live) = logs.read("digits").await.unwrap();
-        logs.append(&line("two")).await;
+        logs.append(&[line("two")]).await;
         assert_eq!(live.recv().await.unwrap().1.seq, 2);
         let expected = [(1, "one".to_owned()), (2, "two".to_owned())];
         assert_eq!(stored_lines(&logs).await, expected);
@@ -265,14 +283,14 @@ mod tests {
         let mut files = logs.0.files.lock().await;
         files.get_mut("digits").unwrap().num_bytes = MAX_FILE_BYTES + 1;
         drop(files);
-        logs.append(&line("three")).await;
+        logs.append(&[line("three")]).await;
         assert_eq!(
             stored_lines(&logs).await.last(),
             Some(&(3, "three".to_owned()))
         );
         drop(logs);
         let logs = Logs::open(folder.path()).unwrap();
-        logs.append(&line("four")).await;
+        logs.append(&[line("four")]).await;
         assert_eq!(
             stored_lines(&logs).await.last(),
             Some(&(4, "four".to_owned()))

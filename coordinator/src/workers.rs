@@ -13,7 +13,7 @@ use muster_coordinator_core::{Input, Session};
 use muster_proto::v1;
 use muster_proto::v1::workers_server::Workers;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::transport::server::TcpConnectInfo;
@@ -27,6 +27,9 @@ use crate::logs::Logs;
 
 /// Maximum number of acknowledgements queued for one stream.
 const MAX_QUEUED_ACKS: usize = 64;
+
+/// Maximum number of log lines stored at once.
+const MAX_BATCH_LINES: usize = 256;
 
 /// Maximum number of warnings remembered. At this limit the set is cleared, so warnings may repeat.
 const MAX_WARNINGS: usize = 1_000;
@@ -204,11 +207,13 @@ impl Workers for WorkersService {
             leadership.require_leader()?;
             leadership.epoch
         };
-        let mut items = request.into_inner();
+        let items = request.into_inner();
         let (driver, logs) = (self.driver.clone(), self.logs.clone());
         let mut acks = self.driver.acks.subscribe();
         let handle = self.driver.clone();
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_ACKS);
+        // The end of the reply stream tells a worker that is exiting that all its output is stored.
+        let (reader_guard, mut reader_done) = oneshot::channel::<()>();
         tokio::spawn(async move {
             let leadership_lost = handle.leadership_lost(epoch);
             tokio::pin!(leadership_lost);
@@ -220,6 +225,7 @@ impl Workers for WorkersService {
                         let _ = sender.send(Err(status)).await;
                         return;
                     }
+                    _ = &mut reader_done => return,
                 };
                 match ack {
                     Ok(ack) => {
@@ -238,22 +244,37 @@ impl Workers for WorkersService {
             }
         });
         tokio::spawn(async move {
-            while let Ok(Some(item)) = items.message().await {
-                let result = match item.item {
-                    Some(v1::bulk_item::Item::Record(record)) => {
-                        driver.call(Call::Record { epoch, record }).await
-                    }
-                    Some(v1::bulk_item::Item::Log(line)) => {
-                        logs.append(&line).await;
-                        Ok(())
-                    }
-                    None => Ok(()),
-                };
-                if result.is_err() {
-                    return;
-                }
-            }
+            read_bulk(items, &driver, &logs, epoch).await;
+            drop(reader_guard);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
+}
+
+/// Forwards a worker's step records and stores its log lines until the stream ends.
+async fn read_bulk(mut items: Streaming<v1::BulkItem>, driver: &Handle, logs: &Logs, epoch: u64) {
+    let mut lines = Vec::new();
+    loop {
+        // Lines that have already arrived share a write, which costs two thread switches.
+        let item = tokio::select! {
+            biased;
+            item = items.message(), if lines.len() < MAX_BATCH_LINES => item,
+            () = std::future::ready(()), if !lines.is_empty() => {
+                logs.append(&std::mem::take(&mut lines)).await;
+                continue;
+            }
+        };
+        let Ok(Some(item)) = item else { break };
+        match item.item {
+            Some(v1::bulk_item::Item::Record(record)) => {
+                let call = Call::Record { epoch, record };
+                if driver.call(call).await.is_err() {
+                    break;
+                }
+            }
+            Some(v1::bulk_item::Item::Log(line)) => lines.push(line),
+            None => {}
+        }
+    }
+    logs.append(&lines).await;
 }

@@ -78,6 +78,18 @@ fn ranks_get_their_environment_and_output_is_prefixed() {
 }
 
 #[test]
+fn burst_of_output_before_exit_is_printed_in_full() {
+    let sandbox = sandbox();
+    // More lines than a worker queues for its coordinator.
+    let output = run(&sandbox, &[], "seq 6000").output().unwrap();
+    let (lines, stderr) = assert_exited(&sandbox, &output, 0);
+    assert_eq!(lines.len(), 6000, "{stderr}");
+    let expected: String = (1..=6000).map(|number| format!("{number}\n")).collect();
+    assert!(output.stdout == expected.as_bytes(), "lines are reordered");
+    assert!(!stderr.contains("may be missing"), "{stderr}");
+}
+
+#[test]
 fn same_program_name_in_two_folders_gives_two_jobs() {
     let sandbox = sandbox();
     for (folder, notice) in [

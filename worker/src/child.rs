@@ -17,7 +17,9 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
+use crate::log_forwarder::LogForwarder;
 use crate::memory::OomDetector;
 use crate::probe::{Libraries, invoked_name};
 use crate::process_handle::{ProcessHandle, ProcessIdentity};
@@ -71,6 +73,8 @@ pub(crate) struct Supervisor {
     pub(crate) kill: CancellationToken,
     /// The destination for new log lines; `None` while no coordinator accepts them.
     pub(crate) log_sender: watch::Receiver<Option<LogSender>>,
+    /// The tasks that send the last output of exited processes.
+    pub(crate) final_output: TaskTracker,
     pub(crate) events: EventSender,
 }
 
@@ -185,7 +189,7 @@ pub(crate) async fn adopt(
             reason: EXITED_WHILE_DOWN.to_owned(),
             log_tail: tail.map_or_else(
                 |_| String::new(),
-                |mut tail| supervisor.flush_log(&mut tail),
+                |tail| supervisor.finish_log(supervisor.forwarder(tail)),
             ),
             ..Exit::default()
         },
@@ -279,7 +283,8 @@ fn spawn(
 
 impl Supervisor {
     /// Waits for a process to exit, and forwards its output in the meantime.
-    async fn supervise(&self, mut process: RankProcess, mut tail: LogTail) -> Exit {
+    async fn supervise(&self, mut process: RankProcess, tail: LogTail) -> Exit {
+        let mut log = self.forwarder(tail);
         let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut detector = OomDetector::new();
@@ -298,11 +303,12 @@ impl Supervisor {
                 wait_result = process.wait() => break wait_result,
                 _ = poll_timer.tick() => {
                     process.pid().into_iter().for_each(|pid| detector.sample(pid));
-                    self.send_new_lines(&mut tail);
+                    log.read_new_lines();
                 }
+                () = log.send_unsent(), if log.has_unsent() => {}
             }
         };
-        let log_tail = self.flush_log(&mut tail);
+        let log_tail = self.finish_log(log);
         let (reason, status, may_be_sigkill) = match wait_result {
             Some(Ok(status)) => (
                 describe_status(status),
@@ -331,37 +337,16 @@ impl Supervisor {
         }
     }
 
-    /// Sends the new lines of a log. While no coordinator accepts them, they stay in the file.
-    fn send_new_lines(&self, tail: &mut LogTail) {
-        let log_sender = self.log_sender.borrow();
-        let result = match &*log_sender {
-            Some(sender) => tail.read(false).map(|lines| self.send(sender, lines)),
-            None => tail.truncate_if_full(),
-        };
-        if let Err(error) = result {
-            let key = self.key.borrow();
-            tracing::debug!(
-                "cannot read the log of rank {} of job {}: {error}",
-                key.rank,
-                key.job
-            );
-        }
+    fn forwarder(&self, tail: LogTail) -> LogForwarder {
+        LogForwarder::new(tail, self.key.clone(), self.log_sender.clone())
     }
 
-    /// Sends the rest of a log and returns its last lines.
-    fn flush_log(&self, tail: &mut LogTail) -> String {
-        while let Ok(lines) = tail.read(true)
-            && !lines.is_empty()
-        {
-            if let Some(sender) = &*self.log_sender.borrow() {
-                self.send(sender, lines);
-            }
-        }
-        tail.last_lines()
-    }
-
-    fn send(&self, sender: &LogSender, lines: Vec<String>) {
-        send_lines(sender, &self.key.borrow(), lines);
+    /// Returns the last lines of a log. The rest of the log is sent in the background, because
+    /// recovery waits for the exit report.
+    fn finish_log(&self, mut log: LogForwarder) -> String {
+        let last_lines = log.read_final_lines();
+        self.final_output.spawn(log.finish());
+        last_lines
     }
 
     fn report_exit(&self, key: v1::RankKey, exit: Exit) {
@@ -374,22 +359,6 @@ impl Supervisor {
             signal: exit.signal.unwrap_or(0),
             exit_code: exit.exit_code.unwrap_or(0),
         }));
-    }
-}
-
-/// Sends log lines from one process.
-pub(crate) fn send_lines(sender: &LogSender, key: &v1::RankKey, lines: Vec<String>) {
-    let since_epoch = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
-    for text in lines {
-        let line = v1::LogLine {
-            key: Some(key.clone()),
-            time: since_epoch.as_secs_f64(),
-            text,
-        };
-        // A dropped line is still in the file. A slow coordinator must not block a process.
-        let _ = sender.0.try_send(line);
     }
 }
 

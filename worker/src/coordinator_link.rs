@@ -2,6 +2,7 @@
 //! second carries step records and logs, so that bulk data cannot delay directives. If either
 //! connection closes, both are reopened. [`LeaderResolver`] tracks which coordinator is the leader.
 
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use muster_cluster::error_chain;
@@ -28,7 +29,10 @@ const WARN_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for a coordinator to accept a stream if the worker knows no other coordinator.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum number of log lines queued for a slow connection; further lines are dropped.
+/// The timeout for the coordinator to read a worker's last messages and output.
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The maximum number of log lines queued for a slow connection; further lines wait in their files.
 const MAX_QUEUED_LINES: usize = 4096;
 
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
@@ -120,9 +124,18 @@ async fn connect(
     }
     let (control, from_hub) = mpsc::unbounded_channel();
     let (records, records_from_hub) = mpsc::unbounded_channel();
+    let control_sender = control.downgrade();
+    let is_closed_by_worker = move || control_sender.strong_count() == 0;
     let connected = TaskEvent::Connected { control, records };
     events.send(connected).map_err(|_| shutting_down())?;
-    let outcome = run_streams(clients, events, from_hub, records_from_hub).await;
+    let outcome = run_streams(
+        clients,
+        events,
+        from_hub,
+        records_from_hub,
+        is_closed_by_worker,
+    )
+    .await;
     // Sending fails only if the event loop has stopped.
     let _ = events.send(TaskEvent::Disconnected);
     outcome
@@ -150,6 +163,7 @@ async fn run_streams(
     events: &EventSender,
     control: mpsc::UnboundedReceiver<v1::from_worker::Message>,
     records: mpsc::UnboundedReceiver<v1::StepRecord>,
+    is_closed_by_worker: impl Fn() -> bool,
 ) -> Result<Status, Status> {
     let timeout = clients.accept_timeout;
     let messages = UnboundedReceiverStream::new(control).map(|message| v1::FromWorker {
@@ -168,10 +182,34 @@ async fn run_streams(
     // Wait until the stream is accepted: lines sent to a coordinator that rejects it would be lost.
     let accepts_logs = TaskEvent::AcceptsLogs(LogSender(lines));
     events.send(accepts_logs).map_err(|_| shutting_down())?;
-    Ok(tokio::select! {
-        status = read_directives(directives, events) => status,
-        status = read_acks(acks, events) => status,
-    })
+    let (control, bulk) = (read_directives(directives, events), read_acks(acks, events));
+    Ok(wait_for_close(control, bulk, is_closed_by_worker).await)
+}
+
+/// Waits until one stream ends, and returns its status. If the worker closed the streams, also
+/// waits for the other one: the coordinator ends a stream once it has processed all its messages.
+async fn wait_for_close(
+    control: impl Future<Output = Status>,
+    bulk: impl Future<Output = Status>,
+    is_closed_by_worker: impl Fn() -> bool,
+) -> Status {
+    let (mut control, mut bulk) = (pin!(control), pin!(bulk));
+    let (status, is_control_open) = tokio::select! {
+        status = &mut control => (status, false),
+        status = &mut bulk => (status, true),
+    };
+    if is_closed_by_worker() {
+        let other = async {
+            if is_control_open {
+                control.await
+            } else {
+                bulk.await
+            }
+        };
+        // A worker that is shutting down reaches its own deadline first, and logs a warning.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, other).await;
+    }
+    status
 }
 
 /// Waits for the coordinator to accept a stream. The timeout lets the worker try another

@@ -15,12 +15,14 @@ use muster_worker_core::agent::{Agent, Input, Output, ProcessKey, process_key};
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use v1::from_worker::Message as ToCoordinator;
 use v1::to_worker::Message as FromCoordinator;
 
 use crate::child::{self, LaunchOptions, Supervisor};
 use crate::error::Error;
 use crate::host;
+use crate::log_forwarder::send_lines;
 use crate::machine::UsageReporter;
 use crate::process_handle::ProcessHandle;
 use crate::registry::{Entry, Exit};
@@ -85,6 +87,8 @@ pub(crate) struct EventLoop {
     control: Option<mpsc::UnboundedSender<ToCoordinator>>,
     records: Option<mpsc::UnboundedSender<v1::StepRecord>>,
     log_sender: watch::Sender<Option<LogSender>>,
+    /// The tasks that send the last output of exited processes.
+    final_output: TaskTracker,
     heartbeat_interval: Duration,
     /// Cancelled once the process list may be sent to the coordinator. If the list were sent
     /// earlier, the coordinator would treat processes that are still reconnecting as exited.
@@ -126,6 +130,7 @@ impl EventLoop {
             control: None,
             records: None,
             log_sender: watch::Sender::new(None),
+            final_output: TaskTracker::new(),
             heartbeat_interval: DEFAULT_HEARTBEAT_INTERVAL,
             ready_to_register: CancellationToken::new(),
             num_rejections: 0,
@@ -172,6 +177,7 @@ impl EventLoop {
             leave: process.leave.clone(),
             kill: process.kill.clone(),
             log_sender: self.log_sender.subscribe(),
+            final_output: self.final_output.clone(),
             events: self.events.clone(),
         }
     }
@@ -225,11 +231,9 @@ impl EventLoop {
             let Some(event) = events.recv().await else {
                 break;
             };
-            if matches!(event, TaskEvent::Exited(_) | TaskEvent::Disconnected) {
-                self.handle(event);
-            }
+            self.handle_while_exiting(event);
         }
-        self.close_streams(&mut events).await;
+        self.close_streams(&mut events, &shutdown.immediate).await;
         self.rejection_reason
             .map_or(Ok(()), |reason| Err(Error::Refused(reason)))
     }
@@ -424,7 +428,7 @@ impl EventLoop {
             if let Some(pid) = pid.filter(|_| key.job == job) {
                 let sender = sender.clone();
                 tokio::spawn(
-                    async move { child::send_lines(&sender, &key, stacks::dump(pid).await) },
+                    async move { send_lines(&sender, &key, stacks::dump(pid).await).await },
                 );
             }
         }

@@ -6,8 +6,8 @@
 //! 1. [`Options`]: the worker's configuration; [`run()`]: its entry point.
 //! 2. Internals: `event_loop` owns the agent and receives events (`task_event`) from the other
 //!    tasks; `coordinator_link` connects to the coordinator; `rank_listener` accepts connections
-//!    from ranks; `child` supervises a rank's process, `tail` reads its log, and `stacks` dumps its
-//!    stacks.
+//!    from ranks; `child` supervises a rank's process, `tail` reads its log, `log_forwarder`
+//!    sends the lines, and `stacks` dumps its stacks.
 //! 3. [`devices`]: the machine's GPUs, and which of them the worker offers.
 //! 4. [`memory`]: memory limits; `machine`: resource utilization; `host`: the address at which
 //!    other machines reach the ranks.
@@ -22,7 +22,8 @@
 //! - Before registering with a coordinator, a daemon adopts or kills each of its predecessor's
 //!   processes. The reason for a kill is logged.
 //! - Within one incarnation, a process is never treated as lost without proof that it exited.
-//! - On a graceful shutdown, the ranks leave first and no step is lost.
+//! - On a graceful shutdown, the ranks leave first and no step is lost. The worker exits after the
+//!   coordinator has stored their output.
 
 mod child;
 mod coordinator_link;
@@ -30,6 +31,7 @@ pub mod devices;
 mod error;
 mod event_loop;
 mod host;
+mod log_forwarder;
 mod machine;
 pub mod memory;
 mod options;

@@ -16,7 +16,9 @@ use crate::arguments::state_folder;
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::JobRequest;
 use crate::local::tasks::{Rendezvous, TaskOptions};
-use crate::local::{SHUTDOWN_TIMEOUT, Signals, Supervisor, lock, previous_group_size};
+use crate::local::{
+    OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Signals, Supervisor, lock, previous_group_size,
+};
 use crate::render::output::eprint_line;
 use crate::render::report::{EventFormatter, OutputFormat, Reporter};
 
@@ -140,8 +142,11 @@ impl LocalJob<'_> {
                 "starting over; the previous run is kept until this one has a checkpoint",
             );
         }
-        let mut supervisor = Supervisor::new(SHUTDOWN_TIMEOUT)?;
         let shows_output = request.job.is_program() && !self.options.json;
+        let mut supervisor = Supervisor::new(match shows_output {
+            true => OUTPUT_TIMEOUT,
+            false => SHUTDOWN_TIMEOUT,
+        })?;
         // With one launcher per node, each prints the output of its own ranks.
         let prefix = self.rendezvous.map(|rendezvous| &rendezvous.worker_prefix);
         let filter = RankFilter {

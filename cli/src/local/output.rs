@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use muster_client::Client;
+use muster_cluster::text::format_count;
 use muster_program::failure::without_rank;
 use muster_proto::v1;
 use tokio_util::task::AbortOnDropHandle;
@@ -145,8 +146,16 @@ impl Output {
         task.abort();
         let _ = task.await;
         let mut remaining = client.logs(request(&job, lock(&self.lines).next_seq, false));
-        while let Ok(Some(line)) = remaining.next().await {
-            print(&self.lines, &line, &client, &job).await;
+        while let Some(line) = remaining.next().await.transpose() {
+            match line {
+                Ok(line) => print(&self.lines, &line, &client, &job).await,
+                Err(error) => {
+                    eprint_line(&format!(
+                        "warning: the last output of the ranks may be missing: {error}"
+                    ));
+                    break;
+                }
+            }
         }
         let lines = lock(&self.lines);
         let Some(failure) = failure.filter(|_| lines.has_many_ranks) else {
@@ -201,8 +210,21 @@ fn lock(lines: &Mutex<OutputState>) -> MutexGuard<'_, OutputState> {
 }
 
 impl OutputState {
+    /// Advances past the line with this sequence number. Returns a warning if the lines before it
+    /// never arrived. The coordinator keeps only the end of a log, which a slow reader can miss.
+    fn advance(&mut self, seq: u64) -> Option<String> {
+        // Sequence numbers start at 1.
+        let expected = std::mem::replace(&mut self.next_seq, seq + 1).max(1);
+        let missing = (seq > expected).then(|| format_count(seq - expected, "line"))?;
+        Some(format!(
+            "warning: skipped {missing} of output that the coordinator does not have"
+        ))
+    }
+
     fn print(&mut self, line: &v1::LogRecord) {
-        self.next_seq = line.seq + 1;
+        if let Some(warning) = self.advance(line.seq) {
+            eprint_line(&warning);
+        }
         self.record_traceback(line);
         let workers = self.workers.get(&line.generation);
         if !self
@@ -238,5 +260,18 @@ impl OutputState {
             let is_last = !text.is_empty() && !text.starts_with(' ');
             traceback.is_complete = is_last && traceback.lines.len() > 1;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gap_in_the_sequence_numbers_gives_a_warning() {
+        let mut state = OutputState::default();
+        let warning = "warning: skipped 3 lines of output that the coordinator does not have";
+        let expected = [None, None, Some(warning.to_owned()), None];
+        assert_eq!([1, 2, 6, 7].map(|seq| state.advance(seq)), expected);
     }
 }

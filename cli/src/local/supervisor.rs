@@ -27,6 +27,10 @@ use crate::startup::CURRENT_EXE;
 /// The shutdown timeout for children that have nothing to save.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The shutdown timeout for workers that may still be forwarding a program's output. It is shorter
+/// than a worker's own deadline, so that the launcher notices and reports incomplete output.
+pub(crate) const OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// The command line and log file of a child.
 #[derive(Clone, Debug)]
 pub(crate) struct ChildSpec {
@@ -268,7 +272,7 @@ async fn restart_on_exit(
     loop {
         let status = tokio::select! {
             () = stop.cancelled() => {
-                terminate(&mut running.child, shutdown_timeout).await;
+                terminate(&spec.name, &mut running.child, shutdown_timeout).await;
                 return Ok(());
             }
             status = running.child.wait() => status.ok(),
@@ -292,13 +296,18 @@ async fn restart_on_exit(
     }
 }
 
-async fn terminate(child: &mut Child, timeout: Duration) {
+async fn terminate(name: &str, child: &mut Child, timeout: Duration) {
     let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
     if let Some(pid) = pid {
         // The child may have just exited.
         let _ = kill_process(pid, PARENT_SIGNAL);
     }
     if tokio::time::timeout(timeout, child.wait()).await.is_err() {
+        tracing::warn!(
+            "{name} did not exit within {} s and was killed; the last output of the ranks may be \
+             missing",
+            timeout.as_secs()
+        );
         let _ = child.kill().await;
     }
 }

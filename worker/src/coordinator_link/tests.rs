@@ -251,3 +251,22 @@ async fn log_lines_wait_until_a_coordinator_accepts_them() {
         assert!(start_time.elapsed() >= MIN_ATTEMPT_TIME, "{events:?}");
     }
 }
+
+#[tokio::test]
+async fn connection_that_the_worker_closes_stays_open_until_both_streams_end() {
+    let stream = async |has_ended: bool| match has_ended {
+        true => Status::unavailable("closed"),
+        false => std::future::pending().await,
+    };
+    for (control, bulk) in [(true, false), (false, true), (true, true)] {
+        for is_closed_by_worker in [false, true] {
+            let closed = wait_for_close(stream(control), stream(bulk), || is_closed_by_worker);
+            let is_closed = tokio::select! {
+                biased;
+                _ = closed => true,
+                () = std::future::ready(()) => false,
+            };
+            assert_eq!(is_closed, !is_closed_by_worker || control && bulk);
+        }
+    }
+}

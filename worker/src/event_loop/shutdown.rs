@@ -1,19 +1,21 @@
-//! Graceful shutdown of the event loop: the ranks leave first, and all of their reports are
-//! delivered to the coordinator.
+//! Graceful shutdown of the event loop: the ranks leave first, and all of their reports and
+//! output are delivered to the coordinator.
 
 use std::time::{Duration, Instant};
 
 use muster_proto::v1;
 use muster_worker_core::agent::Input;
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 use v1::from_worker::Message as ToCoordinator;
 
 use super::EventLoop;
+use crate::coordinator_link::CLOSE_TIMEOUT;
 use crate::shutdown::GracefulShutdown;
 use crate::task_event::TaskEvent;
 
-/// The timeout for the coordinator to read a worker's last messages.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that remains for the last messages once an immediate shutdown is requested.
+const IMMEDIATE_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl EventLoop {
     /// Asks every rank to leave as soon as it can without losing a step.
@@ -42,18 +44,63 @@ impl EventLoop {
         has_timed_out || self.processes.is_empty()
     }
 
-    /// Closes the streams and waits until the coordinator has read all messages.
-    pub(super) async fn close_streams(&mut self, events: &mut mpsc::UnboundedReceiver<TaskEvent>) {
-        let was_connected = self.control.take().is_some();
-        self.records = None;
-        self.log_sender.send_replace(None);
-        let is_closed = |event| matches!(event, Some(TaskEvent::Disconnected) | None);
-        let closed = async { while was_connected && !is_closed(events.recv().await) {} };
-        if tokio::time::timeout(CLOSE_TIMEOUT, closed).await.is_err() {
+    /// Handles the events that still matter after the main loop, and drops the others.
+    pub(super) fn handle_while_exiting(&mut self, event: TaskEvent) {
+        use TaskEvent::{AcceptsLogs, Disconnected, Exited};
+        if matches!(event, Exited(_) | AcceptsLogs(_) | Disconnected) {
+            self.handle(event);
+        }
+    }
+
+    /// Sends the ranks' last output, closes the streams, and waits until the coordinator has read
+    /// all messages.
+    pub(super) async fn close_streams(
+        &mut self,
+        events: &mut mpsc::UnboundedReceiver<TaskEvent>,
+        immediate: &CancellationToken,
+    ) {
+        let closed = async {
+            self.send_final_output(events).await;
+            let was_connected = self.control.take().is_some();
+            self.records = None;
+            self.log_sender.send_replace(None);
+            let is_closed = |event| matches!(event, Some(TaskEvent::Disconnected) | None);
+            while was_connected && !is_closed(events.recv().await) {}
+        };
+        let immediate_timeout = async {
+            immediate.cancelled().await;
+            tokio::time::sleep(IMMEDIATE_CLOSE_TIMEOUT).await;
+        };
+        let is_closed = tokio::select! {
+            closed = tokio::time::timeout(CLOSE_TIMEOUT, closed) => closed.is_ok(),
+            () = immediate_timeout => false,
+        };
+        if !is_closed {
             tracing::warn!(
                 "the coordinator did not close the stream; it may be slow to notice that \
                  this worker has exited"
             );
+        }
+        if !is_closed || !self.final_output.is_empty() {
+            tracing::warn!(
+                "the coordinator may lack the last output of the ranks; their logs are in {}",
+                self.launch.logs.display()
+            );
+        }
+    }
+
+    /// Waits until the output of all exited processes is queued, or the connection is lost.
+    async fn send_final_output(&mut self, events: &mut mpsc::UnboundedReceiver<TaskEvent>) {
+        let final_output = self.final_output.clone();
+        final_output.close();
+        let mut heartbeat_timer = tokio::time::interval(self.heartbeat_interval);
+        while self.control.is_some() {
+            tokio::select! {
+                biased;
+                () = final_output.wait() => return,
+                Some(event) = events.recv() => self.handle_while_exiting(event),
+                _ = heartbeat_timer.tick() => self.send_heartbeat(),
+            }
         }
     }
 

@@ -15,7 +15,7 @@ use super::connection::{Connection, RunState, WorkerSettings};
 use crate::failure::{Failure, INTERRUPTED, Outcome};
 use crate::local::output::{Output, RankFilter};
 use crate::local::signals::StopRequest;
-use crate::local::{SHUTDOWN_TIMEOUT, Signals, Supervisor, worker_spec};
+use crate::local::{OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Signals, Supervisor, worker_spec};
 use crate::render::output::eprint_line;
 
 /// The time that a signalled launcher waits to learn that the first one was signalled too.
@@ -161,7 +161,11 @@ impl Follower {
             spec.arguments
                 .extend(["--host".to_owned(), address.to_string()]);
         }
-        let mut supervisor = Supervisor::new(local.map_or(SHUTDOWN_TIMEOUT, |_| LEAVE_TIMEOUT))?;
+        let mut supervisor = Supervisor::new(match (local, &node) {
+            (Some(_), _) => LEAVE_TIMEOUT,
+            (None, Some(_)) => OUTPUT_TIMEOUT,
+            (None, None) => SHUTDOWN_TIMEOUT,
+        })?;
         supervisor.start_worker(spec)?;
         Ok(Worker { supervisor, output })
     }
