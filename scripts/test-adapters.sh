@@ -21,6 +21,9 @@ quick_tests="
     test_lightning_ranks.Ranks.test_successor_continues_the_files_of_a_launch_without_shards
 "
 
+# Without this, every process would compile the frameworks again.
+unset PYTHONDONTWRITEBYTECODE
+
 target=${CARGO_TARGET_DIR:-$PWD/target}
 mode=all
 sets=
@@ -51,12 +54,13 @@ install() {
             echo "cannot install torch: install micromamba, or set PYTHON to a Python with torch 2" >&2
             exit 1
         fi
-        micromamba create --quiet --yes --prefix "$target/adapters/torch" --channel conda-forge \
+        micromamba create --no-pyc --quiet --yes --prefix "$target/adapters/torch" --channel conda-forge \
             python=3.12 pytorch-cpu=2.13 pip
     fi
     "$python" -m venv --clear --system-site-packages "$folder"
+    # The tests import few of the installed modules, and Python compiles those on first use.
     # shellcheck disable=SC2086 # several packages
-    (set -f && "$folder/bin/python" -m pip install --quiet $packages)
+    (set -f && "$folder/bin/python" -m pip install --no-compile --quiet $packages)
     echo "$packages" >"$folder/packages"
 }
 
