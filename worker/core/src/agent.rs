@@ -172,10 +172,13 @@ impl Process {
             self.ready = ready.clone();
         } else if matches!(
             report,
-            Report::SuspectSamples(_) | Report::CheckpointWriteFailed(_) | Report::Busy(_)
+            Report::SuspectSamples(_)
+                | Report::CheckpointWriteFailed(_)
+                | Report::Busy(_)
+                | Report::Exiting(_)
         ) {
-            // No need to store these. Rank 0 of the next world reports suspect samples again, and
-            // the other two reports are informational.
+            // No need to store these. Rank 0 of the next world reports suspect samples again, the
+            // exit itself is stored, and the other two reports are informational.
         } else if key.generation == self.key.generation
             || key.history == self.key.history && matches!(report, Report::Failed(_))
         {

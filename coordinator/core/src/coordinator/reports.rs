@@ -261,6 +261,7 @@ impl Coordinator {
                     tracker.failed_program = ProgramFailure::new(rank, failed.program_exit_code);
                 }
             }
+            Report::Exiting(exiting) => self.on_rank_lost(&job, &worker, rank, key, exiting.reason),
             _ if !is_current => self.num_stale_reports += 1,
             Report::SuspectSamples(samples) => {
                 let shards = samples.shards.into_iter();

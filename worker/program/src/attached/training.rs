@@ -74,7 +74,7 @@ impl ProgramTrainer {
                 .map_err(|error| self.with_samples(error, shard))?,
         };
         self.compute_time += start.elapsed();
-        // The other ranks learn of a missing shard in the all-reduce, and discard its result.
+        // The other ranks learn of a missing shard before the all-reduce, and skip it.
         if request.is_none() && !self.is_interrupted {
             self.requested_end = Some(EarlyEnd::Left);
         }

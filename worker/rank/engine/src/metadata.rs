@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! step    = flags: u8 (1 stop, 2 pause, 4 contributes the audited shard, 8 audits it, 16 tickets,
-//!           32 leaving; the top two bits are the early end, or 3 if interrupted),
+//!           32 leaving),
 //!           acked step: u64, acked evaluation: u8, timings,
 //!           the pause reason (u16 length, UTF-8) if pausing,
 //!           32 bytes for each hash of the audited shard,
@@ -18,17 +18,13 @@ use crate::audit::Hash;
 use crate::feed::Ticket;
 use muster_cluster::ids::ProcessId;
 use muster_proto::v1;
-use muster_trainer::{EarlyEnd, MetadataError, ShardMetadata};
+use muster_trainer::{MetadataError, ShardMetadata};
 
 /// One rank's metadata for a step, or the merged metadata of all ranks.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct StepMetadata {
     /// Whether a rank was ordered to stop. All ranks then stop after this step.
     pub(crate) stop: bool,
-    /// The request of a rank's program to end training without applying this step.
-    pub(crate) early_end: Option<EarlyEnd>,
-    /// The number of ranks whose program was killed, so that the step's sum is invalid.
-    pub(crate) num_interrupted: u32,
     /// The reason to close the process group after this step, if a rank was ordered to close it.
     pub(crate) pause: Option<String>,
     /// The number of ranks that were asked to exit; 0 or 1 in a single rank's metadata.
@@ -76,8 +72,6 @@ const PAUSE_FLAG: u8 = 2;
 const AUDIT_FLAGS: [u8; 2] = [4, 8];
 const TICKETS_FLAG: u8 = 16;
 const LEAVING_FLAG: u8 = 32;
-const EARLY_END_SHIFT: u8 = 6;
-const INTERRUPTED_CODE: u8 = 3;
 
 impl StepMetadata {
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -88,11 +82,6 @@ impl StepMetadata {
         }
         flags += u8::from(!self.tickets.is_empty()) * TICKETS_FLAG;
         flags += u8::from(self.num_leaving > 0) * LEAVING_FLAG;
-        let code = match self.early_end {
-            None if self.num_interrupted > 0 => INTERRUPTED_CODE,
-            early_end => EarlyEnd::encode(early_end),
-        };
-        flags += code << EARLY_END_SHIFT;
         let mut out = vec![flags];
         out.extend(self.acked.0.to_le_bytes());
         out.push(u8::from(self.acked.1));
@@ -134,8 +123,6 @@ impl StepMetadata {
         let [evaluated] = read_array(&mut bytes)?;
         let mut metadata = Self {
             stop: flags & STOP_FLAG != 0,
-            early_end: EarlyEnd::decode(flags >> EARLY_END_SHIFT),
-            num_interrupted: u32::from(flags >> EARLY_END_SHIFT == INTERRUPTED_CODE),
             num_leaving: u32::from(flags & LEAVING_FLAG != 0),
             acked: (step, evaluated != 0),
             rank_timings: vec![RankTimings::decode(&mut bytes)?],
@@ -179,9 +166,7 @@ impl StepMetadata {
         for bytes in encoded {
             let metadata = Self::decode(bytes)?;
             merged.stop |= metadata.stop;
-            merged.early_end = merged.early_end.max(metadata.early_end);
             merged.pause = merged.pause.or(metadata.pause);
-            merged.num_interrupted += metadata.num_interrupted;
             merged.num_leaving += metadata.num_leaving;
             merged.acked = merged.acked.max(metadata.acked);
             merged.rank_timings.extend(metadata.rank_timings);
@@ -268,7 +253,6 @@ mod tests {
             parts: 2,
         };
         let first = StepMetadata {
-            num_interrupted: 1,
             acked: (7, true),
             rank_timings: vec![timings(1)],
             audit: [Some([3; 32]), None],
@@ -278,8 +262,6 @@ mod tests {
         };
         let second = StepMetadata {
             stop: true,
-            early_end: Some(EarlyEnd::Left),
-            num_interrupted: 0,
             pause: Some("w12 is being drained".to_owned()),
             num_leaving: 1,
             acked: (7, false),
@@ -292,8 +274,6 @@ mod tests {
             StepMetadata::merge(&[first.encode(), second.encode()]).expect("the metadata is valid");
         let expected = StepMetadata {
             stop: true,
-            early_end: second.early_end,
-            num_interrupted: 1,
             pause: second.pause.clone(),
             num_leaving: 1,
             acked: (7, true),

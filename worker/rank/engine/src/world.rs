@@ -24,7 +24,7 @@ use std::time::Duration;
 use muster_cluster::tree;
 use muster_collective::Error;
 use muster_proto::v1;
-use muster_trainer::{EarlyEnd, shard_pass};
+use muster_trainer::shard_pass;
 
 use crate::applied_step::{AppliedStep, StepContext};
 use crate::control::{ActivityKind, Control, Received, RendezvousEvent};
@@ -81,11 +81,25 @@ impl<P: Process> Work<P> {
         if let Err(error) = &result {
             // The links stay open meanwhile, so that the peers wait instead of recovering.
             self.save_before_failing(error).await;
+            self.announce_exit(error);
         }
         // The next world must not wait for the disconnect message to reach every peer.
         links.close_in_background();
         self.release_if_tight(world.agreed.as_ref());
         result
+    }
+
+    /// Tells the coordinator if `error` ends a process that has lost its program. Otherwise the
+    /// next world would wait until the system has freed the process's memory.
+    fn announce_exit(&self, error: &RankError) {
+        if let RankError::Fault(reason) = error
+            && self.trainer.can_end_early()
+        {
+            let reason = reason.clone();
+            let report = v1::rank_report::Report::Exiting(v1::Exiting { reason });
+            self.process
+                .update(|control| control.report_best_effort(report));
+        }
     }
 
     /// Runs the rendezvous, and concurrently computes this rank's contributions.
@@ -271,17 +285,14 @@ impl<P: Process> Work<P> {
         };
         self.begin(ActivityKind::Reducing);
         self.process.reach(LifecyclePoint::Reduce).await;
+        if !self.agree_on_shards(links).await? {
+            return Ok(());
+        }
         let timings = self.rank_timings();
         let tickets = self.process.feed(|feed| feed.tickets());
-        let early_end = self
-            .trainer
-            .requested_end()
-            .filter(|end| *end == EarlyEnd::Left);
         let (mut metadata, leave_requested_at) = self.process.update(|control| {
             let metadata = StepMetadata {
                 stop: control.is_stopped(),
-                early_end,
-                num_interrupted: self.trainer.is_interrupted().into(),
                 pause: control.pause_reason(),
                 num_leaving: u32::from(control.leave_requested_at().is_some()),
                 acked: control.machine().last_acked(),
@@ -307,13 +318,6 @@ impl<P: Process> Work<P> {
         };
         self.process.reach(LifecyclePoint::Reduced).await;
         let mut all_metadata = StepMetadata::merge(&all_metadata).map_err(|error| fatal(&error))?;
-        if let Some(end) = all_metadata.early_end {
-            self.end_early(end);
-            return Ok(());
-        }
-        if all_metadata.num_interrupted > 0 {
-            return self.on_interruption(vector, all_metadata.num_interrupted == world.plan.size);
-        }
         if self.rules.is_partitioned {
             shard_pass::merge_metadata(&mut all_metadata.shards);
         }

@@ -53,6 +53,45 @@ fn lost_rank_reason_omits_the_log_tail_after_a_signal() {
 }
 
 #[test]
+fn rank_that_announces_its_exit_is_left_out_of_the_next_world_at_once() {
+    let mut harness = Harness::new();
+    let sessions = ["a", "b"].map(|name| harness.hello(name, 1, Vec::new()));
+    let mut elastic = harness::submission();
+    elastic.draft = elastic.draft.replace("min = 2", "min = 1");
+    harness.request(1, Command::submit(elastic));
+    harness.advance(3_000, &sessions);
+    let [(a, rank_a), (b, rank_b)] = start_world_on(&mut harness, sessions);
+    let reason = "the program was killed".to_owned();
+    harness.report(b, &rank_b, Report::Exiting(v1::Exiting { reason }));
+    // The exiting process still answers the directive to close its world.
+    for (session, key) in [(b, &rank_b), (a, &rank_a)] {
+        let holdings = v1::Holdings {
+            step: Some(0),
+            ..v1::Holdings::default()
+        };
+        let closed = v1::Closed {
+            holdings: Some(holdings),
+            ..v1::Closed::default()
+        };
+        harness.report(session, key, Report::Closed(closed));
+    }
+    let exited = v1::RankExited {
+        key: Some(rank_b),
+        ..v1::RankExited::default()
+    };
+    let num_events = harness.events.len();
+    harness.send(b, FromWorker::Exited(exited));
+    assert_eq!(harness.events.len(), num_events);
+    let changes = harness.events.iter().filter_map(|event| match &event.what {
+        EventKind::Lost { reason, .. } => Some(reason.clone()),
+        EventKind::Generation { world_size, .. } => Some(format!("size {world_size}")),
+        _ => None,
+    });
+    let expected = ["size 2", "the program was killed", "size 1"];
+    assert_eq!(changes.collect::<Vec<_>>(), expected);
+}
+
+#[test]
 fn close_reason_names_the_rank_unless_it_paused() {
     let rank = muster_cluster::ids::RankId(1);
     for (paused, expected) in [(true, "rebalancing"), (false, "rank 1: rebalancing")] {

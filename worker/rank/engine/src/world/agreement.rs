@@ -2,8 +2,8 @@
 //! rank's program may request.
 //!
 //! The ranks exchange their requests at every step boundary, before they evaluate or take a
-//! snapshot. A request that is made while shards are being computed travels in the step metadata,
-//! and so does the news that a program was killed.
+//! snapshot. Before each all-reduce, they exchange whether a program has left its loop or was
+//! killed while it computed a shard.
 //!
 //! One rank may stop all of them, but only if its state is the same as theirs. Otherwise it has
 //! acted on the stop alone, as a framework's trainer does, and the job fails.
@@ -17,7 +17,6 @@ use super::assignment::WorldPlan;
 use crate::control::ActivityKind;
 use crate::error::RankError;
 use crate::feed::Feed;
-use crate::held::ReducedVector;
 use crate::machine::RankMachine;
 use crate::process::{Process, wait_for};
 use crate::work::Work;
@@ -136,17 +135,35 @@ impl<P: Process> Work<P> {
         }
     }
 
-    /// Discards the sum of a step in which programs were killed. Their ranks exit, so that the
-    /// others continue without waiting for a restart. If no other rank is left to hold the state,
-    /// they restart their programs instead.
-    pub(super) fn on_interruption(
+    /// Returns whether the programs of all ranks have computed their shards, so that the step can
+    /// be applied. Waiting here also keeps a fast rank's gradient from piling up in the receive
+    /// buffers of a slow one.
+    pub(super) async fn agree_on_shards(
         &mut self,
-        sum: ReducedVector,
-        affects_all_ranks: bool,
-    ) -> Result<(), RankError> {
-        if let ReducedVector::Host(values) = sum {
-            self.pool.recycle_shared(values);
+        links: &mut P::Links,
+    ) -> Result<bool, RankError> {
+        if !self.trainer.can_end_early() {
+            return Ok(true);
         }
+        let has_left = self.trainer.requested_end() == Some(EarlyEnd::Left);
+        let words = [has_left.into(), self.trainer.is_interrupted().into()];
+        let outcomes = self.all_gather_words(links, &words).await?;
+        let count = |index: usize| {
+            let is_set = |words: &&Vec<u64>| words.get(index) == Some(&1);
+            outcomes.iter().filter(is_set).count()
+        };
+        match (count(0), count(1)) {
+            (0, 0) => return Ok(true),
+            (0, num_killed) => self.on_interruption(num_killed == outcomes.len())?,
+            _ => self.end_early(EarlyEnd::Left),
+        }
+        Ok(false)
+    }
+
+    /// Handles a step in which programs were killed. Their ranks exit, so that the others continue
+    /// without waiting for a restart. If no other rank is left to hold the state, they restart
+    /// their programs instead.
+    fn on_interruption(&mut self, affects_all_ranks: bool) -> Result<(), RankError> {
         if !self.trainer.is_interrupted() {
             return Ok(());
         }
