@@ -18,6 +18,7 @@
 //!
 //! A shard is one of the parts of a step's batch.
 
+mod allocator;
 mod copies;
 mod extra;
 mod memory;
@@ -407,8 +408,10 @@ impl ProgramTrainer {
         if !self.copies.keeps_undo(self.world_size, self.is_rank_zero) {
             (self.undo, self.is_undo_current) = (Vec::new(), false);
         } else if !std::mem::replace(&mut self.is_undo_current, true) {
-            self.undo.resize(self.layout.len(), 0.0);
-            self.memory.read(self.state_start(), &mut self.undo);
+            let state = self.state_range(0..self.layout.len());
+            self.undo.clear();
+            self.undo
+                .extend_from_slice(&self.memory.borrow_range(state));
         }
     }
 

@@ -65,24 +65,16 @@ impl Memory {
         format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd())
     }
 
-    pub(super) fn read(&self, start: usize, values: &mut [f32]) {
-        let from = self.mapping.pointer(start, values.len());
-        // SAFETY: `pointer` has checked the bounds. Every bit pattern is a valid f32, so a program
-        // that writes out of turn corrupts only its own results.
-        unsafe { ptr::copy_nonoverlapping(from, values.as_mut_ptr(), values.len()) }
-    }
-
     pub(super) fn read_range(&self, range: Range<usize>) -> Vec<f32> {
-        let mut values = vec![0.0; range.len()];
-        self.read(range.start, &mut values);
-        values
+        self.borrow_range(range).to_vec()
     }
 
     /// Writes `values`, after waiting for the borrows that overlap them.
     pub(super) fn write(&mut self, start: usize, values: &[f32]) {
         let to = self.mapping.pointer(start, values.len());
         self.reclaim(start..start + values.len());
-        // SAFETY: as in `read`. Only borrows refer to this memory, and none overlaps the range.
+        // SAFETY: `pointer` has checked the bounds. Only borrows refer to this memory, and none
+        // overlaps the range.
         unsafe { ptr::copy_nonoverlapping(values.as_ptr(), to, values.len()) }
     }
 
@@ -125,7 +117,8 @@ impl AsRef<[f32]> for BorrowedRange {
     fn as_ref(&self) -> &[f32] {
         let start = self.mapping.pointer(self.range.start, self.range.len());
         // SAFETY: `pointer` has checked the bounds, and the mapping outlives the borrow. The rank
-        // reclaims a range before it writes there or lets the program do so.
+        // reclaims a range before it writes there or lets the program do so. Every bit pattern is
+        // a valid f32, so a program that writes out of turn corrupts only its own results.
         unsafe { slice::from_raw_parts(start, self.range.len()) }
     }
 }

@@ -12,8 +12,8 @@ use muster_trainer::Error;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Signal, getuid};
 
-use super::unavailable;
 use super::wire::Hello;
+use super::{allocator, unavailable};
 use crate::failure::{describe, is_crash, log_length, log_since};
 use crate::jobs::ProgramSpec;
 use crate::keeper::{ExitReason, Launch, Program};
@@ -112,8 +112,12 @@ impl Process {
             // Otherwise sets would iterate in a different order on each rank.
             ("PYTHONHASHSEED", "0"),
         ];
-        let extra_variables =
-            extra_variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let inherited = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+        let names = spec.variables.iter().map(|(name, _)| name.clone());
+        let extra_variables = extra_variables
+            .into_iter()
+            .chain(allocator::default_variable(names.chain(inherited)))
+            .map(|(name, value)| (name.to_owned(), value.to_owned()));
         let launch = Launch {
             command: spec.command.clone(),
             folder: spec.folder.clone(),

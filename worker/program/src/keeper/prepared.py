@@ -8,6 +8,7 @@ error, which is its rank's log.
 import builtins
 import contextlib
 import faulthandler
+import gc
 import importlib
 import json
 import os
@@ -148,6 +149,8 @@ def main() -> None:
         # The keeper starts the program directly when this process exits.
         print(f"importing {', '.join(modules)} initializes CUDA, so the program starts without preloading", flush=True)
         os._exit(0)
+    # The garbage collector writes to each object that it visits, which would copy the pages that a fork shares.
+    gc.freeze()
     order = serve(orders, events)
     orders.close()
     serve_stack_dumps()

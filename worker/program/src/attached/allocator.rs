@@ -1,0 +1,41 @@
+//! The default settings of a program's memory allocator.
+//!
+//! Each training step frees and allocates the same large tensors. By default, glibc returns them to
+//! the system, and the next step faults them in again, 4 KiB at a time.
+
+const VARIABLE: &str = "GLIBC_TUNABLES";
+
+/// Requests transparent huge pages (glibc 2.35 and later), takes blocks of up to 32 MiB from the
+/// heap, and keeps up to 256 MiB free at its end. Larger blocks are still returned to the system,
+/// because they would fragment the heap. Other C libraries ignore the variable.
+const TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold=33554432:\
+                        glibc.malloc.trim_threshold=268435456";
+
+/// Returns the environment variable with the default settings, unless one of the program's other
+/// variables, which have the given `names`, configures the allocator.
+pub(super) fn default_variable(
+    mut names: impl Iterator<Item = String>,
+) -> Option<(&'static str, &'static str)> {
+    // Many platforms limit the number of arenas, which the defaults do not affect.
+    let is_setting = |name: &str| name.starts_with("MALLOC_") && !name.starts_with("MALLOC_ARENA_");
+    let is_configured = names.any(|name| name == VARIABLE || is_setting(&name));
+    (!is_configured).then_some((VARIABLE, TUNABLES))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn defaults_apply_only_if_the_user_has_not_configured_the_allocator() {
+        for (name, applies) in [
+            ("HOME", true),
+            ("MALLOC_ARENA_MAX", true),
+            ("GLIBC_TUNABLES", false),
+            ("MALLOC_TRIM_THRESHOLD_", false),
+        ] {
+            let names = ["PATH", name].map(str::to_owned).into_iter();
+            assert_eq!(default_variable(names).is_some(), applies, "{name}");
+        }
+    }
+}
