@@ -182,7 +182,7 @@ impl Group {
     /// have not read yet, just as if the group had never been dropped. If no thread can be spawned,
     /// this is a plain drop.
     pub fn close_in_background(mut self) {
-        self.leave(Some(self.goodbye_frame()));
+        self.send_goodbye();
         // If spawning fails, the closure and therefore the group are dropped here.
         let _ = thread::Builder::new()
             .name("retire".to_owned())
@@ -352,6 +352,11 @@ impl Group {
         self.leave(None);
     }
 
+    /// Leaves the world with the cause that matches this rank's state, unless it has already left.
+    pub(crate) fn send_goodbye(&mut self) {
+        self.leave(Some(self.goodbye_frame()));
+    }
+
     /// Sends `goodbye` as the last frame, and stops accepting events.
     fn leave(&mut self, goodbye: Option<Frame>) {
         if !std::mem::replace(&mut self.is_closed, true) {
@@ -382,7 +387,7 @@ impl Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        self.leave(Some(self.goodbye_frame()));
+        self.send_goodbye();
         self.transport.join();
     }
 }

@@ -13,6 +13,7 @@ mod context;
 mod link;
 mod outbox;
 mod pump;
+mod readiness;
 mod shared;
 pub(crate) mod silence;
 mod stream;
@@ -36,6 +37,7 @@ use crate::queue::{PushError, TakeStatus, WhenFull};
 use crate::values::Pool;
 use context::{LinkContext, RankActivity};
 use link::Link;
+use readiness::Readiness;
 use waker::Waker;
 use wire::SendStatus;
 
@@ -54,6 +56,10 @@ const SPIN_DURATION: Duration = Duration::from_micros(5);
 /// The idle time after which a rank goes to sleep.
 const YIELD_DURATION: Duration = Duration::from_micros(500);
 
+/// The idle time for which a rank on an oversubscribed host blocks on its sockets before it goes to
+/// sleep. This saves a link thread's wakeup per frame, but can delay a revocation by as long.
+const BLOCK_DURATION: Duration = Duration::from_millis(40);
+
 /// The number of link threads if the host has spare cores. Otherwise there is one.
 const MAX_THREADS: usize = 4;
 
@@ -63,6 +69,7 @@ pub(crate) struct Links {
     context: Arc<LinkContext>,
     /// The links, sorted by peer.
     links: Vec<Arc<Link>>,
+    readiness: Option<Readiness>,
     /// The waker of each thread.
     wakers: Vec<Arc<Waker>>,
     threads: Vec<JoinHandle<()>>,
@@ -88,11 +95,13 @@ impl Links {
             detect_timeout,
             inbox,
             pool: Pool::default(),
+            rank_waker: Waker::new()?,
             activity: AtomicU8::new(RankActivity::Busy as u8),
         };
         let mut links = Self {
             context: Arc::new(context),
             links: Vec::new(),
+            readiness: None,
             wakers: Vec::new(),
             threads: Vec::new(),
             threads_exited,
@@ -118,7 +127,8 @@ impl Links {
         } else {
             1
         };
-        let num_threads = connections.len().min(max_threads);
+        let num_links = connections.len();
+        let num_threads = num_links.min(max_threads);
         for _ in 0..num_threads {
             self.wakers.push(Arc::new(Waker::new()?));
         }
@@ -126,13 +136,14 @@ impl Links {
             let link = Link::new(peer, connection, &self.context, Arc::clone(waker))?;
             self.links.push(Arc::new(link));
         }
+        self.readiness = Readiness::new(&self.links, &self.context.rank_waker)?;
         for (index, waker) in self.wakers.iter().cloned().enumerate() {
             let links = self.links.iter().skip(index).step_by(num_threads);
             let (links, exit_guard): (Vec<_>, _) = (links.cloned().collect(), exit_guard.clone());
             let thread = thread::Builder::new()
                 .name("links".to_owned())
                 .spawn(move || {
-                    pump::serve(&links, &waker);
+                    pump::serve(&links, &waker, num_links);
                     drop(exit_guard);
                 });
             self.threads
@@ -142,16 +153,45 @@ impl Links {
     }
 
     /// Moves one frame in each direction on every link, so that data is consumed while it is still
-    /// in the CPU cache. Returns whether any frame moved.
-    fn poll_links(&self) -> bool {
+    /// in the CPU cache. Returns whether any frame moved. If there is nothing to send, waits up to
+    /// `timeout` for a frame on a TCP link.
+    fn poll_links(&self, mut timeout: Duration) -> bool {
         let mut made_progress = false;
         for link in &self.links {
-            made_progress |= link.try_send() == SendStatus::Progress;
+            let status = link.try_send();
+            made_progress |= status == SendStatus::Progress;
+            if status != SendStatus::Idle {
+                timeout = Duration::ZERO;
+            }
         }
-        for link in &self.links {
+        let Some(readiness) = &self.readiness else {
+            return (self.links.iter()).fold(made_progress, |any, link| link.try_receive() | any);
+        };
+        for link in self.links.iter().filter(|link| link.is_shared) {
             made_progress |= link.try_receive();
         }
+        // A link thread may take a frame first. Either it sees the flag, or the inbox has the frame.
+        let waker = &self.context.rank_waker;
+        waker.set_needed(!timeout.is_zero());
+        if !self.context.inbox.is_empty() {
+            timeout = Duration::ZERO;
+        }
+        let is_woken = readiness.wait(timeout, |index| {
+            waker.set_needed(false);
+            made_progress |= self.links[index].try_receive();
+        });
+        waker.set_needed(false);
+        if is_woken {
+            waker.reset();
+        }
         made_progress
+    }
+
+    /// Returns whether an idle rank should block on its sockets instead of yielding.
+    fn prefers_blocking(&self) -> bool {
+        self.readiness.is_some()
+            && self.context.host.is_oversubscribed()
+            && self.links.iter().all(|link| !link.is_shared)
     }
 
     fn sleep(&self, into: &mut VecDeque<Event>, deadline: Option<Instant>) -> TakeStatus {
@@ -196,9 +236,15 @@ impl Transport for Links {
         into: &mut VecDeque<Event>,
         deadline: Option<Instant>,
     ) -> TakeStatus {
-        let mut idle_since = None;
+        let prefers_blocking = self.prefers_blocking();
+        let max_idle = if prefers_blocking {
+            BLOCK_DURATION
+        } else {
+            YIELD_DURATION
+        };
+        let (mut idle_since, mut timeout) = (None, Duration::ZERO);
         loop {
-            let made_progress = self.poll_links();
+            let made_progress = self.poll_links(std::mem::take(&mut timeout));
             if let Some(taken) = inbox.try_take(into) {
                 return taken;
             }
@@ -210,10 +256,19 @@ impl Transport for Links {
                 idle_since = None;
                 continue;
             }
+            let is_first_attempt = idle_since.is_none();
             let idle = now - *idle_since.get_or_insert(now);
-            if idle >= YIELD_DURATION || self.context.activity() == RankActivity::Busy {
+            if idle >= max_idle || self.context.activity() == RankActivity::Busy {
                 return self.sleep(into, deadline);
-            } else if idle >= SPIN_DURATION || self.context.host.is_oversubscribed() {
+            }
+            if prefers_blocking {
+                let remaining = deadline.map_or(Duration::MAX, |deadline| deadline - now);
+                timeout = remaining.min(max_idle - idle);
+            }
+            if prefers_blocking && is_first_attempt {
+                continue;
+            }
+            if idle >= SPIN_DURATION || self.context.host.is_oversubscribed() {
                 thread::yield_now();
             } else {
                 std::hint::spin_loop();

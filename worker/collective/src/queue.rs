@@ -137,6 +137,10 @@ impl<T> Queue<T> {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lock().items.is_empty()
+    }
+
     /// Returns whether a push to this lane would succeed without blocking.
     pub(crate) fn has_space(&self, lane: usize) -> bool {
         self.lock()

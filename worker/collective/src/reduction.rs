@@ -164,11 +164,13 @@ impl Reduction {
     /// Returns the peers that are holding up this rank, in ascending order.
     #[must_use]
     pub fn waiting_for(&self) -> Vec<RankId> {
-        // Until its children have reported, this rank is holding up its other peers.
         let mut ranks: Vec<RankId> = self.metadata.late_children().map(|c| c.rank).collect();
-        if ranks.is_empty() {
+        if self.topology.is_flat() || self.have_all_started() {
             let peers = self.topology.peers().iter().copied();
             ranks.extend(peers.filter(|rank| self.is_waiting_for(*rank)));
+        } else if ranks.is_empty() {
+            // Until all ranks have started, other peers may be waiting just as this rank is.
+            ranks.extend(self.topology.parent());
         }
         ranks.sort_unstable();
         ranks
@@ -178,11 +180,15 @@ impl Reduction {
     /// waiting for may itself be waiting. The rank closest to the cause must time out first, so that
     /// the right rank is blamed.
     pub(crate) fn num_grace_periods(&self) -> usize {
-        let lowest_level = self.metadata.late_children().map(|child| child.level).min();
-        match self.topology.is_flat() {
-            true => 0,
-            false => lowest_level.unwrap_or(self.topology.num_levels()),
+        if self.topology.is_flat() {
+            return 0;
         }
+        // Bundles move up the levels, and then down again.
+        let on_the_way_up = self.metadata.late_children().map(|child| child.level).min();
+        on_the_way_up.unwrap_or_else(|| {
+            let highest_child = self.topology.route(RankId(0)).children.first();
+            2 * self.topology.num_levels() - highest_child.map_or(0, |child| child.level + 1)
+        })
     }
 
     /// Returns whether this rank knows that all ranks have started the operation.
@@ -232,6 +238,8 @@ impl Reduction {
     fn check_losses(&self) -> Result<(), Error> {
         let is_needed = |(rank, reason): &&(RankId, LossReason)| match reason {
             LossReason::Reported { by } => self.is_waiting_for(*rank) || self.is_waiting_for(*by),
+            // The silent rank's own parent may be too busy to notice.
+            LossReason::Silent if !self.topology.is_flat() && !self.have_all_started() => true,
             _ => self.is_waiting_for(*rank),
         };
         match self.losses.iter().find(is_needed).copied() {

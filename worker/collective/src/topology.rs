@@ -12,7 +12,8 @@
 //! radix 2, the tree rooted at rank 1:    hosts   [0 1] [2 3]      0 -> 1,  2 -> 3,  3 -> 1
 //! ```
 //!
-//! A world with a single level is *flat*: all ranks are linked, and every tree is a star. The
+//! A world of at most `radix / 2` ranks is *flat*: it is one group whatever the hosts, so all ranks
+//! are linked and every tree is a star. The
 //! topology never affects results.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,6 +75,7 @@ pub struct Topology {
     /// This rank's place in each spanning tree, indexed by the tree's root.
     routes: Vec<Route>,
     peers: BTreeSet<RankId>,
+    is_flat: bool,
     num_levels: usize,
     /// The distance between the owners of consecutive pieces.
     owner_stride: usize,
@@ -98,8 +100,9 @@ pub(crate) struct Child {
     pub(crate) branch: Range<usize>,
     /// The level at which the child joins its parent; 0 for a leaf in the parent's own group.
     pub(crate) level: usize,
-    /// Whether the whole branch runs on one host.
-    pub(crate) is_on_one_host: bool,
+    /// Whether the branch is a single rank, or runs on one host other than its parent's. Only then
+    /// does a late frame from the child point to the child's machine.
+    pub(crate) is_attributable: bool,
 }
 
 impl Topology {
@@ -116,8 +119,9 @@ impl Topology {
         let mut order: Vec<(RankId, RankId)> = (hosts.iter().zip(membership.ranks()))
             .map(|(host, rank)| (*first_ranks.entry(host).or_insert(rank), rank))
             .collect();
-        // A second level would cost a handful of ranks more in latency than it saves in traffic.
-        if order.len() <= options.radix / 2 {
+        // Forwarding would cost a handful of ranks more in latency than it saves in traffic.
+        let is_flat = order.len() <= options.radix / 2;
+        if is_flat {
             order.iter_mut().for_each(|(host, _)| *host = RankId(0));
         }
         order.sort_unstable();
@@ -143,6 +147,7 @@ impl Topology {
         Ok(Self {
             num_levels: hierarchy.levels.len(),
             owner_stride: golden_stride(order.len()),
+            is_flat,
             membership,
             order,
             routes,
@@ -176,7 +181,7 @@ impl Topology {
     }
 
     pub(crate) fn is_flat(&self) -> bool {
-        self.num_levels <= 1
+        self.is_flat
     }
 
     pub(crate) fn num_levels(&self) -> usize {
@@ -201,11 +206,11 @@ impl Topology {
     }
 
     /// Returns the size of the branch that a peer represents when it sends partial sums to this
-    /// rank, if that branch runs on one host.
-    pub(crate) fn single_host_branches(&self) -> BTreeMap<RankId, usize> {
+    /// rank, for the branches to which a delay can be attributed.
+    pub(crate) fn attributable_branches(&self) -> BTreeMap<RankId, usize> {
         let children = self.routes.iter().flat_map(|route| &route.children);
         children
-            .filter(|child| child.is_on_one_host)
+            .filter(|child| child.is_attributable)
             .map(|child| (child.rank, child.branch.len()))
             .collect()
     }
@@ -308,7 +313,9 @@ impl Hierarchy {
                 let branch = self.positions(level, sibling);
                 Child {
                     rank: order[self.representative(level, sibling, &digits)],
-                    is_on_one_host: hosts[branch.start] == hosts[branch.end - 1],
+                    is_attributable: branch.len() == 1
+                        || hosts[branch.start] == hosts[branch.end - 1]
+                            && hosts[branch.start] != hosts[position],
                     branch,
                     level,
                 }

@@ -51,15 +51,21 @@ pub(super) fn crash_reaches_ranks_without_a_link_to_it(driver: Driver) {
 }
 
 pub(super) fn timeout_in_a_large_world_blames_only_the_missing_rank(driver: Driver) {
-    with_growing_timeout(Duration::from_millis(400), |timeout| {
-        let mut groups = driver(SIZE, Generation(1));
-        let _idle = groups.remove(9);
-        let errors = on_ranks(groups, |mut group| {
-            group.barrier(timeout).expect_err("a rank is missing")
+    // A leaf and the root.
+    for missing in [9, 0] {
+        with_growing_timeout(Duration::from_millis(200), |timeout| {
+            let mut groups = driver(SIZE, Generation(1));
+            let idle = groups.remove(missing);
+            let errors = on_ranks(groups, |mut group| {
+                let error = group.barrier(timeout).expect_err("a rank is missing");
+                group.close_in_background();
+                error
+            });
+            let mut suspects: Vec<_> = errors.iter().flat_map(Error::suspected_ranks).collect();
+            suspects.dedup();
+            (suspects == [&idle.membership().rank])
+                .then_some(())
+                .ok_or_else(|| format!("{errors:?}"))
         });
-        let suspects: Vec<_> = errors.iter().flat_map(Error::suspected_ranks).collect();
-        (suspects == [&RankId(9)])
-            .then_some(())
-            .ok_or_else(|| format!("{errors:?}"))
-    });
+    }
 }

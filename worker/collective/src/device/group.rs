@@ -180,6 +180,11 @@ impl DeviceGroup {
     /// Aborts the communicator and records `error`, which every later operation returns.
     fn fail(&mut self, error: Error) -> Error {
         let error = self.group.fail(error);
+        if let Error::PeerLost { .. } = error {
+            // Ranks without a link to the lost one learn of it only this way, and would blame their
+            // devices if they had to wait for the abort.
+            self.group.send_goodbye();
+        }
         if self.abort() {
             return error;
         }

@@ -15,7 +15,8 @@ use crate::values::Values;
 
 impl Group {
     /// Sums vectors over all logical shards in a fixed order, and exchanges the metadata of all
-    /// ranks.
+    /// ranks. In a world that is not flat, ranks exceed `timeout` by up to a quarter per level, so
+    /// that the rank next to a stuck one times out first.
     ///
     /// # Errors
     /// Returns any kind of [`Error`]. After [`Error::Invalid`], the group remains usable.

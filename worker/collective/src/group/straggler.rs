@@ -12,7 +12,7 @@ use crate::topology::Topology;
 /// Tracks when all ranks had started an operation, and which peer's frame arrived last.
 #[derive(Debug)]
 pub(super) struct StragglerTracker {
-    /// The peers whose partial sums come from a single host, each with the number of ranks that it
+    /// The peers whose partial sums come from one rank or one other host, each with the number of ranks that it
     /// represents. Any other frame may be late because its sender was waiting too. `None` in a flat
     /// world, where all frames count.
     branches: Option<BTreeMap<RankId, usize>>,
@@ -23,7 +23,7 @@ pub(super) struct StragglerTracker {
 impl StragglerTracker {
     pub(super) fn new(topology: &Topology) -> Self {
         Self {
-            branches: (!topology.is_flat()).then(|| topology.single_host_branches()),
+            branches: (!topology.is_flat()).then(|| topology.attributable_branches()),
             all_started_at: None,
             last_frame: None,
         }

@@ -7,7 +7,7 @@ use crate::error::{Error, LossReason};
 use crate::queue::TakeStatus;
 
 impl Group {
-    /// Waits up to `timeout` for a rank to be lost or the group to be revoked. Returns `Ok` if
+    /// Waits up to `timeout` for a peer to be lost, to report a loss, or for the group to be revoked. Returns `Ok` if
     /// neither happens.
     ///
     /// Use this while the ranks cooperate outside the group. No rank may leave during that time, so

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use super::waker::Waker;
 use crate::group::Inbox;
 use crate::membership::Membership;
 use crate::values::Pool;
@@ -47,6 +48,8 @@ pub(super) struct LinkContext {
     pub(super) inbox: Arc<Inbox>,
     /// The buffer pool for received vectors.
     pub(super) pool: Pool,
+    /// Wakes the rank while it blocks on its sockets.
+    pub(super) rank_waker: Waker,
     pub(super) activity: AtomicU8,
 }
 

@@ -244,5 +244,6 @@ impl Link {
             .context
             .inbox
             .push(Membership::index(self.peer), event, WhenFull::Fail);
+        self.context.rank_waker.wake_if_needed();
     }
 }

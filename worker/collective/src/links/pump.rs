@@ -15,7 +15,7 @@ use super::wire::SendStatus;
 use crate::error::LossReason;
 use crate::membership::Membership;
 
-/// The interval between checks of whether the rank is still polling, per link of the thread.
+/// The interval between checks of whether the rank is still polling, per link of the rank.
 /// Notifying the thread instead would cost one system call per operation.
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// The maximum poll interval, regardless of the number of links. This bounds how long a peer waits
@@ -63,11 +63,11 @@ enum RecvStatus {
     Closed,
 }
 
-/// Runs a link thread until all its links are closed.
-pub(super) fn serve(links: &[Arc<Link>], waker: &Waker) {
+/// Runs a link thread until all its links are closed. The rank has `num_rank_links` in all.
+pub(super) fn serve(links: &[Arc<Link>], waker: &Waker, num_rank_links: usize) {
     let now = Instant::now();
     let mut pumps: Vec<_> = links.iter().map(|link| LinkPump::new(link, now)).collect();
-    let poll_interval = MAX_POLL_INTERVAL.min(POLL_INTERVAL * links.len() as u32);
+    let poll_interval = MAX_POLL_INTERVAL.min(POLL_INTERVAL * num_rank_links as u32);
     loop {
         // Set the flag before reading the rank's activity: either this thread sees that the rank is
         // asleep, or the rank sees the flag.
@@ -157,6 +157,15 @@ impl<'a> LinkPump<'a> {
     /// Moves at most one batch of frames in each direction, and returns when to continue.
     fn step(&mut self, activity: RankActivity, now: Instant, poll_interval: Duration) -> Next {
         let link = self.link;
+        let until_heartbeat = self.until_heartbeat(now);
+        let needs_no_help = !link.is_shared && !link.has_dedicated_core;
+        if activity == RankActivity::Polling && needs_no_help && !until_heartbeat.is_zero() {
+            return Next::Wait {
+                interests: [None, None],
+                deadline: now + poll_interval.min(until_heartbeat),
+                is_watching: false,
+            };
+        }
         let has_requested_wakeup = std::mem::take(&mut self.wants_wakeup);
         let recv_status = self.receive(
             has_requested_wakeup,

@@ -1,4 +1,4 @@
-//! [`Waker`], which interrupts a link thread's wait.
+//! [`Waker`], which interrupts a thread that waits on sockets.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::AtomicBool;
@@ -8,11 +8,11 @@ use rustix::event::{EventfdFlags, eventfd};
 
 use crate::error::Error;
 
-/// Wakes one link thread, which then checks all its links.
+/// Wakes one thread, which then checks all its links.
 #[derive(Debug)]
 pub(super) struct Waker {
     event: OwnedFd,
-    /// Whether the thread might miss an incoming frame, so the rank must wake it before sleeping.
+    /// Whether the thread would miss a frame unless another thread wakes it.
     is_needed: AtomicBool,
 }
 
@@ -21,7 +21,7 @@ impl Waker {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK);
         Ok(Self {
             event: event.map_err(|error| Error::system("create an eventfd")(error.into()))?,
-            is_needed: AtomicBool::new(true),
+            is_needed: AtomicBool::new(false),
         })
     }
 
@@ -30,7 +30,7 @@ impl Waker {
         let _ = rustix::io::write(&self.event, &1u64.to_ne_bytes());
     }
 
-    /// Wakes the thread unless it is already watching all its links for a sleeping rank.
+    /// Wakes the thread if it has asked for that with [`Self::set_needed`].
     pub(super) fn wake_if_needed(&self) {
         if self.is_needed.load(SeqCst) {
             self.wake();

@@ -153,9 +153,14 @@ impl Sums {
         let membership = self.topology.membership();
         let (first, start) = (stripe * membership.len(), self.chunks.stripe(stripe).start);
         let num_slots = membership.len().min(self.pieces.len() - first);
-        for offset in 1..=num_slots {
-            // Start after this rank, so that not all ranks send to the same peer first.
-            let index = first + (Membership::index(membership.rank) + offset) % num_slots;
+        // In a flat world, start after this rank, so that not all ranks send to the same peer first.
+        // Otherwise all ranks use the same order, so that the first pieces can move on at once.
+        let first_slot = match self.topology.is_flat() {
+            true => Membership::index(membership.rank) + 1,
+            false => 0,
+        };
+        for offset in 0..num_slots {
+            let index = first + (first_slot + offset) % num_slots;
             let range = self.pieces[index].range.clone();
             for (subtree, values) in sums.iter().filter(|_| !range.is_empty()) {
                 let values = values.subrange(range.start - start..range.end - start);

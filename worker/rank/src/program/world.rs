@@ -263,7 +263,13 @@ struct PeerMonitor {
 impl PeerMonitor {
     fn monitor(self, mut group: Group) {
         loop {
-            match group.watch(POLL_INTERVAL) {
+            let timeout = match &self.store {
+                _ if self.rendezvous_started.load(Ordering::SeqCst) => Duration::MAX,
+                Some(_) => POLL_INTERVAL,
+                // `poll_store` waits instead, so that it forwards the notice at once.
+                None => Duration::ZERO,
+            };
+            match group.watch(timeout) {
                 Ok(()) => {}
                 // This rank or another one closed the world and has reported the cause.
                 Err(CollectiveError::Revoked) => break,
@@ -286,7 +292,7 @@ impl PeerMonitor {
     fn poll_store(&self, group: &mut Group) -> bool {
         let was_used = match (&self.store, group.topology().parent()) {
             (Some(store), _) => store.was_used() || self.pmi.as_ref().is_some_and(Pmi::was_used),
-            (None, parent) => parent.is_some_and(|rank| group.recv(rank, Duration::ZERO).is_ok()),
+            (None, parent) => parent.is_some_and(|rank| group.recv(rank, POLL_INTERVAL).is_ok()),
         };
         if !was_used {
             return false;

@@ -80,7 +80,7 @@ fn frames_per_rank(size: u32) -> (f64, usize) {
 #[test]
 fn frames_per_rank_grow_with_the_logarithm_of_the_world_size() {
     let counts = [8, 64, 256].map(frames_per_rank);
-    assert_eq!(counts, [(8.75, 14), (3.9375, 28), (3.984_375, 34)]);
+    assert_eq!(counts, [(3.5, 14), (3.9375, 28), (3.984_375, 34)]);
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn bundle_from_rank_0(lengths: &[u32]) -> Input {
 
 #[test]
 fn earlier_loss_fails_the_operation_once_a_bundle_announces_frames_from_that_rank() {
-    let (rank, reason) = (RankId(3), LossReason::Silent);
+    let (rank, reason) = (RankId(3), LossReason::Aborted);
     for (length, expected) in [
         (0, Output::Done),
         (u32::MAX, Output::Failed(Error::PeerLost { rank, reason })),
@@ -146,6 +146,13 @@ fn earlier_loss_fails_the_operation_once_a_bundle_announces_frames_from_that_ran
             [expected]
         );
     }
+}
+
+#[test]
+fn silent_peer_fails_the_operation_until_all_ranks_have_started() {
+    let (rank, reason) = (RankId(3), LossReason::Silent);
+    let outputs = outcome(&mut started_leaf(), Input::Lost { rank, reason });
+    assert_eq!(outputs, [Output::Failed(Error::PeerLost { rank, reason })]);
 }
 
 #[test]
