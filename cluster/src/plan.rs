@@ -10,6 +10,7 @@ use crate::ids::{JobName, ProcessId, Step};
 use crate::state::{ClusterState, Job, Outcome, Phase};
 
 mod balance;
+mod connectivity;
 mod devices;
 mod exclusion;
 mod interrupted_step;

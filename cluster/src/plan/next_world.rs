@@ -13,7 +13,7 @@ use super::rank_status::{RankStatus, RunningJob};
 use super::segments::{self, RankSegments};
 use super::verdict::{Verdict, closing};
 use super::world_reason::WorldReason;
-use super::{balance, rank_order, suspect_shards};
+use super::{balance, connectivity, rank_order, suspect_shards};
 use crate::command::Command;
 use crate::ids::{ProcessId, RankId, Step};
 use crate::job::spec::Redundancy;
@@ -413,26 +413,22 @@ impl<'a> NextWorld<'a> {
     /// Returns the index of the survivor with the most broken links. Never picks the only
     /// up-to-date survivor.
     fn worst_connected(&self, survivors: &[Survivor<'_>]) -> Option<usize> {
-        let cannot_reach = |survivor: &Survivor<'_>, other: &Survivor<'_>| {
-            survivor.closed.lost.contains(&other.rank)
-        };
-        let num_broken_links = |survivor: &Survivor<'_>| {
-            let others = survivors.iter().filter(|other| other.rank != survivor.rank);
-            let broken = others
-                .filter(|other| cannot_reach(survivor, other) || cannot_reach(other, survivor));
-            broken.count()
-        };
+        let reports = survivors
+            .iter()
+            .map(|survivor| (survivor.rank, survivor.closed));
+        let num_broken_links = connectivity::count_broken_links(self.closed_world, reports);
         let num_at_step = survivors
             .iter()
             .filter(|survivor| self.is_at_step(survivor))
             .count();
         let is_protected = |survivor: &Survivor<'_>| num_at_step == 1 && self.is_at_step(survivor);
         let candidates = survivors.iter().enumerate();
-        let candidates = candidates
-            .filter(|(_, survivor)| num_broken_links(survivor) > 0 && !is_protected(survivor));
+        let candidates = candidates.filter(|(_, survivor)| {
+            num_broken_links[&survivor.rank] > 0 && !is_protected(survivor)
+        });
         let worst = candidates.max_by_key(|(_, survivor)| {
             (
-                num_broken_links(survivor),
+                num_broken_links[&survivor.rank],
                 survivor.closed.step.is_none(),
                 survivor.rank,
             )

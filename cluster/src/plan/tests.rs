@@ -70,6 +70,7 @@ scenarios! {
     below_min
     joining
     spares
+    split_network
     following
     following_below_min
     failures_faster_than_catch_up

@@ -78,8 +78,9 @@ impl TimingTracker {
         self.steps.push(ms_to_us(applied.wall_ms));
         speed.step_us = self.steps.median();
         speed.num_steps = speed.num_steps.saturating_add(1);
-        let ranks = (0u32..).zip(&world.ranks).zip(&applied.rank_timings);
-        for ((rank, placement), timing) in ranks {
+        let waits_us = mean_waits_caused_us(&applied.rank_timings);
+        let ranks = world.ranks.iter().zip(&applied.rank_timings);
+        for ((placement, timing), wait_us) in ranks.zip(waits_us) {
             let durations = self.by_process.entry(placement.process).or_default();
             // A rank sends 0 for a time that it did not measure.
             if timing.shard_us > 0 {
@@ -88,9 +89,7 @@ impl TimingTracker {
             if timing.update_us > 0 {
                 durations.updating.push(timing.update_us);
             }
-            durations
-                .reducing
-                .push(mean_wait_caused_us(rank, &applied.rank_timings));
+            durations.reducing.push(wait_us);
             let timing = ProcessTimings {
                 computing_us: durations.computing.median(),
                 reducing_us: durations.reducing.median(),
@@ -146,18 +145,19 @@ impl TimingTracker {
     }
 }
 
-/// Returns the mean time that the other ranks waited for this rank during gradient reduction.
-fn mean_wait_caused_us(rank: u32, timings: &[v1::RankTimings]) -> u32 {
-    let others = (0u32..).zip(timings).filter(|(other, _)| *other != rank);
-    let (mut sum, mut count) = (0u64, 0u64);
-    for (_, timing) in others {
-        count += 1;
-        if timing.awaited == rank {
-            sum += u64::from(timing.awaited_us);
+/// Returns, for each rank, the mean time that the others waited for it during gradient reduction.
+fn mean_waits_caused_us(timings: &[v1::RankTimings]) -> impl Iterator<Item = u32> {
+    let mut sums = vec![0u64; timings.len()];
+    for (rank, timing) in (0u32..).zip(timings) {
+        if let Some(sum) = sums.get_mut(timing.awaited as usize)
+            && timing.awaited != rank
+        {
+            *sum += u64::from(timing.awaited_us);
         }
     }
-    let mean = sum.checked_div(count).unwrap_or_default();
-    u32::try_from(mean).unwrap_or(u32::MAX)
+    let num_others = timings.len().saturating_sub(1).max(1) as u64;
+    sums.into_iter()
+        .map(move |sum| u32::try_from(sum / num_others).unwrap_or(u32::MAX))
 }
 
 #[expect(
