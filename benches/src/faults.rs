@@ -263,7 +263,7 @@ pub(crate) fn pause(muster: &Path, num_kills: usize) -> Result<String, String> {
     ))
 }
 
-fn now_s() -> f64 {
+pub(crate) fn now_s() -> f64 {
     std::time::SystemTime::now()
         .duration_since(std::time::SystemTime::UNIX_EPOCH)
         .map_or(0.0, |since| since.as_secs_f64())

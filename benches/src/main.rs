@@ -9,6 +9,8 @@
 //! - `memory`: memory per rank with sharded optimizer state.
 //! - `control`: the coordinator group, compared with etcd if it is installed.
 //! - `peers`: all-reduce compared with Open MPI, and step time compared with PyTorch.
+//! - `scale`: start-up, step time, recovery and shutdown on up to 64 ranks.
+//! - `scale-kills`: repeated failures on 32 ranks.
 //!
 //! Timings are reported as proportions and ratios. Short runs are interleaved, so that a temporary
 //! slowdown of the machine affects all variants equally.
@@ -20,6 +22,7 @@ mod memory;
 mod overhead;
 mod peers;
 mod run;
+mod scale;
 
 use std::process::ExitCode;
 
@@ -27,7 +30,8 @@ use crate::run::muster;
 
 const USAGE: &str = "usage: cargo run --release -p muster-bench -- overhead [ROUNDS=5] \
 | faults [STEPS=200] [\"0.3 s\" | \"2 s\"] | pause [KILLS=50] \
-| join [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps] \
+| join [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | large | hosts] \
+| scale [ROUNDS=3] | scale-kills [KILLS=100] \
 | control [commits | failover | steps | submit | workers | jobs | pages] [NUMBER]";
 
 fn main() -> ExitCode {
@@ -72,6 +76,16 @@ fn measure(arguments: &[&str]) -> Option<Result<String, String>> {
         }
         "peers" => peers::run(size(number(3)?)?, rest.get(1).copied())?,
         peers::RANK => peers::rank(rest),
+        peers::WITH_HOSTS => peers::with_hosts(size(number(3)?)?),
+        peers::ON_HOST => peers::run_on_host(rest),
+        "scale" => {
+            let rounds = size(number(3)?)?;
+            muster().and_then(|muster| scale::run(&muster, rounds))
+        }
+        "scale-kills" => {
+            let kills = size(number(100)?)?;
+            muster().and_then(|muster| scale::kills(&muster, kills))
+        }
         "memory" => muster().and_then(|muster| memory::run(&muster)),
         "join" => {
             let megabytes = number(100)?;

@@ -1,18 +1,20 @@
 //! Comparisons with other frameworks (Open MPI, PyTorch), if they are installed. Runs alternate,
 //! and each reported ratio is the median of the per-round ratios.
 
+mod hosts;
 mod reductions;
 mod steps;
 
 use std::process::{Command, Stdio};
 
+pub(crate) use self::hosts::{ON_HOST, WITH_HOSTS, run_on_host};
 pub(crate) use self::reductions::{RANK, rank};
 use crate::run::{median, muster};
 
 /// The directory with the benchmark programs for the other frameworks.
 const PEERS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/peers");
 
-/// Returns both tables, or only the one named `filter`. Returns `None` if that name is unknown.
+/// Returns the tables for small worlds, or the one named `filter`. Returns `None` if that name is unknown.
 pub(crate) fn run(num_rounds: usize, filter: Option<&str>) -> Option<Result<String, String>> {
     let steps = || steps::run(&muster()?, num_rounds);
     match filter {
@@ -21,8 +23,16 @@ pub(crate) fn run(num_rounds: usize, filter: Option<&str>) -> Option<Result<Stri
         ),
         Some("reductions") => Some(reductions::run(num_rounds)),
         Some("steps") => Some(steps()),
+        Some("large") => Some(reductions::large_worlds(num_rounds)),
+        Some("hosts") => Some(hosts::measure(num_rounds)),
         Some(_) => None,
     }
+}
+
+/// Creates the emulated hosts, and compares an all-reduce across them.
+pub(crate) fn with_hosts(num_rounds: usize) -> Result<String, String> {
+    hosts::create()?;
+    reductions::across_hosts(num_rounds)
 }
 
 fn error_string(error: impl std::fmt::Display) -> String {

@@ -33,12 +33,21 @@ pub(crate) enum WaitOutcome {
 impl Run {
     /// Starts a job with extra `arguments`. A relative `job` path is resolved in `examples/digits`.
     pub(crate) fn start(muster: &Path, job: &str, arguments: &[String]) -> Result<Self, String> {
+        Self::start_command(Command::new(muster), job, arguments)
+    }
+
+    /// Like [`Self::start`], for a `muster` command whose environment is already set.
+    pub(crate) fn start_command(
+        mut muster: Command,
+        job: &str,
+        arguments: &[String],
+    ) -> Result<Self, String> {
         static NEXT_RUN_ID: AtomicU32 = AtomicU32::new(0);
         let number = NEXT_RUN_ID.fetch_add(1, Ordering::Relaxed);
         let name = format!("muster-bench-{}-{number}", std::process::id());
         let state = std::env::temp_dir().join(name);
         let job = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/digits")).join(job);
-        let mut child = Command::new(muster)
+        let mut child = muster
             .arg("train")
             .arg(job)
             .args(["--json", "--threads", "1", "--state"])
@@ -48,7 +57,7 @@ impl Run {
             .stdout(Stdio::piped())
             .stderr(Stdio::inherit())
             .spawn()
-            .map_err(|error| format!("{}: {error}", muster.display()))?;
+            .map_err(|error| format!("{}: {error}", muster.get_program().display()))?;
         let stdout = child
             .stdout
             .take()
@@ -135,6 +144,17 @@ impl Run {
 }
 
 impl Run {
+    /// Sends SIGINT, and waits for the run to stop.
+    pub(crate) fn interrupt(mut self) -> Result<Vec<Value>, String> {
+        let pid = rustix::process::Pid::from_child(&self.child);
+        rustix::process::kill_process(pid, rustix::process::Signal::INT)
+            .map_err(|error| error.to_string())?;
+        while let WaitOutcome::Event(_) = self.wait(None)? {}
+        let events = std::mem::take(&mut self.events);
+        self.abort();
+        Ok(events)
+    }
+
     /// Kills a run that would not finish by itself.
     pub(crate) fn abort(mut self) {
         // The run's other processes exit with the root process.

@@ -1,7 +1,6 @@
 //! The mean time of back-to-back f32 all-reduces between local processes, in Muster and Open MPI.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -9,8 +8,11 @@ use std::time::{Duration, Instant};
 
 use muster_cluster::tree::IndexRange;
 use muster_cluster::{Generation, History, RankId, Step};
-use muster_collective::{Group, Membership, Operation, Revoker, Subtree, tcp};
+use muster_collective::{
+    DirectPeers, Group, Membership, Operation, Revoker, Subtree, TopologyOptions, tcp,
+};
 
+use super::hosts;
 use super::{
     PEERS_DIR, error_string, format_comparison, format_median_ms, parse_numbers, run_and_parse,
 };
@@ -26,70 +28,152 @@ const SIZES: [(usize, u32); 5] = [
     (8 << 10, 16),
     (64 << 10, 4),
 ];
-/// The name of each transport in this benchmark and in Open MPI.
-const TRANSPORTS: [(&str, &str); 2] = [("tcp", "tcp,self"), ("shared", "vader,self")];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The way in which ranks are connected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    Tcp,
+    SharedMemory,
+    /// Shared memory within each of the emulated [`hosts`], and TCP between them.
+    Hosts,
+}
+
+/// The times of Muster and Open MPI in milliseconds, for each size and then each round.
+struct Times(Vec<[Vec<f64>; 2]>);
+
+impl Times {
+    /// Alternates between the two systems. Open MPI is skipped if it is not installed.
+    fn measure(
+        num_ranks: u32,
+        transport: Transport,
+        sizes: &[(usize, u32)],
+        num_rounds: usize,
+    ) -> Result<Self, String> {
+        let folder = tempfile::tempdir().map_err(error_string)?;
+        let program = folder.path().join("all_reduce");
+        let source = format!("{PEERS_DIR}/all_reduce.c");
+        let has_mpi = run_and_parse(
+            Command::new("mpicc")
+                .args(["-O2", &source, "-o"])
+                .arg(&program),
+        )
+        .is_ok();
+        let words = sizes
+            .iter()
+            .flat_map(|(kib, times)| [kib.to_string(), times.to_string()]);
+        let words: Vec<String> = words.collect();
+        let mut times = vec![[Vec::new(), Vec::new()]; sizes.len()];
+        for _ in 0..num_rounds {
+            let mut round = vec![time_muster(num_ranks, transport, &words)?];
+            if has_mpi {
+                round.push(time_mpi(&program, num_ranks, transport, &words)?);
+            }
+            for (system, means) in round.into_iter().enumerate() {
+                for (size, mean) in times.iter_mut().zip(means) {
+                    size[system].push(mean);
+                }
+            }
+        }
+        Ok(Self(times))
+    }
+
+    /// Returns the two table cells for one size.
+    fn cells(&self, size: usize) -> String {
+        let [ours, theirs] = &self.0[size];
+        format!(
+            "{} | {}",
+            format_median_ms(ours),
+            format_comparison(ours, theirs)
+        )
+    }
+}
+
+/// Compares all sizes on two and four ranks.
 pub(super) fn run(num_rounds: usize) -> Result<String, String> {
-    let folder = tempfile::tempdir().map_err(error_string)?;
-    let program = folder.path().join("all_reduce");
-    let has_mpi = run_and_parse(
-        Command::new("mpicc")
-            .args(["-O2", &format!("{PEERS_DIR}/all_reduce.c"), "-o"])
-            .arg(&program),
-    )
-    .is_ok();
     let mut table =
         "| ranks | KiB | TCP: Muster, ms | Open MPI | shared memory: Muster, ms | Open MPI |\n\
                      |---|---|---|---|---|---|"
             .to_owned();
-    for size in [2, 4] {
-        let mut transports: [[Vec<Vec<f64>>; 2]; 2] = Default::default();
-        for _ in 0..num_rounds {
-            for ([ours, theirs], (name, their_name)) in transports.iter_mut().zip(TRANSPORTS) {
-                ours.push(time_muster(size, name)?);
-                if has_mpi {
-                    theirs.push(time_mpi(&program, size, their_name)?);
-                }
-            }
-        }
-        for (index, (kib, _)) in SIZES.iter().enumerate() {
-            table += &format!("\n| {size} | {kib} |");
-            for sides in &transports {
-                let [ours, theirs] = sides
-                    .each_ref()
-                    .map(|side| side.iter().map(|round| round[index]).collect::<Vec<_>>());
-                table += &format!(
-                    " {} | {} |",
-                    format_median_ms(&ours),
-                    format_comparison(&ours, &theirs)
-                );
-            }
+    for num_ranks in [2, 4] {
+        let tcp = Times::measure(num_ranks, Transport::Tcp, &SIZES, num_rounds)?;
+        let shared = Times::measure(num_ranks, Transport::SharedMemory, &SIZES, num_rounds)?;
+        for (size, (kib, _)) in SIZES.iter().enumerate() {
+            let (tcp, shared) = (tcp.cells(size), shared.cells(size));
+            table += &format!("\n| {num_ranks} | {kib} | {tcp} | {shared} |");
         }
     }
     Ok(table)
 }
 
-fn time_mpi(program: &Path, size: u32, transport: &str) -> Result<Vec<f64>, String> {
-    let options = format!(
-        "--allow-run-as-root --oversubscribe --bind-to none -np {size} --mca pml ob1 --mca btl {transport} \
-         --mca btl_tcp_if_include lo --mca oob_tcp_if_include lo"
-    );
-    let sizes = SIZES.map(|(kib, times)| [kib.to_string(), times.to_string()]);
-    run_and_parse(
-        Command::new("mpirun")
-            .args(options.split(' '))
-            .arg(program)
-            .args(sizes.concat()),
-    )
+/// Compares a 4 KiB all-reduce over TCP in large worlds.
+pub(super) fn large_worlds(num_rounds: usize) -> Result<String, String> {
+    let mut table = "| ranks | 4 KiB over TCP: Muster, ms | Open MPI |\n|---|---|---|".to_owned();
+    for num_ranks in [8, 16, 32, 64] {
+        let sizes = [(4, 4000 / num_ranks)];
+        let times = Times::measure(num_ranks, Transport::Tcp, &sizes, num_rounds)?;
+        table += &format!("\n| {num_ranks} | {} |", times.cells(0));
+    }
+    Ok(table)
 }
 
-fn time_muster(size: u32, transport: &str) -> Result<Vec<f64>, String> {
+/// Compares an 8 MiB all-reduce on the emulated hosts, which must have been created.
+pub(super) fn across_hosts(num_rounds: usize) -> Result<String, String> {
+    let (kib, num_hosts) = (8 << 10, hosts::NUM_HOSTS);
+    let num_ranks = num_hosts * hosts::RANKS_PER_HOST;
+    let times = Times::measure(num_ranks, Transport::Hosts, &[(kib, 10)], num_rounds)?;
+    // Every host must send its share of the other hosts' sums, and its totals to each of them.
+    let bits_per_host = (kib * 8192) as f64 * 2.0 * f64::from(num_hosts - 1) / f64::from(num_hosts);
+    Ok(format!(
+        "| 8 MiB on {num_hosts} hosts: Muster, ms | Open MPI | limit of the links |\n\
+         |---|---|---|\n| {} | {:.1} |",
+        times.cells(0),
+        bits_per_host / hosts::BITS_PER_SECOND as f64 * 1e3
+    ))
+}
+
+fn time_mpi(
+    program: &Path,
+    size: u32,
+    transport: Transport,
+    sizes: &[String],
+) -> Result<Vec<f64>, String> {
+    let (btl, interface) = match transport {
+        Transport::Tcp => ("tcp,self", "lo"),
+        Transport::SharedMemory => ("vader,self", "lo"),
+        Transport::Hosts => ("vader,tcp,self", hosts::SUBNET),
+    };
+    let options = format!(
+        "--allow-run-as-root --oversubscribe --bind-to none -np {size} --mca pml ob1 --mca btl {btl} \
+         --mca btl_tcp_if_include {interface} --mca oob_tcp_if_include {interface}"
+    );
+    let mut command = Command::new("mpirun");
+    command.args(options.split(' '));
+    if transport == Transport::Hosts {
+        command.args(hosts::mpirun_options()?);
+    }
+    run_and_parse(command.arg(program).args(sizes))
+}
+
+fn time_muster(size: u32, transport: Transport, sizes: &[String]) -> Result<Vec<f64>, String> {
     let (mut ranks, mut addresses) = (Vec::new(), String::new());
     for rank in 0..size {
-        let mut command = Command::new(std::env::current_exe().map_err(error_string)?);
+        let program = std::env::current_exe().map_err(error_string)?;
+        let (mut command, ip) = match transport {
+            Transport::Hosts => {
+                let ip = hosts::address(rank / hosts::RANKS_PER_HOST);
+                (hosts::command(&ip, &program), ip)
+            }
+            _ => (Command::new(program), "127.0.0.1".to_owned()),
+        };
+        let name = if transport == Transport::Tcp {
+            "tcp"
+        } else {
+            "shared"
+        };
         command
-            .args([RANK, &rank.to_string(), transport])
+            .args([RANK, &rank.to_string(), name, &ip])
+            .args(sizes)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut child = command.spawn().map_err(error_string)?;
@@ -118,15 +202,13 @@ fn time_muster(size: u32, transport: &str) -> Result<Vec<f64>, String> {
 
 /// Runs one rank: prints its address, reads all addresses from stdin, and returns its timings.
 pub(crate) fn rank(arguments: &[&str]) -> Result<String, String> {
-    let rank = RankId(
-        arguments
-            .first()
-            .ok_or("the rank argument is missing")?
-            .parse()
-            .map_err(error_string)?,
-    );
-    let mut listener = tcp::Listener::bind(Ipv4Addr::LOCALHOST.into()).map_err(error_string)?;
-    if arguments.get(1) == Some(&"tcp") {
+    let [rank, transport, ip, sizes @ ..] = arguments else {
+        return Err("expected RANK TRANSPORT IP [KIB TIMES ...]".to_owned());
+    };
+    let rank = RankId(rank.parse().map_err(error_string)?);
+    let mut listener =
+        tcp::Listener::bind(ip.parse().map_err(error_string)?).map_err(error_string)?;
+    if *transport == "tcp" {
         listener = listener.without_shared_memory();
     }
     println!("{}", listener.addr());
@@ -142,7 +224,7 @@ pub(crate) fn rank(arguments: &[&str]) -> Result<String, String> {
     };
     let group = tcp::connect(
         &listener,
-        world,
+        TopologyOptions::new(world, DirectPeers::Only([].into())),
         &peers,
         tcp::Token([0; 16]),
         TIMEOUT,
@@ -150,15 +232,15 @@ pub(crate) fn rank(arguments: &[&str]) -> Result<String, String> {
         TIMEOUT,
     );
     let mut group = group.map_err(error_string)?;
-    SIZES
-        .iter()
-        .map(|(kib, times)| {
-            Ok(format!(
-                "{} ",
-                time_all_reduce(&mut group, kib * 256, *times)?
-            ))
-        })
-        .collect()
+    let time = |[kib, times]: &[&str; 2]| {
+        let kib: usize = kib.parse().map_err(error_string)?;
+        let times = times.parse().map_err(error_string)?;
+        Ok(format!(
+            "{} ",
+            time_all_reduce(&mut group, kib * 256, times)?
+        ))
+    };
+    sizes.as_chunks().0.iter().map(time).collect()
 }
 
 fn time_all_reduce(group: &mut Group, num_elements: usize, times: u32) -> Result<f64, String> {

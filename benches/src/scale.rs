@@ -1,0 +1,128 @@
+//! Large worlds on one machine. The model is tiny and all traffic uses TCP, so the times are those
+//! of Muster's protocols.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::faults::{kill, now_s};
+use crate::run::{Rng, Run, WaitOutcome, median, number};
+
+const WORLD_SIZES: [usize; 5] = [8, 16, 32, 48, 64];
+const NUM_TIMED_STEPS: usize = 60;
+/// The longest wait for an event.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Starts a 610-parameter MLP with 64 shards on exactly `num_ranks` ranks.
+fn start(muster: &Path, num_ranks: usize, num_steps: u64) -> Result<Run, String> {
+    let settings = format!(
+        "model.hidden=[8] train.logical_shards=64 workers.min={num_ranks} workers.max={num_ranks} \
+         train.steps={num_steps} schedule.kind=constant"
+    );
+    let settings = settings.split(' ').flat_map(|setting| ["--set", setting]);
+    let mut arguments = vec!["--workers".to_owned(), num_ranks.to_string()];
+    arguments.extend(settings.map(str::to_owned));
+    let mut command = Command::new(muster);
+    command.env("MUSTER_SHARED_MEMORY", "off");
+    Run::start_command(command, "mlp.toml", &arguments)
+}
+
+/// Waits for the next event of this kind.
+fn next(run: &mut Run, kind: &str) -> Result<Value, String> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match run.wait(Some(deadline))? {
+            WaitOutcome::Event(event) if event["event"] == kind => return Ok(event),
+            WaitOutcome::Event(_) => {}
+            _ => return Err(format!("no {kind} event after {:?}", run.events.last())),
+        }
+    }
+}
+
+/// Kills a random rank, and returns the seconds until the next world has completed a step.
+fn kill_and_recover(run: &mut Run, rng: &mut Rng) -> Result<f64, String> {
+    let pid = rng.pick(&run.pids()).ok_or("no rank is running")?;
+    let killed_at = now_s();
+    if !kill(pid) {
+        return Err(format!("cannot kill process {pid}"));
+    }
+    let generation = next(run, "generation")?["generation"].clone();
+    loop {
+        let step = next(run, "step")?;
+        if step["generation"] == generation {
+            return Ok(number(&step, "time")? - killed_at);
+        }
+    }
+}
+
+/// Returns the median step in milliseconds, and the seconds for start-up, recovery and shutdown.
+fn measure(muster: &Path, num_ranks: usize, rng: &mut Rng) -> Result<[f64; 4], String> {
+    let started_at = now_s();
+    let mut run = start(muster, num_ranks, 1_000_000)?;
+    let start_up = number(&next(&mut run, "step")?, "time")? - started_at;
+    let steps = (0..NUM_TIMED_STEPS).map(|_| number(&next(&mut run, "step")?, "wall_ms"));
+    let step_ms = median(steps.collect::<Result<Vec<_>, _>>()?.into_iter());
+    let recovery = kill_and_recover(&mut run, rng)?;
+    let interrupted_at = now_s();
+    let events = run.interrupt()?;
+    if !events.iter().any(|event| event["state"] == "interrupted") {
+        return Err(format!("the run did not stop cleanly: {:?}", events.last()));
+    }
+    Ok([step_ms, start_up, recovery, now_s() - interrupted_at])
+}
+
+/// Measures every world size in each round.
+pub(crate) fn run(muster: &Path, num_rounds: usize) -> Result<String, String> {
+    let (mut rounds, mut rng) = (WORLD_SIZES.map(|_| Vec::new()), Rng(1));
+    for _ in 0..num_rounds {
+        for (num_ranks, rounds) in WORLD_SIZES.iter().zip(&mut rounds) {
+            rounds.push(measure(muster, *num_ranks, &mut rng)?);
+        }
+    }
+    let mut table = "| ranks | step, ms | first step, s | kill to next step, s | Ctrl-C, s |\n\
+                     |---|---|---|---|---|"
+        .to_owned();
+    for (num_ranks, rounds) in WORLD_SIZES.iter().zip(rounds) {
+        let [step, start_up, recovery, stop] =
+            std::array::from_fn(|column| median(rounds.iter().map(|round| round[column])));
+        table +=
+            &format!("\n| {num_ranks} | {step:.1} | {start_up:.2} | {recovery:.2} | {stop:.2} |");
+    }
+    Ok(table)
+}
+
+/// Kills ranks of a 32-rank job. Fails unless every step is applied exactly once, and runs on 1, 3,
+/// 17 and 64 ranks end in the same state.
+pub(crate) fn kills(muster: &Path, num_kills: usize) -> Result<String, String> {
+    let num_steps = 20 * num_kills as u64 + 100;
+    let (mut run, mut rng) = (start(muster, 32, num_steps)?, Rng(1));
+    next(&mut run, "step")?;
+    let pauses = (0..num_kills).map(|_| kill_and_recover(&mut run, &mut rng));
+    let pauses = pauses.collect::<Result<Vec<_>, _>>()?;
+    let events = run.finish()?;
+    let steps = events.iter().filter(|event| event["event"] == "step");
+    if !steps
+        .map(|event| event["step"].as_u64())
+        .eq((1..=num_steps).map(Some))
+    {
+        return Err("a step was lost or repeated".to_owned());
+    }
+    let hashes = |events: &[Value]| {
+        let end = events.iter().rfind(|event| event["event"] == "finished");
+        let end = end.ok_or("the run has no finished event")?;
+        Ok::<_, String>(["arena_hash", "optimizer_hash", "trace"].map(|name| end[name].clone()))
+    };
+    for num_ranks in [1, 3, 17, 64] {
+        if hashes(&start(muster, num_ranks, num_steps)?.finish()?)? != hashes(&events)? {
+            return Err(format!("the result on {num_ranks} ranks is different"));
+        }
+    }
+    Ok(format!(
+        "{num_kills} kills at 32 ranks: all {num_steps} steps applied once, with the same result \
+         as on 1, 3, 17 and 64 ranks. Kill to next step: median {:.2} s, worst {:.2} s.",
+        median(pauses.iter().copied()),
+        pauses.iter().copied().fold(0.0, f64::max),
+    ))
+}
