@@ -218,7 +218,7 @@ pub trait Training: std::fmt::Debug {
 
     // The remaining methods are for partitioned models.
 
-    fn chain(&self) -> Result<&dyn SequentialModel, Error> {
+    fn as_sequential(&self) -> Result<&dyn SequentialModel, Error> {
         Err(not_partitioned())
     }
     fn sizes(&self) -> Result<Model, Error> {
@@ -292,7 +292,7 @@ impl Training for Trainer {
             fn num_segment_values(segment: u32) -> usize;
             fn num_parameters(segment: u32) -> usize;
             fn parameters(segment: u32) -> Result<Cow<'_, [f32]>, DeviceError>;
-            fn chain() -> Result<&dyn SequentialModel, Error>;
+            fn as_sequential() -> Result<&dyn SequentialModel, Error>;
             fn sizes() -> Result<Model, Error>;
             fn validation_chunk(chunk: u32) -> Result<Batch, Error>;
         }

@@ -63,7 +63,13 @@ fn kill_coordinator(sandbox: &Sandbox) {
 
 #[test]
 fn second_failure_during_recovery_loses_nothing() {
-    for point_name in ["before rendezvous", "met", "compute", "reduced", "update"] {
+    for point_name in [
+        "before rendezvous",
+        "after rendezvous",
+        "compute",
+        "reduced",
+        "update",
+    ] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
         let (first_victim, second_victim) = (
             failpoints.hold(in_first_world(2, "compute")),
@@ -93,7 +99,7 @@ fn rank_killed_while_forwarding_reduced_vector_loses_nothing() {
     {
         let (sandbox, failpoints) = sandbox_and_failpoints();
         let first_victim = failpoints.hold(in_first_world(2, point_name));
-        let sender = failpoints.hold(in_second_world(new_rank, "met"));
+        let sender = failpoints.hold(in_second_world(new_rank, "after rendezvous"));
         let train = start(&sandbox, &failpoints, 4);
         let first_victim = first_victim.wait("the first victim", TIMEOUT);
         for rank in updated_ranks {
@@ -115,8 +121,8 @@ fn kill_during_state_transfer(kill_receiver: bool) -> Finished {
     let (sandbox, failpoints) = sandbox_and_failpoints();
     let first_victim = failpoints.hold(in_first_world(1, "compute"));
     let (sender, receiver) = (
-        failpoints.hold(in_second_world(0, "met")),
-        failpoints.hold(in_second_world(1, "met")),
+        failpoints.hold(in_second_world(0, "after rendezvous")),
+        failpoints.hold(in_second_world(1, "after rendezvous")),
     );
     let train = start_with_two(&sandbox, &failpoints);
     let first_victim = first_victim.wait("the first victim", TIMEOUT);
@@ -229,7 +235,13 @@ fn coordinator_killed_between_revoke_and_next_world_loses_nothing() {
 
 #[test]
 fn coordinator_killed_during_recovery_loses_nothing() {
-    for point_name in ["before rendezvous", "met", "compute", "reduced", "update"] {
+    for point_name in [
+        "before rendezvous",
+        "after rendezvous",
+        "compute",
+        "reduced",
+        "update",
+    ] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
         let (first_victim, second_victim) = (
             failpoints.hold(in_first_world(2, "compute")),

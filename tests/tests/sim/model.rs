@@ -294,7 +294,7 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         fn num_segment_values(segment: u32) -> usize;
         fn num_parameters(segment: u32) -> usize;
         fn parameters(segment: u32) -> Result<Cow<'_, [f32]>, DeviceError>;
-        fn chain() -> Result<&dyn SequentialModel, Error>;
+        fn as_sequential() -> Result<&dyn SequentialModel, Error>;
         fn sizes() -> Result<Model, Error>;
         fn validation_chunk(chunk: u32) -> Result<Batch, Error>;
     }

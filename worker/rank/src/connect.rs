@@ -94,7 +94,7 @@ impl Connector for WorldConnector {
             self.shared
                 .update(|control| control.closed_by(generation, &error))
         })?;
-        failpoints::hit(&self.shared, "met");
+        failpoints::hit(&self.shared, "after rendezvous");
         if let Some(origin) = self.origin.as_ref().filter(|_| group.membership().size > 1)
             && let Err(rank_error) =
                 origin::compare(&mut group, origin, has_state, &self.shared, self.timeout)

@@ -96,7 +96,7 @@ impl process::Links for WorldLinks {
         let num_elements = sum.held.num_elements();
         if matches!(sum.held, PartialSums::Host(_))
             && num_elements >= self.min_overlap_elements
-            && sum.trainer.chain().is_ok()
+            && sum.trainer.as_sequential().is_ok()
         {
             let outline = Operation {
                 step: sum.step,

@@ -43,7 +43,7 @@ impl Trainer {
     /// # Errors
     /// Returns an error if the model cannot be partitioned.
     pub fn sizes(&self) -> Result<Model, Error> {
-        let model = self.chain()?;
+        let model = self.as_sequential()?;
         let bytes = |num_values: usize| (num_values * size_of::<f32>()) as u64;
         let entry_bytes = |entries: &BTreeSet<usize>| {
             bytes(
@@ -110,7 +110,7 @@ impl Trainer {
     ) -> Result<SectionProfile, Error> {
         let (step, shard) = (self.step, ShardId(0));
         let samples = self.samples(shard)?;
-        let model = self.chain()?;
+        let model = self.as_sequential()?;
         let (mut kinds, mut sections, mut hasher) =
             (BTreeMap::new(), Vec::new(), blake3::Hasher::new());
         for (index, section) in model.sections().iter().enumerate() {

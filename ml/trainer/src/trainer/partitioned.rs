@@ -22,7 +22,7 @@ impl Trainer {
     ///
     /// # Errors
     /// Returns an error if the model cannot be partitioned.
-    pub fn chain(&self) -> Result<&dyn SequentialModel, Error> {
+    pub fn as_sequential(&self) -> Result<&dyn SequentialModel, Error> {
         as_sequential(&*self.learner)
     }
 

@@ -122,7 +122,10 @@ impl<P: Process> Work<P> {
         report_arrangement(&self.process, world.plan.generation, proto);
 
         let (best, local_rank) = (choice.best, segments.rank());
-        let sequential = self.trainer.chain().map_err(|error| rank_error(&error))?;
+        let sequential = self
+            .trainer
+            .as_sequential()
+            .map_err(|error| rank_error(&error))?;
         let held_segments: Vec<_> = offers.iter().map(|offer| &offer.segments).collect();
         let is_surplus = |rank, segment: &u32| !setting.holders[*segment as usize].has(rank);
         Ok(Some(AgreedArrangement {

@@ -154,7 +154,10 @@ impl<'a, P: Process> WorkloadRunner<'a, P> {
             work,
             links,
             agreed,
-            model: work.trainer.chain().map_err(|error| rank_error(&error))?,
+            model: work
+                .trainer
+                .as_sequential()
+                .map_err(|error| rank_error(&error))?,
             local_rank,
             workload: agreed.arrangement.workload(local_rank),
             compute_time: Duration::ZERO,
