@@ -91,6 +91,21 @@ fn killing_two_of_four_ranks_loses_no_step_and_keeps_results() {
     assert_no_step_lost(&finished, |num| num > 1, "two ranks");
 }
 
+/// Ten ranks form two groups, and rank 5 forwards the frames of the second one. Its segments of the
+/// optimizer state move between ranks that have no other reason to be linked.
+#[test]
+fn killed_inner_rank_of_a_large_world_loses_no_step_and_keeps_results() {
+    let sandbox = Sandbox::new(BINARY);
+    let (steps, shards) = (steps_setting(), "train.logical_shards=16");
+    let train = job(&sandbox, 10).set(shards).set("workers.max=10");
+    let train = train.set("workers.redundancy=\"shadow\"");
+    let finished = train.start_and_kill(5, 37).finish();
+    finished.assert_completed(&sandbox, "ten ranks");
+    let hashes = baseline_hashes(BINARY, "small.toml", &[&steps, shards]);
+    assert_eq!(finished.hashes(), hashes);
+    assert_no_step_lost(&finished, |num| num > 1, "ten ranks");
+}
+
 #[test]
 fn ranks_continue_with_identical_results_when_their_worker_is_killed() {
     for (worker, step) in [("--name worker-0", 52), ("--name worker-1", 97)] {

@@ -233,6 +233,44 @@ fn worker_that_cannot_start_ranks_offers_nothing_until_its_ranks_exit() {
     assert_eq!(registration(&mut event_loop).num_devices, 2);
 }
 
+#[tokio::test]
+async fn output_of_a_rank_that_exits_before_logs_are_accepted_is_sent_before_the_worker_exits() {
+    let folder = tempfile::tempdir().unwrap();
+    let launch = launch_options(folder.path());
+    std::fs::write(&launch.program, "#!/bin/sh\necho 1\necho 2\necho 3\n").unwrap();
+    let (events, receiver) = mpsc::unbounded_channel();
+    let report = |event| events.send(event).expect("the event loop is running");
+    let shutdown = Shutdown::default();
+    let worker = v1::RegisterWorker::default();
+    let event_loop = EventLoop::new(worker, launch, usage_reporter(), events.clone());
+    let event_loop = tokio::spawn(event_loop.run(receiver, shutdown.clone()));
+    let (control, mut outgoing) = mpsc::unbounded_channel();
+    let (records, _records) = mpsc::unbounded_channel();
+    report(TaskEvent::Connected { control, records });
+    let assignment = FromCoordinator::Assignment(assignment(&key(1, 2)));
+    report(TaskEvent::FromCoordinator(assignment));
+    while !matches!(
+        recv_in_time(outgoing.recv()).await,
+        ToCoordinator::Exited(_)
+    ) {}
+    shutdown.graceful.cancel();
+    while !matches!(
+        recv_in_time(outgoing.recv()).await,
+        ToCoordinator::ShuttingDown(_)
+    ) {}
+
+    // The queue is shorter than the output.
+    let (lines, mut received_lines) = mpsc::channel(1);
+    report(TaskEvent::AcceptsLogs(LogSender(lines)));
+    for expected in ["1", "2", "3"] {
+        assert_eq!(recv_in_time(received_lines.recv()).await.text, expected);
+    }
+    assert_eq!(received_lines.recv().await, None);
+    assert!(!event_loop.is_finished(), "it waits for the coordinator");
+    report(TaskEvent::Disconnected);
+    event_loop.await.unwrap().unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn process_keeps_its_connections_and_log_across_worlds() {
     let folder = std::env::temp_dir().join(format!("muster-event-loop-{}", std::process::id()));
