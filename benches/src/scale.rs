@@ -1,5 +1,5 @@
-//! Large worlds on one machine. The model is tiny and all traffic uses TCP, so the times are those
-//! of Muster's protocols.
+//! Benchmarks scaling to 64 ranks on one machine. The model is tiny and all traffic uses TCP, so the
+//! times are those of Muster's protocols.
 
 use std::path::Path;
 use std::process::Command;
@@ -41,7 +41,7 @@ fn next(run: &mut Run, kind: &str) -> Result<Value, String> {
     }
 }
 
-/// Kills a random rank, and returns the seconds until the next world has completed a step.
+/// Kills a random rank, and returns the seconds until the new process group completes a step.
 fn kill_and_recover(run: &mut Run, rng: &mut Rng) -> Result<f64, String> {
     let pid = rng.pick(&run.pids()).ok_or("no rank is running")?;
     let killed_at = now_s();
@@ -109,6 +109,7 @@ pub(crate) fn kills(muster: &Path, num_kills: usize) -> Result<String, String> {
     {
         return Err("a step was lost or repeated".to_owned());
     }
+    // The hashes of the parameters, the optimizer state and the samples read.
     let hashes = |events: &[Value]| {
         let end = events.iter().rfind(|event| event["event"] == "finished");
         let end = end.ok_or("the run has no finished event")?;

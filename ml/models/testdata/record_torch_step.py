@@ -89,29 +89,29 @@ def main(source, target):
     labels = torch.tensor([int(row[64]) for row in rows])
     tensors = {"samples": samples, "labels": labels}
 
-    def keep(prefix, pairs):
+    def record(prefix, pairs):
         for name, value in pairs:
             tensors[f"{prefix}.{name}"] = value.detach().clone()
 
     for name, model in (("cnn", Cnn()), ("mlp", Mlp())):
-        first = {n: p.detach().clone() for n, p in model.named_parameters()}
-        keep(f"{name}.init", first.items())
+        initial_state = {n: p.detach().clone() for n, p in model.named_parameters()}
+        record(f"{name}.init", initial_state.items())
         scores = model(samples)
         loss = F.cross_entropy(scores, labels)
         loss.backward()
-        keep(name, [("loss", loss), ("right", (scores.argmax(1) == labels).sum())])
-        keep(f"{name}.grad", [(n, p.grad) for n, p in model.named_parameters()])
+        record(name, [("loss", loss), ("correct", (scores.argmax(1) == labels).sum())])
+        record(f"{name}.grad", [(n, p.grad) for n, p in model.named_parameters()])
         optimizer("adamw", model).step()
-        keep(f"{name}.adamw", model.named_parameters())
+        record(f"{name}.adamw", model.named_parameters())
         if name == "mlp":
-            for rule in OPTIMIZERS:
-                model.load_state_dict(first)
-                updates = optimizer(rule, model)
+            for kind in OPTIMIZERS:
+                model.load_state_dict(initial_state)
+                opt = optimizer(kind, model)
                 for _ in range(3):
-                    updates.zero_grad()
+                    opt.zero_grad()
                     F.cross_entropy(model(samples), labels).backward()
-                    updates.step()
-                keep(f"mlp.{rule}3", model.named_parameters())
+                    opt.step()
+                record(f"mlp.{kind}3", model.named_parameters())
     write_safetensors(target, tensors)
 
 

@@ -290,7 +290,7 @@ impl Sim {
                 member.slot
             ));
             self.env.powered_off.remove(&member.slot);
-            self.env.oracle.counts.relocations += 1;
+            self.env.oracle.counts.address_changes += 1;
             member.slot = slot;
         }
         let members = self.control.members.iter();

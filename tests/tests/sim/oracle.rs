@@ -4,7 +4,7 @@
 //! new one starts when the job falls back to a checkpoint.
 //!
 //! A segment is one of 32 fixed slices of the training state. The trace is a running hash of the
-//! samples that a job has read.
+//! samples that a job has read, and `arena_hash` is the hash of all parameters.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -64,9 +64,9 @@ pub(crate) struct Counts {
     pub(crate) restarts: u64,
     pub(crate) partitions: u64,
     pub(crate) lost_disks: u64,
-    pub(crate) members: u64,
-    pub(crate) relocations: u64,
-    pub(crate) transfers: u64,
+    pub(crate) membership_changes: u64,
+    pub(crate) address_changes: u64,
+    pub(crate) leadership_transfers: u64,
     pub(crate) reads: u64,
 }
 
@@ -85,9 +85,9 @@ impl AddAssign for Counts {
         self.restarts += other.restarts;
         self.partitions += other.partitions;
         self.lost_disks += other.lost_disks;
-        self.members += other.members;
-        self.relocations += other.relocations;
-        self.transfers += other.transfers;
+        self.membership_changes += other.membership_changes;
+        self.address_changes += other.address_changes;
+        self.leadership_transfers += other.leadership_transfers;
         self.reads += other.reads;
     }
 }

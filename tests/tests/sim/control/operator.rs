@@ -131,7 +131,7 @@ impl Sim {
             OperatorAction::Done => {
                 self.env
                     .log(format_args!("-- member {old} has been replaced"));
-                self.env.oracle.counts.members += 1;
+                self.env.oracle.counts.membership_changes += 1;
                 self.control.replacement = None;
                 if let Some((node, _)) = self.stop_coordinator(old) {
                     self.env.net.on_process_exit(node);
@@ -162,7 +162,7 @@ impl Sim {
         if let Some(process) = member.and_then(|member| member.process.as_mut()) {
             self.env
                 .log(format_args!("-- {} transfers leadership", process.id));
-            self.env.oracle.counts.transfers += 1;
+            self.env.oracle.counts.leadership_transfers += 1;
             process.transfer_leadership(&mut self.env);
         }
     }

@@ -5,9 +5,9 @@
 //! The messages between two ranks:
 //!
 //! ```text
-//! reduced = StepHeader, then the vector
+//! reduced = StepHeader, then the all-reduced gradient
 //! state   = BLAKE3 of the values (32 bytes) and PartHeader, then the values of the sender's part
-//! records = the records that are not known to be durable
+//! records = the step results that the coordinator has not acknowledged
 //! ```
 //!
 //! A joining rank sends a one-byte [`TransferRequest`] to each of its assigned senders. The reply
@@ -44,8 +44,8 @@ impl<P: Process> Work<P> {
         connector: P::Connector,
     ) -> Result<Rendezvous<P>, RankError> {
         let local_rank = RankId(assignment.rank);
-        let finish = assignment.finish.clone().map(RecoveryPlan::try_from);
-        let finish = finish.transpose().map_err(|error| fatal(&error))?;
+        let plan = assignment.finish.clone().map(RecoveryPlan::try_from);
+        let plan = plan.transpose().map_err(|error| fatal(&error))?;
         let step = assignment.first_step;
         let last = self.last.clone().filter(|last| last.step + 1 == step);
         let (local_step, records) = self.process.update(|control| {
@@ -65,14 +65,14 @@ impl<P: Process> Work<P> {
             generation: assignment.generation,
             connector,
             direct_peers: match self.rules.is_partitioned {
-                // The ranks choose their arrangement only after they have connected.
+                // The ranks choose their parallel layout only after they have connected.
                 true => DirectPeers::All,
-                false => DirectPeers::Only(transfer_peers(finish.as_ref(), local_rank)),
+                false => DirectPeers::Only(transfer_peers(plan.as_ref(), local_rank)),
             },
             outgoing: Vec::new(),
             last,
             records,
-            need: None,
+            catch_up: None,
             request,
             num_elements: match self.rules.is_partitioned {
                 true => 0,
@@ -84,10 +84,10 @@ impl<P: Process> Work<P> {
                 self.trainer.num_state_values()
             },
         };
-        let parts = finish.map(|finish| finish.parts).unwrap_or_default();
+        let parts = plan.map(|plan| plan.parts).unwrap_or_default();
         for (rank, part) in (0u32..).map(RankId).zip(parts) {
             match &part.catch_up {
-                catch_up if rank == local_rank => rendezvous.need = catch_up.clone(),
+                catch_up if rank == local_rank => rendezvous.catch_up = catch_up.clone(),
                 Some(CatchUp::Reduced { from }) if *from == local_rank => {
                     let last = rendezvous.last.clone().ok_or_else(|| {
                         RankError::Failed(format!(
@@ -139,7 +139,7 @@ fn transfer_peers(plan: Option<&RecoveryPlan>, rank: RankId) -> BTreeSet<RankId>
 impl<P: Process> Rendezvous<P> {
     /// Whether this rank must receive data before it can compute.
     pub(crate) fn needs_transfer(&self) -> bool {
-        match self.need {
+        match self.catch_up {
             None => false,
             Some(CatchUp::Reduced { .. }) => true,
             Some(CatchUp::State { .. }) => self.request != TransferRequest::Nothing,
@@ -160,7 +160,7 @@ impl<P: Process> Rendezvous<P> {
         process.reach(LifecyclePoint::Rendezvous).await;
         let peers = wait_for(process, |control| control.peers(generation)).await?;
         let addresses = convert::addresses(&peers).map_err(|error| fatal(&error))?;
-        let has_state = self.need.is_none();
+        let has_state = self.catch_up.is_none();
         let mut links = self
             .connector
             .connect(addresses, self.direct_peers, has_state)
@@ -174,7 +174,12 @@ impl<P: Process> Rendezvous<P> {
             num_state_values: self.num_state_values,
         };
         let result = exchange
-            .run(&mut links, &self.outgoing, self.need.as_ref(), self.request)
+            .run(
+                &mut links,
+                &self.outgoing,
+                self.catch_up.as_ref(),
+                self.request,
+            )
             .await;
         match result {
             Ok(received) => {

@@ -15,7 +15,7 @@ use crate::plan::ObservedWorld;
 use crate::state::{DeviceLocation, Job, World};
 
 impl Cluster {
-    /// Checks the devices after a decision that assigned some.
+    /// Checks the device assignments after a command that starts ranks or a standby.
     pub(super) fn check_devices(&self, command: &Command) -> Result<(), TestCaseError> {
         if !matches!(
             command,
@@ -71,7 +71,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks that a standby is in the same numerics class as the job's ranks.
+    /// Checks that a standby has the same build and kind of device as the job's ranks.
     pub(super) fn check_location(
         &self,
         job_state: &Job,

@@ -44,7 +44,7 @@ pub struct Rendezvous<P: Process> {
     pub(crate) last: Option<Arc<AppliedStep>>,
     /// The records to send to joining ranks.
     pub(crate) records: Vec<v1::StepRecord>,
-    pub(crate) need: Option<CatchUp>,
+    pub(crate) catch_up: Option<CatchUp>,
     pub(crate) request: TransferRequest,
     pub(crate) num_elements: usize,
     pub(crate) num_state_values: usize,
@@ -54,7 +54,7 @@ impl<P: Process> fmt::Debug for Rendezvous<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Rendezvous")
             .field("generation", &self.generation)
-            .field("need", &self.need)
+            .field("catch_up", &self.catch_up)
             .field("request", &self.request)
             .finish_non_exhaustive()
     }
