@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use super::{error_string, run_and_parse};
+use super::measurements::{error_string, run_and_parse};
 
 /// The internal subcommand that creates the hosts and measures on them.
 pub(crate) const WITH_HOSTS: &str = "with-hosts";

@@ -13,7 +13,7 @@ use muster_collective::{
 };
 
 use super::hosts;
-use super::{
+use super::measurements::{
     PEERS_DIR, error_string, format_comparison, format_median_ms, parse_numbers, run_and_parse,
 };
 

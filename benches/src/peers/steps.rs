@@ -6,7 +6,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use super::{PEERS_DIR, error_string, format_comparison, format_median_ms, run_and_parse};
+use super::measurements::{
+    PEERS_DIR, error_string, format_comparison, format_median_ms, run_and_parse,
+};
 use crate::run::{Rng, Run, median, number};
 
 /// The number of warm-up steps that are ignored in each run.

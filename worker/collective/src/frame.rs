@@ -2,10 +2,8 @@
 //!
 //! A frame is a 64-byte header followed by a payload. All integers are little-endian. *Metadata* is
 //! opaque data that a rank sends to all others in an operation, and a *bundle* holds the metadata
-//! of several ranks.
-//! A *sum* is a partial result of an
-//! all-reduce, and a *total* is a final result; both are sent in chunks called *pieces*. A
-//! *goodbye* announces that the sender is leaving.
+//! of several ranks. A *sum* is a partial result of an all-reduce, and a *total* is a final result;
+//! both are sent in chunks called *pieces*. A *goodbye* announces that the sender is leaving.
 //!
 //! | bytes | content |
 //! |---|---|

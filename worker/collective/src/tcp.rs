@@ -1,10 +1,11 @@
 //! The TCP transport, for ranks in separate processes or on separate hosts.
 //!
-//! Two ranks that the [`Topology`] links share one connection of one or more streams. The lower rank dials; the
-//! higher rank binds its [`Listener`] before publishing the address. Streams belong to one world (a
-//! process group, identified by its generation number). A new world reconnects to the same port and
-//! repeats the [`handshake`]. Ranks on the same host use shared memory instead (`tcp/local.rs`).
-//! See `links.rs` for established connections and [`crate::frame`] for the wire format.
+//! Two ranks that the [`Topology`] links share one connection of one or more streams. The lower
+//! rank dials; the higher rank binds its [`Listener`] before publishing the address. Streams belong
+//! to one world (a process group, identified by its generation number). A new world reconnects to
+//! the same port and repeats the [`handshake`]. Ranks on the same host use shared memory instead
+//! (`tcp/local.rs`). See `links.rs` for established connections and [`crate::frame`] for the wire
+//! format.
 //!
 //! A generation is the number of a world.
 
@@ -98,10 +99,10 @@ fn listen(addr: &SockAddr, kind: Type) -> io::Result<Socket> {
 }
 
 /// Connects this rank to its peers, and returns once those connections are established. `options`
-/// selects the peers; a plain [`Membership`](crate::Membership) selects all ranks. `peers` holds the
-/// listener addresses in rank order, and ranks with the same IP address count as one host.
-/// The port stays bound for later worlds. Connections that arrive between calls wait until
-/// the next call accepts or rejects them.
+/// selects the peers; a plain [`Membership`](crate::Membership) selects all ranks. `peers` holds
+/// the listener addresses in rank order, and ranks with the same IP address count as one host. The
+/// port stays bound for later worlds. Connections that arrive between calls wait until the next
+/// call accepts or rejects them.
 ///
 /// Unknown peers, other generations and idle connections are rejected and counted
 /// ([`Group::counters`]) without affecting any rank. A peer that does not accept this rank yet is

@@ -13,8 +13,7 @@
 //! ```
 //!
 //! A world of at most `radix / 2` ranks is *flat*: it is one group whatever the hosts, so all ranks
-//! are linked and every tree is a star. The
-//! topology never affects results.
+//! are linked and every tree is a star. The topology never affects results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

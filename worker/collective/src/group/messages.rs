@@ -18,9 +18,9 @@ const MAX_MESSAGES: usize = 4096;
 const REVOCATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Group {
-    /// Sends a message to one of the topology's peers, and returns once it is queued. Blocks while the receiver's
-    /// queue is full. A message to a lost rank is dropped; the next operation that needs that rank
-    /// reports the loss.
+    /// Sends a message to one of the topology's peers, and returns once it is queued. Blocks while
+    /// the receiver's queue is full. A message to a lost rank is dropped; the next operation that
+    /// needs that rank reports the loss.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::all_reduce`]. A timeout fails the group, because part of

@@ -12,9 +12,9 @@ use crate::topology::Topology;
 /// Tracks when all ranks had started an operation, and which peer's frame arrived last.
 #[derive(Debug)]
 pub(super) struct StragglerTracker {
-    /// The peers whose partial sums come from one rank or one other host, each with the number of ranks that it
-    /// represents. Any other frame may be late because its sender was waiting too. `None` in a flat
-    /// world, where all frames count.
+    /// The peers whose partial sums come from one rank or one other host, each with the number of
+    /// ranks that it represents. Any other frame may be late because its sender was waiting too.
+    /// `None` in a flat world, where all frames count.
     branches: Option<BTreeMap<RankId, usize>>,
     all_started_at: Option<Instant>,
     last_frame: Option<(RankId, Instant)>,

@@ -7,8 +7,8 @@ use crate::error::{Error, LossReason};
 use crate::queue::TakeStatus;
 
 impl Group {
-    /// Waits up to `timeout` for a peer to be lost, to report a loss, or for the group to be revoked. Returns `Ok` if
-    /// neither happens.
+    /// Waits up to `timeout` for a peer to be lost, to report a loss, or for the group to be
+    /// revoked. Returns `Ok` if neither happens.
     ///
     /// Use this while the ranks cooperate outside the group. No rank may leave during that time, so
     /// even a clean goodbye (disconnect notice) counts as a loss.

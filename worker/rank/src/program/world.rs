@@ -288,7 +288,8 @@ impl PeerMonitor {
         group.close_in_background();
     }
 
-    /// Whether the store has been used. Rank 0 observes this, and each rank notifies its children in the topology.
+    /// Whether the store has been used. Rank 0 observes this, and each rank notifies its children
+    /// in the topology.
     fn poll_store(&self, group: &mut Group) -> bool {
         let was_used = match (&self.store, group.topology().parent()) {
             (Some(store), _) => store.was_used() || self.pmi.as_ref().is_some_and(Pmi::was_used),
