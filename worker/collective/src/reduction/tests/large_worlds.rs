@@ -84,7 +84,6 @@ fn frames_per_rank_grow_with_the_logarithm_of_the_world_size() {
 }
 
 #[test]
-#[ignore = "takes a minute without optimization"]
 fn thousand_ranks_send_at_most_four_times_the_frames_of_eight() {
     let [few, many] = [8, 1024].map(frames_per_rank);
     println!("mean and maximum frames per rank: {few:?} at 8 ranks, {many:?} at 1,024");
