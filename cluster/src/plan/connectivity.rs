@@ -6,7 +6,8 @@ use super::observed_world::CloseReport;
 use crate::ids::{RankId, WorkerName};
 use crate::state::World;
 
-/// In a world of up to this many ranks, every pair is linked, and so reports on itself.
+/// The largest world in which every pair of ranks is sure to be linked. This must match the size of
+/// a flat world in `muster_collective::topology`.
 const MAX_FULLY_LINKED_RANKS: usize = 4;
 
 /// Returns, for each reporting rank, the number of other reporting ranks that it cannot reach. In a
