@@ -1,7 +1,7 @@
 //! The simulated cluster: its processes, the event loop and the final checks, all on one thread.
 //! Fault injection is in `faults`, and client requests are in `clients`.
 //!
-//! A world is a job's set of ranks at one time. An incarnation is one lifetime of a worker daemon.
+//! A world is the job's current process group. An incarnation is one run of a daemon.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

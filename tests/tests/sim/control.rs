@@ -3,7 +3,7 @@
 //!
 //! A slot is a numbered machine with a fixed address. At most one coordinator runs in each slot.
 //!
-//! An incarnation is one lifetime of a worker daemon.
+//! An incarnation is one run of a coordinator process, from its start to its exit.
 
 use std::collections::BTreeMap;
 

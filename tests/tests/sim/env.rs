@@ -3,7 +3,7 @@
 //!
 //! A world is a job's current process group. A segment is one of 32 slices of the optimizer state.
 //!
-//! A standby is a process that is waiting to join a job's ranks.
+//! A standby is a process that is waiting to join the job.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ use super::oracle::Oracle;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
     NoBug,
-    /// A rank applies a step that completed after the rank reported its world as closed.
+    /// A rank applies a step that completed after the rank reported that it had left its world.
     ApplyWhenClosed,
     /// Frames are matched by sender only, ignoring their generation.
     IgnoreGeneration,
@@ -96,7 +96,7 @@ pub(crate) enum Failpoint {
     /// A rank is about to gather parameters.
     Gathering,
     /// A standby requests the training state.
-    Asking,
+    RequestingState,
     /// A rank copies its part of the state for a standby.
     Copying,
     /// A standby has applied a step.
@@ -142,7 +142,7 @@ pub(crate) const FAILPOINTS: [Failpoint; 20] = [
     Failpoint::Writing,
     Failpoint::Moving,
     Failpoint::Gathering,
-    Failpoint::Asking,
+    Failpoint::RequestingState,
     Failpoint::Copying,
     Failpoint::Following,
     Failpoint::Closed,

@@ -1,5 +1,5 @@
-//! Seeded fault injection. Half of the faults are triggered at a critical point, such as the middle
-//! of a recovery. The rest occur at random times.
+//! Seeded fault injection. Half of the faults are triggered at a failpoint, such as the middle of a
+//! recovery. The rest occur at random times.
 
 use muster_cluster::job::spec::Partition;
 
@@ -99,16 +99,17 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    /// Samples a profile. `is_sharded` forces a job whose optimizer state is sharded into segments.
-    pub(super) fn sample(rng: &mut Rng, is_sharded: bool) -> Self {
+    /// Samples a profile. `is_optimizer_sharded` forces a job whose optimizer state is sharded into
+    /// segments.
+    pub(super) fn sample(rng: &mut Rng, is_optimizer_sharded: bool) -> Self {
         let to_u32 = |value: u64| u32::try_from(value).unwrap_or(1);
         let redundancy = match rng.below(10) {
-            0..6 if !is_sharded => "full",
+            0..6 if !is_optimizer_sharded => "full",
             0..9 => "shadow",
             _ => "none",
         };
-        let is_sharded = redundancy != "full";
-        let num_workers = to_u32(match is_sharded {
+        let is_optimizer_sharded = redundancy != "full";
+        let num_workers = to_u32(match is_optimizer_sharded {
             true => rng.between(2, 5),
             false => rng.between(1, 4),
         });
@@ -116,7 +117,7 @@ impl Profile {
         // Each seed enables a subset of the faults, so that frequent ones do not mask rare ones.
         let percent = rng.between(15, 90);
         let mut faults = Vec::new();
-        let weights = if is_sharded {
+        let weights = if is_optimizer_sharded {
             &CHURN_FAULTS[..]
         } else {
             &FAULTS
@@ -126,7 +127,7 @@ impl Profile {
                 faults.extend((0..*weight).map(|_| *fault));
             }
         }
-        let (first_fault_at, interval) = match is_sharded {
+        let (first_fault_at, interval) = match is_optimizer_sharded {
             true => ((400 * MS, SECOND), (20 * MS, 500 * MS)),
             false => ((SECOND, 3 * SECOND), (20 * MS, 1_500 * MS)),
         };

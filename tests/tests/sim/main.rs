@@ -7,7 +7,7 @@
 //! 2. [`control`] has the coordinator group, its faults and its operator.
 //! 3. [`coordinator`], [`worker`], [`rank`] and [`group`] simulate the IO layers.
 //! 4. [`net`] is the clock and network, [`files`] the checkpoint disk, and [`rng`] the source of
-//!    randomness. [`model`] and [`mixer`] define what is trained, and [`job`] is the coordinators'
+//!    randomness. [`model`] and [`hash_model`] define what is trained, and [`job`] is the coordinators'
 //!    view of it.
 //!
 //! ```text
@@ -31,8 +31,8 @@ mod env;
 mod faults;
 mod files;
 mod group;
+mod hash_model;
 mod job;
-mod mixer;
 mod model;
 mod net;
 mod oracle;

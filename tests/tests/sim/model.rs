@@ -1,8 +1,6 @@
 //! Wraps the real trainer with checks that compare its state with a fault-free reference run. The
 //! reference is computed without ranks. A segment is one slice of the parameters and their
 //! optimizer state.
-//!
-//! A shard is one micro-batch of a training step.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +23,7 @@ use muster_trainer::{
     Snapshot, Step, StepReport, Trainer, Training, Vector, View, schedule,
 };
 
-use super::mixer::{Mixer, NUM_ELEMENTS};
+use super::hash_model::{HashModel, NUM_ELEMENTS};
 
 pub(crate) const NUM_SHARDS: u32 = 8;
 pub(crate) const TOTAL_STEPS: u64 = 70;
@@ -83,7 +81,7 @@ fn trainer(is_partitioned: bool, stops_early: bool) -> Trainer {
     } else {
         Trainer::new
     };
-    constructor(&recipe, Box::new(Mixer::new()), dataset).unwrap()
+    constructor(&recipe, Box::new(HashModel::new()), dataset).unwrap()
 }
 
 /// Returns the scripted evaluation result after a step. The loss improves a few times and then
@@ -388,16 +386,16 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
     fn partial_snapshot(
         &self,
         with_parameters: bool,
-        wanted: &BTreeSet<u32>,
+        segments: &BTreeSet<u32>,
     ) -> Result<Snapshot, DeviceError> {
         if with_parameters {
             self.check_parameters("writes a checkpoint");
         }
-        self.trainer.partial_snapshot(with_parameters, wanted)
+        self.trainer.partial_snapshot(with_parameters, segments)
     }
 
-    fn retain_segments(&mut self, kept: &BTreeSet<u32>) {
-        self.trainer.retain_segments(kept);
+    fn retain_segments(&mut self, retained: &BTreeSet<u32>) {
+        self.trainer.retain_segments(retained);
         self.notify(Change::SegmentsChanged(
             self.trainer.held_segments().into_iter().collect(),
         ));

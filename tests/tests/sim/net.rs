@@ -65,7 +65,7 @@ pub(crate) enum Event {
 pub(crate) enum Message {
     FromWorker(v1::from_worker::Message),
     ToWorker(v1::to_worker::Message),
-    /// A worker opens its bulk stream.
+    /// A worker opens its bulk stream, which carries step records.
     Subscribe,
     /// The final message from a coordinator that is not the leader, with the leader's slot
     /// (machine number) if known.
@@ -115,7 +115,7 @@ pub(crate) enum Timer {
     ProcessExited { key: v1::RankKey, reason: String },
     // Rank timers.
     Boot,
-    Work(u64),
+    TaskWakeup(u64),
     Dial { generation: u64, rank: u32 },
     ReconnectFeed(u64),
     StepReceived,

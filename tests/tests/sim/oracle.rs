@@ -1,7 +1,7 @@
 //! Checks of the cluster's invariants. Each violation is a message, and the first one ends the run.
 //!
-//! A world is the set of ranks of one generation. A history is a numbered sequence of steps, and a
-//! new one starts when the job falls back to a checkpoint.
+//! A world is the job's process group at one time, numbered by its generation. A history is a
+//! numbered sequence of steps, and a new one starts when the job falls back to a checkpoint.
 //!
 //! A segment is one of 32 fixed slices of the training state. The trace is a running hash of the
 //! samples that a job has read, and `arena_hash` is the hash of all parameters.
@@ -198,10 +198,10 @@ impl Oracle {
         }
         let fell_back = history > last.history && job.num_submissions == last.num_submissions;
         let fell_back = fell_back && last.history > 0;
-        let is_sharded = job.spec.workers.redundancy.is_sharded();
+        let is_optimizer_sharded = job.spec.workers.redundancy.is_sharded();
         if let Some(world) = &job.world
             && last.generation != generation
-            && is_sharded
+            && is_optimizer_sharded
         {
             let old = last.world.as_ref().filter(|_| fell_back);
             let violation = self.segments.record_world(old, world);
@@ -209,7 +209,7 @@ impl Oracle {
         }
         if fell_back {
             self.counts.fallbacks += 1;
-            let old_world = last.world.as_ref().filter(|_| !is_sharded);
+            let old_world = last.world.as_ref().filter(|_| !is_optimizer_sharded);
             if let Some(survivor) = old_world.and_then(find_survivor) {
                 let reason = job.ledger.last().map(|entry| entry.reason.clone());
                 self.add_violation(format!(

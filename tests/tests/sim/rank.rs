@@ -2,8 +2,8 @@
 //! to other ranks, and the time spent computing. The engine makes all decisions.
 //!
 //! The generation is a number that increases whenever a job's set of ranks changes. An incarnation
-//! is one lifetime of a worker daemon. A feed is the stream that replicates a rank's state to a
-//! joining process. A job's history is an id that increases at each rollback or resubmission.
+//! is one run of a worker daemon. A feed is the stream that replicates a rank's state to a joining
+//! process. The history id increases each time a job is rolled back or resubmitted.
 
 mod feeds;
 mod links;
@@ -97,15 +97,15 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
     };
     let outcome = run_lifecycle(process.clone(), job, &assignment, ready).await;
     let reason = match process.update(|control| control.resolve_exit(outcome)) {
-        ProcessExit::Dismissed => "dismissed".to_owned(),
+        ProcessExit::Completed => "exited as ordered".to_owned(),
         ProcessExit::Orphaned => "exit code 1".to_owned(),
         ProcessExit::Fault { message, exit_code } => {
             format!("exit code {exit_code}; last log line: {message}")
         }
         ProcessExit::Reported => {
-            let dismissed = process.wait(|control| control.is_dismissed().then_some(()));
-            dismissed.await;
-            "dismissed".to_owned()
+            let exit_ordered = process.wait(|control| control.is_exit_ordered().then_some(()));
+            exit_ordered.await;
+            "exited as ordered".to_owned()
         }
     };
     process.request(Request::Exit(reason));
@@ -209,7 +209,8 @@ impl Rank {
             match request {
                 Request::Timer(number, range) => {
                     let node = self.node();
-                    env.net.set_random_timer(node, range, Timer::Work(number));
+                    env.net
+                        .set_random_timer(node, range, Timer::TaskWakeup(number));
                 }
                 Request::Failpoint(point) => env.hit_failpoint(point, self.node()),
                 Request::Record(record) => {

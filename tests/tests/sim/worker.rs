@@ -3,7 +3,7 @@
 //!
 //! A slot is a numbered machine that can run one coordinator.
 //!
-//! An incarnation is one lifetime of a worker daemon.
+//! An incarnation is one run of a worker daemon, from its start to its exit.
 
 use std::collections::BTreeMap;
 

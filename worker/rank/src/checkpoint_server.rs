@@ -28,13 +28,13 @@ pub(crate) use client::Client;
 /// token and directory, separated by spaces.
 pub const CHECKPOINT_SERVER_ENV_VAR: &str = "MUSTER_RANK_CHECKPOINT_SERVER";
 
-/// The operations.
+/// The operation codes of a request.
 const WRITE: u8 = 0;
 const READ: u8 = 1;
 const DESCRIBE: u8 = 2;
 const REMOVE_RETIRED: u8 = 3;
 
-/// The statuses.
+/// The status codes of a response.
 const OK: u8 = 0;
 const FAILED: u8 = 1;
 const CORRUPT: u8 = 2;
@@ -54,15 +54,15 @@ pub struct CheckpointServer {
 }
 
 /// The status and message of a failed operation.
-struct Refusal(u8, String);
+struct RequestError(u8, String);
 
-impl From<io::Error> for Refusal {
+impl From<io::Error> for RequestError {
     fn from(error: io::Error) -> Self {
         Self(FAILED, error.to_string())
     }
 }
 
-impl From<CheckpointError> for Refusal {
+impl From<CheckpointError> for RequestError {
     fn from(error: CheckpointError) -> Self {
         let status = match &error {
             CheckpointError::Io { source, .. } if source.kind() == io::ErrorKind::StorageFull => {
@@ -108,14 +108,14 @@ fn serve(mut stream: TcpStream, root: &Path, token: &str) -> io::Result<()> {
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let (status, bytes) = match perform(operation, &mut stream, root) {
         Ok(bytes) => (OK, bytes),
-        Err(Refusal(status, message)) => (status, message.into()),
+        Err(RequestError(status, message)) => (status, message.into()),
     };
     stream.write_all(&[&[status], &(bytes.len() as u64).to_le_bytes()[..]].concat())?;
     stream.write_all(&bytes)
 }
 
-fn perform(operation: u8, stream: &mut TcpStream, root: &Path) -> Result<Bytes, Refusal> {
-    let refuse = |message: &str| Refusal(FAILED, message.to_owned());
+fn perform(operation: u8, stream: &mut TcpStream, root: &Path) -> Result<Bytes, RequestError> {
+    let refuse = |message: &str| RequestError(FAILED, message.to_owned());
     let incomplete = || refuse("the request is incomplete");
     let manifest: v1::Manifest = frame::read(stream)?.ok_or_else(incomplete)?;
     // The checkpoint may have been written before its directory was moved.
@@ -199,8 +199,8 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let root = parent.path().join("root");
         let server = start(&root);
-        let stranger = Client::parse(&server.access().replacen(" token", " other", 1), &root);
-        assert!(write(&stranger.unwrap(), &root).is_err());
+        let unauthorized = Client::parse(&server.access().replacen(" token", " other", 1), &root);
+        assert!(write(&unauthorized.unwrap(), &root).is_err());
         let client = Client::parse(server.access(), &root).unwrap();
         assert!(write(&client, &root.join("../outside")).is_err());
         assert_eq!(std::fs::read_dir(parent.path()).unwrap().count(), 0);

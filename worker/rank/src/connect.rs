@@ -1,7 +1,5 @@
 //! Connects a rank to the other ranks of its world (the job's current process group). The hosts are
 //! always connected, and the devices are connected if possible.
-//!
-//! A generation is the number of a world.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +15,7 @@ use muster_trainer::ProgramFingerprint;
 
 use crate::devices;
 use crate::failpoints;
-use crate::origin;
+use crate::program_fingerprint;
 use crate::shared::Shared;
 use crate::transport;
 use crate::world_links::WorldLinks;
@@ -38,7 +36,7 @@ pub(crate) struct WorldConnector {
     pub(crate) timeout: Duration,
     pub(crate) device: devices::Connector,
     /// The libraries, data and initial state of the rank's program, if it runs one.
-    pub(crate) origin: Option<ProgramFingerprint>,
+    pub(crate) fingerprint: Option<ProgramFingerprint>,
 }
 
 /// Returns the assigned rank's membership in its world.
@@ -92,12 +90,20 @@ impl Connector for WorldConnector {
         )
         .map_err(|error| {
             self.shared
-                .update(|control| control.closed_by(generation, &error))
+                .update(|control| control.on_collective_error(generation, &error))
         })?;
         failpoints::hit(&self.shared, "after rendezvous");
-        if let Some(origin) = self.origin.as_ref().filter(|_| group.membership().size > 1)
-            && let Err(rank_error) =
-                origin::compare(&mut group, origin, has_state, &self.shared, self.timeout)
+        if let Some(fingerprint) = self
+            .fingerprint
+            .as_ref()
+            .filter(|_| group.membership().size > 1)
+            && let Err(rank_error) = program_fingerprint::compare(
+                &mut group,
+                fingerprint,
+                has_state,
+                &self.shared,
+                self.timeout,
+            )
         {
             group.close_in_background();
             return Err(rank_error);

@@ -30,9 +30,9 @@ pub(crate) struct DaemonEndpoint {
 /// One of a rank's two connections to the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Channel {
-    /// Carries orders and reports. `is_new` is set until the rank has received an assignment.
+    /// Carries directives and reports. `is_new` is set until the rank has received an assignment.
     Control { is_new: bool },
-    /// Carries records and their acknowledgements.
+    /// Carries step records (metrics) and their acknowledgements.
     Bulk,
 }
 

@@ -135,7 +135,7 @@ impl Connector {
             let fingerprints =
                 group.all_gather(kernels::fingerprint(selection.hash, has_state), timeout);
             let fingerprints = fingerprints.map_err(|error| {
-                shared.update(|control| control.closed_by(world.generation.0, &error))
+                shared.update(|control| control.on_collective_error(world.generation.0, &error))
             })?;
             let mismatched = kernels::mismatched_ranks(&fingerprints);
             if mismatched.contains(&(world.rank.0 as usize)) {

@@ -6,8 +6,8 @@
 //! or disconnects. The rank's other threads keep running, so its peers do not consider it
 //! unresponsive.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
-//! micro-batch of a training step.
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is a
+//! fixed slice of the global batch.
 
 use std::cell::RefCell;
 use std::io::{Read as _, Write as _};

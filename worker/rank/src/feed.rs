@@ -2,9 +2,7 @@
 //! standby process that copies the training state before it joins the job. Each follower is served
 //! on dedicated threads. [`muster_rank_engine::feed`] decides what each follower receives.
 //!
-//! A job's history is an id that increases at each rollback or resubmission.
-//!
-//! A standby is a process that is waiting to join a job's ranks.
+//! The history id increases each time a job is rolled back or resubmitted.
 
 pub(crate) mod wire;
 

@@ -2,9 +2,7 @@
 //! runs in a follower, a standby process that has not joined the job yet. A dedicated thread reads
 //! from the connection and reconnects for as long as it is needed.
 //!
-//! A job's history is an id that increases at each rollback or resubmission.
-//!
-//! A standby is a process that is waiting to join a job's ranks.
+//! The history id increases each time a job is rolled back or resubmitted.
 
 use std::io::{self, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -242,8 +240,8 @@ impl FeedClient {
                     }
                     shared.update(|control| control.on_step_arriving(header.step));
                     let vector = wire::read_values(stream, lengths.num_elements, |_| {})?;
-                    let last = header.with_vector(vector);
-                    Event::Step { from, last }
+                    let applied_step = header.with_vector(vector);
+                    Event::Step { from, applied_step }
                 }
                 Frame::Request(_) => return Err(WireError::Malformed.into()),
             };

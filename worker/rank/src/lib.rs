@@ -1,6 +1,6 @@
 //! The process of a rank. It provides the clock, threads, connections, files and trainer for
-//! `muster-rank-engine`, which contains the rank's logic. A binary with custom learners passes them
-//! to [`rank_main`].
+//! `muster-rank-engine`, which contains the rank's logic. A binary with custom learners (models
+//! that compute gradients and metrics) passes them to [`rank_main`].
 //!
 //! 1. [`rank_main`]: the entry point, from environment variables to exit code.
 //! 2. [`class`] and [`probe`]: the properties of the process that affect its results.
@@ -17,8 +17,6 @@
 //! - No report or record is lost when the daemon restarts.
 //! - Reports distinguish a lost peer, a corrupt file and a job that cannot continue.
 //! - A file that is merely inaccessible ends the process but does not invalidate the checkpoint.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 mod checkpoint_server;
 mod class;
@@ -37,11 +35,11 @@ mod feed_client;
 mod leave;
 mod lifecycle;
 mod memory;
-mod origin;
 mod parent_watch;
 mod prepare;
 mod process;
 mod program;
+mod program_fingerprint;
 mod rank_process;
 mod records;
 mod resources;

@@ -20,7 +20,7 @@ use crate::shared::Shared;
 use crate::telemetry;
 use crate::transport::{cannot_listen, listen};
 
-/// Runs a rank until it is dismissed.
+/// Runs a rank until the coordinator orders it to exit.
 pub(crate) fn run_lifecycle(
     shared: &Arc<Shared>,
     assignment: &v1::Assignment,

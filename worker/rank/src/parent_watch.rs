@@ -3,7 +3,7 @@
 use std::io;
 use std::thread;
 
-/// The exit code of a process whose tree lost its root.
+/// The exit code of a process that exits because the root process has exited.
 const EXIT_WITHOUT_ROOT: i32 = 3;
 
 /// Exits this process when standard input is closed. Standard input is a pipe, and only the root

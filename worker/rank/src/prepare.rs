@@ -1,7 +1,7 @@
 //! Builds a trainer from an assignment. The coordinator has already resolved the job, so the rank
 //! only checks that its executable, data and checkpoint are the expected ones.
 //!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
+//! A learner is a model that computes gradients and metrics for the trainer.
 
 use std::io;
 use std::path::Path;
@@ -107,7 +107,7 @@ pub(crate) fn build_trainer(
     match job {
         Job::Program(mut program) => {
             program.variables.extend(submission_variables(assignment));
-            // A standby has generation 0.
+            // A standby process, which has not joined the job yet, has generation 0.
             let is_rank_zero = assignment.generation > 0 && assignment.rank == 0;
             let attached =
                 ProgramTrainer::start(spec, &program, Path::new(CURRENT_EXE), is_rank_zero);
@@ -125,8 +125,8 @@ pub(crate) fn build_trainer(
     }
 }
 
-/// Returns the variables from which a program learns, before it connects, whether it belongs to a
-/// new run. Lightning picks its log folder that early.
+/// Returns the environment variables that tell a program whether it belongs to a new run. They are
+/// needed because Lightning picks its log directory before the program connects.
 fn submission_variables(assignment: &v1::Assignment) -> [(String, String); 2] {
     let digits = assignment.trace.iter().map(|byte| format!("{byte:02x}"));
     let has_checkpoint = assignment.source.is_some() || assignment.committed_step > 0;

@@ -30,12 +30,13 @@ use crate::records;
 use crate::resources::Heap;
 use crate::shared::Shared;
 
-/// Runs a rank process started by a worker. `build` creates the job's learner, `heap` reports free
-/// memory, and `canary` returns the digest of a fixed computation.
+/// Runs a rank process started by a worker. `build` creates the job's model, `heap` reports free
+/// memory, and `canary` returns the digest of a fixed computation, which shows whether two machines
+/// give identical results.
 #[must_use]
 pub fn rank_main(build: Build, heap: Heap, canary: fn() -> String) -> ExitCode {
     match start(build, heap, canary) {
-        Ok(ProcessExit::Dismissed) => ExitCode::SUCCESS,
+        Ok(ProcessExit::Completed) => ExitCode::SUCCESS,
         // The worker reports the exit, together with the last line of the log.
         Ok(ProcessExit::Fault { message, exit_code }) => {
             let _ = writeln!(io::stderr(), "error: {message}");
@@ -124,15 +125,15 @@ fn run_rank(
     let (reader_shared, endpoint) = (Arc::clone(&shared), daemon.clone());
     thread::Builder::new()
         .name("orders".to_owned())
-        .spawn(move || receive_orders(&reader_shared, control, &endpoint, folder.as_ref()))?;
+        .spawn(move || receive_directives(&reader_shared, control, &endpoint, folder.as_ref()))?;
     records::start(&shared, records, bulk, daemon.clone())?;
     let result = run_lifecycle(&shared, &assignment, (build, heap), class, host);
     match shared.update(|control| control.resolve_exit(result)) {
         ProcessExit::Reported => {
-            shared.wait(|control| control.is_dismissed().then_some(()));
+            shared.wait(|control| control.is_exit_ordered().then_some(()));
             Ok(ProcessExit::Reported)
         }
-        ending => Ok(ending),
+        exit => Ok(exit),
     }
 }
 
@@ -160,11 +161,16 @@ fn report_delays(shared: Arc<Shared>) -> io::Result<()> {
     Ok(())
 }
 
-/// Receives orders from the worker daemon, reconnecting whenever it restarts.
-fn receive_orders(shared: &Shared, mut control: TcpStream, daemon: &DaemonEndpoint, folder: &Path) {
+/// Receives directives from the worker daemon, reconnecting whenever it restarts.
+fn receive_directives(
+    shared: &Shared,
+    mut control: TcpStream,
+    daemon: &DaemonEndpoint,
+    folder: &Path,
+) {
     let mut connections = daemon.connections(Channel::Control { is_new: false });
     loop {
-        read_orders(shared, &mut control, folder);
+        read_directives(shared, &mut control, folder);
         let next = connections.next(&shared.key());
         let next = next.and_then(|stream| Some((stream.try_clone().ok()?, stream)));
         let Some((writer, reader)) = next else {
@@ -177,7 +183,7 @@ fn receive_orders(shared: &Shared, mut control: TcpStream, daemon: &DaemonEndpoi
 }
 
 /// Handles a daemon's messages until the connection ends.
-fn read_orders(shared: &Shared, control: &mut TcpStream, folder: &Path) {
+fn read_directives(shared: &Shared, control: &mut TcpStream, folder: &Path) {
     let server = Client::for_folder(folder);
     loop {
         let message = match frame::read::<v1::ToRank>(control) {

@@ -2,7 +2,7 @@
 //! restarted in each new world (process group). Between worlds, the rank holds only a preloaded
 //! interpreter. If the program fails on one rank, it is restarted on all ranks.
 //!
-//! A standby is a process that is waiting to join a job's ranks. The keeper is the process that
+//! A standby is a process that is waiting to join the job. The keeper is the process that
 //! supervises a user's program.
 
 mod peers;
@@ -33,14 +33,14 @@ use crate::class::CURRENT_EXE;
 use crate::shared::Shared;
 use crate::transport::listen;
 
-/// Placeholder rules: Muster sees no steps, evaluations or checkpoints of such a job.
-const RULES: JobSettings = JobSettings {
+/// Placeholder settings: Muster sees no steps, evaluations or checkpoints of such a job.
+const SETTINGS: JobSettings = JobSettings {
     total_steps: 1,
     checkpoint_every: 1,
     checkpoint_keep: 1,
     evaluate_every: None,
     num_files: 0,
-    is_sharded: false,
+    is_optimizer_sharded: false,
     is_partitioned: false,
 };
 
@@ -48,18 +48,18 @@ const RULES: JobSettings = JobSettings {
 struct ProgramRunner<'a> {
     shared: &'a Arc<Shared>,
     spec: JobSpec,
-    work: ProgramSpec,
+    program_spec: ProgramSpec,
     host: IpAddr,
     listener: tcp::Listener,
     program: Program,
     exit_slot: Arc<ExitSlot>,
-    /// Set when this process receives a stop signal, which its program then probably did too.
+    /// Set when this process receives a stop signal. Its program has then probably received it too.
     was_signaled: Arc<AtomicBool>,
-    /// The settings of this node's launcher, under `muster run`.
+    /// The settings of this node's launcher, under `muster range`.
     node: Option<Node>,
     /// The log files of the running program.
     logs: Option<RankLogs>,
-    /// The number of the job's worlds that ended in a failure; `None` before this rank's first.
+    /// The number of the job's worlds that ended in a failure; `None` until this rank joins one.
     num_failures: Option<u64>,
 }
 
@@ -93,15 +93,15 @@ impl ExitSlot {
     }
 }
 
-/// Runs a rank until it is dismissed.
+/// Runs a rank until the coordinator orders it to exit.
 pub(crate) fn run_lifecycle(
     shared: &Arc<Shared>,
     assignment: &v1::Assignment,
     spec: JobSpec,
-    work: ProgramSpec,
+    program_spec: ProgramSpec,
     host: IpAddr,
 ) -> Result<(), RankError> {
-    shared.update(|control| control.machine().on_prepared(RULES, Some(0)));
+    shared.update(|control| control.machine().on_prepared(SETTINGS, Some(0)));
     let listener = listen(host)?;
     let address = listener.addr().to_string();
     let exit_slot = Arc::new(ExitSlot::default());
@@ -113,7 +113,7 @@ pub(crate) fn run_lifecycle(
     let mut runner = ProgramRunner {
         shared,
         spec,
-        work,
+        program_spec,
         host,
         listener,
         program: program.map_err(|error| keeper_lost(&error))?,
@@ -133,7 +133,7 @@ pub(crate) fn run_lifecycle(
     let modules = match log_files.is_some_and(LogFiles::has_redirects) {
         // A shell redirects the output, so the program cannot be forked from an interpreter.
         true => Some(Vec::new()),
-        false => runner.work.preload.clone(),
+        false => runner.program_spec.preload.clone(),
     };
     let prepared = runner.program.prepare(&launch, modules.as_deref());
     prepared.map_err(|error| keeper_lost(&error))?;
@@ -168,7 +168,7 @@ impl ProgramRunner<'_> {
                 .wait_for(|control| control.next_standby_message().map(Ok))?
             {
                 StandbyMessage::World(assignment) => break Some(assignment),
-                StandbyMessage::Dismissed => break None,
+                StandbyMessage::ExitOrdered => break None,
                 StandbyMessage::Event(_) => {}
                 StandbyMessage::Follow(follow) => {
                     let others = follow.ranks.iter().chain(&follow.others);
@@ -187,17 +187,17 @@ impl ProgramRunner<'_> {
 
     fn launch(&self, variables: Vec<(String, String)>) -> Launch {
         let node = self.node.as_ref();
-        let threads = node.map_or(Some(self.work.threads), |node| node.threads);
+        let threads = node.map_or(Some(self.program_spec.threads), |node| node.threads);
         // Libraries read this variable when they are imported, so preloading needs it too.
         let threads = threads.map(|threads| ("OMP_NUM_THREADS".to_owned(), threads.to_string()));
         Launch {
-            command: self.work.command.clone(),
-            folder: self.work.folder.clone(),
+            command: self.program_spec.command.clone(),
+            folder: self.program_spec.folder.clone(),
             // The user's variables take precedence.
             variables: variables
                 .into_iter()
                 .chain(threads)
-                .chain(self.work.variables.clone())
+                .chain(self.program_spec.variables.clone())
                 .collect(),
         }
     }

@@ -1,8 +1,8 @@
 //! The implementation of the engine's [`Process`] trait for a real operating system process. Each
 //! future blocks its thread and completes on the first poll.
 //!
-//! A world is a job's set of ranks at one time. A standby is a process that is waiting to join a
-//! job's ranks.
+//! A world is the job's current process group. A standby is a process that is waiting to join the
+//! job.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -148,7 +148,7 @@ impl Process for RankProcess {
             device: inner
                 .device
                 .connector(&inner.shared, trainer, assignment, token)?,
-            origin: trainer.origin().map_err(|error| fatal(&error))?,
+            fingerprint: trainer.origin().map_err(|error| fatal(&error))?,
         })
     }
 

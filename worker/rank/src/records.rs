@@ -1,4 +1,5 @@
-//! Background threads that send step records to the worker and receive their acknowledgements.
+//! Background threads that send step records (the metrics of steps and evaluations) to the worker
+//! and receive their acknowledgements.
 
 use std::io::Write as _;
 use std::net::TcpStream;

@@ -1,7 +1,7 @@
 //! The state shared by a rank's threads: the engine's state, and the outgoing channels for reports
 //! and records.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is the job's current process group.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -170,20 +170,21 @@ impl Shared {
         });
     }
 
-    /// Exits the process once nothing more is needed from it. Peers get no goodbye message, because
-    /// an abruptly closed connection is their proof that the process is gone.
+    /// Exits the process once nothing more is needed from it. No disconnect message is sent,
+    /// because peers rely on an abruptly closed connection to know that the process has exited.
     pub(crate) fn exit_now(&self) -> ! {
         tracing::debug!("exiting, since no step depends on this rank");
         std::process::exit(0)
     }
 
-    /// Exits the process after its worker has been gone for too long. Peers get no goodbye message.
+    /// Exits the process after its worker has been gone for too long. Peers get no disconnect
+    /// message.
     pub(crate) fn exit_without_worker(&self) -> ! {
         std::process::exit(1)
     }
 }
 
-/// Sends a report, ignoring errors: the thread that reads orders detects a lost worker and
+/// Sends a report, ignoring errors: the thread that reads directives detects a lost worker and
 /// reconnects.
 fn send(reports: &mut TcpStream, report: v1::RankReport) {
     let message = v1::FromRank {

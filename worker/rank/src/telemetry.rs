@@ -1,7 +1,5 @@
 //! A rank's OpenTelemetry output: a span for its preparation, a duration metric for every step, and
 //! spans for one step per second.
-//!
-//! A contribution is the gradient and metrics computed from one micro-batch.
 
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime};

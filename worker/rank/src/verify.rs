@@ -56,8 +56,8 @@ pub fn verify(ledger: &v1::LedgerReply, build: Build) -> Result<Verified, Vec<St
     Dataset::check_file(&recipe.data).map_err(|error| single(error_chain(&error)))?;
     let dataset = Dataset::load(&recipe.data).map_err(|error| single(error_chain(&error)))?;
     let mut problems = Vec::new();
-    let mut verified =
-        replay_claims(&recipe, &dataset, &claims(ledger), &mut problems).map_err(single)?;
+    let mut verified = replay_traces(&recipe, &dataset, &recorded_traces(ledger), &mut problems)
+        .map_err(single)?;
     let learner = build(&recipe, Device::Cpu).map_err(|error| single(error.to_string()))?;
     let mut trainer =
         Trainer::new(&recipe, learner, dataset).map_err(|error| single(error_chain(&error)))?;
@@ -107,16 +107,16 @@ fn verify_program(
             Err(problem) => problems.push(problem),
         }
     }
-    let claims = claims(ledger);
+    let recorded_traces = recorded_traces(ledger);
     match order {
         _ if verified.num_samples_read.is_some() => {}
         Some(order) => {
             let mut replay = ProgramReplay::new(order, num_shards);
-            for claim in claims {
-                while replay.progress().step < claim.step {
+            for recorded in recorded_traces {
+                while replay.progress().step < recorded.step {
                     replay.advance();
                 }
-                claim.compare(
+                recorded.compare(
                     &replay.progress().trace(),
                     "the order of the samples",
                     &mut problems,
@@ -162,13 +162,13 @@ fn job_spec(ledger: &v1::LedgerReply) -> Result<JobSpec, String> {
 }
 
 /// A trace recorded in the ledger.
-struct Claim<'a> {
+struct RecordedTrace<'a> {
     step: Step,
     trace: &'a str,
     source: &'static str,
 }
 
-impl Claim<'_> {
+impl RecordedTrace<'_> {
     /// Compares the recorded trace with the one recomputed from `basis`.
     fn compare(&self, actual: &str, basis: &str, problems: &mut Vec<String>) {
         if actual != self.trace {
@@ -181,39 +181,39 @@ impl Claim<'_> {
 }
 
 /// Returns the traces of the committed checkpoints and of the final result, sorted by step.
-fn claims(ledger: &v1::LedgerReply) -> Vec<Claim<'_>> {
-    let manifests = ledger.manifests.iter().map(|manifest| Claim {
+fn recorded_traces(ledger: &v1::LedgerReply) -> Vec<RecordedTrace<'_>> {
+    let manifests = ledger.manifests.iter().map(|manifest| RecordedTrace {
         step: Step(manifest.step),
         trace: &manifest.trace,
         source: "the manifest",
     });
-    let outcome = ledger.outcome.iter().map(|outcome| Claim {
+    let outcome = ledger.outcome.iter().map(|outcome| RecordedTrace {
         step: Step(outcome.step),
         trace: &outcome.trace,
         source: "the job's final result",
     });
     // A job that was stopped without a checkpoint has no trace.
-    let mut claims: Vec<_> = manifests
+    let mut recorded_traces: Vec<_> = manifests
         .chain(outcome)
-        .filter(|claim| !claim.trace.is_empty())
+        .filter(|recorded| !recorded.trace.is_empty())
         .collect();
-    claims.sort_by_key(|claim| claim.step);
-    claims
+    recorded_traces.sort_by_key(|recorded| recorded.step);
+    recorded_traces
 }
 
-/// Replays all steps up to the newest claim, checking each claim along the way.
-fn replay_claims(
+/// Replays all steps up to the newest recorded trace, checking each one along the way.
+fn replay_traces(
     recipe: &Recipe,
     dataset: &Dataset,
-    claims: &[Claim<'_>],
+    recorded_traces: &[RecordedTrace<'_>],
     problems: &mut Vec<String>,
 ) -> Result<Verified, String> {
     let mut replay = Replay::new(recipe, dataset).ok_or("the data has no samples to train on")?;
-    for claim in claims {
-        while replay.step() < claim.step {
+    for recorded in recorded_traces {
+        while replay.step() < recorded.step {
             replay.advance().map_err(|error| error.to_string())?;
         }
-        claim.compare(&replay.trace(), "the data", problems);
+        recorded.compare(&replay.trace(), "the data", problems);
     }
     Ok(Verified {
         step: replay.step().0,
@@ -312,14 +312,14 @@ mod tests {
             replay.advance().unwrap();
             traces.push(replay.trace());
         }
-        let claim = |step, trace| Claim {
+        let recorded = |step, trace| RecordedTrace {
             step: Step(step),
             trace,
             source: "the manifest",
         };
         let mut problems = Vec::new();
-        let valid = [claim(10, &traces[10]), claim(30, &traces[30])];
-        let verified = replay_claims(&recipe, &dataset, &valid, &mut problems).unwrap();
+        let valid = [recorded(10, &traces[10]), recorded(30, &traces[30])];
+        let verified = replay_traces(&recipe, &dataset, &valid, &mut problems).unwrap();
         assert_eq!(problems, [""; 0]);
         // 30 steps of 64 samples are one epoch of 1438 samples plus 482.
         assert_eq!(
@@ -329,8 +329,8 @@ mod tests {
             ),
             (1, 482)
         );
-        let tampered = [claim(10, &traces[11]), claim(30, &traces[30])];
-        replay_claims(&recipe, &dataset, &tampered, &mut problems).unwrap();
+        let tampered = [recorded(10, &traces[11]), recorded(30, &traces[30])];
+        replay_traces(&recipe, &dataset, &tampered, &mut problems).unwrap();
         assert_eq!(
             problems,
             [format!(

@@ -2,8 +2,7 @@
 //! ranks of its world (process group). Messages go through the host. Reductions run directly
 //! between devices if the devices are connected.
 //!
-//! A shard is one micro-batch of a training step. A rank's holdings are the partial gradient sums
-//! that it has.
+//! `holdings` lists the ranges of the global batch whose gradient sums each rank contributes.
 
 use std::time::Duration;
 
@@ -37,13 +36,16 @@ impl WorldLinks {
         let operation = Operation {
             step: sum.step,
             num_shards: sum.num_shards,
-            num_elements: sum.held.num_elements(),
+            num_elements: sum.partial_sums.num_elements(),
             holdings: sum.holdings,
-            local_sums: sum.held.subtrees().map_err(|error| unreadable(&error))?,
+            local_sums: sum
+                .partial_sums
+                .subtrees()
+                .map_err(|error| unreadable(&error))?,
             metadata: sum.metadata,
         };
         group.set_pool(sum.pool.clone());
-        let reduced = match sum.borrowed {
+        let reduced = match sum.in_place_gradient {
             Some((shard, values)) => {
                 group.all_reduce_borrowing(operation, shard, Values::borrowed(values), timeout)?
             }
@@ -81,7 +83,7 @@ impl process::Links for WorldLinks {
 
     async fn reduce(&mut self, sum: StepSum<'_>) -> Result<ReducedStep, Error> {
         if self.links.group().membership().size == 1
-            && let Some(total) = sum.held.total_on_device(sum.num_shards)
+            && let Some(total) = sum.partial_sums.total_on_device(sum.num_shards)
         {
             let all_metadata = self.all_gather(sum.metadata).await?;
             return Ok((ReducedVector::Device(total), all_metadata));
@@ -93,12 +95,12 @@ impl process::Links for WorldLinks {
     }
 
     fn begin_overlap(&mut self, sum: StepSum<'_>, last: ShardId) {
-        let num_elements = sum.held.num_elements();
-        if matches!(sum.held, PartialSums::Host(_))
+        let num_elements = sum.partial_sums.num_elements();
+        if matches!(sum.partial_sums, PartialSums::Host(_))
             && num_elements >= self.min_overlap_elements
             && sum.trainer.as_sequential().is_ok()
         {
-            let outline = Operation {
+            let operation = Operation {
                 step: sum.step,
                 num_shards: sum.num_shards,
                 holdings: sum.holdings,
@@ -106,12 +108,12 @@ impl process::Links for WorldLinks {
                 ..Operation::default()
             };
             self.links.group().set_pool(sum.pool.clone());
-            self.links.group().begin_overlap(&outline, last);
+            self.links.group().begin_overlap(&operation, last);
         }
     }
 
-    fn supply_overlap(&mut self, held: &PartialSums, offset: usize, values: &[f32]) {
-        if let PartialSums::Host(sums) = held {
+    fn supply_overlap(&mut self, partial_sums: &PartialSums, offset: usize, values: &[f32]) {
+        if let PartialSums::Host(sums) = partial_sums {
             self.links
                 .group()
                 .supply_overlap(&sums.subtrees(), offset, values);

@@ -1,5 +1,6 @@
 //! Deliberate bugs that the simulator must detect, inserted between a worker's stream and the
-//! coordinator state machine. A history is an id that increases at each rollback.
+//! coordinator state machine. The history id increases each time a job is rolled back to a
+//! checkpoint.
 
 use muster_proto::v1;
 use v1::from_worker::Message as From;

@@ -1,8 +1,8 @@
 //! Checks of the invariants of sharded optimizer state. A segment is lost only if every rank that
-//! held it fails, and no rank retains a segment that is not assigned to it. A segment is one
-//! shard of the optimizer state, and a world is the set of ranks of one generation.
+//! held it fails, and no rank retains a segment that is not assigned to it. A segment is a fixed
+//! slice of the optimizer state. A world is the job's process group at one time.
 //!
-//! A generation is the number of a world. A shard is one micro-batch of a training step.
+//! Worlds are numbered by generation. A shard is a fixed slice of the global batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,7 +127,7 @@ impl Segments {
     pub(crate) fn check_final_segments(
         &self,
         process: ProcessId,
-        held: &BTreeSet<u32>,
+        held_segments: &BTreeSet<u32>,
         world: &World,
     ) -> Option<String> {
         let rank = world
@@ -136,8 +136,8 @@ impl Segments {
             .position(|rank| rank.process == process)?;
         let assigned = assigned_segments(&world.segments, RankId(u32::try_from(rank).ok()?));
         let is_settled = self.worlds.get(&world.generation)?.all_completed_step();
-        (!held.is_superset(&assigned) || is_settled && *held != assigned).then(|| {
-            format!("process {process} finished with segments {held:?}, expected {assigned:?}")
+        (!held_segments.is_superset(&assigned) || is_settled && *held_segments != assigned).then(|| {
+            format!("process {process} finished with segments {held_segments:?}, expected {assigned:?}")
         })
     }
 }

@@ -1,7 +1,6 @@
 //! Simulated feeds. A feed is the stream that replicates a rank's state and steps to a follower (a
-//! standby process that has not joined the job yet). Models `worker/rank/src/{feed,call}.rs`.
-//!
-//! A standby is a process that is waiting to join a job's ranks.
+//! standby process that has not joined the job yet). Models
+//! `worker/rank/src/{feed,feed_client}.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -90,7 +89,9 @@ impl Rank {
                 };
                 self.enqueue(complete_event, env);
             }
-            Message::FeedStep(last) => self.enqueue(Event::Step { from, last }, env),
+            Message::FeedStep(applied_step) => {
+                self.enqueue(Event::Step { from, applied_step }, env)
+            }
             Message::FeedCaughtUp { step } => self.enqueue(Event::CaughtUp { from, step }, env),
             Message::FeedRefused(request) => self.enqueue(Event::Refused { from, request }, env),
             _ => {}
@@ -108,9 +109,9 @@ impl Rank {
 
     fn begin_arrival(&mut self, env: &mut Env) {
         let is_step = match self.feeds.arriving.front() {
-            Some(Event::Step { last, .. }) => {
+            Some(Event::Step { applied_step, .. }) => {
                 if let Some(mut shared) = self.shared() {
-                    shared.control.on_step_arriving(last.step);
+                    shared.control.on_step_arriving(applied_step.step);
                 }
                 true
             }
@@ -225,7 +226,7 @@ impl Rank {
             while let Some(item) = shared.feed.next(stream.0) {
                 let message = match item {
                     Item::Part(part) => Message::FeedPart(part),
-                    Item::Step(last) => Message::FeedStep((*last).clone()),
+                    Item::Step(applied_step) => Message::FeedStep((*applied_step).clone()),
                     Item::CaughtUp { step } => Message::FeedCaughtUp { step },
                     Item::Refused(request) => Message::FeedRefused(request),
                 };

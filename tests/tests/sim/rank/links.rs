@@ -77,9 +77,9 @@ fn operation(sum: StepSum<'_>) -> Operation {
     Operation {
         step: sum.step,
         num_shards: sum.num_shards,
-        num_elements: sum.held.num_elements(),
+        num_elements: sum.partial_sums.num_elements(),
         holdings: sum.holdings,
-        local_sums: sum.held.subtrees().unwrap(),
+        local_sums: sum.partial_sums.subtrees().unwrap(),
         metadata: sum.metadata,
     }
 }
@@ -132,9 +132,9 @@ impl Links for SimLinks {
         }
     }
 
-    fn supply_overlap(&mut self, held: &PartialSums, offset: usize, values: &[f32]) {
+    fn supply_overlap(&mut self, partial_sums: &PartialSums, offset: usize, values: &[f32]) {
         let group = &mut self.connections.borrow_mut().group;
-        group.supply_overlap(&held.subtrees().unwrap(), offset, values);
+        group.supply_overlap(&partial_sums.subtrees().unwrap(), offset, values);
     }
 
     fn straggler(&mut self) -> Option<(RankId, Duration)> {

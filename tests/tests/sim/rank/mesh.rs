@@ -1,8 +1,7 @@
-//! Connection setup for a new world (a job's process group). Each rank dials its higher peers.
-//! Models `worker/collective/src/tcp/mesh.rs`.
+//! Connection setup for a new world (a job's process group). Each rank dials the peers with higher
+//! rank numbers. Models `worker/collective/src/tcp/mesh.rs`.
 //!
-//! A generation is the number of a world. A job's history is an id that increases at each rollback
-//! or resubmission.
+//! The history id increases each time a job is rolled back or resubmitted.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -153,7 +152,7 @@ impl Connector for SimConnector {
         let mesh = connected.await.map_err(|error| {
             let generation = self.membership.generation.0;
             self.process
-                .update(|control| control.closed_by(generation, &error))
+                .update(|control| control.on_collective_error(generation, &error))
         })?;
         let accepts_any_generation = self.process.shared().bug == PlantedBug::IgnoreGeneration;
         let is_revoked = Arc::clone(&self.is_revoked);
@@ -185,7 +184,7 @@ impl Connector for SimConnector {
 }
 
 impl Rank {
-    /// Starts dialing the higher peers.
+    /// Starts dialing the peers with higher rank numbers.
     pub(super) fn begin_mesh(&self, env: &mut Env) {
         let shared = self.shared();
         let Some(mesh) = shared.as_ref().and_then(|shared| shared.mesh.as_ref()) else {

@@ -24,7 +24,7 @@ use super::super::net::{StreamId, Time};
 use super::links::{Connections, SimLinks};
 use super::mesh::Mesh;
 
-/// The maximum number of steps queued for a standby.
+/// The maximum number of steps queued for a joining process.
 const MAX_QUEUED_STEPS: usize = 4;
 
 pub(super) type LocalTask = Pin<Box<dyn Future<Output = ()>>>;

@@ -175,7 +175,7 @@ impl Process for RankProcess {
 
     fn send_request(&self, process: ProcessId, request: FeedRequest) {
         if let FeedRequest::State(_) = request {
-            self.request(Request::Failpoint(Failpoint::Asking));
+            self.request(Request::Failpoint(Failpoint::RequestingState));
         }
         self.request(Request::SendToFeed(process, request));
     }

@@ -34,7 +34,7 @@ impl Rank {
                         .send(self.node(), stream, Message::RankHello { key, is_bulk });
                 }
             }
-            Timer::Work(number) => {
+            Timer::TaskWakeup(number) => {
                 if let Some(mut shared) = self.shared()
                     && let Some(has_expired) = shared.timers.get_mut(number)
                 {

@@ -1,22 +1,20 @@
 //! The last step that a rank applied, in a form that another process can replay. It is sent to
 //! ranks that are one step behind after a failure, and to followers (standby processes that
 //! replicate the state).
-//!
-//! A standby is a process that is waiting to join a job's ranks.
 
 use muster_proto::v1;
 use muster_trainer::{ShardMetadata, Training};
 use v1::step_record::Record;
 
 use crate::error::{RankError, rank_error};
-use crate::held::ReducedVector;
+use crate::partial_sums::ReducedVector;
 
 /// Everything that another rank or a follower needs to apply the same step.
 #[derive(Clone, Debug)]
 pub struct AppliedStep {
     /// The number of the step.
     pub step: u64,
-    /// The sum of the gradients of all shards (micro-batches).
+    /// The sum of the gradients of all shards (fixed slices of the global batch).
     pub vector: ReducedVector,
     /// The metadata of all shards, in shard order.
     pub metadata: Vec<ShardMetadata>,
@@ -24,7 +22,7 @@ pub struct AppliedStep {
     pub context: StepContext,
 }
 
-/// The data that a step's records need in addition to the step's result.
+/// The data needed to build a step's records (its reported metrics), apart from the step's result.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StepContext {
     /// The number of the process group that computed the step.

@@ -1,9 +1,7 @@
-//! Step audits, which detect faulty hardware by computing one shard (micro-batch) twice. This
-//! module chooses the shard and the rank that recomputes it, and finds the faulty ranks if the two
-//! results differ. Every rank reaches the same decision from the same inputs. The consequences for
-//! the job are decided elsewhere.
-//!
-//! A contribution is the gradient and metrics computed from one micro-batch.
+//! Step audits, which detect faulty hardware by computing the gradient of one shard (a fixed slice
+//! of the global batch) twice. This module chooses the shard and the rank that recomputes it, and
+//! finds the faulty ranks if the two results differ. Every rank reaches the same decision from the
+//! same inputs. The consequences for the job are decided elsewhere.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +47,7 @@ pub enum Verdict {
     /// The faulty ranks, in ascending order.
     Faulty(Vec<u32>),
     /// The votes are inconclusive.
-    Undecided,
+    Inconclusive,
 }
 
 /// Returns the shard to audit in `step`, if any. The last of each `interval` steps is audited. The
@@ -72,9 +70,10 @@ impl Audit {
         shard: u32,
         shards_by_rank: &[Vec<IndexRange>],
     ) -> Option<Self> {
-        let has_shard = |runs: &Vec<IndexRange>| {
-            runs.iter()
-                .any(|run| run.shards().any(|other| other == shard))
+        let has_shard = |ranges: &Vec<IndexRange>| {
+            ranges
+                .iter()
+                .any(|range| range.shards().any(|other| other == shard))
         };
         let contributor = u32::try_from(shards_by_rank.iter().position(has_shard)?).ok()?;
         let size = u32::try_from(shards_by_rank.len()).ok()?;
@@ -112,7 +111,7 @@ pub fn tally_votes(votes: &[Vote]) -> Verdict {
     let is_confirmed = |hash: &Hash| votes.iter().filter(|vote| vote.hash == *hash).count() > 1;
     let majority = counts.iter().find(|(_, count)| **count * 2 > num_ballots);
     let Some((majority_hash, _)) = majority.filter(|(hash, _)| is_confirmed(hash)) else {
-        return Verdict::Undecided;
+        return Verdict::Inconclusive;
     };
     let wrong = ballots
         .iter()
@@ -145,8 +144,8 @@ mod tests {
     use muster_cluster::tree;
 
     fn shards_by_rank(num_shards: u32, size: u32) -> Vec<Vec<IndexRange>> {
-        let runs = tree::split_evenly(num_shards, size).expect("no more ranks than shards");
-        runs.into_iter().map(|run| vec![run]).collect()
+        let ranges = tree::split_evenly(num_shards, size).expect("no more ranks than shards");
+        ranges.into_iter().map(|range| vec![range]).collect()
     }
 
     #[test]
@@ -166,8 +165,8 @@ mod tests {
                 let shard = audited_shard(3, step, Some(1), 8).expect("each step is audited");
                 let audit = Audit::new(3, step, shard, &shards_by_rank)
                     .expect("a rank contributes the shard");
-                let run = shards_by_rank[audit.contributor as usize][0];
-                assert!(run.shards().any(|other| other == shard));
+                let range = shards_by_rank[audit.contributor as usize][0];
+                assert!(range.shards().any(|other| other == shard));
                 assert!(audit.auditor < size);
                 assert_eq!(audit.auditor == audit.contributor, size == 1, "{audit:?}");
                 *pairs.entry((shard, audit.auditor)).or_insert(0u32) += 1;
@@ -187,10 +186,10 @@ mod tests {
         let num_same = picks(1).zip(picks(2)).filter(|(a, b)| a == b).count();
         assert!(num_same < 10, "{num_same} of 50");
         // Ranks contribute non-contiguous shards, as in the first step after a recovery.
-        let runs =
+        let ranges =
             |list: &[(u32, u32)]| list.iter().map(|(a, b)| IndexRange::new(*a, *b)).collect();
         let shards_by_rank: Vec<Vec<IndexRange>> =
-            vec![runs(&[(0, 2), (5, 6)]), runs(&[(2, 5), (6, 8)])];
+            vec![ranges(&[(0, 2), (5, 6)]), ranges(&[(2, 5), (6, 8)])];
         let audit = Audit::new(1, 4, 5, &shards_by_rank).expect("rank 0 contributes the shard");
         assert_eq!((audit.contributor, audit.auditor), (0, 1));
         assert_eq!(Audit::new(1, 4, 8, &shards_by_rank), None);
@@ -198,7 +197,7 @@ mod tests {
         assert_eq!(audited_shard(1, u64::MAX, Some(1), 8), None);
     }
 
-    /// Judges votes written as text: `0a 1b 2a` means that ranks 0 and 2 got the same result.
+    /// Tallies votes written as text: `0a 1b 2a` means that ranks 0 and 2 got the same result.
     fn verdict(votes: &str) -> Verdict {
         let vote = |text: &str| {
             let (rank, hash) = text.split_at(1);
@@ -225,17 +224,17 @@ mod tests {
             // With two ranks, a rank is known to be wrong only if it contradicts itself.
             ("0b 1a  0a 1a", wrong(&[0])),
             ("0c 1a  0b 1a", wrong(&[0])),
-            ("0b 1a  0b 1a", Verdict::Undecided),
-            ("0a 1b  0b 1a", Verdict::Undecided),
+            ("0b 1a  0b 1a", Verdict::Inconclusive),
+            ("0a 1b  0b 1a", Verdict::Inconclusive),
             // A single rank has no peer to compare with.
-            ("0a 0b  0a", Verdict::Undecided),
+            ("0a 0b  0a", Verdict::Inconclusive),
             // All differ: the model's results are not reproducible.
-            ("0a 1b  0a 1b 2c", Verdict::Undecided),
-            ("0a 1b  0c 1d 2e", Verdict::Undecided),
-            ("0a 1a  2b 3b", Verdict::Undecided),
+            ("0a 1b  0a 1b 2c", Verdict::Inconclusive),
+            ("0a 1b  0c 1d 2e", Verdict::Inconclusive),
+            ("0a 1a  2b 3b", Verdict::Inconclusive),
         ] {
             assert_eq!(verdict(votes), expected, "{votes}");
         }
-        assert_eq!(tally_votes(&[]), Verdict::Undecided);
+        assert_eq!(tally_votes(&[]), Verdict::Inconclusive);
     }
 }

@@ -19,7 +19,7 @@ use crate::error::{RankError, fatal};
 use crate::machine::RankMachine;
 use crate::process::task::{CheckpointWrite, Purpose};
 use crate::process::{LifecyclePoint, Process, Task, wait_for};
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
 /// The initial and maximum delay before the final checkpoint is retried. The delay doubles after
 /// each attempt.
@@ -65,7 +65,7 @@ enum FinalWriteOutcome {
     Abandoned(String),
 }
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Starts writing `files` in the background. The snapshot is taken only after the previous one
     /// has been written, because holding two would waste memory.
     ///
@@ -90,7 +90,8 @@ impl<P: Process> Work<P> {
     }
 
     /// Writes a whole checkpoint if `error` is a failure of the user's program that ends the job,
-    /// so that the next run repeats no step. This is attempted only once: the error matters more.
+    /// so that the next run repeats no step. The write is attempted only once, so that reporting
+    /// the error is not delayed.
     pub(crate) async fn save_before_failing(&self, error: &RankError) {
         let ends_job = matches!(
             error,

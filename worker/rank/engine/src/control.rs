@@ -3,8 +3,7 @@
 //!
 //! A world is the job's current process group. Each new world has a higher generation number.
 //!
-//! A generation is the number of a world. A job's history is an id that increases at each rollback
-//! or resubmission.
+//! The history id increases each time a job is rolled back or resubmitted.
 
 mod activity;
 mod handoff;
@@ -33,7 +32,7 @@ use mailbox::Mailbox;
 pub use mailbox::{Event, ReceivedPart, StandbyMessage};
 pub use program_event::ProgramEvent;
 
-/// The maximum number of unacknowledged records. A rank that reaches it blocks.
+/// The maximum number of unacknowledged step records (metrics). A rank that reaches it blocks.
 const MAX_UNACKED: usize = 65_536;
 
 /// The state shared by a rank's tasks. `L` is the type of a world's connections.
@@ -67,7 +66,7 @@ pub struct Control<L> {
     /// The time at which this process was asked to exit. The exit waits until no step would be
     /// lost.
     leave_requested_at: Option<Duration>,
-    is_dismissed: bool,
+    is_exit_ordered: bool,
     /// Whether a snapshot is being written.
     is_writing: bool,
     rank_error: Option<RankError>,
@@ -100,8 +99,8 @@ pub struct Effects {
 /// The way in which a process exits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProcessExit {
-    /// The coordinator dismissed the process because its work is done.
-    Dismissed,
+    /// The coordinator ordered the process to exit because its work is done.
+    Completed,
     /// The process has no world or worker left to serve.
     Orphaned,
     /// The process failed. Its worker reports the exit status and the last log line.
@@ -111,7 +110,7 @@ pub enum ProcessExit {
         /// The exit code.
         exit_code: u8,
     },
-    /// The process has reported its failure and is waiting to be dismissed.
+    /// The process has reported its failure and is waiting for the order to exit.
     Reported,
 }
 
@@ -134,7 +133,7 @@ impl<L> Control<L> {
             stop: None,
             is_program_running: false,
             leave_requested_at: None,
-            is_dismissed: false,
+            is_exit_ordered: false,
             is_writing: false,
             rank_error: None,
             device_link_failure: None,
@@ -179,7 +178,7 @@ impl<L> Control<L> {
     /// Returns the effects of all changes since the last call. Revokes the world's connections if
     /// the world is closed.
     pub fn take_effects(&mut self) -> Effects {
-        // Reporting the close would start the next world or end the job, under a running program.
+        // Reporting the close would start the next world or end the job while the program runs.
         if !self.is_program_running {
             for report in self.machine.take_reports() {
                 self.report(report);
@@ -261,7 +260,7 @@ impl<L> Control<L> {
                 self.outbox.on_committed(committed.step);
                 self.machine.on_committed(committed.step);
             }
-            Directive::Exit(_) => self.is_dismissed = true,
+            Directive::Exit(_) => self.is_exit_ordered = true,
             Directive::Close(close) => {
                 let cause = Cause {
                     reason: close.reason,
@@ -311,7 +310,7 @@ impl<L> Control<L> {
 
     /// Handles a failed exchange and returns the resulting error. In most cases this closes the
     /// world and reports the unresponsive ranks as lost.
-    pub fn closed_by(&mut self, generation: u64, error: &Error) -> RankError {
+    pub fn on_collective_error(&mut self, generation: u64, error: &Error) -> RankError {
         if let Error::Stuck { .. } = error {
             return RankError::Fault(error.to_string());
         }
@@ -358,12 +357,12 @@ impl<L> Control<L> {
         self.pause_reason.clone()
     }
 
-    /// Returns the next assignment, `Some(None)` if the process is dismissed, or `None` if neither
-    /// has arrived.
+    /// Returns the next assignment, `Some(None)` if the process was ordered to exit, or `None` if
+    /// neither has arrived.
     pub fn next_world(&mut self) -> Option<Option<v1::Assignment>> {
         match self.assignment.take() {
             Some(assignment) => Some(Some(assignment)),
-            None => self.is_dismissed.then_some(None),
+            None => self.is_exit_ordered.then_some(None),
         }
     }
 
@@ -417,7 +416,7 @@ impl<L> Control<L> {
     /// one is needed.
     pub fn resolve_exit(&mut self, result: Result<(), RankError>) -> ProcessExit {
         let report = match result {
-            Ok(()) => return ProcessExit::Dismissed,
+            Ok(()) => return ProcessExit::Completed,
             Err(RankError::Closed) => return ProcessExit::Orphaned,
             Err(RankError::Fault(message)) => {
                 let exit_code = 1;
@@ -450,7 +449,7 @@ impl<L> Control<L> {
                 })
             }
             Err(RankError::Failed(message)) => return self.fail_job(message, Vec::new(), 0),
-            Err(RankError::Undecided { message, ranks }) => {
+            Err(RankError::Inconclusive { message, ranks }) => {
                 return self.fail_job(message, ranks, 0);
             }
         };
@@ -468,9 +467,9 @@ impl<L> Control<L> {
         ProcessExit::Reported
     }
 
-    /// Whether the coordinator has dismissed this process.
+    /// Whether the coordinator has ordered this process to exit.
     #[must_use]
-    pub fn is_dismissed(&self) -> bool {
-        self.is_dismissed
+    pub fn is_exit_ordered(&self) -> bool {
+        self.is_exit_ordered
     }
 }

@@ -35,7 +35,7 @@ pub enum RankError {
     },
     /// The job cannot continue because ranks computed different results and the correct one cannot
     /// be determined.
-    Undecided {
+    Inconclusive {
         /// A description of the mismatch.
         message: String,
         /// The ranks whose results differ.

@@ -9,8 +9,6 @@
 //!
 //! Ranks never wait for a follower. A follower with too many queued steps is dropped and starts
 //! over.
-//!
-//! A standby is a process that is waiting to join a job's ranks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -84,7 +82,7 @@ pub struct Feed<S, T> {
     /// The number of steps that this rank has applied, or `None` while it has no state.
     num_applied: Option<u64>,
     /// The last step, kept for followers that are one step behind.
-    last: Option<(u64, T)>,
+    last_step: Option<(u64, T)>,
     /// The maximum number of queued steps per follower.
     max_queued: usize,
     /// The followers, keyed by connection.
@@ -139,7 +137,7 @@ impl<S, T: Clone> Feed<S, T> {
     pub fn new(max_queued: usize) -> Self {
         Self {
             num_applied: None,
-            last: None,
+            last_step: None,
             max_queued,
             followers: BTreeMap::new(),
         }
@@ -180,9 +178,9 @@ impl<S, T: Clone> Feed<S, T> {
             return follower.refuse(request);
         };
         if follower.steps.is_empty()
-            && let Some(last) = self.last.clone().filter(|(step, _)| *step == from)
+            && let Some(last_step) = self.last_step.clone().filter(|(step, _)| *step == from)
         {
-            follower.steps.push_back(last);
+            follower.steps.push_back(last_step);
         }
         let next = follower
             .steps
@@ -242,7 +240,7 @@ impl<S, T: Clone> Feed<S, T> {
     /// Records that this rank's state was replaced by one at `step`.
     pub fn reset_to(&mut self, step: u64) {
         self.num_applied = Some(step);
-        self.last = None;
+        self.last_step = None;
         for follower in self.followers.values_mut() {
             if let Some(from) = follower.retain_from {
                 follower.refuse(FeedRequest::Steps { from });
@@ -250,9 +248,9 @@ impl<S, T: Clone> Feed<S, T> {
         }
     }
 
-    /// Drops the last step if there are no followers, and returns whether that is the case.
+    /// Drops the stored last step if there are no followers. Returns `true` if there are none.
     pub(crate) fn forget_last_if_unfollowed(&mut self) -> bool {
-        self.last.take_if(|_| self.followers.is_empty());
+        self.last_step.take_if(|_| self.followers.is_empty());
         self.followers.is_empty()
     }
 
@@ -260,7 +258,7 @@ impl<S, T: Clone> Feed<S, T> {
     /// many queued steps, and returns their connections for the caller to close.
     pub fn push_step(&mut self, step: u64, data: &T) -> Vec<u64> {
         self.num_applied = Some(step + 1);
-        self.last = Some((step, data.clone()));
+        self.last_step = Some((step, data.clone()));
         let mut slow_followers = Vec::new();
         for (connection, follower) in &mut self.followers {
             if follower.retain_from.is_none_or(|from| from > step) {

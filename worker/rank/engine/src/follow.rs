@@ -1,7 +1,7 @@
 //! The follower task, which keeps a standby process up to date by replicating the training state
 //! and steps of the running ranks. It carries out the decisions of [`crate::follower`].
 //!
-//! A standby is a process that is waiting to join a job's ranks.
+//! A standby is a process that is waiting to join the job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use crate::error::{RankError, fatal, rank_error};
 use crate::follower::{Follower, Input, Output};
 use crate::machine::RankMachine;
 use crate::process::{ExpectedLengths, LifecyclePoint, Process, wait_for};
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 use crate::world::StepTimes;
 
 /// The follower task's state machine and the data that it has received.
 struct FollowerTask<'a, P: Process> {
-    work: &'a mut Work<P>,
+    training: &'a mut TrainingLoop<P>,
     machine: Follower,
     addresses: BTreeMap<ProcessId, String>,
     connections: BTreeSet<ProcessId>,
@@ -31,14 +31,14 @@ struct FollowerTask<'a, P: Process> {
 }
 
 /// Follows the job until this process is assigned to a world (process group). Returns `None` if the
-/// process is dismissed.
+/// process is ordered to exit.
 pub(crate) async fn follow<P: Process>(
-    work: &mut Work<P>,
+    training: &mut TrainingLoop<P>,
     process_id: ProcessId,
 ) -> Result<Option<v1::Assignment>, RankError> {
-    let process = work.process.clone();
+    let process = training.process.clone();
     let mut following = FollowerTask {
-        work,
+        training,
         machine: Follower::new(process_id),
         addresses: BTreeMap::new(),
         connections: BTreeSet::new(),
@@ -61,13 +61,13 @@ pub(crate) async fn follow<P: Process>(
 impl<P: Process> FollowerTask<'_, P> {
     async fn run_until_assigned(&mut self) -> Result<Option<v1::Assignment>, RankError> {
         loop {
-            match wait_for(&self.work.process, |control| {
+            match wait_for(&self.training.process, |control| {
                 control.next_standby_message().map(Ok)
             })
             .await?
             {
                 StandbyMessage::World(assignment) => return Ok(Some(assignment)),
-                StandbyMessage::Dismissed => return Ok(None),
+                StandbyMessage::ExitOrdered => return Ok(None),
                 StandbyMessage::Follow(follow) => self.set_peers(follow).await?,
                 StandbyMessage::Event(event) => self.handle_event(event).await?,
             }
@@ -133,9 +133,9 @@ impl<P: Process> FollowerTask<'_, P> {
                     bytes,
                 }
             }
-            Event::Step { from, last } => {
-                let number = last.step;
-                step = Some(last);
+            Event::Step { from, applied_step } => {
+                let number = applied_step.step;
+                step = Some(applied_step);
                 Input::Step { from, step: number }
             }
             Event::CaughtUp { from, step } => Input::CaughtUp { from, step },
@@ -157,11 +157,11 @@ impl<P: Process> FollowerTask<'_, P> {
                 Output::Connect(process) => self.connect(process)?,
                 Output::Disconnect(process) => {
                     if self.connections.remove(&process) {
-                        self.work.process.unfollow_peer(process);
+                        self.training.process.unfollow_peer(process);
                     }
                 }
                 Output::Request(process, request) => {
-                    self.work.process.send_request(process, request);
+                    self.training.process.send_request(process, request);
                 }
                 Output::AdoptState(senders, attempt) => {
                     if !self.adopt_state(&senders, attempt).await? {
@@ -172,13 +172,15 @@ impl<P: Process> FollowerTask<'_, P> {
                     }
                 }
                 Output::Apply => {
-                    if let Some(last) = step.take() {
-                        self.apply(last).await?;
+                    if let Some(applied_step) = step.take() {
+                        self.apply(applied_step).await?;
                     }
                 }
                 Output::Report(following) => {
                     let report = Report::Following(following);
-                    self.work.process.update(|control| control.report(report));
+                    self.training
+                        .process
+                        .update(|control| control.report(report));
                 }
             }
         }
@@ -190,10 +192,12 @@ impl<P: Process> FollowerTask<'_, P> {
             return Ok(());
         };
         let lengths = ExpectedLengths {
-            num_elements: self.work.trainer.num_elements(),
-            num_state_values: self.work.trainer.num_state_values(),
+            num_elements: self.training.trainer.num_elements(),
+            num_state_values: self.training.trainer.num_state_values(),
         };
-        self.work.process.follow_peer(process, address, lengths)?;
+        self.training
+            .process
+            .follow_peer(process, address, lengths)?;
         self.connections.insert(process);
         Ok(())
     }
@@ -236,13 +240,14 @@ impl<P: Process> FollowerTask<'_, P> {
             return Ok(false);
         }
         self.begin_change(LifecyclePoint::AdoptState).await?;
-        let work = &mut *self.work;
-        work.trainer
+        let training = &mut *self.training;
+        training
+            .trainer
             .load_state(progress, &parts)
             .map_err(|error| fatal(&error))?;
-        work.last = None;
-        work.process.feed(|feed| feed.reset_to(progress.step.0));
-        work.machine(|machine| {
+        training.last_step = None;
+        training.process.feed(|feed| feed.reset_to(progress.step.0));
+        training.machine(|machine| {
             machine.inherit_records(records);
             machine.on_acked(acked);
             machine.on_state_received(progress.step.0);
@@ -257,38 +262,42 @@ impl<P: Process> FollowerTask<'_, P> {
     /// Starts a change to this process's state, unless that state has already been reported to the
     /// coordinator.
     async fn begin_change(&self, point: LifecyclePoint) -> Result<(), RankError> {
-        if !self.work.machine(RankMachine::begin_follow) {
+        if !self.training.machine(RankMachine::begin_follow) {
             return Err(RankError::Closed);
         }
-        self.work.process.reach(point).await;
+        self.training.process.reach(point).await;
         Ok(())
     }
 
-    async fn apply(&mut self, last: AppliedStep) -> Result<(), RankError> {
+    async fn apply(&mut self, applied_step: AppliedStep) -> Result<(), RankError> {
         self.begin_change(LifecyclePoint::Follow).await?;
-        let work = &mut *self.work;
-        last.context.apply_evaluation(&mut *work.trainer)?;
-        let report = work.trainer.apply(last.vector.view(), &last.metadata);
+        let training = &mut *self.training;
+        applied_step
+            .context
+            .apply_evaluation(&mut *training.trainer)?;
+        let report = training
+            .trainer
+            .apply(applied_step.vector.view(), &applied_step.metadata);
         let report = report.map_err(|error| rank_error(&error))?;
         let StepContext {
             generation,
             acked,
             evaluation,
-        } = last.context.clone();
-        let key = work
+        } = applied_step.context.clone();
+        let key = training
             .process
             .update(|control| control.key_with_generation(generation));
-        let times = StepTimes::empty(work.process.now());
-        let record = work.build_step_record(report, &times, key);
-        let last = Arc::new(last);
-        work.feed_step(&last);
-        work.last = Some(last);
-        work.machine(|machine| {
+        let times = StepTimes::empty(training.process.now());
+        let record = training.build_step_record(report, &times, key);
+        let applied_step = Arc::new(applied_step);
+        training.feed_step(&applied_step);
+        training.last_step = Some(applied_step);
+        training.machine(|machine| {
             machine.inherit_records(evaluation.into_iter().chain([record]).collect());
             machine.on_acked(acked);
             machine.finish_follow();
         });
-        self.work.process.reach(LifecyclePoint::Followed).await;
+        self.training.process.reach(LifecyclePoint::Followed).await;
         Ok(())
     }
 }

@@ -11,8 +11,6 @@
 //!
 //! The process follows one rank. If that rank is lost, it switches to another that has the next
 //! step.
-//!
-//! A standby is a process that is waiting to join a job's ranks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,10 +6,10 @@
 //! The logic is sequential async code. A [`Process`] performs everything that it awaits: a real
 //! process uses threads, sockets and files, and a simulated one uses a virtual clock.
 //!
-//! 1. [`run_lifecycle`] runs from the first assignment to dismissal. `world` runs one world,
-//!    `rendezvous` connects the ranks of a new world, `follow` runs on standby, and `checkpoints`
-//!    writes files.
-//! 2. [`Control`] is the state shared by a rank's tasks, including the coordinator's orders.
+//! 1. [`run_lifecycle`] runs from the first assignment until the process exits. `world` runs one
+//!    world, `rendezvous` connects the ranks of a new world, `follow` runs on standby, and
+//!    `checkpoints` writes files.
+//! 2. [`Control`] is the state shared by a rank's tasks, including the coordinator's directives.
 //!    [`Process`] is their interface to the environment.
 //! 3. Decisions: [`machine`] (world membership and the action at each step boundary), [`follower`]
 //!    and [`feed`], [`segments`], [`audit`], and `routes` (where the sums of pipeline stages go).
@@ -25,7 +25,7 @@
 //! - A rank removes a segment from its reports before it frees the segment.
 //! - A rank that holds a segment also holds that segment's parameters.
 //!
-//! A standby is a process that is waiting to join a job's ranks.
+//! A standby is a process that is waiting to join the job.
 
 pub mod applied_step;
 pub mod audit;
@@ -33,29 +33,29 @@ mod checkpoints;
 pub mod control;
 mod error;
 pub mod feed;
-mod feeding;
 mod follow;
 pub mod follower;
-mod held;
 mod lifecycle;
 pub mod machine;
 pub mod metadata;
 pub mod offer;
 mod outbox;
+mod partial_sums;
 pub mod process;
 mod rendezvous;
 mod restore;
 mod routes;
 pub mod segments;
+mod state_copy;
 mod suspects;
+mod training_loop;
 pub mod wire;
-mod work;
 mod world;
 
 pub use control::{Control, Effects, ProcessExit};
 pub use error::{RankError, fatal, rank_error};
 pub use feed::OutgoingPart;
-pub use held::{DeviceSummand, PartialSums, ReducedVector};
 pub use lifecycle::{Job, run_lifecycle};
+pub use partial_sums::{DeviceSummand, PartialSums, ReducedVector};
 pub use process::{Connector, Links, Process, Task};
 pub use restore::checkpoint_identity;

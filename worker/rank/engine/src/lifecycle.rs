@@ -1,9 +1,8 @@
-//! A rank's lifecycle from its first assignment to dismissal. After an optional standby phase, the
-//! rank trains in a sequence of worlds (process groups), keeping the same trainer throughout.
+//! A rank's lifecycle from its first assignment until it exits. After an optional standby phase,
+//! the rank trains in a sequence of worlds (process groups), keeping the same trainer throughout.
 //!
 //! A segment is one of 32 fixed slices of the training state. A standby is a process that is
-//! waiting to join a job's ranks. A job's history is an id that increases at each rollback or
-//! resubmission.
+//! waiting to join the job. The history id increases each time a job is rolled back or resubmitted.
 
 use std::sync::Arc;
 
@@ -20,12 +19,12 @@ use v1::rank_report::Report;
 use crate::control::IdleAction;
 use crate::error::RankError;
 use crate::follow::follow;
-use crate::held::PartialSums;
 use crate::machine::{JobSettings, RankMachine};
+use crate::partial_sums::PartialSums;
 use crate::process::task::{Destination, Purpose};
 use crate::process::{LifecyclePoint, Process, Task, wait_for};
 use crate::restore::restore;
-use crate::work::{Measurements, TimeSpent, Work};
+use crate::training_loop::{Measurements, TimeSpent, TrainingLoop};
 
 /// The job that a rank runs.
 #[derive(Debug)]
@@ -38,34 +37,34 @@ pub struct Job {
     pub trainer: Box<dyn Training>,
 }
 
-/// Runs a rank from its first assignment to dismissal. `ready` holds the addresses that other
-/// processes need.
+/// Runs a rank from its first assignment until the coordinator orders it to exit. `ready` holds the
+/// addresses that other processes need.
 ///
 /// # Errors
-/// Returns an error if the rank's work ends before it is dismissed.
+/// Returns an error if the rank's work ends before that order.
 pub async fn run_lifecycle<P: Process>(
     process: P,
     job: Job,
     assignment: &v1::Assignment,
     ready: v1::Ready,
 ) -> Result<(), RankError> {
-    let mut work = prepare(process, job, assignment).await?;
-    let process = work.process.clone();
+    let mut training = prepare(process, job, assignment).await?;
+    let process = training.process.clone();
     process.reach(LifecyclePoint::Ready).await;
     process.update(|control| control.report(Report::Ready(ready)));
-    let should_follow = assignment.generation == 0 && work.spec.standbys_follow();
+    let should_follow = assignment.generation == 0 && training.spec.standbys_follow();
     let mut next = if should_follow {
-        follow(&mut work, ProcessId(assignment.process)).await?
+        follow(&mut training, ProcessId(assignment.process)).await?
     } else {
         wait_for(&process, |control| control.next_world().map(Ok)).await?
     };
     while let Some(assignment) = next {
-        match work.run(&assignment).await {
+        match training.run(&assignment).await {
             Ok(()) => {}
             Err(RankError::Closed) => process.reach(LifecyclePoint::Closed).await,
             Err(rank_error) => return Err(rank_error),
         }
-        next = wait_for_next_world(&work).await?;
+        next = wait_for_next_world(&training).await?;
     }
     Ok(())
 }
@@ -84,38 +83,38 @@ async fn prepare<P: Process>(
     process: P,
     job: Job,
     assignment: &v1::Assignment,
-) -> Result<Work<P>, RankError> {
+) -> Result<TrainingLoop<P>, RankError> {
     let Job {
         spec,
         train,
         mut trainer,
     } = job;
-    let is_sharded = spec.workers.redundancy.is_sharded();
+    let is_optimizer_sharded = spec.workers.redundancy.is_sharded();
     let is_partitioned = spec.workers.partition.is_partitioned();
     let files = if is_partitioned {
         FileKind::all_partitioned()
     } else {
-        FileKind::all(is_sharded)
+        FileKind::all(is_optimizer_sharded)
     };
     let has_state = restore(&process, assignment, &spec.workers, &mut *trainer).await?;
-    let rules = JobSettings {
+    let settings = JobSettings {
         total_steps: trainer.total_steps(),
         checkpoint_every: spec.checkpoint.every_steps,
         checkpoint_keep: spec.checkpoint.keep,
         evaluate_every: train.evaluate_every_steps,
         num_files: u32::try_from(files.len()).unwrap_or(u32::MAX),
-        is_sharded,
+        is_optimizer_sharded,
         is_partitioned,
     };
     let state = has_state.then(|| trainer.step().0);
-    let held_segments = if is_sharded {
+    let held_segments = if is_optimizer_sharded {
         segments::to_ranges(trainer.held_segments())
     } else {
         Vec::new()
     };
     process.update(|control| {
         let machine = control.machine();
-        machine.on_prepared(rules, state);
+        machine.on_prepared(settings, state);
         if trainer.tracks_best() {
             machine.repeat_evaluation();
         }
@@ -134,28 +133,28 @@ async fn prepare<P: Process>(
             identity: trainer.identity().to_owned(),
             history: History(assignment.history),
         },
-        num_files: rules.num_files,
+        num_files: settings.num_files,
     });
     let pool = Pool::default();
     let (num_elements, on_device) = (trainer.num_elements(), trainer.is_on_device());
-    Ok(Work {
-        held: PartialSums::new(spec.num_shards, num_elements, pool.clone(), on_device),
+    Ok(TrainingLoop {
+        partial_sums: PartialSums::new(spec.num_shards, num_elements, pool.clone(), on_device),
         pool,
-        borrowed: None,
+        in_place_gradient: None,
         metadata: Vec::new(),
-        audited: None,
+        audit_hash: None,
         sums: None,
         measurements: Measurements::default(),
-        last: None,
+        last_step: None,
         leave_announced_step: None,
         evaluation: None,
-        since: process.now(),
+        step_started_at: process.now(),
         time_spent: TimeSpent::default(),
         process,
         spec,
         train,
         trainer,
-        rules,
+        settings,
         checkpoints,
     })
 }
@@ -167,24 +166,29 @@ fn has_foreign_checkpoint(assignment: &v1::Assignment) -> bool {
     source.is_some_and(|source| source.history == 0)
 }
 
-/// Waits for the next world, or returns `None` on dismissal. If the process is asked to exit in the
-/// meantime and may hold the only copy of the state, it writes a checkpoint.
+/// Waits for the next world, or returns `None` if the coordinator orders an exit. If the worker
+/// shuts down in the meantime and this process may hold the only copy of the state, it writes a
+/// checkpoint.
 async fn wait_for_next_world<P: Process>(
-    work: &Work<P>,
+    training: &TrainingLoop<P>,
 ) -> Result<Option<v1::Assignment>, RankError> {
     loop {
-        match wait_for(&work.process, |control| control.next_idle_action().map(Ok)).await? {
+        match wait_for(&training.process, |control| {
+            control.next_idle_action().map(Ok)
+        })
+        .await?
+        {
             IdleAction::Enter(assignment) => return Ok(Some(assignment)),
-            IdleAction::Dismissed => return Ok(None),
+            IdleAction::ExitOrdered => return Ok(None),
             IdleAction::Save => {
                 tracing::info!(
-                    step = work.trainer.step().0,
+                    step = training.trainer.step().0,
                     "saving the state before exiting"
                 );
-                work.machine(RankMachine::begin_save);
-                let snapshot = || work.trainer.snapshot();
+                training.machine(RankMachine::begin_save);
+                let snapshot = || training.trainer.snapshot();
                 let files = FileKind::all(false);
-                match work.write(snapshot, files, Purpose::BeforeExit).await {
+                match training.write(snapshot, files, Purpose::BeforeExit).await {
                     // This error belongs to an earlier attempt that has only just failed, so try
                     // again.
                     Err(RankError::Closed) => {}

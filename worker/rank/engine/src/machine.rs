@@ -20,8 +20,8 @@
 //! After closing a generation, a rank applies nothing from it, even if an operation completes. The
 //! holdings that it reported therefore stay valid until it enters a newer generation.
 //!
-//! A shard is one micro-batch of a training step. A standby is a process that is waiting to join a
-//! job's ranks.
+//! A shard is a fixed slice of the global batch. A standby is a process that is waiting to join the
+//! job.
 
 mod closing;
 mod holdings;
@@ -89,7 +89,7 @@ enum Phase {
 /// The state machine of one rank.
 #[derive(Debug)]
 pub struct RankMachine {
-    rules: JobSettings,
+    settings: JobSettings,
     plan: RankPlan,
     phase: Phase,
     holdings: Holdings,
@@ -124,13 +124,13 @@ impl RankMachine {
     #[must_use]
     pub fn new(generation: u64) -> Self {
         Self {
-            rules: JobSettings {
+            settings: JobSettings {
                 total_steps: 0,
                 checkpoint_every: 1,
                 checkpoint_keep: 1,
                 evaluate_every: None,
                 num_files: 0,
-                is_sharded: false,
+                is_optimizer_sharded: false,
                 is_partitioned: false,
             },
             plan: RankPlan::default(),
@@ -154,8 +154,8 @@ impl RankMachine {
 
     /// Records that the process has loaded its job. `state` is the step of the restored checkpoint,
     /// 0 for initial values, or `None` if the process has no state.
-    pub fn on_prepared(&mut self, rules: JobSettings, state: Option<u64>) {
-        self.rules = rules;
+    pub fn on_prepared(&mut self, settings: JobSettings, state: Option<u64>) {
+        self.settings = settings;
         if let Some(step) = state {
             self.restored_step = Some(step);
             self.snapshots.on_restored(step);
@@ -180,7 +180,7 @@ impl RankMachine {
     /// [`Self::begin_apply`] or [`Self::begin_follow`], it is reported with the new state.
     pub fn on_state_received(&mut self, step: u64) {
         self.holdings.reset(step);
-        self.holdings.lacks_parameters = self.rules.needs_gather();
+        self.holdings.lacks_parameters = self.settings.needs_gather();
         self.resolve_deferred_close();
     }
 
@@ -272,12 +272,12 @@ impl RankMachine {
         if !is_newer {
             return false;
         }
-        let was_first = self.plan.rank == 0 && self.plan.size > 0;
-        if plan.rank == 0 && !was_first {
+        let was_rank_zero = self.plan.rank == 0 && self.plan.size > 0;
+        if plan.rank == 0 && !was_rank_zero {
             // The previous rank 0 may have failed before sending some records.
             self.records.mark_all_unsent();
         }
-        self.snapshots.enter(&plan, &self.rules);
+        self.snapshots.enter(&plan, &self.settings);
         if let Some(evaluated) = plan.recovery_evaluated {
             self.restored_step = None;
             self.holdings.is_evaluated = evaluated;
@@ -325,18 +325,19 @@ impl RankMachine {
     #[must_use]
     pub fn next(&self) -> NextAction {
         let step = self.step();
-        let is_last = step >= self.rules.total_steps;
+        let is_last = step >= self.settings.total_steps;
         let is_due = |every: u64| step > 0 && step.is_multiple_of(every.max(1));
         let wants_evaluation = is_last
             || self.requested_evaluation == Some(step)
-            || (self.restored_step != Some(step) && self.rules.evaluate_every.is_some_and(is_due));
+            || (self.restored_step != Some(step)
+                && self.settings.evaluate_every.is_some_and(is_due));
         if wants_evaluation && !self.holdings.is_evaluated {
             return NextAction::Evaluate;
         }
         let is_ending =
             is_last || self.is_stopping || self.leave_outcome == LeaveOutcome::Suspended;
-        if self.snapshots.is_due(step, is_ending, &self.rules) {
-            return match self.snapshots.is_full(&self.rules) && !is_ending {
+        if self.snapshots.is_due(step, is_ending, &self.settings) {
+            return match self.snapshots.is_full(&self.settings) && !is_ending {
                 true => NextAction::SkipCheckpoint,
                 false => NextAction::Checkpoint { is_last: is_ending },
             };
@@ -387,7 +388,7 @@ impl RankMachine {
     /// Records that the step was applied. `stop` is true if any rank requested a stop after this
     /// step. `pause` holds the reason if any rank requested that the world close after this step.
     pub fn finish_apply(&mut self, stop: bool, pause: Option<String>) {
-        self.holdings.advance(self.rules.needs_gather());
+        self.holdings.advance(self.settings.needs_gather());
         self.is_stopping |= stop;
         if let (Phase::Applying { close }, Some(reason)) = (&mut self.phase, pause) {
             close.get_or_insert(Cause {
@@ -412,7 +413,7 @@ impl RankMachine {
 
     /// Records that early stopping ended training at this step. This also applies to later worlds.
     pub fn stop_early(&mut self) {
-        self.rules.total_steps = self.step();
+        self.settings.total_steps = self.step();
     }
 
     /// Returns the mean metrics of the last evaluation.

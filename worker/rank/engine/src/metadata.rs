@@ -11,8 +11,6 @@
 //! ticket  = process: u64, attempt: u64, part: u8, parts: u8
 //! ```
 //! All numbers are little-endian.
-//!
-//! A contribution is the gradient and metrics computed from one micro-batch.
 
 use crate::audit::Hash;
 use crate::feed::Ticket;
@@ -29,15 +27,16 @@ pub(crate) struct StepMetadata {
     pub(crate) pause: Option<String>,
     /// The number of ranks that were asked to exit; 0 or 1 in a single rank's metadata.
     pub(crate) num_leaving: u32,
-    /// The newest record that is known to be durable.
+    /// The newest metrics record known to be durable: its step, and whether it is an evaluation.
     pub(crate) acked: (u64, bool),
     /// The timings of each rank; one entry in a single rank's metadata.
     pub(crate) rank_timings: Vec<RankTimings>,
-    /// The hashes of the audited shard from the contributing rank and the auditing rank.
+    /// The two hashes of the audited shard (one that is computed twice to detect faulty hardware),
+    /// from the contributing rank and the auditing rank.
     pub(crate) audit: [Option<Hash>; 2],
     /// The requests of standby processes for parts of the training state.
     pub(crate) tickets: Vec<Ticket>,
-    /// The metadata of the shards (micro-batches) that the rank contributes.
+    /// The metadata of the shards (fixed slices of the global batch) that the rank contributes.
     pub(crate) shards: Vec<ShardMetadata>,
 }
 

@@ -1,7 +1,7 @@
 //! The reports that a rank has sent and must resend if its worker daemon restarts. A worker keeps a
 //! similar outbox for a new coordinator.
 //!
-//! A job's history is an id that increases at each rollback or resubmission.
+//! The history id increases each time a job is rolled back or resubmitted.
 
 use muster_proto::v1;
 use muster_worker_core::outbox::ReportOutbox;

@@ -2,8 +2,8 @@
 //! Every operation that takes time is a future. In a real process, these futures block the thread
 //! and complete on the first poll. In a simulation, they complete according to the virtual clock.
 //!
-//! A shard is one micro-batch of a training step. A standby is a process that is waiting to join a
-//! job's ranks. A contribution is the gradient and metrics computed from one micro-batch.
+//! A shard is a fixed slice of the global batch. A standby is a process that is waiting to join the
+//! job.
 
 pub(crate) mod task;
 
@@ -26,8 +26,8 @@ use crate::applied_step::AppliedStep;
 use crate::control::Control;
 use crate::error::RankError;
 use crate::feed::{Feed, FeedRequest, OutgoingPart};
-use crate::held::{PartialSums, ReducedVector};
 use crate::offer::Resources;
+use crate::partial_sums::{PartialSums, ReducedVector};
 use crate::segments::Action;
 
 pub use crate::control::Revoker;
@@ -138,8 +138,9 @@ pub trait Process: Clone {
     /// Receives the record of each step that this rank helped to compute.
     fn on_step_computed(&self, _record: &v1::StepRecord) {}
 
-    /// Exits the process immediately, once nothing more is needed from it. Peers get no goodbye
-    /// message, because an abruptly closed connection is their proof that the process is gone.
+    /// Exits the process immediately, once nothing more is needed from it. No disconnect message is
+    /// sent, because peers rely on an abruptly closed connection to know that the process has
+    /// exited.
     fn exit(&self) -> impl Future<Output = Infallible>;
 
     /// A hook for fault injection, used only by tests to check that faults are detected.
@@ -201,12 +202,12 @@ pub trait Links: fmt::Debug {
     fn begin_overlap(&mut self, _sum: StepSum<'_>, _last: ShardId) {}
 
     /// Supplies a finished part of the last shard's gradient, starting at element `offset`.
-    fn supply_overlap(&mut self, _held: &PartialSums, _offset: usize, _values: &[f32]) {}
+    fn supply_overlap(&mut self, _partial_sums: &PartialSums, _offset: usize, _values: &[f32]) {}
 
     /// Returns the rank that the last reduction waited for longest, and the duration of that wait.
     fn straggler(&mut self) -> Option<(RankId, Duration)>;
 
-    /// Sends the peers a goodbye message without waiting for it to be delivered.
+    /// Sends the peers a disconnect message without waiting for it to be delivered.
     fn close_in_background(self);
 }
 
@@ -223,9 +224,9 @@ pub struct StepSum<'a> {
     /// The shard ranges whose partial sums each rank contributes, indexed by rank.
     pub holdings: Vec<Vec<IndexRange>>,
     /// The sums that this rank contributes.
-    pub held: &'a PartialSums,
-    /// One more shard that this rank contributes, which is in the trainer's memory.
-    pub borrowed: Option<(ShardId, SharedValues)>,
+    pub partial_sums: &'a PartialSums,
+    /// The gradient of one more shard, which is still in the trainer's memory.
+    pub in_place_gradient: Option<(ShardId, SharedValues)>,
     /// The pool that provides and recycles vectors.
     pub pool: &'a Pool,
     /// The step metadata that this rank sends to all others.

@@ -17,8 +17,6 @@
 //! - One step behind: only the first sender is asked. It replies with 1, `reduced` and `records`,
 //!   or with 0 if it does not have that step's gradient. After a 0, the rank requests the state.
 //! - Otherwise: each sender sends one part of the state.
-//!
-//! A generation is the number of a world.
 
 mod exchange;
 
@@ -33,10 +31,10 @@ use crate::control::RendezvousResult;
 use crate::error::{RankError, fatal};
 use crate::process::task::{OutgoingTransfer, Rendezvous, TransferRequest};
 use crate::process::{Connector, LifecyclePoint, Links, Process, wait_for};
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 use exchange::Exchange;
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Derives from the assignment what this rank must send and receive.
     pub(crate) fn rendezvous(
         &self,
@@ -47,16 +45,19 @@ impl<P: Process> Work<P> {
         let plan = assignment.finish.clone().map(RecoveryPlan::try_from);
         let plan = plan.transpose().map_err(|error| fatal(&error))?;
         let step = assignment.first_step;
-        let last = self.last.clone().filter(|last| last.step + 1 == step);
+        let last_step = self
+            .last_step
+            .clone()
+            .filter(|last_step| last_step.step + 1 == step);
         let (local_step, records) = self.process.update(|control| {
             let machine = control.machine();
             let records: Vec<_> = machine.unacked().cloned().collect();
             (machine.state(), records)
         });
         // If the state is sharded, its values are transferred separately.
-        let is_sharded = self.rules.is_sharded;
+        let is_optimizer_sharded = self.settings.is_optimizer_sharded;
         let request = match local_step.and_then(|local_step| step.checked_sub(local_step)) {
-            _ if is_sharded => TransferRequest::State,
+            _ if is_optimizer_sharded => TransferRequest::State,
             Some(0) => TransferRequest::Nothing,
             Some(1) => TransferRequest::Reduced,
             _ => TransferRequest::State,
@@ -64,21 +65,21 @@ impl<P: Process> Work<P> {
         let mut rendezvous = Rendezvous {
             generation: assignment.generation,
             connector,
-            direct_peers: match self.rules.is_partitioned {
+            direct_peers: match self.settings.is_partitioned {
                 // The ranks choose their parallel layout only after they have connected.
                 true => DirectPeers::All,
                 false => DirectPeers::Only(transfer_peers(plan.as_ref(), local_rank)),
             },
             outgoing: Vec::new(),
-            last,
+            last_step,
             records,
             catch_up: None,
             request,
-            num_elements: match self.rules.is_partitioned {
+            num_elements: match self.settings.is_partitioned {
                 true => 0,
                 false => self.trainer.num_elements(),
             },
-            num_state_values: if is_sharded {
+            num_state_values: if is_optimizer_sharded {
                 0
             } else {
                 self.trainer.num_state_values()
@@ -89,13 +90,13 @@ impl<P: Process> Work<P> {
             match &part.catch_up {
                 catch_up if rank == local_rank => rendezvous.catch_up = catch_up.clone(),
                 Some(CatchUp::Reduced { from }) if *from == local_rank => {
-                    let last = rendezvous.last.clone().ok_or_else(|| {
+                    let last_step = rendezvous.last_step.clone().ok_or_else(|| {
                         RankError::Failed(format!(
                             "rank {rank} needs the reduced vector of the step before step \
                              {step}, but this rank does not have it"
                         ))
                     })?;
-                    let transfer = OutgoingTransfer::Reduced(last);
+                    let transfer = OutgoingTransfer::Reduced(last_step);
                     rendezvous.outgoing.push((rank, transfer));
                 }
                 Some(CatchUp::State { from }) => {
@@ -112,7 +113,7 @@ impl<P: Process> Work<P> {
     }
 }
 
-/// Returns the ranks that `plan` has `rank` send state to or receive state from.
+/// Returns the ranks that `rank` sends state to or receives state from, according to `plan`.
 fn transfer_peers(plan: Option<&RecoveryPlan>, rank: RankId) -> BTreeSet<RankId> {
     let Some(plan) = plan else {
         return BTreeSet::new();
@@ -168,7 +169,7 @@ impl<P: Process> Rendezvous<P> {
         let exchange = Exchange {
             process,
             generation,
-            last: self.last.as_deref(),
+            last_step: self.last_step.as_deref(),
             records: &self.records,
             num_elements: self.num_elements,
             num_state_values: self.num_state_values,

@@ -2,7 +2,7 @@
 //! another rank will send the state.
 //!
 //! A segment is one of 32 fixed slices of the training state. A standby is a process that is
-//! waiting to join a job's ranks.
+//! waiting to join the job.
 
 use std::collections::BTreeMap;
 
@@ -92,16 +92,17 @@ fn check_memory<P: Process>(
     } else {
         assignment.num_ranks()
     };
-    let Some(setting) = WorldResources::uniform(size, limit, model.num_shards, workers.redundancy)
+    let Some(resources) =
+        WorldResources::uniform(size, limit, model.num_shards, workers.redundancy)
     else {
         return Ok(());
     };
     let segment_bytes =
         (1 + model.num_optimizer_vectors) * model.parameter_bytes() / u64::from(NUM_SEGMENTS);
-    if segment_bytes * u64::from(setting.ranks[0].num_segments) <= limit.host_bytes / 10 * 9 {
+    if segment_bytes * u64::from(resources.ranks[0].num_segments) <= limit.host_bytes / 10 * 9 {
         return Ok(());
     }
-    let Some(reason) = explain_memory_shortage(&model, &setting, workers) else {
+    let Some(reason) = explain_memory_shortage(&model, &resources, workers) else {
         return Ok(());
     };
     Err(match model.required_ranks(workers, |_| limit) {

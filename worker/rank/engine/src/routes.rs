@@ -11,7 +11,7 @@
 //! towards the norm. The reducer is the owner of the segment in which the block starts. A stage
 //! that computed all shards already has the total and does not receive it.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -79,7 +79,7 @@ impl Routes {
         for (rank, workload) in ranks().zip(&arrangement.workloads) {
             let subtrees = tree::subtrees(num_shards, workload.shards);
             for entry in summed_entries(model, &workload.sections) {
-                leaves[entry].extend(subtrees.iter().map(|run| (*run, rank)));
+                leaves[entry].extend(subtrees.iter().map(|range| (*range, rank)));
             }
         }
         let (mut rounds, mut loads) = (

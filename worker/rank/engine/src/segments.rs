@@ -4,7 +4,7 @@
 //! actions in order and stops at the first failure, which ends the world.
 //!
 //! ```text
-//! begin      = [release what is neither kept nor copied], the copies in the world's order,
+//! begin      = [release what is neither kept nor copied], the copies in the planned order,
 //!              [gather]
 //! after step = gather, [release what was copied and is not kept]
 //! release    = notify, then free
@@ -74,7 +74,7 @@ pub enum SegmentChange {
 }
 
 impl SegmentChange {
-    /// Applies the notice. Returns `false` if the world is closed, in which case the rank must keep
+    /// Applies the change. Returns `false` if the world is closed, in which case the rank must keep
     /// the segments that it has reported.
     #[must_use]
     pub fn update(self, machine: &mut RankMachine) -> bool {

@@ -1,5 +1,5 @@
-//! Reports the samples in shards (micro-batches) that have repeatedly crashed ranks. The report is
-//! sent before the shards are computed, since this rank may crash on them too.
+//! Reports the samples in shards (fixed slices of the global batch) that have repeatedly crashed
+//! ranks. The report is sent before the shards are computed, since this rank may crash on them too.
 
 use muster_cluster::ids::{ShardId, Step};
 use muster_proto::{convert, v1};
@@ -15,8 +15,8 @@ const MAX_SAMPLES: usize = 4;
 /// Logs the samples. Rank 0 also reports them to the coordinator.
 pub(crate) fn report<P: Process>(process: &P, trainer: &dyn Training, suspect: &v1::SuspectShards) {
     let step = suspect.step;
-    let runs = convert::ranges_from_proto(suspect.shards.clone()).unwrap_or_default();
-    let numbers = runs
+    let ranges = convert::ranges_from_proto(suspect.shards.clone()).unwrap_or_default();
+    let numbers = ranges
         .into_iter()
         .flat_map(muster_cluster::tree::IndexRange::shards);
     let shards = numbers.take(MAX_SHARDS).map(|shard| {

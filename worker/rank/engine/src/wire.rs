@@ -2,7 +2,7 @@
 //! ranks up to date (the rendezvous) and to replicate the state to standby processes. All numbers
 //! are little-endian, and each record is prefixed with its length as a u32.
 //!
-//! A standby is a process that is waiting to join a job's ranks.
+//! A standby is a process that is waiting to join the job.
 
 use muster_proto::v1;
 use muster_trainer::best::Score;
@@ -10,7 +10,7 @@ use muster_trainer::{Progress, ShardMetadata, Step};
 use prost::Message as _;
 
 use crate::applied_step::{AppliedStep, StepContext};
-use crate::held::ReducedVector;
+use crate::partial_sums::ReducedVector;
 
 /// The header that precedes the values of a state part. Its fields are encoded in this order.
 #[derive(Clone, Debug, PartialEq)]

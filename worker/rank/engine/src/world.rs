@@ -1,9 +1,9 @@
 //! A rank's main loop in one world (the job's current process group). It runs and times the steps,
 //! evaluations and checkpoints that the state machine requests. A contribution is the gradient of
-//! one shard (micro-batch).
+//! one shard (a fixed slice of the global batch).
 //!
-//! A generation is the number of a world. A segment is one of 32 fixed slices of the training
-//! state. A standby is a process that is waiting to join a job's ranks.
+//! Worlds are numbered by generation. A segment is one of 32 fixed slices of the training state. A
+//! standby is a process that is waiting to join the job.
 
 mod agreement;
 pub(crate) mod arrangement;
@@ -30,16 +30,16 @@ use crate::applied_step::{AppliedStep, StepContext};
 use crate::control::{ActivityKind, Control, Received, RendezvousEvent};
 use crate::error::{RankError, fatal, rank_error};
 use crate::feed::Feed;
-use crate::held::ReducedVector;
 use crate::machine::{LeaveOutcome, NextAction, RankMachine};
 use crate::metadata::StepMetadata;
+use crate::partial_sums::ReducedVector;
 use crate::process::{
     Connector as _, FaultSite, LifecyclePoint, Links as _, Process, StepSum, Task, wait_for,
 };
 use crate::segments::SegmentPlan;
 use crate::suspects;
-use crate::work::{TimeSpent, Work};
-use arrangement::AgreedArrangement;
+use crate::training_loop::{TimeSpent, TrainingLoop};
+use arrangement::ParallelPlan;
 use assignment::WorldPlan;
 pub(crate) use timings::StepTimes;
 
@@ -47,11 +47,11 @@ pub(crate) use timings::StepTimes;
 /// whole cluster shuts down, its machines are signalled one after another.
 const LEAVE_DELAY: Duration = Duration::from_secs(1);
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Runs a world until its work is finished or it is closed.
     pub(crate) async fn run(&mut self, assignment: &v1::Assignment) -> Result<(), RankError> {
         let mut world = self.plan_world(assignment)?;
-        self.since = self.process.now();
+        self.step_started_at = self.process.now();
         self.time_spent = TimeSpent::default();
         let connector = self.process.connector(assignment, &*self.trainer)?;
         let revoker = connector.revoker();
@@ -85,12 +85,13 @@ impl<P: Process> Work<P> {
         }
         // The next world must not wait for the disconnect message to reach every peer.
         links.close_in_background();
-        self.release_if_tight(world.agreed.as_ref());
+        self.release_if_tight(world.parallel_plan.as_ref());
         result
     }
 
-    /// Tells the coordinator if `error` ends a process that has lost its program. Otherwise the
-    /// next world would wait until the system has freed the process's memory.
+    /// Notifies the coordinator if this process is about to exit because the user's program died.
+    /// Without the notice, the next world would wait until the operating system has freed the
+    /// process's memory.
     fn announce_exit(&self, error: &RankError) {
         if let RankError::Fault(reason) = error
             && self.trainer.can_end_early()
@@ -112,8 +113,8 @@ impl<P: Process> Work<P> {
         let rendezvous = self.rendezvous(assignment, connector)?;
         let lacks_parameters = world.segments.as_ref();
         let lacks_parameters = lacks_parameters.is_some_and(SegmentPlan::needs_initial_gather)
-            || self.rules.is_partitioned;
-        // A program cannot evaluate or finish once it has begun the next step.
+            || self.settings.is_partitioned;
+        // A user's program cannot evaluate or finish once it has begun the next step.
         let is_step_next = !self.trainer.can_end_early()
             || self.trainer.requested_end().is_none()
                 && !self.trainer.is_evaluation_requested()
@@ -158,7 +159,7 @@ impl<P: Process> Work<P> {
             let actions = plan.begin(&self.local_segments());
             self.run_actions(links, actions).await?;
         }
-        world.agreed = self.arrange(links, world).await?;
+        world.parallel_plan = self.arrange(links, world).await?;
         self.agree_on_requests(links, world).await?;
         loop {
             let next = self.process.update(|control| {
@@ -167,11 +168,11 @@ impl<P: Process> Work<P> {
             });
             match next? {
                 NextAction::Step => {
-                    let is_outdated = |agreed: &AgreedArrangement| {
-                        agreed.is_temporary && self.trainer.step().0 > start_step
+                    let is_outdated = |parallel_plan: &ParallelPlan| {
+                        parallel_plan.is_temporary && self.trainer.step().0 > start_step
                     };
-                    if world.agreed.as_ref().is_some_and(is_outdated) {
-                        world.agreed = self.arrange(links, world).await?;
+                    if world.parallel_plan.as_ref().is_some_and(is_outdated) {
+                        world.parallel_plan = self.arrange(links, world).await?;
                     }
                     self.step(links, world).await?;
                     self.agree_on_requests(links, world).await?;
@@ -195,7 +196,8 @@ impl<P: Process> Work<P> {
                     return wait_for(&self.process, |control| control.poll_closed()).await;
                 }
                 NextAction::End { stopped } => {
-                    // The code after a program's loop may take any time.
+                    // The code after a user's training loop may run arbitrarily long, so it is not
+                    // a stall.
                     self.begin(ActivityKind::Idle);
                     self.trainer
                         .finish(stopped)
@@ -223,7 +225,7 @@ impl<P: Process> Work<P> {
                 }
                 self.process.reach(LifecyclePoint::AdoptState).await;
                 self.discard_contributions();
-                self.last = None;
+                self.last_step = None;
                 if world.segments.is_some() {
                     // The local optimizer state belongs to a different step, so all of it is sent
                     // again.
@@ -240,12 +242,15 @@ impl<P: Process> Work<P> {
                     machine.on_state_received(progress.step.0);
                 });
             }
-            Some(Received::Reduced { last, mut records }) => {
-                records.extend(last.context.evaluation.clone());
+            Some(Received::Reduced {
+                last_step,
+                mut records,
+            }) => {
+                records.extend(last_step.context.evaluation.clone());
                 self.machine(|machine| machine.inherit_records(records));
-                last.context.apply_evaluation(&mut *self.trainer)?;
+                last_step.context.apply_evaluation(&mut *self.trainer)?;
                 let times = StepTimes::empty(self.process.now());
-                self.apply(last, false, None, &times).await?;
+                self.apply(last_step, false, None, &times).await?;
             }
             Some(Received::Records(records)) => {
                 self.machine(|machine| machine.inherit_records(records));
@@ -261,10 +266,10 @@ impl<P: Process> Work<P> {
         }
         let step = self.trainer.step();
         let (assigned, rank) = (world.shards_by_rank(step.0), world.plan.rank);
-        self.free_memory(world.agreed.as_ref()).await?;
+        self.free_memory(world.parallel_plan.as_ref()).await?;
         let start = self.process.now();
-        match &world.agreed {
-            Some(agreed) => self.sum_partitioned(links, agreed).await?,
+        match &world.parallel_plan {
+            Some(parallel_plan) => self.sum_partitioned(links, parallel_plan).await?,
             None => {
                 self.contribute(&assigned[rank as usize], Some((links, world)))
                     .await?;
@@ -273,12 +278,12 @@ impl<P: Process> Work<P> {
         let audit = self.plan_audit(world);
         let mut hashes = [None; 2];
         if let Some(audit) = audit {
-            hashes[0] = self.audited.filter(|_| audit.contributor == rank);
+            hashes[0] = self.audit_hash.filter(|_| audit.contributor == rank);
             if audit.auditor == rank {
                 hashes[1] = Some(self.recompute_hash(audit.shard)?);
             }
         }
-        let contributed = match self.rules.is_partitioned {
+        let contributed = match self.settings.is_partitioned {
             // The rest of the time was spent communicating.
             true => start + self.time_spent.contributing,
             false => self.process.now(),
@@ -307,18 +312,19 @@ impl<P: Process> Work<P> {
         if leave_requested_at.is_some() {
             self.leave_announced_step.get_or_insert(step.0);
         }
-        let (vector, all_metadata) = if self.rules.is_partitioned {
+        let (vector, all_metadata) = if self.settings.is_partitioned {
             // No rank applies the step until all have confirmed that they have their gradient sums.
             let all_metadata = links.all_gather(metadata.encode()).await;
-            let all_metadata = all_metadata.map_err(|error| self.closed_by(world, &error))?;
+            let all_metadata =
+                all_metadata.map_err(|error| self.on_collective_error(world, &error))?;
             (ReducedVector::Host(Arc::default()), all_metadata)
         } else {
             let reduced = links.reduce(self.step_sum(world, metadata.encode())).await;
-            reduced.map_err(|error| self.closed_by(world, &error))?
+            reduced.map_err(|error| self.on_collective_error(world, &error))?
         };
         self.process.reach(LifecyclePoint::Reduced).await;
         let mut all_metadata = StepMetadata::merge(&all_metadata).map_err(|error| fatal(&error))?;
-        if self.rules.is_partitioned {
+        if self.settings.is_partitioned {
             shard_pass::merge_metadata(&mut all_metadata.shards);
         }
         self.time_spent.straggler = links.straggler();
@@ -331,7 +337,7 @@ impl<P: Process> Work<P> {
             reduced: self.process.now(),
             rank_timings: all_metadata.rank_timings,
         };
-        let last = AppliedStep {
+        let last_step = AppliedStep {
             step: step.0,
             vector,
             metadata: all_metadata.shards,
@@ -345,13 +351,13 @@ impl<P: Process> Work<P> {
             world.plan.size,
             all_metadata.num_leaving,
             self.spec.workers.min,
-            self.rules.is_sharded,
+            self.settings.is_optimizer_sharded,
         );
         self.machine(|machine| {
             machine.on_acked_by_all(all_metadata.acked);
             machine.set_leave_outcome(leave_outcome);
         });
-        self.apply(last, all_metadata.stop, all_metadata.pause, &times)
+        self.apply(last_step, all_metadata.stop, all_metadata.pause, &times)
             .await?;
         // The state is valid for this step even if the world is closing.
         self.copy_parts(&all_metadata.tickets).await?;
@@ -384,9 +390,11 @@ impl<P: Process> Work<P> {
         StepSum {
             step,
             num_shards,
-            holdings: assigned.map(|runs| tree::cover(num_shards, runs)).collect(),
-            held: &self.held,
-            borrowed: self.borrowed.clone(),
+            holdings: assigned
+                .map(|ranges| tree::cover(num_shards, ranges))
+                .collect(),
+            partial_sums: &self.partial_sums,
+            in_place_gradient: self.in_place_gradient.clone(),
             pool: &self.pool,
             metadata,
             trainer: &*self.trainer,
@@ -396,14 +404,14 @@ impl<P: Process> Work<P> {
     /// Applies the update, and keeps its inputs for ranks that are lagging.
     async fn apply(
         &mut self,
-        last: AppliedStep,
+        last_step: AppliedStep,
         stop: bool,
         pause: Option<String>,
         times: &StepTimes,
     ) -> Result<(), RankError> {
         let (step, now) = (self.trainer.step().0, self.process.now());
-        // A rank that received the step records the generation that computed it.
-        let generation = last.context.generation;
+        // If another rank sent the step, record the generation in which it was computed.
+        let generation = last_step.context.generation;
         let (mut may_apply, key) = self.process.update(|control| {
             control.begin(ActivityKind::Updating, step, now);
             (
@@ -416,18 +424,18 @@ impl<P: Process> Work<P> {
             return Err(RankError::Closed);
         }
         self.process.reach(LifecyclePoint::Update).await;
-        if last.step != step {
+        if last_step.step != step {
             return Err(RankError::Failed(format!(
                 "cannot apply the reduced vector of step {} at step {step}",
-                last.step
+                last_step.step
             )));
         }
         // The update overwrites the trainer's gradient memory.
         self.discard_contributions();
-        let last = Arc::new(last);
+        let last_step = Arc::new(last_step);
         // Standby processes apply the step concurrently.
-        self.feed_step(&last);
-        let report = if self.rules.is_partitioned {
+        self.feed_step(&last_step);
+        let report = if self.settings.is_partitioned {
             // A lagging rank has its own sums too, so none are sent to it.
             if !times.is_measured_locally() {
                 self.process.inject_fault(FaultSite::Sums(&mut self.sums));
@@ -435,13 +443,14 @@ impl<P: Process> Work<P> {
             let sums = self.sums.take().ok_or_else(|| {
                 RankError::Failed(format!("the sums of step {step} are missing on this rank"))
             })?;
-            self.trainer.apply_sums(&sums, &last.metadata)
+            self.trainer.apply_sums(&sums, &last_step.metadata)
         } else {
-            self.trainer.apply(last.vector.view(), &last.metadata)
+            self.trainer
+                .apply(last_step.vector.view(), &last_step.metadata)
         };
         let report = report.map_err(|error| rank_error(&error))?;
         self.process.reach(LifecyclePoint::Updated).await;
-        self.replace_last_step(Some(last));
+        self.replace_last_step(Some(last_step));
         let record = self.build_step_record(report, times, key);
         if times.is_measured_locally() {
             self.process.on_step_computed(&record);
@@ -454,8 +463,8 @@ impl<P: Process> Work<P> {
     }
 
     /// Sets the last applied step, and recycles the vector of the previous one.
-    fn replace_last_step(&mut self, last: Option<Arc<AppliedStep>>) {
-        if let Some(previous) = std::mem::replace(&mut self.last, last)
+    fn replace_last_step(&mut self, last_step: Option<Arc<AppliedStep>>) {
+        if let Some(previous) = std::mem::replace(&mut self.last_step, last_step)
             && let Ok(previous) = Arc::try_unwrap(previous)
             && let ReducedVector::Host(vector) = previous.vector
         {
@@ -464,10 +473,12 @@ impl<P: Process> Work<P> {
     }
 
     /// Queues a step for the standby processes that replicate this rank.
-    pub(crate) fn feed_step(&self, last: &Arc<AppliedStep>) {
-        let slow_followers = self.process.feed(|feed| feed.push_step(last.step, last));
+    pub(crate) fn feed_step(&self, last_step: &Arc<AppliedStep>) {
+        let slow_followers = self
+            .process
+            .feed(|feed| feed.push_step(last_step.step, last_step));
         if !slow_followers.is_empty() {
-            tracing::warn!(step = last.step, "dropped a follower that is too slow");
+            tracing::warn!(step = last_step.step, "dropped a follower that is too slow");
         }
     }
 
@@ -482,9 +493,9 @@ impl<P: Process> Work<P> {
             .update(|control| control.begin(kind, step, now));
     }
 
-    fn closed_by(&self, world: &WorldPlan, error: &Error) -> RankError {
+    fn on_collective_error(&self, world: &WorldPlan, error: &Error) -> RankError {
         let generation = world.plan.generation;
         self.process
-            .update(|control| control.closed_by(generation, error))
+            .update(|control| control.on_collective_error(generation, error))
     }
 }

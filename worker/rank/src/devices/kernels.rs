@@ -14,8 +14,7 @@
 //! during its warm-up, while the others wait. When the ranks connect, they compare the hash of a
 //! warm-up gradient to check that their machines chose equivalent kernels ([`mismatched_ranks`]).
 //!
-//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. A
-//! contribution is the gradient and metrics computed from one micro-batch.
+//! A world is the job's current process group.
 
 mod folder;
 
@@ -90,7 +89,7 @@ pub(super) fn select(
             let hash = warm_up()?;
             if hash != expected {
                 let path = path.display();
-                tracing::warn!(%path, "a contribution differs from the one computed when its kernels were selected");
+                tracing::warn!(%path, "a gradient differs from the one computed when its kernels were selected");
             }
             hash
         }
@@ -178,7 +177,7 @@ fn contribution(
     trainer: &mut Trainer,
     shard: ShardId,
 ) -> Result<(Vector, ShardMetadata), RankError> {
-    // A learner may compute on the host even if its process has a device.
+    // A model may compute on the host even if its process has a device.
     let len = match trainer.is_on_device() {
         true => 0,
         false => trainer.num_elements(),
@@ -234,7 +233,7 @@ pub(super) fn mismatch_error(
         |folder| format!("is cached in {}", folder.display()),
     );
     RankError::Fault(format!(
-        "this rank's contributions are not bitwise identical to those of {} of {size} ranks \
+        "this rank's gradients are not bitwise identical to those of {} of {size} ranks \
          on the same kind of device, because tuning selected different kernels; this \
          machine's selection {folder}: stop the ranks here and replace that whole directory \
          with a copy from one of the other machines, or set train.reduction = \"fast\", \

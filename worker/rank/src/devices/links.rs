@@ -65,7 +65,7 @@ pub(super) fn between_devices(
                 opts_out: earlier_failure.is_some(),
             };
             Some(Box::new(move |group: &mut Group, timeout| {
-                #[allow(unsafe_code, reason = "regions are of vectors that a reduction holds")]
+                #[allow(unsafe_code, reason = "regions point into a reduction's own vectors")]
                 // SAFETY: an operation's regions point into tensors in this process's memory, which
                 // `devices::reduce` keeps alive and does not touch until the operation has
                 // finished.
@@ -127,7 +127,7 @@ impl Links {
         }
     }
 
-    /// Sends the peers a goodbye message without waiting for it to be delivered.
+    /// Sends the peers a disconnect message without waiting for it to be delivered.
     pub(crate) fn close_in_background(self) {
         match self {
             Links::Host(group) => group.close_in_background(),

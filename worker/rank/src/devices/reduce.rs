@@ -1,5 +1,5 @@
 //! The all-reduce of a step's gradients over direct device-to-device connections. Gradients are
-//! summed in a fixed binary tree over the shards (micro-batches).
+//! summed in a fixed binary tree over the shards (fixed slices of the global batch).
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(crate) fn reduce(
     let Links::Devices(devices, reduction) = links else {
         return Ok(None);
     };
-    let Some(local) = sums_on_device(sum.held) else {
+    let Some(local) = sums_on_device(sum.partial_sums) else {
         return Ok(None);
     };
     let num_elements = sum.trainer.num_elements();
@@ -63,8 +63,8 @@ pub(crate) fn reduce(
         bucket_elements: BUCKET_ELEMENTS,
         holdings: sum.holdings.clone(),
         local_sums: subtrees
-            .map(|((run, _), memory)| DeviceSubtree {
-                run: *run,
+            .map(|((range, _), memory)| DeviceSubtree {
+                run: *range,
                 values: region(memory),
             })
             .collect(),
@@ -87,8 +87,8 @@ pub(crate) fn reduce(
 
 /// Returns the rank's partial sums if they are on a device. There is one sum for each subtree of
 /// its shards.
-fn sums_on_device(held: &PartialSums) -> Option<Vec<(IndexRange, Vector)>> {
-    let PartialSums::Device(sums) = held else {
+fn sums_on_device(partial_sums: &PartialSums) -> Option<Vec<(IndexRange, Vector)>> {
+    let PartialSums::Device(sums) = partial_sums else {
         return None;
     };
     let sums = sums.subtrees().into_iter();

@@ -1,8 +1,7 @@
 //! Tests of the feed server, which replicates a rank's state to followers (standby processes). The
 //! follower connects over the loopback interface.
 //!
-//! A shard is one micro-batch of a training step. A standby is a process that is waiting to join a
-//! job's ranks. A job's history is an id that increases at each rollback or resubmission.
+//! The history id increases each time a job is rolled back or resubmitted.
 
 use super::*;
 use std::net::Ipv4Addr;

@@ -26,8 +26,6 @@
 //! 8 heartbeat         empty
 //! ```
 //! [`PartHeader`] and [`StepHeader`] are defined in [`muster_rank_engine::wire`].
-//!
-//! A standby is a process that is waiting to join a job's ranks.
 
 use std::io::{self, Read, Write};
 

@@ -1,7 +1,7 @@
 //! The information that ranks exchange before they start their programs, and the environment that
 //! each rank derives from it.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is the job's current process group.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use super::ProgramRunner;
 
 /// One rank's part of the exchange.
 pub(super) struct PeerInfo {
-    /// The address of rank 0's store.
+    /// The address of the rendezvous key-value store on rank 0.
     pub(super) store: Option<SocketAddr>,
     /// A free address for the rank's program, for frameworks that need one.
     pub(super) free_address: SocketAddr,
@@ -76,9 +76,9 @@ impl ProgramRunner<'_> {
         })?;
         let nodes = hosts.iter().zip(&peers);
         let nodes: Vec<_> = nodes.map(|(host, peer)| (*host, peer.node)).collect();
-        let place = RankPosition::from_hosts(&nodes, assignment.rank);
-        // A planned restart may look like a failure to some ranks, so the lowest count is right.
-        // If no rank has run before, all earlier worlds are counted.
+        let position = RankPosition::from_hosts(&nodes, assignment.rank);
+        // A planned restart may look like a failure to some ranks, so the lowest count is the
+        // correct one. If no rank has run before, all earlier worlds are counted.
         let counts = peers.iter().filter_map(|peer| peer.num_failures);
         let attempt = counts.min();
         let attempt = attempt.unwrap_or(assignment.generation.saturating_sub(1));
@@ -86,7 +86,7 @@ impl ProgramRunner<'_> {
         self.num_failures = Some(attempt + 1);
         let node = self.node.clone().unwrap_or_default();
         if let Some(files) = &node.log_files {
-            let logs = files.open(attempt, place.local_rank).map_err(|error| {
+            let logs = files.open(attempt, position.local_rank).map_err(|error| {
                 let folder = files.folder.display();
                 RankError::Failed(format!("--log-dir: cannot write to {folder}: {error}"))
             })?;
@@ -96,7 +96,7 @@ impl ProgramRunner<'_> {
         let error_file = logs.map_or_else(error_file, RankLogs::error_file);
         let nccl_error_handling = std::env::var("TORCH_NCCL_ASYNC_ERROR_HANDLING").ok();
         let mut variables = variables(
-            &place,
+            &position,
             &Start {
                 run_id: node.run_id.as_deref().unwrap_or(&assignment.job),
                 role: node.role.as_deref(),
@@ -110,9 +110,9 @@ impl ProgramRunner<'_> {
         if let Some(file) = &node.shards_file {
             variables.push((SHARDS_FILE_ENV_VAR.to_owned(), file.display().to_string()));
         }
-        if let Some(framework) = self.work.framework {
+        if let Some(framework) = self.program_spec.framework {
             let addresses: Vec<SocketAddr> = peers.iter().map(|peer| peer.free_address).collect();
-            variables.extend(framework.variables(&place, &addresses));
+            variables.extend(framework.variables(&position, &addresses));
         }
         // A program selects its GPU by local rank from all of the job's GPUs on its node.
         let own_node = nodes[assignment.rank as usize];
@@ -125,10 +125,10 @@ impl ProgramRunner<'_> {
         let mut launch = self.launch(variables);
         if self.node.is_some() {
             for argument in launch.command.iter_mut().skip(1) {
-                *argument = argument.replace(LOCAL_RANK_MACRO, &place.local_rank.to_string());
+                *argument = argument.replace(LOCAL_RANK_MACRO, &position.local_rank.to_string());
             }
         }
-        if let Some(framework) = self.work.framework {
+        if let Some(framework) = self.program_spec.framework {
             launch.command = framework.command(launch.command);
         }
         if let Some(logs) = logs {

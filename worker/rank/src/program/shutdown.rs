@@ -1,7 +1,8 @@
-//! Terminates a script. A script that handles a signal gets that signal and the job's shutdown
-//! timeout, as under torchrun. Other scripts do not delay a restart.
+//! Terminates a user's script. As under torchrun, a script with a signal handler receives the
+//! signal and has the job's shutdown timeout to exit. A script without one does not delay a
+//! restart.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is the job's current process group.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The grace period of a script that does not handle SIGTERM, when its world has failed.
 const UNHANDLED_GRACE: Duration = Duration::from_secs(2);
 
-/// The time that a stop order may take to arrive after a signal to all processes.
+/// The time to wait for the coordinator's stop directive after all processes were signalled.
 const STOP_ORDER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason for terminating a script.
@@ -57,7 +58,8 @@ impl Shutdown {
             // Python always handles SIGINT, so the script may be waiting for SIGTERM after all.
             Some(Signal::INT) => vec![(Signal::INT, timeout), (Signal::TERM, timeout / 3)],
             Some(signal) => vec![(signal, timeout)],
-            // A script may save its state on either; Python raises `KeyboardInterrupt` for SIGINT.
+            // A script may save its state on either signal; Python raises `KeyboardInterrupt` for
+            // SIGINT.
             None => vec![(Signal::INT, timeout * 2 / 3), (Signal::TERM, timeout / 3)],
         }
     }
@@ -70,7 +72,7 @@ impl ProgramRunner<'_> {
         shutdown: Shutdown,
         assignment: &v1::Assignment,
     ) -> Result<(), RankError> {
-        let timeout = self.work.shutdown_timeout;
+        let timeout = self.program_spec.shutdown_timeout;
         let mut signals = shutdown.signals(timeout, |signal| self.program.handles(signal));
         signals.push((Signal::KILL, KILL_TIMEOUT));
         let start = Instant::now();
@@ -101,8 +103,8 @@ impl ProgramRunner<'_> {
     }
 
     /// Whether a script that has just exited did so because the job or the worker is stopping. A
-    /// signal to all processes reaches the script before the stop order reaches the rank, and the
-    /// exit is then neither a completion nor a failure.
+    /// signal to all processes reaches the script before the stop directive reaches the rank, and
+    /// the exit is then neither a completion nor a failure.
     pub(super) fn exited_for_stop(&self) -> bool {
         let timeout = match self.was_signaled.swap(false, Ordering::SeqCst) {
             true => STOP_ORDER_TIMEOUT,

@@ -1,8 +1,6 @@
 //! Runs a user program in one world (the job's current process group). The ranks connect, and each
 //! starts a copy of the program. Rank 0 serves the key-value store through which the copies find
 //! each other.
-//!
-//! A generation is the number of a world.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -57,14 +55,14 @@ impl ProgramRunner<'_> {
         let peers = self.shared.wait_for(|control| control.peers(generation))?;
         let addresses = parse(&convert::addresses(&peers).map_err(|error| fatal(&error))?)?;
         let mut group = self.connect(assignment, &addresses, &revoker)?;
-        let is_first = assignment.rank == 0;
-        let store = is_first.then(|| Store::start(self.host)).transpose();
+        let is_rank_zero = assignment.rank == 0;
+        let store = is_rank_zero.then(|| Store::start(self.host)).transpose();
         let store = store.map_err(|error| {
             RankError::Fault(format!("cannot start the rendezvous store: {error}"))
         })?;
         let hosts: Vec<IpAddr> = addresses.iter().map(SocketAddr::ip).collect();
-        let is_mpi = self.work.framework == Some(Framework::Mpi);
-        let pmi = (is_first && is_mpi).then(|| Pmi::start(self.host, &hosts));
+        let is_mpi = self.program_spec.framework == Some(Framework::Mpi);
+        let pmi = (is_rank_zero && is_mpi).then(|| Pmi::start(self.host, &hosts));
         let pmi = pmi.transpose();
         let pmi = pmi.map_err(|error| cannot_listen(self.host, &error))?;
         let free_address = match &pmi {
@@ -85,10 +83,10 @@ impl ProgramRunner<'_> {
         let timeout = Duration::from_millis(assignment.collective_timeout_ms);
         let peer_infos = group
             .all_gather(local_info.encode(), timeout)
-            .map_err(|error| self.closed_by(generation, &error))?;
+            .map_err(|error| self.on_collective_error(generation, &error))?;
         let launch = self.launch_in_world(assignment, &hosts, &peer_infos)?;
         let rendezvous_started = Arc::new(AtomicBool::new(false));
-        let watch = PeerMonitor {
+        let monitor = PeerMonitor {
             shared: Arc::clone(self.shared),
             generation,
             rendezvous_started: Arc::clone(&rendezvous_started),
@@ -97,7 +95,7 @@ impl ProgramRunner<'_> {
         };
         thread::Builder::new()
             .name("watch".to_owned())
-            .spawn(move || watch.monitor(group))
+            .spawn(move || monitor.monitor(group))
             .map_err(|error| {
                 RankError::Fault(format!(
                     "cannot spawn a thread to monitor the peers: {error}"
@@ -129,12 +127,12 @@ impl ProgramRunner<'_> {
             revoker,
             Duration::from_millis(assignment.collective_timeout_ms),
         );
-        group.map_err(|error| self.closed_by(assignment.generation, &error))
+        group.map_err(|error| self.on_collective_error(assignment.generation, &error))
     }
 
-    fn closed_by(&self, generation: u64, error: &CollectiveError) -> RankError {
+    fn on_collective_error(&self, generation: u64, error: &CollectiveError) -> RankError {
         self.shared
-            .update(|control| control.closed_by(generation, error))
+            .update(|control| control.on_collective_error(generation, error))
     }
 
     fn supervise(
@@ -151,7 +149,7 @@ impl ProgramRunner<'_> {
                 .shared
                 .wait_for(|control| control.next_program_event(is_running, || exit_slot.take()));
             match event {
-                Ok(ProgramEvent::Dismissed) => return Ok(()),
+                Ok(ProgramEvent::ExitOrdered) => return Ok(()),
                 Ok(ProgramEvent::Exited(exit_reason)) => {
                     is_running = false;
                     let hidden_errors = self.logs.take().and_then(RankLogs::finish);
@@ -226,7 +224,7 @@ impl ProgramRunner<'_> {
     /// that this rank cannot observe.
     fn may_have_connected(&self, elapsed: Duration) -> bool {
         const ASSUME_CONNECTED_AFTER: Duration = Duration::from_secs(30);
-        let is_observable = matches!(self.work.framework, None | Some(Framework::Mpi));
+        let is_observable = matches!(self.program_spec.framework, None | Some(Framework::Mpi));
         !is_observable && elapsed > ASSUME_CONNECTED_AFTER
     }
 
@@ -266,7 +264,8 @@ impl PeerMonitor {
             let timeout = match &self.store {
                 _ if self.rendezvous_started.load(Ordering::SeqCst) => Duration::MAX,
                 Some(_) => POLL_INTERVAL,
-                // `poll_store` waits instead, so that it forwards the notice at once.
+                // `poll_store` waits instead, so that it can notify this rank's children
+                // immediately.
                 None => Duration::ZERO,
             };
             match group.watch(timeout) {
@@ -277,7 +276,7 @@ impl PeerMonitor {
                     // The thread that runs the program detects the error itself.
                     let _ = self
                         .shared
-                        .update(|control| control.closed_by(self.generation, &error));
+                        .update(|control| control.on_collective_error(self.generation, &error));
                     break;
                 }
             }

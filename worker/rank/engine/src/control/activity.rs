@@ -12,12 +12,12 @@ const REPORT_THRESHOLD: Duration = Duration::from_secs(10);
 /// An activity of a rank.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ActivityKind {
-    /// Waiting to be assigned to a process group or dismissed.
+    /// Waiting to be assigned to a process group, or for the order to exit.
     #[default]
     Idle,
     /// Connecting to the other ranks and transferring missing state.
     Connecting,
-    /// Computing the gradient of a shard (micro-batch).
+    /// Computing the gradient of a shard (a fixed slice of the global batch).
     Computing(u32),
     /// Reducing with the other ranks.
     Reducing,

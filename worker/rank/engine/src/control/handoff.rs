@@ -18,7 +18,7 @@ use crate::error::RankError;
 pub(crate) enum Received {
     /// The all-reduced gradient of the step that the rank missed.
     Reduced {
-        last: AppliedStep,
+        last_step: AppliedStep,
         /// The records up to that step that are not known to be durable.
         records: Vec<v1::StepRecord>,
     },

@@ -17,7 +17,7 @@ pub(crate) enum IdleAction {
     /// Write a complete checkpoint alone: the process is leaving and may hold the only copy of the
     /// state.
     Save,
-    Dismissed,
+    ExitOrdered,
 }
 
 /// The grace period of a leaving rank.
@@ -78,13 +78,13 @@ impl<L> Control<L> {
     /// or cannot be.
     pub(crate) fn poll_save_finished(&self) -> Option<()> {
         let machine = &self.machine;
-        (machine.is_state_committed() || !machine.is_saving() || self.is_dismissed).then_some(())
+        (machine.is_state_committed() || !machine.is_saving() || self.is_exit_ordered).then_some(())
     }
 
     /// Returns the next action of a process that is not in a process group.
     pub(crate) fn next_idle_action(&mut self) -> Option<IdleAction> {
         if let Some(next) = self.next_world() {
-            return Some(next.map_or(IdleAction::Dismissed, IdleAction::Enter));
+            return Some(next.map_or(IdleAction::ExitOrdered, IdleAction::Enter));
         }
         let must_save = self.leave_requested_at.is_some() && self.machine.must_save();
         must_save.then_some(IdleAction::Save)

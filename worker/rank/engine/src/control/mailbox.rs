@@ -1,7 +1,5 @@
 //! The mailbox of a standby process, which follows (replicates) running ranks until it joins their
-//! world (process group). It holds coordinator orders and events from the followed processes.
-//!
-//! A standby is a process that is waiting to join a job's ranks.
+//! world (process group). It holds coordinator directives and events from the followed processes.
 
 use std::collections::VecDeque;
 
@@ -57,7 +55,7 @@ pub enum Event {
         /// The sender.
         from: ProcessId,
         /// The data needed to apply the step.
-        last: AppliedStep,
+        applied_step: AppliedStep,
     },
     /// A process has sent every step that it has applied.
     CaughtUp {
@@ -92,7 +90,7 @@ pub enum StandbyMessage {
     /// Enter this world.
     World(v1::Assignment),
     /// The job does not need the process any more.
-    Dismissed,
+    ExitOrdered,
     /// Follow these processes.
     Follow(v1::Follow),
     /// An event from a followed process.
@@ -152,8 +150,8 @@ impl<L> Control<L> {
         if let Some(assignment) = next_world {
             return Some(StandbyMessage::World(assignment));
         }
-        if self.is_dismissed {
-            return Some(StandbyMessage::Dismissed);
+        if self.is_exit_ordered {
+            return Some(StandbyMessage::ExitOrdered);
         }
         let follow = self.follow.take().map(StandbyMessage::Follow);
         follow.or_else(|| self.mailbox.pop().map(StandbyMessage::Event))

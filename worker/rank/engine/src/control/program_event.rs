@@ -1,5 +1,5 @@
-//! The events that a rank waits for while it runs a user program: the program's exit, or an order
-//! from the coordinator.
+//! The events that a rank waits for while it runs a user program: the program's exit, or a
+//! directive from the coordinator.
 
 use muster_proto::v1;
 
@@ -18,7 +18,7 @@ pub enum ProgramEvent<T> {
     /// The rank's worker is shutting down.
     Leaving,
     /// The job has finished.
-    Dismissed,
+    ExitOrdered,
 }
 
 impl<L> Control<L> {
@@ -49,7 +49,7 @@ impl<L> Control<L> {
             return Some(Ok(ProgramEvent::Exited(exit_status)));
         }
         let event = match self.pause_reason.take() {
-            _ if self.is_dismissed => Some(ProgramEvent::Dismissed),
+            _ if self.is_exit_ordered => Some(ProgramEvent::ExitOrdered),
             _ if is_running && self.is_stopped() => self.stop.map(ProgramEvent::Stopped),
             _ if is_running && self.is_leaving() => Some(ProgramEvent::Leaving),
             Some(reason) => Some(ProgramEvent::Paused(reason)),

@@ -1,7 +1,5 @@
 //! Tests of a follower, a standby process that replicates the state of the running ranks: how it
 //! catches up, and how it recovers from lost connections.
-//!
-//! A standby is a process that is waiting to join a job's ranks.
 
 use super::*;
 
@@ -19,18 +17,18 @@ fn steps_request(peer: u64, from: u64) -> Output {
 }
 
 impl Fixture {
-    /// Creates process 9 with an order to follow these ranks.
+    /// Creates process 9 with a directive to follow these ranks.
     fn new(ranks: &[u64]) -> Self {
         let mut fixture = Self {
             follower: Follower::new(ProcessId(9)),
             report: v1::Following::default(),
         };
-        let calls = fixture.set_peers(ranks, &[]);
+        let outputs = fixture.set_peers(ranks, &[]);
         let expected: Vec<_> = ranks
             .iter()
             .map(|peer| Output::Connect(ProcessId(*peer)))
             .collect();
-        assert_eq!(calls, expected);
+        assert_eq!(outputs, expected);
         fixture
     }
 

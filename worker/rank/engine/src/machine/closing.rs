@@ -1,7 +1,7 @@
 //! Closes a rank's world (its current process group, numbered by a generation) and builds the
 //! resulting report. If a step is being applied, the close is deferred until that step is done.
 //!
-//! A rank's holdings are the partial gradient sums that it has.
+//! The report lists the rank's holdings: the training state and partial results that it has.
 
 use muster_proto::v1;
 
@@ -43,8 +43,8 @@ impl RankMachine {
         }
     }
 
-    /// Removes the previous step's reduced vector from the holdings. Returns `false` if it is too
-    /// late, because closing the world has reported them.
+    /// Removes the previous step's all-reduced gradient from the holdings. Returns `false` if the
+    /// world is not open, in which case the holdings may already have been reported.
     pub(crate) fn drop_reduced_vector(&mut self) -> bool {
         let is_open = self.phase == Phase::Open;
         self.holdings.has_reduced_vector &= !is_open;

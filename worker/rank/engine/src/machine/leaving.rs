@@ -30,13 +30,13 @@ pub(super) enum SaveState {
 
 impl LeaveOutcome {
     /// Decides the outcome when `num_leaving` of `size` ranks leave and the job needs at least
-    /// `min_ranks`. `is_sharded` means that no rank holds the complete state.
+    /// `min_ranks`. `is_optimizer_sharded` means that no rank holds the complete state.
     #[must_use]
-    pub fn decide(size: u32, num_leaving: u32, min_ranks: u32, is_sharded: bool) -> Self {
+    pub fn decide(size: u32, num_leaving: u32, min_ranks: u32, is_optimizer_sharded: bool) -> Self {
         let num_staying = size.saturating_sub(num_leaving);
         match num_leaving {
             0 => Self::NoneLeaving,
-            _ if is_sharded || num_staying < min_ranks.max(1) => Self::Suspended,
+            _ if is_optimizer_sharded || num_staying < min_ranks.max(1) => Self::Suspended,
             _ => Self::Continues,
         }
     }
@@ -60,12 +60,12 @@ impl RankMachine {
     pub fn is_suspended(&self) -> bool {
         self.leave_outcome == LeaveOutcome::Suspended
             && !self.is_stopping
-            && self.step() < self.rules.total_steps
+            && self.step() < self.settings.total_steps
     }
 
     /// Whether this process can exit without losing anything, because its state is not needed or is
-    /// in a committed checkpoint. A process that has run the last step stays, since it will be
-    /// dismissed soon.
+    /// in a committed checkpoint. A process that has run the last step stays, since the coordinator
+    /// will soon order it to exit.
     #[must_use]
     pub fn may_leave(&self) -> bool {
         let is_standby = self.plan.size == 0;
@@ -83,7 +83,7 @@ impl RankMachine {
     /// is closed and it holds a complete state that has not been checkpointed.
     #[must_use]
     pub fn must_save(&self) -> bool {
-        let has_full_state = !self.rules.is_sharded && !self.holdings.lacks_parameters;
+        let has_full_state = !self.settings.is_optimizer_sharded && !self.holdings.lacks_parameters;
         self.phase == Phase::Closed && has_full_state && !self.is_saving() && !self.may_leave()
     }
 

@@ -16,7 +16,7 @@ pub struct JobSettings {
     /// The number of files in a checkpoint.
     pub num_files: u32,
     /// Whether the optimizer state is sharded, so that each rank keeps only some segments (slices).
-    pub is_sharded: bool,
+    pub is_optimizer_sharded: bool,
     /// Whether each rank also keeps only the parameters of those segments.
     pub is_partitioned: bool,
 }
@@ -42,7 +42,7 @@ pub struct RankPlan {
 impl JobSettings {
     /// Whether a rank must gather the parameters that other ranks updated after each step.
     pub(super) fn needs_gather(&self) -> bool {
-        self.is_sharded && !self.is_partitioned
+        self.is_optimizer_sharded && !self.is_partitioned
     }
 }
 

@@ -32,7 +32,7 @@ impl Snapshots {
         self.is_overdue = true;
     }
 
-    pub(super) fn enter(&mut self, plan: &RankPlan, rules: &JobSettings) {
+    pub(super) fn enter(&mut self, plan: &RankPlan, settings: &JobSettings) {
         let committed = (plan.committed > 0).then_some(plan.committed);
         self.committed = self.committed.max(committed);
         // Being assigned to a new process group proves that the coordinator is reachable.
@@ -40,21 +40,21 @@ impl Snapshots {
         if plan.recovery_evaluated.is_some() {
             let step = plan.first_step;
             self.last = committed.filter(|committed| *committed == step);
-            let every = rules.checkpoint_every.max(1);
+            let every = settings.checkpoint_every.max(1);
             self.is_overdue = step / every * every > plan.committed;
         }
     }
 
     /// Whether a checkpoint is due at this step. The last step always needs one.
-    pub(super) fn is_due(&self, step: u64, is_last: bool, rules: &JobSettings) -> bool {
-        let is_due = step > 0 && step.is_multiple_of(rules.checkpoint_every.max(1));
+    pub(super) fn is_due(&self, step: u64, is_last: bool, settings: &JobSettings) -> bool {
+        let is_due = step > 0 && step.is_multiple_of(settings.checkpoint_every.max(1));
         (is_last || self.is_overdue || is_due) && self.last != Some(step)
     }
 
     /// Whether another checkpoint would only fill the disk, since old ones are removed only after a
     /// commit.
-    pub(super) fn is_full(&self, rules: &JobSettings) -> bool {
-        self.waiting.len() > rules.checkpoint_keep as usize
+    pub(super) fn is_full(&self, settings: &JobSettings) -> bool {
+        self.waiting.len() > settings.checkpoint_keep as usize
     }
 
     pub(super) fn on_taken(&mut self, step: Option<u64>) {

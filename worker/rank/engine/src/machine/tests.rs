@@ -1,8 +1,8 @@
 //! Tests of a rank's state machine: the order of its actions, the conditions for its reports, and
 //! what it may do after its world (process group) is closed.
 //!
-//! A generation is the number of a world. A shard is one micro-batch of a training step. A rank's
-//! holdings are the partial gradient sums that it has.
+//! A shard is a fixed slice of the global batch. A rank's holdings are the training state and
+//! partial results that it has.
 
 mod reports;
 mod state_transfer;
@@ -11,13 +11,13 @@ use super::*;
 use v1::rank_report::Report;
 use v1::step_record::Record;
 
-const RULES: JobSettings = JobSettings {
+const SETTINGS: JobSettings = JobSettings {
     total_steps: 5,
     checkpoint_every: 2,
     checkpoint_keep: 1,
     evaluate_every: Some(3),
     num_files: 2,
-    is_sharded: false,
+    is_optimizer_sharded: false,
     is_partitioned: false,
 };
 
@@ -37,7 +37,7 @@ const FINAL: NextAction = NextAction::Checkpoint { is_last: true };
 /// Creates a rank in its first world with a state at `step`.
 fn machine_at_step(step: u64) -> RankMachine {
     let mut machine = RankMachine::new(1);
-    machine.on_prepared(RULES, Some(step));
+    machine.on_prepared(SETTINGS, Some(step));
     assert!(machine.enter(RankPlan {
         first_step: step,
         committed: step,
@@ -204,7 +204,7 @@ fn resumed_rank_does_not_rewrite_the_restored_checkpoint() {
 #[test]
 fn foreign_checkpoint_is_replaced_after_the_first_step() {
     let mut machine = RankMachine::new(1);
-    machine.on_prepared(RULES, Some(2));
+    machine.on_prepared(SETTINGS, Some(2));
     machine.mark_foreign_checkpoint();
     assert!(machine.enter(RankPlan {
         first_step: 2,
@@ -282,11 +282,11 @@ fn close_before_entering_a_world_is_reported() {
     let mut machine = RankMachine::new(1);
     machine.close(1, cause("rank 1 is gone"));
     assert_eq!(closed_holdings(&mut machine), v1::Holdings::default());
-    machine.on_prepared(RULES, Some(0));
+    machine.on_prepared(SETTINGS, Some(0));
     assert!(!machine.enter(PLAN));
     // The close arrives while it computes the last shard of the previous world.
     machine.on_assigned(2);
-    machine.close(1, cause("a late order"));
+    machine.close(1, cause("a late directive"));
     assert_eq!(machine.take_reports(), []);
     machine.close(2, cause("rank 2 is gone"));
     assert_eq!(closed_holdings(&mut machine), holdings(0, &[], false));
@@ -299,12 +299,12 @@ fn close_before_entering_a_world_is_reported() {
 #[test]
 fn backlog_skips_all_checkpoints_except_the_final_one() {
     let mut machine = RankMachine::new(1);
-    let rules = JobSettings {
+    let settings = JobSettings {
         total_steps: 12,
         evaluate_every: None,
-        ..RULES
+        ..SETTINGS
     };
-    machine.on_prepared(rules, Some(0));
+    machine.on_prepared(settings, Some(0));
     assert!(machine.enter(PLAN));
     let mut run_steps = |num_steps: u64, acked: Option<u64>| {
         let mut checkpoints = Vec::new();
@@ -494,7 +494,7 @@ fn leaving_rank_retries_a_failed_save() {
 fn finished_rank_may_leave_once_a_new_world_starts() {
     let mut machine = machine_at_step(5);
     machine.on_done(done(5));
-    assert!(!machine.may_leave(), "it will be dismissed soon");
+    assert!(!machine.may_leave(), "the order to exit will arrive soon");
     machine.on_assigned(2);
     assert!(machine.may_leave());
 }

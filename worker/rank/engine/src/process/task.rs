@@ -38,10 +38,10 @@ impl<P: Process> Task<P> {
 pub struct Rendezvous<P: Process> {
     pub(crate) generation: u64,
     pub(crate) connector: P::Connector,
-    /// The ranks with which this one exchanges point-to-point messages in the new world.
+    /// The ranks with which this one exchanges point-to-point messages in the new group.
     pub(crate) direct_peers: DirectPeers,
     pub(crate) outgoing: Vec<(RankId, OutgoingTransfer)>,
-    pub(crate) last: Option<Arc<AppliedStep>>,
+    pub(crate) last_step: Option<Arc<AppliedStep>>,
     /// The records to send to joining ranks.
     pub(crate) records: Vec<v1::StepRecord>,
     pub(crate) catch_up: Option<CatchUp>,

@@ -21,7 +21,7 @@ use crate::wire::{PartHeader, StepHeader, decode_records, encode_records};
 pub(super) struct Exchange<'a, P> {
     pub(super) process: &'a P,
     pub(super) generation: u64,
-    pub(super) last: Option<&'a AppliedStep>,
+    pub(super) last_step: Option<&'a AppliedStep>,
     pub(super) records: &'a [v1::StepRecord],
     pub(super) num_elements: usize,
     pub(super) num_state_values: usize,
@@ -39,8 +39,8 @@ impl<P: Process> Exchange<'_, P> {
         for (to, transfer) in outgoing {
             self.process.reach(LifecyclePoint::Send).await;
             match transfer {
-                OutgoingTransfer::Reduced(last) => {
-                    self.send_reduced_gradient(links, *to, last).await?;
+                OutgoingTransfer::Reduced(last_step) => {
+                    self.send_reduced_gradient(links, *to, last_step).await?;
                 }
                 OutgoingTransfer::OnRequest { index, count } => {
                     self.serve_request(links, *to, *index, *count).await?;
@@ -53,17 +53,18 @@ impl<P: Process> Exchange<'_, P> {
         self.process.reach(LifecyclePoint::Receive).await;
         match recovery {
             CatchUp::Reduced { from } => {
-                let last = self.receive_reduced_gradient(links, *from).await?;
+                let last_step = self.receive_reduced_gradient(links, *from).await?;
                 let records = Vec::new();
-                Ok(Some(Received::Reduced { last, records }))
+                Ok(Some(Received::Reduced { last_step, records }))
             }
             CatchUp::State { from } => self.request_missing(links, from, request).await.map(Some),
         }
     }
 
     fn close_on_error(&self, error: &Error) -> RankError {
-        let close =
-            |control: &mut crate::Control<P::Links>| control.closed_by(self.generation, error);
+        let close = |control: &mut crate::Control<P::Links>| {
+            control.on_collective_error(self.generation, error)
+        };
         self.process.update(close)
     }
 
@@ -116,11 +117,15 @@ impl<P: Process> Exchange<'_, P> {
         &self,
         links: &mut P::Links,
         to: RankId,
-        last: &AppliedStep,
+        last_step: &AppliedStep,
     ) -> Result<(), RankError> {
-        self.send(links, to, StepHeader::from_step(last).encode())
+        self.send(links, to, StepHeader::from_step(last_step).encode())
             .await?;
-        let vector = last.vector.view().host().map_err(|error| fatal(&error))?;
+        let vector = last_step
+            .vector
+            .view()
+            .host()
+            .map_err(|error| fatal(&error))?;
         self.send_vector(links, to, &vector).await
     }
 
@@ -151,11 +156,11 @@ impl<P: Process> Exchange<'_, P> {
                     return self.send(links, to, records()).await;
                 }
                 Some(TransferRequest::Nothing) => return Ok(()),
-                Some(TransferRequest::Reduced) => match self.last {
+                Some(TransferRequest::Reduced) => match self.last_step {
                     None => self.send(links, to, vec![0]).await?,
-                    Some(last) => {
+                    Some(last_step) => {
                         self.send(links, to, vec![1]).await?;
-                        self.send_reduced_gradient(links, to, last).await?;
+                        self.send_reduced_gradient(links, to, last_step).await?;
                         return self.send(links, to, records()).await;
                     }
                 },
@@ -209,13 +214,13 @@ impl<P: Process> Exchange<'_, P> {
         if request == TransferRequest::Reduced {
             self.send(links, *first, vec![request as u8]).await?;
             if self.recv(links, *first).await? == [1] {
-                let last = self.receive_reduced_gradient(links, *first).await?;
+                let last_step = self.receive_reduced_gradient(links, *first).await?;
                 let records = self.receive_records(links, *first).await?;
                 for sender in &from[1..] {
                     self.send(links, *sender, vec![TransferRequest::Nothing as u8])
                         .await?;
                 }
-                return Ok(Received::Reduced { last, records });
+                return Ok(Received::Reduced { last_step, records });
             }
             request = TransferRequest::State;
         }

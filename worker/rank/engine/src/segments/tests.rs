@@ -41,18 +41,18 @@ fn set(segments: impl IntoIterator<Item = u32>) -> BTreeSet<u32> {
     segments.into_iter().collect()
 }
 
-fn remaining_notice(runs: &[(u32, u32)]) -> Action {
-    let runs = runs
+fn remaining_notice(ranges: &[(u32, u32)]) -> Action {
+    let ranges = ranges
         .iter()
         .map(|(start, end)| IndexRange::new(*start, *end));
-    Action::Notify(SegmentChange::Retained(runs.collect()))
+    Action::Notify(SegmentChange::Retained(ranges.collect()))
 }
 
-fn held_notice(runs: &[(u32, u32)]) -> Action {
-    let runs = runs
+fn held_notice(ranges: &[(u32, u32)]) -> Action {
+    let ranges = ranges
         .iter()
         .map(|(start, end)| IndexRange::new(*start, *end));
-    Action::Notify(SegmentChange::Holding(runs.collect()))
+    Action::Notify(SegmentChange::Holding(ranges.collect()))
 }
 
 /// Returns the actions after a step when no segment is released.
@@ -157,17 +157,17 @@ fn segments_without_a_valid_holder_are_rejected() {
 
 #[test]
 fn no_segment_is_released_in_a_closed_world() {
-    let rules = JobSettings {
+    let settings = JobSettings {
         total_steps: 5,
         checkpoint_every: 2,
         checkpoint_keep: 1,
         evaluate_every: None,
         num_files: 2,
-        is_sharded: true,
+        is_optimizer_sharded: true,
         is_partitioned: false,
     };
     let mut machine = RankMachine::new(1);
-    machine.on_prepared(rules, Some(0));
+    machine.on_prepared(settings, Some(0));
     assert!(SegmentChange::Holding(vec![IndexRange::new(0, 32)]).update(&mut machine));
     assert!(machine.enter(RankPlan {
         generation: 1,

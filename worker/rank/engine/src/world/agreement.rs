@@ -1,15 +1,15 @@
-//! The agreement of all ranks on ending training early and on an unscheduled evaluation, which any
-//! rank's program may request.
+//! Lets all ranks agree on early stopping and on unscheduled evaluations. The user's training
+//! program may request either on any rank.
 //!
 //! The ranks exchange their requests at every step boundary, before they evaluate or take a
-//! snapshot. Before each all-reduce, they exchange whether a program has left its loop or was
-//! killed while it computed a shard.
+//! snapshot. Before each all-reduce, they exchange whether a program has exited its training loop
+//! or was killed while it computed a shard.
 //!
-//! One rank may stop all of them, but only if its state is the same as theirs. Otherwise it has
-//! acted on the stop alone, as a framework's trainer does, and the job fails.
+//! One rank may stop all ranks, but only if its state is the same as theirs. A different state
+//! means that the rank has already reacted to the stop by itself, as a framework's trainer does,
+//! and the job fails.
 //!
-//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
-//! computed from one micro-batch.
+//! A shard is a fixed slice of the global batch.
 
 use muster_trainer::{EarlyEnd, StopVote};
 
@@ -19,12 +19,12 @@ use crate::error::RankError;
 use crate::feed::Feed;
 use crate::machine::RankMachine;
 use crate::process::{Process, wait_for};
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
 /// The outcome of comparing the ranks' views of a stop.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// Some ranks are not stopping, or none is.
+    /// At least one rank is not stopping, or no rank voted.
     NotUnanimous,
     Unanimous,
     /// The ranks in `stopping` are stopping, and the states of the ranks differ.
@@ -34,21 +34,21 @@ enum Verdict {
 }
 
 impl Verdict {
-    /// Compares the votes of all ranks. A rank without one has a copy of another rank's state.
+    /// Compares the votes of all ranks. A rank without a vote has a copy of another rank's state.
     fn of(votes: &[Option<StopVote>]) -> Self {
-        let cast = || votes.iter().flatten();
-        let Some(first) = cast().find(|vote| vote.is_stopping) else {
+        let cast_votes = || votes.iter().flatten();
+        let Some(first) = cast_votes().find(|vote| vote.is_stopping) else {
             return Self::NotUnanimous;
         };
         // After a failure, only some ranks may have evaluated. They vote again once all have.
         let differs = |vote: &StopVote| {
             vote.is_evaluated == first.is_evaluated && vote.checksum != first.checksum
         };
-        if cast().any(differs) {
+        if cast_votes().any(differs) {
             let is_stopping = |rank: &usize| votes[*rank].is_some_and(|vote| vote.is_stopping);
             let stopping = (0..votes.len()).filter(is_stopping).collect();
             Self::Diverged { stopping }
-        } else if cast().all(|vote| vote.is_stopping) {
+        } else if cast_votes().all(|vote| vote.is_stopping) {
             Self::Unanimous
         } else {
             Self::NotUnanimous
@@ -56,7 +56,7 @@ impl Verdict {
     }
 }
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Ends training or schedules an evaluation at this step, if the program of any rank has
     /// requested it.
     pub(super) async fn agree_on_requests(
@@ -86,8 +86,8 @@ impl<P: Process> Work<P> {
         let end = ends.max();
         let votes = requests.iter().map(|words| decode_vote(*words.get(2)?));
         let verdict = match end {
-            // Leaving the loop may be due to a time limit, a signal handler or a caught exception,
-            // so the next run continues.
+            // A time limit, a signal handler or a caught exception can also exit the loop, so this
+            // is not recorded as a stop and the next run resumes training.
             Some(EarlyEnd::Left) => Verdict::NotUnanimous,
             _ => Verdict::of(&votes.collect::<Vec<_>>()),
         };
@@ -102,8 +102,8 @@ impl<P: Process> Work<P> {
         Ok(())
     }
 
-    /// Fails the job because the ranks have different states at a stop. None of those states may
-    /// be saved, but rank 0 may have a copy of the one before.
+    /// Fails the job because the ranks have different states at a stop. None of those states may be
+    /// saved, but rank 0 may have a copy of the preceding state.
     async fn fail_diverged(
         &mut self,
         stopping: &[usize],
@@ -125,8 +125,9 @@ impl<P: Process> Work<P> {
         })
     }
 
-    /// Recycles the last step's reduced vector, which all ranks are known to have applied. It is
-    /// kept if a follower may lack it, or if the coordinator has been told that this rank has it.
+    /// Recycles the last step's all-reduced gradient, which all ranks are known to have applied. It
+    /// is kept if a standby process may lack it, or if the coordinator has been told that this rank
+    /// has it.
     fn release_last_step(&mut self) {
         if self.process.feed(Feed::forget_last_if_unfollowed)
             && self.machine(RankMachine::drop_reduced_vector)
@@ -160,9 +161,9 @@ impl<P: Process> Work<P> {
         Ok(false)
     }
 
-    /// Handles a step in which programs were killed. Their ranks exit, so that the others continue
-    /// without waiting for a restart. If no other rank is left to hold the state, they restart
-    /// their programs instead.
+    /// Handles a step in which programs were killed. The affected ranks exit, so that the others
+    /// continue without waiting for a restart. If no other rank is left to hold the state, they
+    /// restart their programs instead.
     fn on_interruption(&mut self, affects_all_ranks: bool) -> Result<(), RankError> {
         if !self.trainer.is_interrupted() {
             return Ok(());
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_with_another_state_is_refused_unless_an_evaluation_explains_it() {
+    fn stop_with_diverged_state_is_rejected_unless_only_some_ranks_evaluated() {
         let behind = vote(false, false, u32::MAX);
         assert_eq!(
             Verdict::of(&[behind, None, vote(true, false, 7)]),

@@ -1,9 +1,9 @@
 //! Agreement on an arrangement, the parallel layout of a partitioned model (ADR 25). The ranks of a
-//! world (process group) exchange descriptions of their resources and take any missing
+//! world (process group) exchange offers, which describe their resources, and take any missing
 //! measurements. Each rank then runs the planner on the same input.
 //!
-//! A generation is the number of a world. A shard is one micro-batch of a training step. A segment
-//! is one of 32 fixed slices of the training state.
+//! A shard is a fixed slice of the global batch. A segment is one of 32 fixed slices of the
+//! training state.
 
 use std::cmp::Reverse;
 
@@ -22,7 +22,7 @@ use crate::offer::{self, Offer};
 use crate::process::Process;
 use crate::routes::Routes;
 use crate::segments::SegmentPlan;
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
 /// The memory utilization above which a rank returns freed memory to the system immediately, at the
 /// cost of allocating it again.
@@ -30,7 +30,7 @@ const TIGHT_MEMORY_FRACTION: f64 = 0.6;
 
 /// The agreed arrangement, from the point of view of one rank.
 #[derive(Debug)]
-pub(super) struct AgreedArrangement {
+pub(super) struct ParallelPlan {
     pub(super) segments: SegmentPlan,
     pub(super) arrangement: Arrangement,
     pub(super) routes: Routes,
@@ -44,60 +44,60 @@ pub(super) struct AgreedArrangement {
     pub(super) is_temporary: bool,
 }
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Agrees on an arrangement with the other ranks. Returns `None` if the model is not
     /// partitioned.
     pub(super) async fn arrange(
         &mut self,
         links: &mut P::Links,
         world: &WorldPlan,
-    ) -> Result<Option<AgreedArrangement>, RankError> {
+    ) -> Result<Option<ParallelPlan>, RankError> {
         let Some(segments) = world.segments.clone().filter(SegmentPlan::is_partitioned) else {
             return Ok(None);
         };
         self.begin(ActivityKind::Connecting);
         let mut offers = self.offers(links).await?;
         let model = self.trainer.sizes().map_err(|error| rank_error(&error))?;
-        let mut setting = WorldResources {
+        let mut resources = WorldResources {
             ranks: offer::ranks(&offers, &world.steady_shards.concat()),
             holders: segments.holders().to_vec(),
             link: Link::FREE,
         };
-        let min_ranks = self.fewest_ranks(&model, &setting, &offers);
+        let min_ranks = self.min_ranks_for_memory(&model, &resources, &offers);
         // After a recovery, giving up would lose steps, so try to run with the available memory.
         if world.plan.recovery_evaluated.is_none()
             && let Some(reason) =
-                partition::explain_memory_shortage(&model, &setting, &self.spec.workers)
+                partition::explain_memory_shortage(&model, &resources, &self.spec.workers)
         {
             return Err(self.out_of_memory(world, min_ranks, reason));
         }
         let timings = self.timings(links, &segments, &offers, &model).await?;
         if world.plan.size > 1 {
             let known_links: Option<Vec<Link>> = offers.iter().map(|offer| offer.link).collect();
-            setting.link = match known_links {
+            resources.link = match known_links {
                 Some(known_links) => known_links[0],
                 None => self.probe_links(links, world).await?,
             };
-            self.measurements.link = Some(setting.link);
+            self.measurements.link = Some(resources.link);
         }
         let min_ranks =
             min_ranks.map_or(world.plan.size, |min_ranks| min_ranks.min(world.plan.size));
         let partition = self.spec.workers.partition;
-        let mut choice = partition::choose(&model, &timings, &setting, partition);
+        let mut choice = partition::choose(&model, &timings, &resources, partition);
         if choice.best.utilization > MemoryEstimate::SAFE_UTILIZATION
             && world.plan.recovery_evaluated.is_some()
         {
-            let mut final_setting = setting.clone();
-            for (rank_id, rank) in segments.ranks().zip(&mut final_setting.ranks) {
-                rank.num_segments = final_setting
+            let mut final_resources = resources.clone();
+            for (rank_id, rank) in segments.ranks().zip(&mut final_resources.ranks) {
+                rank.num_segments = final_resources
                     .holders
                     .iter()
                     .map(|item| u32::from(item.has(rank_id)))
                     .sum();
             }
-            let final_choice = partition::choose(&model, &timings, &final_setting, partition);
+            let final_choice = partition::choose(&model, &timings, &final_resources, partition);
             if world.plan.size == min_ranks
-                || !self.rejects_joiners(&model, &final_choice, &final_setting, &offers, world)?
+                || !self.rejects_joiners(&model, &final_choice, &final_resources, &offers, world)?
             {
                 // Every rank has sent its offer, so all copied state has arrived. Release the old
                 // copies now, since there is no memory to keep them for one more step.
@@ -106,9 +106,9 @@ impl<P: Process> Work<P> {
                 for (rank, offer) in segments.ranks().zip(&mut offers) {
                     offer
                         .segments
-                        .retain(|segment| final_setting.holders[*segment as usize].has(rank));
+                        .retain(|segment| final_resources.holders[*segment as usize].has(rank));
                 }
-                (choice, setting) = (final_choice, final_setting);
+                (choice, resources) = (final_choice, final_resources);
             }
         }
         if !choice.best.fits() && offers.iter().any(|offer| offer.is_stopped) {
@@ -116,7 +116,7 @@ impl<P: Process> Work<P> {
             self.machine(RankMachine::stop);
         }
         let proto = match world.plan.rank {
-            0 => arrangement_to_proto(&choice, &model, &timings, &setting, min_ranks),
+            0 => arrangement_to_proto(&choice, &model, &timings, &resources, min_ranks),
             _ => min_ranks_report(min_ranks),
         };
         report_arrangement(&self.process, world.plan.generation, proto);
@@ -127,20 +127,20 @@ impl<P: Process> Work<P> {
             .as_sequential()
             .map_err(|error| rank_error(&error))?;
         let held_segments: Vec<_> = offers.iter().map(|offer| &offer.segments).collect();
-        let is_surplus = |rank, segment: &u32| !setting.holders[*segment as usize].has(rank);
-        Ok(Some(AgreedArrangement {
+        let is_surplus = |rank, segment: &u32| !resources.holders[*segment as usize].has(rank);
+        Ok(Some(ParallelPlan {
             routes: Routes::new(
                 sequential,
                 &best.arrangement,
                 model.num_shards,
-                &setting.holders,
+                &resources.holders,
                 &held_segments,
             ),
             share: timings.share(&best.arrangement.workload(local_rank).sections),
             waits_for_checkpoints: best.memory_estimates[local_rank.0 as usize]
                 .waits_for_checkpoints,
             is_memory_tight: best.memory_estimates[local_rank.0 as usize]
-                .utilization(setting.ranks[local_rank.0 as usize].memory_limit)
+                .utilization(resources.ranks[local_rank.0 as usize].memory_limit)
                 > TIGHT_MEMORY_FRACTION,
             is_temporary: segments
                 .ranks()
@@ -175,14 +175,17 @@ impl<P: Process> Work<P> {
 
     /// Returns the minimum number of ranks with enough memory for the model. Uses the largest ranks
     /// first, and assumes that additional ones are like the smallest.
-    fn fewest_ranks(
+    fn min_ranks_for_memory(
         &self,
         model: &Model,
-        setting: &WorldResources,
+        resources: &WorldResources,
         offers: &[Offer],
     ) -> Option<u32> {
-        let mut limits: Vec<MemoryLimit> =
-            setting.ranks.iter().map(|rank| rank.memory_limit).collect();
+        let mut limits: Vec<MemoryLimit> = resources
+            .ranks
+            .iter()
+            .map(|rank| rank.memory_limit)
+            .collect();
         limits.sort_by_key(|limit| Reverse((limit.device_bytes, limit.host_bytes)));
         let is_one_pool = offers
             .iter()
@@ -191,8 +194,8 @@ impl<P: Process> Work<P> {
             let num_present = limits.len().min(size as usize);
             let mut limit = limits[num_present - 1];
             if is_one_pool {
-                // A removed rank leaves its memory to the others; an added rank is assumed to bring
-                // its own.
+                // Removing a rank frees its memory for the others. An added rank is assumed to come
+                // with additional memory.
                 limit.host_bytes =
                     limit.host_bytes.saturating_mul(limits.len() as u64) / num_present as u64;
             }
@@ -206,7 +209,7 @@ impl<P: Process> Work<P> {
         &self,
         model: &Model,
         choice: &Choice,
-        setting: &WorldResources,
+        resources: &WorldResources,
         offers: &[Offer],
         world: &WorldPlan,
     ) -> Result<bool, RankError> {
@@ -214,11 +217,12 @@ impl<P: Process> Work<P> {
         let is_too_small = |rank: usize| {
             has_existing_ranks
                 && !offers[rank].has_timings
-                && choice.best.memory_estimates[rank].utilization(setting.ranks[rank].memory_limit)
+                && choice.best.memory_estimates[rank]
+                    .utilization(resources.ranks[rank].memory_limit)
                     > 1.0
         };
         if is_too_small(world.plan.rank as usize) {
-            let reason = partition::explain_memory_shortage(model, setting, &self.spec.workers);
+            let reason = partition::explain_memory_shortage(model, resources, &self.spec.workers);
             return Err(RankError::Fault(reason.unwrap_or_else(|| {
                 "this rank does not have enough memory for its part of the model".to_owned()
             })));
@@ -289,7 +293,7 @@ fn arrangement_to_proto(
     choice: &Choice,
     model: &Model,
     timings: &Timings,
-    setting: &WorldResources,
+    resources: &WorldResources,
     fewest_ranks: u32,
 ) -> v1::Arrangement {
     let best = &choice.best;
@@ -298,18 +302,18 @@ fn arrangement_to_proto(
         .workloads
         .iter()
         .zip(&best.memory_estimates)
-        .zip(&setting.ranks);
-    let workloads = workloads.map(|((workload, need), rank)| v1::Field {
+        .zip(&resources.ranks);
+    let workloads = workloads.map(|((workload, estimate), rank)| v1::Field {
         sections: model.names(&workload.sections),
         shards_start: workload.shards.start,
         shards_end: workload.shards.end,
         share: timings.share(&workload.sections),
-        need_bytes: need.host_bytes,
+        need_bytes: estimate.host_bytes,
         room_bytes: rank.memory_limit.host_bytes,
     });
     v1::Arrangement {
         name: best.arrangement.to_string(),
-        reason: choice.reason(setting),
+        reason: choice.reason(resources),
         fields: workloads.collect(),
         fewest_ranks,
         step_ms: best.step_s * 1e3,

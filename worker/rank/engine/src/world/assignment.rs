@@ -1,18 +1,18 @@
 //! Validates an assignment from the coordinator and converts it into this rank's plan for a world
 //! (process group).
 //!
-//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
-//! training state. A contribution is the gradient and metrics computed from one micro-batch.
+//! A shard is a fixed slice of the global batch. A segment is one of 32 fixed slices of the
+//! training state.
 
 use muster_cluster::tree::{self, IndexRange};
 use muster_proto::{convert, v1};
 
-use super::arrangement::AgreedArrangement;
+use super::arrangement::ParallelPlan;
 use crate::error::{RankError, fatal};
 use crate::machine::RankPlan;
 use crate::process::Process;
 use crate::segments::SegmentPlan;
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
 /// This rank's plan for one world.
 pub(super) struct WorldPlan {
@@ -23,7 +23,7 @@ pub(super) struct WorldPlan {
     /// The placement of the optimizer state's slices, or `None` if every rank keeps all of them.
     pub(super) segments: Option<SegmentPlan>,
     /// The parallel layout of a partitioned model, once the ranks have agreed on it.
-    pub(super) agreed: Option<AgreedArrangement>,
+    pub(super) parallel_plan: Option<ParallelPlan>,
 }
 
 impl WorldPlan {
@@ -37,18 +37,19 @@ impl WorldPlan {
     }
 }
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     pub(super) fn plan_world(&self, assignment: &v1::Assignment) -> Result<WorldPlan, RankError> {
         let num_shards = self.spec.num_shards;
-        let runs = convert::decode_layout(&assignment.layout).map_err(|error| fatal(&error))?;
-        let size = u32::try_from(runs.len()).unwrap_or(u32::MAX);
-        if !tree::is_partition(num_shards, &runs) || assignment.rank >= size {
+        let ranges = convert::decode_layout(&assignment.layout).map_err(|error| fatal(&error))?;
+        let size = u32::try_from(ranges.len()).unwrap_or(u32::MAX);
+        if !tree::is_partition(num_shards, &ranges) || assignment.rank >= size {
             return Err(RankError::Failed(format!(
                 "the assignment does not split {num_shards} shards correctly across {size} \
                  ranks"
             )));
         }
-        let steady_shards: Vec<Vec<IndexRange>> = runs.into_iter().map(|run| vec![run]).collect();
+        let steady_shards: Vec<Vec<IndexRange>> =
+            ranges.into_iter().map(|range| vec![range]).collect();
         let first_step_shards = match &assignment.finish {
             None => steady_shards.clone(),
             Some(finish) => finish
@@ -74,8 +75,8 @@ impl<P: Process> Work<P> {
             },
             first_step_shards,
             steady_shards,
-            agreed: None,
-            segments: match self.rules.is_partitioned {
+            parallel_plan: None,
+            segments: match self.settings.is_partitioned {
                 true => segments.map(SegmentPlan::into_partitioned),
                 false => segments,
             },

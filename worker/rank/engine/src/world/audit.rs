@@ -5,8 +5,7 @@
 //! If a rank is faulty, the process group is closed with a report that names it. That rank's
 //! gradients are discarded, and the next process group recomputes them.
 //!
-//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
-//! computed from one micro-batch.
+//! A shard is a fixed slice of the global batch.
 
 use muster_cluster::ids::ShardId;
 use muster_trainer::Vector;
@@ -16,9 +15,9 @@ use crate::audit::{self, Audit, Hash, Verdict, Vote};
 use crate::error::{RankError, fatal};
 use crate::machine::Cause;
 use crate::process::{Links as _, Process};
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Returns the audited shard of the next step, if any.
     pub(super) fn audited_shard(&self) -> Option<u32> {
         let train = &self.train;
@@ -66,7 +65,7 @@ impl<P: Process> Work<P> {
         tracing::warn!(%step, shard, "two ranks computed different contributions");
         let local_hash = self.recompute_hash(shard)?;
         let recomputed = links.all_gather(local_hash.to_vec()).await;
-        let recomputed = recomputed.map_err(|error| self.closed_by(world, &error))?;
+        let recomputed = recomputed.map_err(|error| self.on_collective_error(world, &error))?;
         let vote = |rank, hash| Vote { rank, hash };
         let mut votes = vec![
             vote(audit.contributor, contributed),
@@ -78,7 +77,7 @@ impl<P: Process> Work<P> {
         }
         let suspects = match audit::tally_votes(&votes) {
             Verdict::Faulty(ranks) => ranks,
-            Verdict::Undecided => {
+            Verdict::Inconclusive => {
                 let mut ranks = vec![audit.contributor, audit.auditor];
                 ranks.dedup();
                 let names: Vec<String> = ranks.iter().map(|rank| format!("rank {rank}")).collect();
@@ -88,7 +87,7 @@ impl<P: Process> Work<P> {
                      the model's results depend on more than its samples",
                     names.join(" and "),
                 );
-                return Err(RankError::Undecided { message, ranks });
+                return Err(RankError::Inconclusive { message, ranks });
             }
         };
         let names: Vec<String> = suspects.iter().map(u32::to_string).collect();

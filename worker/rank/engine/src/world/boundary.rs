@@ -1,8 +1,7 @@
 //! The actions between steps: evaluation, checkpointing and finishing the job.
 //!
-//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. A
-//! segment is one of 32 fixed slices of the training state. `arena_hash` is the hash of all
-//! parameters.
+//! A world is the job's current process group. A segment is one of 32 fixed slices of the training
+//! state. `arena_hash` is the hash of all parameters.
 
 use std::collections::BTreeMap;
 
@@ -18,9 +17,9 @@ use crate::error::{RankError, fatal, rank_error};
 use crate::machine::RankMachine;
 use crate::process::task::Purpose;
 use crate::process::{LifecyclePoint, Links as _, Process, wait_for};
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Starts writing this rank's checkpoint files concurrently with the following steps.
     pub(super) async fn checkpoint(
         &mut self,
@@ -32,11 +31,14 @@ impl<P: Process> Work<P> {
             true => Purpose::Final,
             false => Purpose::Periodic,
         };
-        self.free_memory(world.agreed.as_ref()).await?;
+        self.free_memory(world.parallel_plan.as_ref()).await?;
         let start = self.process.now();
         let files = self.files(world);
-        let arena_hash = match &world.agreed {
-            Some(agreed) => Some(self.partitioned_hash(links, &agreed.segments).await?),
+        let arena_hash = match &world.parallel_plan {
+            Some(parallel_plan) => Some(
+                self.partitioned_hash(links, &parallel_plan.segments)
+                    .await?,
+            ),
             None => None,
         };
         self.begin(ActivityKind::Checkpointing);
@@ -52,7 +54,8 @@ impl<P: Process> Work<P> {
             self.write(snapshot, files, purpose).await?;
         }
         self.machine(RankMachine::on_snapshot_taken);
-        // The code after a program's loop leaves the state unchanged, so it need not wait.
+        // The code after a user's training loop does not change the state, so the final checkpoint
+        // can be written concurrently with it.
         if self.trainer.snapshots_in_place() && !is_last {
             wait_for(&self.process, |control| control.poll_write_finished()).await?;
         }
@@ -77,7 +80,7 @@ impl<P: Process> Work<P> {
                 .collect();
         }
         let all_files = FileKind::all(false);
-        let files = world.plan.files(self.rules.num_files);
+        let files = world.plan.files(self.settings.num_files);
         files
             .filter_map(|file| all_files.get(file as usize).copied())
             .collect()
@@ -90,15 +93,15 @@ impl<P: Process> Work<P> {
         links: &mut P::Links,
         world: &WorldPlan,
     ) -> Result<(), RankError> {
-        self.free_memory(world.agreed.as_ref()).await?;
+        self.free_memory(world.parallel_plan.as_ref()).await?;
         let start = self.process.now();
         self.begin(ActivityKind::Evaluating);
         let plan = world.plan;
         let num_chunks = self.trainer.num_eval_chunks();
         let mut local_bytes = Vec::new();
-        if let Some(agreed) = &world.agreed {
-            let chunk_metrics = self.evaluate_partitioned(links, agreed).await?;
-            let chunks = agreed.chunks_with_metrics(RankId(plan.rank), num_chunks);
+        if let Some(parallel_plan) = &world.parallel_plan {
+            let chunk_metrics = self.evaluate_partitioned(links, parallel_plan).await?;
+            let chunks = parallel_plan.chunks_with_metrics(RankId(plan.rank), num_chunks);
             for (chunk, metrics) in chunks.into_iter().zip(chunk_metrics) {
                 ShardMetadata::from_metrics(ShardId(chunk), metrics).encode(&mut local_bytes);
             }
@@ -114,12 +117,12 @@ impl<P: Process> Work<P> {
         }
         self.begin(ActivityKind::Reducing);
         let gathered = links.all_gather(local_bytes).await;
-        let gathered = gathered.map_err(|error| self.closed_by(world, &error))?;
+        let gathered = gathered.map_err(|error| self.on_collective_error(world, &error))?;
         let mut chunks = BTreeMap::new();
         for (rank, bytes) in (0u32..).zip(&gathered) {
             let mut bytes = &bytes[..];
-            let reported = match &world.agreed {
-                Some(agreed) => agreed.chunks_with_metrics(RankId(rank), num_chunks),
+            let reported = match &world.parallel_plan {
+                Some(parallel_plan) => parallel_plan.chunks_with_metrics(RankId(rank), num_chunks),
                 None => plan.chunks(rank, num_chunks).collect(),
             };
             for chunk in reported {
@@ -170,12 +173,15 @@ impl<P: Process> Work<P> {
                 })?
             }
         };
-        let arena_hash = match &world.agreed {
-            Some(agreed) => self.partitioned_hash(links, &agreed.segments).await?,
+        let arena_hash = match &world.parallel_plan {
+            Some(parallel_plan) => {
+                self.partitioned_hash(links, &parallel_plan.segments)
+                    .await?
+            }
             None => self.trainer.arena_hash().map_err(|error| fatal(&error))?,
         };
-        let standing = self.trainer.best_status();
-        let best = standing.best.into_iter().flat_map(|best| {
+        let best_status = self.trainer.best_status();
+        let best = best_status.best.into_iter().flat_map(|best| {
             [
                 ("step", best.step as f64),
                 ("loss", best.loss),
@@ -183,7 +189,7 @@ impl<P: Process> Work<P> {
             ]
         });
         let mut done = v1::Done {
-            early_end: standing.early_end.unwrap_or_default(),
+            early_end: best_status.early_end.unwrap_or_default(),
             step: self.trainer.step().0,
             stopped,
             arena_hash,

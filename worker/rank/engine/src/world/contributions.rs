@@ -1,5 +1,5 @@
 //! Computes a rank's contributions to a step. A contribution is the gradient and metrics of one
-//! shard (micro-batch).
+//! shard (a fixed slice of the global batch).
 
 use std::ops::Range;
 
@@ -13,9 +13,9 @@ use crate::control::ActivityKind;
 use crate::error::{RankError, fatal, rank_error};
 use crate::machine::RankMachine;
 use crate::process::{FaultSite, LifecyclePoint, Links as _, Process};
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Computes the missing contributions of these shards to the next step. If a rendezvous is in
     /// progress, its state requests are served between shards. Otherwise, `overlap` lets the
     /// all-reduce start during the last shard.
@@ -24,21 +24,22 @@ impl<P: Process> Work<P> {
         assigned: &[IndexRange],
         mut overlap: Option<(&mut P::Links, &WorldPlan)>,
     ) -> Result<(), RankError> {
-        if self.trainer.step().0 >= self.rules.total_steps {
+        if self.trainer.step().0 >= self.settings.total_steps {
             return Ok(());
         }
-        let held = self.held_shards();
-        if !tree::difference(&held, assigned).is_empty() {
+        let held_shards = self.held_shards();
+        if !tree::difference(&held_shards, assigned).is_empty() {
             // Some held shards were reassigned to other ranks, and a sum cannot be split again.
             self.discard_contributions();
             self.machine(RankMachine::drop_contributions);
         }
         let start = self.process.now();
         let missing = tree::difference(assigned, &self.held_shards());
-        // For an audited shard, exactly the hashed values must be summed.
+        // An audited shard is recomputed by another rank and compared by hash, so exactly the
+        // hashed values must be summed.
         let last_shard = missing
             .last()
-            .map(|run| run.end - 1)
+            .map(|range| range.end - 1)
             .filter(|last_shard| self.audited_shard() != Some(*last_shard));
         for shard in missing.into_iter().flat_map(IndexRange::shards) {
             let (step, now) = (self.trainer.step().0, self.process.now());
@@ -69,9 +70,9 @@ impl<P: Process> Work<P> {
             if self.audited_shard() == Some(shard) {
                 // Hash the contribution before it is added to a sum.
                 let hash = audit::hash(&values, &shard_metadata).map_err(|error| fatal(&error))?;
-                self.audited = Some(hash);
+                self.audit_hash = Some(hash);
             }
-            self.held
+            self.partial_sums
                 .push(ShardId(shard), values)
                 .map_err(|error| fatal(&error))?;
             self.metadata.push(shard_metadata);
@@ -83,9 +84,9 @@ impl<P: Process> Work<P> {
 
     /// Returns the shards whose contributions this rank has.
     fn held_shards(&self) -> Vec<IndexRange> {
-        let mut shards = self.held.shards();
-        let borrowed = self.borrowed.iter();
-        shards.extend(borrowed.map(|(shard, _)| IndexRange::new(shard.0, shard.0 + 1)));
+        let mut shards = self.partial_sums.shards();
+        let in_place_gradient = self.in_place_gradient.iter();
+        shards.extend(in_place_gradient.map(|(shard, _)| IndexRange::new(shard.0, shard.0 + 1)));
         tree::union(&shards)
     }
 
@@ -93,7 +94,7 @@ impl<P: Process> Work<P> {
     /// so. The values stay there unless they can be added to a sum, so a rank with one shard never
     /// copies its gradient.
     fn contribute_in_place(&mut self, shard: ShardId) -> Result<bool, RankError> {
-        self.store_borrowed()?;
+        self.store_in_place_gradient()?;
         if self.audited_shard() == Some(shard.0) {
             return Ok(false);
         }
@@ -101,10 +102,11 @@ impl<P: Process> Work<P> {
         let Some((values, metadata)) = computed.map_err(|error| rank_error(&error))? else {
             return Ok(false);
         };
-        self.borrowed = Some((shard, values));
-        // The only shard is also the reduced vector, which must outlive the update.
-        if self.spec.num_shards == 1 || !self.held.would_store(shard) {
-            self.store_borrowed()?;
+        self.in_place_gradient = Some((shard, values));
+        // With a single shard, its gradient is also the all-reduce result, which must outlive the
+        // update.
+        if self.spec.num_shards == 1 || !self.partial_sums.would_store(shard) {
+            self.store_in_place_gradient()?;
         }
         self.metadata.push(metadata);
         self.time_spent.num_contributed += 1.0;
@@ -112,11 +114,11 @@ impl<P: Process> Work<P> {
     }
 
     /// Moves the contribution in the trainer's memory, if there is one, to the partial sums.
-    fn store_borrowed(&mut self) -> Result<(), RankError> {
-        let Some((shard, values)) = self.borrowed.take() else {
+    fn store_in_place_gradient(&mut self) -> Result<(), RankError> {
+        let Some((shard, values)) = self.in_place_gradient.take() else {
             return Ok(());
         };
-        let pushed = self.held.push_slice(shard, &values);
+        let pushed = self.partial_sums.push_slice(shard, &values);
         pushed.map_err(|error| fatal(&error))
     }
 
@@ -126,11 +128,11 @@ impl<P: Process> Work<P> {
         shard: ShardId,
         mut overlap: Option<&mut P::Links>,
     ) -> Result<(Vector, ShardMetadata), RankError> {
-        self.store_borrowed()?;
-        let mut values = self.held.buffer();
+        self.store_in_place_gradient()?;
+        let mut values = self.partial_sums.buffer();
         let mut on_gradient = |offset, part: &[f32]| {
             if let Some(links) = &mut overlap {
-                links.supply_overlap(&self.held, offset, part);
+                links.supply_overlap(&self.partial_sums, offset, part);
             }
         };
         let shard_metadata = self
@@ -147,10 +149,10 @@ impl<P: Process> Work<P> {
 
     /// Discards the contributions to the next step.
     pub(super) fn discard_contributions(&mut self) {
-        self.held.clear();
-        self.borrowed = None;
+        self.partial_sums.clear();
+        self.in_place_gradient = None;
         self.metadata.clear();
-        self.audited = None;
+        self.audit_hash = None;
     }
 
     /// Provides the requested part of the state to the rendezvous task.

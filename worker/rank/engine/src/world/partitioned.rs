@@ -1,12 +1,12 @@
 //! Runs the steps and evaluations of a partitioned model, up to but excluding the optimizer update.
 //!
-//! Each rank is assigned a workload: a range of layers and a range of micro-batches (shards). It
-//! computes its workload either with sharded parameters (`sharded`) or as a pipeline stage
-//! (`staged`). It ends up with the gradient sums for its segments, the slices of the optimizer
-//! state that it holds.
+//! Each rank is assigned a workload: a range of layers and a range of shards (fixed slices of the
+//! global batch). It computes its workload either with sharded parameters (`sharded`) or as a
+//! pipeline stage (`staged`). It ends up with the gradient sums for its segments, the slices of the
+//! optimizer state that it holds.
 //!
-//! A world is a job's set of ranks at one time. An arrangement is a parallel layout: the layers and
-//! micro-batches that each rank computes.
+//! A world is the job's current process group. An arrangement is a parallel layout: the layers and
+//! shards that each rank computes.
 
 mod delivery;
 mod sharded;
@@ -21,17 +21,17 @@ use muster_trainer::shard_pass::{EvaluationChunk, ShardPass};
 use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Error, LearnerError, Metrics, ShardMetadata};
 
-use super::arrangement::AgreedArrangement;
+use super::arrangement::ParallelPlan;
 use crate::control::ActivityKind;
 use crate::error::{RankError, rank_error};
 use crate::process::{LifecyclePoint, Process, wait_for};
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
 /// The context in which a rank computes its workload.
 struct WorkloadRunner<'a, P: Process> {
-    work: &'a Work<P>,
+    training: &'a TrainingLoop<P>,
     links: &'a mut P::Links,
-    agreed: &'a AgreedArrangement,
+    parallel_plan: &'a ParallelPlan,
     model: &'a dyn SequentialModel,
     local_rank: RankId,
     workload: &'a Workload,
@@ -41,15 +41,18 @@ struct WorkloadRunner<'a, P: Process> {
     metadata: Vec<ShardMetadata>,
 }
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Computes this rank's workload for the next step and stores the sums of its segments.
     pub(super) async fn sum_partitioned(
         &mut self,
         links: &mut P::Links,
-        agreed: &AgreedArrangement,
+        parallel_plan: &ParallelPlan,
     ) -> Result<(), RankError> {
         let start = self.process.now();
-        let shards = agreed.arrangement.workload(agreed.segments.rank()).shards;
+        let shards = parallel_plan
+            .arrangement
+            .workload(parallel_plan.segments.rank())
+            .shards;
         let samples: Result<Vec<_>, _> = shards
             .shards()
             .map(|shard| self.trainer.samples(ShardId(shard)))
@@ -57,17 +60,17 @@ impl<P: Process> Work<P> {
         let samples = samples.map_err(|error| rank_error(&error))?;
         let read_time = self.process.now() - start;
 
-        let mut runner = WorkloadRunner::new(self, links, agreed)?;
+        let mut runner = WorkloadRunner::new(self, links, parallel_plan)?;
         let shard_passes = samples
             .iter()
             .map(|samples| ShardPass::new(runner.model, samples))
             .collect();
-        let sums = match agreed.arrangement.strategy {
+        let sums = match parallel_plan.arrangement.strategy {
             FetchStrategy::PerSection => runner.sum_sharded(shard_passes).await?,
             FetchStrategy::Resident { lookahead } => {
-                let held = runner.run_stage(shard_passes, lookahead).await?;
-                self.release_if_tight(Some(agreed));
-                runner.deliver(&held).await?
+                let stage_sums = runner.run_stage(shard_passes, lookahead).await?;
+                self.release_if_tight(Some(parallel_plan));
+                runner.deliver(&stage_sums).await?
             }
         };
         let WorkloadRunner {
@@ -80,7 +83,7 @@ impl<P: Process> Work<P> {
         })?;
         self.sums = Some(sums);
         self.metadata = metadata;
-        self.time_spent.num_contributed += f64::from(shards.num_shards()) * agreed.share;
+        self.time_spent.num_contributed += f64::from(shards.num_shards()) * parallel_plan.share;
         self.time_spent.contributing += read_time + compute_time;
         Ok(())
     }
@@ -90,11 +93,11 @@ impl<P: Process> Work<P> {
     pub(super) async fn evaluate_partitioned(
         &self,
         links: &mut P::Links,
-        agreed: &AgreedArrangement,
+        parallel_plan: &ParallelPlan,
     ) -> Result<Vec<Metrics>, RankError> {
-        let mut runner = WorkloadRunner::new(self, links, agreed)?;
-        let chunks = agreed.chunks(runner.local_rank, self.trainer.num_eval_chunks());
-        match agreed.arrangement.strategy {
+        let mut runner = WorkloadRunner::new(self, links, parallel_plan)?;
+        let chunks = parallel_plan.chunks(runner.local_rank, self.trainer.num_eval_chunks());
+        match parallel_plan.arrangement.strategy {
             FetchStrategy::PerSection => runner.evaluate_sharded(&chunks).await,
             FetchStrategy::Resident { .. } => runner.evaluate_staged(&chunks).await,
         }
@@ -104,27 +107,27 @@ impl<P: Process> Work<P> {
     /// enough memory to compute while the snapshot exists.
     pub(super) async fn free_memory(
         &mut self,
-        agreed: Option<&AgreedArrangement>,
+        parallel_plan: Option<&ParallelPlan>,
     ) -> Result<(), RankError> {
-        if agreed.is_some_and(|agreed| agreed.waits_for_checkpoints) {
+        if parallel_plan.is_some_and(|parallel_plan| parallel_plan.waits_for_checkpoints) {
             let start = self.process.now();
             self.begin(ActivityKind::Checkpointing);
             wait_for(&self.process, |control| control.poll_write_finished()).await?;
             self.time_spent.snapshot += self.process.now() - start;
         }
-        self.release_if_tight(agreed);
+        self.release_if_tight(parallel_plan);
         Ok(())
     }
 
     /// Releases freed memory between two phases of work, if memory is short.
-    pub(super) fn release_if_tight(&self, agreed: Option<&AgreedArrangement>) {
-        if agreed.is_some_and(|agreed| agreed.is_memory_tight) {
+    pub(super) fn release_if_tight(&self, parallel_plan: Option<&ParallelPlan>) {
+        if parallel_plan.is_some_and(|parallel_plan| parallel_plan.is_memory_tight) {
             self.process.release_memory();
         }
     }
 }
 
-impl AgreedArrangement {
+impl ParallelPlan {
     /// Returns the evaluation chunks that pass through a rank's pipeline.
     fn chunks(&self, rank: RankId, num_chunks: u32) -> Vec<u32> {
         let pipelines = self.arrangement.pipelines.iter().cycle();
@@ -145,21 +148,21 @@ impl AgreedArrangement {
 
 impl<'a, P: Process> WorkloadRunner<'a, P> {
     fn new(
-        work: &'a Work<P>,
+        training: &'a TrainingLoop<P>,
         links: &'a mut P::Links,
-        agreed: &'a AgreedArrangement,
+        parallel_plan: &'a ParallelPlan,
     ) -> Result<Self, RankError> {
-        let local_rank = agreed.segments.rank();
+        let local_rank = parallel_plan.segments.rank();
         Ok(Self {
-            work,
+            training,
             links,
-            agreed,
-            model: work
+            parallel_plan,
+            model: training
                 .trainer
                 .as_sequential()
                 .map_err(|error| rank_error(&error))?,
             local_rank,
-            workload: agreed.arrangement.workload(local_rank),
+            workload: parallel_plan.arrangement.workload(local_rank),
             compute_time: Duration::ZERO,
             metadata: Vec::new(),
         })
@@ -168,8 +171,8 @@ impl<'a, P: Process> WorkloadRunner<'a, P> {
     fn empty_sums(&self) -> IncomingSums {
         IncomingSums::new(
             self.model.layout(),
-            self.work.trainer.held_segments(),
-            self.work.spec.num_shards,
+            self.training.trainer.held_segments(),
+            self.training.spec.num_shards,
         )
     }
 
@@ -179,8 +182,8 @@ impl<'a, P: Process> WorkloadRunner<'a, P> {
         shard: ShardId,
         compute: impl FnOnce() -> Result<T, LearnerError>,
     ) -> Result<T, RankError> {
-        let (process, step) = (&self.work.process, self.work.trainer.step());
-        self.work.begin(ActivityKind::Computing(shard.0));
+        let (process, step) = (&self.training.process, self.training.trainer.step());
+        self.training.begin(ActivityKind::Computing(shard.0));
         process.update(|control| control.check())?;
         let start = process.now();
         let result = compute();
@@ -195,12 +198,12 @@ impl<'a, P: Process> WorkloadRunner<'a, P> {
     }
 
     async fn read_chunk(&self, chunk: u32) -> Result<EvaluationChunk, RankError> {
-        self.work
+        self.training
             .process
             .reach(LifecyclePoint::Evaluate(chunk))
             .await;
         let batch = self
-            .work
+            .training
             .trainer
             .validation_chunk(chunk)
             .map_err(|error| rank_error(&error))?;
@@ -213,9 +216,9 @@ impl<'a, P: Process> WorkloadRunner<'a, P> {
         chunk: u32,
         evaluate: impl FnOnce() -> Result<T, LearnerError>,
     ) -> Result<T, RankError> {
-        let step = self.work.trainer.step();
-        self.work.begin(ActivityKind::Evaluating);
-        self.work.process.update(|control| control.check())?;
+        let step = self.training.trainer.step();
+        self.training.begin(ActivityKind::Evaluating);
+        self.training.process.update(|control| control.check())?;
         evaluate().map_err(|source| {
             rank_error(&Error::Evaluation {
                 step,

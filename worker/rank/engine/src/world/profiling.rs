@@ -1,7 +1,7 @@
 //! Profiles the model's sections (groups of layers) and the network links. The ranks of a
 //! partitioned model use the results to choose a parallel layout.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is the job's current process group.
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ use crate::error::{RankError, rank_error};
 use crate::offer::{self, Offer};
 use crate::process::Process;
 use crate::segments::SegmentPlan;
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
 /// A link is probed with increasing sizes, until a probe exceeds the time limit or reaches the size
 /// of the model.
 const PROBE_SIZES: [usize; 4] = [1 << 15, 1 << 17, 1 << 19, 1 << 21];
 const PROBE_TIME_LIMIT_S: f64 = 0.03;
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Returns the timings of the model's sections. All ranks use the same kind of device, so one
     /// rank measures them once per job while the others stay idle.
     pub(super) async fn timings(

@@ -19,13 +19,13 @@ use muster_collective::Error;
 use crate::error::{RankError, fatal};
 use crate::process::{FaultSite, LifecyclePoint, Links as _, Process};
 use crate::segments::{Action, SegmentPlan, rounds};
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
 /// The maximum number of parameters that a rank sends per gather round (64 MiB), unless a single
 /// segment is larger.
 const ROUND_ELEMENTS: usize = (64 << 20) / size_of::<f32>();
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Returns the segments of the optimizer state that this rank holds.
     pub(super) fn local_segments(&self) -> BTreeSet<u32> {
         self.trainer.held_segments().into_iter().collect()
@@ -40,8 +40,8 @@ impl<P: Process> Work<P> {
         self.process.inject_fault(FaultSite::Segments(&mut actions));
         for action in actions {
             match action {
-                Action::Notify(notice) => {
-                    if !self.machine(|machine| notice.update(machine)) {
+                Action::Notify(change) => {
+                    if !self.machine(|machine| change.update(machine)) {
                         self.process.update(|control| control.check())?;
                         return Err(RankError::Closed);
                     }
@@ -61,7 +61,7 @@ impl<P: Process> Work<P> {
     pub(super) fn close_on_error(&self, error: &Error) -> RankError {
         self.process.update(|control| {
             let generation = control.machine().generation();
-            control.closed_by(generation, error)
+            control.on_collective_error(generation, error)
         })
     }
 

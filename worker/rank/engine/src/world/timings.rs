@@ -1,6 +1,4 @@
 //! A rank's timing measurements and the step records that report them.
-//!
-//! A contribution is the gradient and metrics computed from one micro-batch.
 
 use std::time::Duration;
 
@@ -10,7 +8,7 @@ use v1::step_record::Record;
 
 use crate::metadata::RankTimings;
 use crate::process::Process;
-use crate::work::{TimeSpent, Work};
+use crate::training_loop::{TimeSpent, TrainingLoop};
 
 /// The times at which a step's gradients were computed and reduced, for the step record.
 pub(crate) struct StepTimes {
@@ -20,7 +18,7 @@ pub(crate) struct StepTimes {
     pub(super) rank_timings: Vec<RankTimings>,
 }
 
-/// A number of steps from this one on means that the job ends when its data does.
+/// A total step count of at least this value means that the job runs until its data is exhausted.
 const UNKNOWN_STEPS: u64 = 1 << 63;
 
 impl StepTimes {
@@ -39,7 +37,7 @@ impl StepTimes {
     }
 }
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Returns this rank's timings, which it sends to the other ranks with the step.
     pub(super) fn rank_timings(&mut self) -> RankTimings {
         let time_spent = &self.time_spent;
@@ -67,7 +65,7 @@ impl<P: Process> Work<P> {
         key: v1::RankKey,
     ) -> v1::StepRecord {
         let end = self.process.now();
-        let wall = end - std::mem::replace(&mut self.since, end);
+        let wall = end - std::mem::replace(&mut self.step_started_at, end);
         let next = TimeSpent {
             update: end - times.reduced,
             straggler: self.time_spent.straggler,
@@ -90,7 +88,7 @@ impl<P: Process> Work<P> {
             contribute_ms: millis(time_spent.contributing),
             reduce_ms: millis(times.reduced - times.contributed),
             update_ms: millis(end - times.reduced),
-            total_steps: match self.rules.total_steps {
+            total_steps: match self.settings.total_steps {
                 UNKNOWN_STEPS.. => 0,
                 total_steps => total_steps,
             },

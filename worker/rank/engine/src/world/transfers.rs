@@ -17,7 +17,7 @@ use crate::control::ActivityKind;
 use crate::error::{RankError, fatal};
 use crate::process::{LifecyclePoint, Links as _, Process};
 use crate::segments::SegmentPlan;
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
 /// The maximum message size, which bounds the data copied for a peer at a time.
 const MESSAGE_BYTES: usize = 2 << 20;
@@ -75,7 +75,7 @@ fn unpack(mut message: &[u8], buffers: &mut VecDeque<&mut [u8]>) -> Option<()> {
     Some(())
 }
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Alternates between sending and receiving one message per peer.
     pub(super) async fn transfer(
         &self,

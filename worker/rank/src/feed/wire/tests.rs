@@ -1,8 +1,7 @@
 //! Tests of the feed protocol, which replicates a rank's state to standby processes. They use
 //! recorded bytes and invalid input.
 //!
-//! A shard is one micro-batch of a training step. A standby is a process that is waiting to join a
-//! job's ranks.
+//! A standby is a process that is waiting to join the job.
 
 use super::*;
 use muster_proto::v1;

@@ -43,7 +43,7 @@ fn failing_rank_sends_all_records_before_reporting_the_failure() {
         ..v1::Failed::default()
     };
     let mut machine = RankMachine::new(1);
-    machine.on_prepared(RULES, Some(0));
+    machine.on_prepared(SETTINGS, Some(0));
     assert!(machine.enter(RankPlan { rank: 1, ..PLAN }));
     let positions = [(1, false), (2, false)];
     for position in positions {

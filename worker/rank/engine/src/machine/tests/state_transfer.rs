@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn state_adopted_during_a_close_is_reported() {
     let mut machine = RankMachine::new(0);
-    machine.on_prepared(RULES, None);
+    machine.on_prepared(SETTINGS, None);
     assert!(machine.enter(recovery_plan(2, 3, 0)));
     assert!(machine.begin_apply());
     machine.close(2, cause("rank 1 is gone"));
@@ -25,7 +25,7 @@ fn records_are_inherited_with_the_state() {
     }
     source.on_acked((1, false));
     let mut joiner = RankMachine::new(0);
-    joiner.on_prepared(RULES, None);
+    joiner.on_prepared(SETTINGS, None);
     assert!(joiner.enter(RankPlan {
         rank: 1,
         ..recovery_plan(2, 3, 0)
@@ -42,13 +42,13 @@ fn records_are_inherited_with_the_state() {
 
 #[test]
 fn sharded_state_is_partial_until_parameters_are_gathered() {
-    let rules = JobSettings {
-        is_sharded: true,
+    let settings = JobSettings {
+        is_optimizer_sharded: true,
         is_partitioned: false,
-        ..RULES
+        ..SETTINGS
     };
     let mut machine = RankMachine::new(1);
-    machine.on_prepared(rules, Some(0));
+    machine.on_prepared(settings, Some(0));
     machine.set_segments(vec![IndexRange::new(0, 16)]);
     assert!(machine.enter(PLAN));
     for is_gathered in [true, false] {
@@ -85,7 +85,7 @@ fn sharded_state_is_partial_until_parameters_are_gathered() {
 #[test]
 fn rank_keeps_every_segment_that_it_has_reported() {
     let mut machine = RankMachine::new(1);
-    machine.on_prepared(RULES, Some(0));
+    machine.on_prepared(SETTINGS, Some(0));
     machine.set_segments(vec![IndexRange::new(0, 32)]);
     assert!(machine.enter(PLAN));
     assert!(machine.try_retain_segments(vec![IndexRange::new(0, 16)]));
@@ -98,7 +98,7 @@ fn rank_keeps_every_segment_that_it_has_reported() {
 #[test]
 fn follower_holdings_match_its_report() {
     let mut machine = RankMachine::new(0);
-    machine.on_prepared(RULES, None);
+    machine.on_prepared(SETTINGS, None);
     assert!(machine.begin_follow());
     machine.on_state_received(4);
     // While applying a step, the process is assigned to a world and then ordered to close it.

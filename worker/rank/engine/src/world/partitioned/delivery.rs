@@ -1,7 +1,7 @@
 //! Delivers the gradient sums of pipeline stages to the ranks that hold the matching segments
 //! (slices) of the optimizer state. [`crate::routes`] plans the transfers.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,29 +22,32 @@ use crate::world::transfers::Transfers;
 struct LocalSums(BTreeMap<(usize, IndexRange), Arc<Vec<f32>>>);
 
 impl LocalSums {
-    fn get(&self, piece: &Piece, run: IndexRange) -> &[f32] {
-        &self.0[&(piece.entry, run)][piece.range_in_entry.clone()]
+    fn get(&self, piece: &Piece, range: IndexRange) -> &[f32] {
+        &self.0[&(piece.entry, range)][piece.range_in_entry.clone()]
     }
 }
 
 type Totals<'a> = Vec<(&'a Piece, Cow<'a, [f32]>)>;
 
 impl<P: Process> WorkloadRunner<'_, P> {
-    pub(super) async fn deliver(&mut self, held: &StageSums) -> Result<IncomingSums, RankError> {
-        let subtrees = held.iter().flat_map(|(entry, sums)| {
+    pub(super) async fn deliver(
+        &mut self,
+        stage_sums: &StageSums,
+    ) -> Result<IncomingSums, RankError> {
+        let subtrees = stage_sums.iter().flat_map(|(entry, sums)| {
             sums.subtrees()
                 .into_iter()
                 .map(|sum| ((*entry, sum.run), sum.values))
         });
         let (local, mut sums) = (LocalSums(subtrees.collect()), self.empty_sums());
         let (routes, all_shards) = (
-            &self.agreed.routes,
-            IndexRange::new(0, self.work.spec.num_shards),
+            &self.parallel_plan.routes,
+            IndexRange::new(0, self.training.spec.num_shards),
         );
-        self.work.begin(ActivityKind::Reducing);
+        self.training.begin(ActivityKind::Reducing);
         for round in &routes.rounds {
             let totals = self.reduce_round(round, &local).await?;
-            self.work.process.reach(LifecyclePoint::Sum).await;
+            self.training.process.reach(LifecyclePoint::Sum).await;
             let mut incoming = Vec::new();
             for piece in round
                 .iter()
@@ -67,23 +70,23 @@ impl<P: Process> WorkloadRunner<'_, P> {
             for (piece, total) in &mut incoming {
                 transfers.receive(piece.reducer, total);
             }
-            self.work.transfer(self.links, transfers).await?;
+            self.training.transfer(self.links, transfers).await?;
             for (piece, total) in &incoming {
                 sums.store(piece.start, total);
             }
         }
-        for counted in self
-            .work
+        for partial_norm in self
+            .training
             .all_gather_words(self.links, &sums.partial_norm())
             .await?
         {
-            sums.merge_partial_norm(&counted);
+            sums.merge_partial_norm(&partial_norm);
         }
         Ok(sums)
     }
 
-    /// Sends a round's partial sums to the ranks that add them up. Returns the totals of the chunks
-    /// for which this rank is responsible.
+    /// Sends a round's partial sums to the ranks that add them up. Returns the totals of the pieces
+    /// (ranges of a parameter tensor) for which this rank is responsible.
     async fn reduce_round<'a>(
         &mut self,
         round: &'a [Piece],
@@ -91,21 +94,21 @@ impl<P: Process> WorkloadRunner<'_, P> {
     ) -> Result<Totals<'a>, RankError> {
         let (mut transfers, mut leaves) = (Transfers::default(), Vec::new());
         for piece in round {
-            for &(run, rank) in self.agreed.routes.leaves(piece) {
+            for &(range, rank) in self.parallel_plan.routes.leaves(piece) {
                 match (rank == self.local_rank, piece.reducer == self.local_rank) {
                     (true, true) => {
                         leaves.push((
-                            (piece.start, run),
+                            (piece.start, range),
                             rank,
-                            Cow::Borrowed(local.get(piece, run)),
+                            Cow::Borrowed(local.get(piece, range)),
                         ));
                     }
                     (false, true) => leaves.push((
-                        (piece.start, run),
+                        (piece.start, range),
                         rank,
                         vec![0.0; piece.range_in_entry.len()].into(),
                     )),
-                    (true, false) => transfers.send(piece.reducer, local.get(piece, run)),
+                    (true, false) => transfers.send(piece.reducer, local.get(piece, range)),
                     (false, false) => {}
                 }
             }
@@ -115,19 +118,19 @@ impl<P: Process> WorkloadRunner<'_, P> {
                 transfers.receive(*from, values);
             }
         }
-        self.work.transfer(self.links, transfers).await?;
+        self.training.transfer(self.links, transfers).await?;
         let mut leaves: BTreeMap<_, _> = leaves
             .into_iter()
             .map(|(key, _, values)| (key, values))
             .collect();
-        let all_shards = IndexRange::new(0, self.work.spec.num_shards);
+        let all_shards = IndexRange::new(0, self.training.spec.num_shards);
         let totals = round
             .iter()
             .filter(|piece| piece.reducer == self.local_rank)
             .map(|piece| {
                 let total = tree::fold(
                     all_shards,
-                    &mut |run| leaves.remove(&(piece.start, run)),
+                    &mut |range| leaves.remove(&(piece.start, range)),
                     &mut sums::add,
                 );
                 (

@@ -1,6 +1,6 @@
 //! Sharded parameters (as in ZeRO-3). The model is divided into sections (groups of layers). Every
-//! rank runs its shards (micro-batches) through all sections, and gathers the parameters of one
-//! section at a time.
+//! rank runs its shards (fixed slices of the global batch) through all sections, and gathers the
+//! parameters of one section at a time.
 //!
 //! ```text
 //! step = forward through each section (gather, compute), then backward (gather, compute, sum)
@@ -18,7 +18,7 @@ use muster_trainer::{Metrics, Vector};
 use super::WorkloadRunner;
 use crate::control::ActivityKind;
 use crate::error::{RankError, fatal};
-use crate::held::PartialSums;
+use crate::partial_sums::PartialSums;
 use crate::process::{LifecyclePoint, Links as _, Process, StepSum};
 
 impl<P: Process> WorkloadRunner<'_, P> {
@@ -28,7 +28,7 @@ impl<P: Process> WorkloadRunner<'_, P> {
     ) -> Result<IncomingSums, RankError> {
         let (model, last) = (self.model, self.workload.sections.end - 1);
         for shard_pass in &shard_passes {
-            self.work
+            self.training
                 .process
                 .reach(LifecyclePoint::Compute(shard_pass.shard().0))
                 .await;
@@ -51,8 +51,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
                 .map(|entry| model.layout().entries()[*entry].len())
                 .sum();
             // Sections differ in length, so vectors are not kept for reuse.
-            let mut held = PartialSums::new(
-                self.work.spec.num_shards,
+            let mut partial_sums = PartialSums::new(
+                self.training.spec.num_shards,
                 len,
                 Pool::without_spares(),
                 false,
@@ -67,13 +67,13 @@ impl<P: Process> WorkloadRunner<'_, P> {
                     for entry in &entries {
                         values.extend(shard_pass.take(*entry)?);
                     }
-                    Ok(held.push(shard_pass.shard(), Vector::Host(values)))
+                    Ok(partial_sums.push(shard_pass.shard(), Vector::Host(values)))
                 })?;
                 pushed.map_err(|error| fatal(&error))?;
             }
             drop(parameters);
             if len > 0 {
-                self.sum_section(&held, &entries, &mut sums).await?;
+                self.sum_section(&partial_sums, &entries, &mut sums).await?;
             }
         }
         self.metadata = shard_passes
@@ -87,31 +87,31 @@ impl<P: Process> WorkloadRunner<'_, P> {
     /// the whole result. Few ranks hold any one section, so using only their links would be slower.
     async fn sum_section(
         &mut self,
-        held: &PartialSums,
+        partial_sums: &PartialSums,
         entries: &BTreeSet<usize>,
         sums: &mut IncomingSums,
     ) -> Result<(), RankError> {
-        let (work, num_shards) = (self.work, self.work.spec.num_shards);
-        work.begin(ActivityKind::Reducing);
-        work.process.reach(LifecyclePoint::Sum).await;
-        let workloads = self.agreed.arrangement.workloads.iter();
+        let (training, num_shards) = (self.training, self.training.spec.num_shards);
+        training.begin(ActivityKind::Reducing);
+        training.process.reach(LifecyclePoint::Sum).await;
+        let workloads = self.parallel_plan.arrangement.workloads.iter();
         let sum = StepSum {
-            borrowed: None,
-            step: work.trainer.step(),
+            in_place_gradient: None,
+            step: training.trainer.step(),
             num_shards,
             holdings: workloads
                 .map(|workload| tree::subtrees(num_shards, workload.shards))
                 .collect(),
-            held,
+            partial_sums,
             pool: &Pool::default(),
             metadata: Vec::new(),
-            trainer: &*work.trainer,
+            trainer: &*training.trainer,
         };
         let (reduced, _) = self
             .links
             .reduce(sum)
             .await
-            .map_err(|error| work.close_on_error(&error))?;
+            .map_err(|error| training.close_on_error(&error))?;
         let reduced = reduced.view().host().map_err(|error| fatal(&error))?;
         let mut rest = &reduced[..];
         for entry in entries
@@ -132,8 +132,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
         &mut self,
         chunks: &[u32],
     ) -> Result<Vec<Metrics>, RankError> {
-        let max_chunks = (self.work.trainer.num_eval_chunks() as usize)
-            .div_ceil(self.agreed.arrangement.workloads.len());
+        let max_chunks = (self.training.trainer.num_eval_chunks() as usize)
+            .div_ceil(self.parallel_plan.arrangement.workloads.len());
         let (mut batches, mut all_metrics) = (chunks.chunks(CHUNKS_AT_ONCE), Vec::new());
         for _ in 0..max_chunks.div_ceil(CHUNKS_AT_ONCE) {
             let mut batch = Vec::new();
@@ -153,8 +153,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
     }
 
     async fn gather_section(&mut self, section: usize) -> Result<Parameters, RankError> {
-        self.work
-            .gather_parameters(self.links, &self.agreed.segments, self.model, |_| {
+        self.training
+            .gather_parameters(self.links, &self.parallel_plan.segments, self.model, |_| {
                 section..section + 1
             })
             .await
@@ -163,8 +163,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
     /// Gathers a section's parameters after a barrier. Without the barrier, a fast sender could
     /// fill the memory of a slow rank.
     async fn gather_after_barrier(&mut self, section: usize) -> Result<Parameters, RankError> {
-        self.work.begin(ActivityKind::Transferring);
-        self.work.all_gather_words(self.links, &[]).await?;
+        self.training.begin(ActivityKind::Transferring);
+        self.training.all_gather_words(self.links, &[]).await?;
         self.gather_section(section).await
     }
 }

@@ -1,6 +1,6 @@
 //! Pipeline parallelism. A stage holds the parameters of its sections (groups of layers) for a
-//! whole step, and runs shards (micro-batches) in the order given by [`partition::order`]. A stage
-//! holds only copies and data that can be recomputed.
+//! whole step, and runs shards (fixed slices of the global batch) as micro-batches in the order
+//! given by [`partition::order`]. A stage holds only copies and data that can be recomputed.
 
 use std::collections::BTreeMap;
 
@@ -30,8 +30,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
         shard_passes: Vec<ShardPass<'_>>,
         lookahead: u32,
     ) -> Result<StageSums, RankError> {
-        let (process, model) = (&self.work.process, self.model);
-        let (ranks, stage) = self.agreed.arrangement.stage_of(self.local_rank);
+        let (process, model) = (&self.training.process, self.model);
+        let (ranks, stage) = self.parallel_plan.arrangement.stage_of(self.local_rank);
         let (first, last) = (ranks[0], ranks[ranks.len() - 1]);
         let mut tied = shard_pass::tied_entries(model);
         tied.retain(|_| first != last && [first, last].contains(&self.local_rank));
@@ -79,7 +79,7 @@ impl<P: Process> WorkloadRunner<'_, P> {
         let [busy_us, span_us] =
             [self.compute_time, process.now() - start].map(|time| time.as_micros());
         tracing::debug!(
-            step = self.work.trainer.step().0,
+            step = self.training.trainer.step().0,
             stage,
             busy_us,
             span_us,
@@ -101,7 +101,7 @@ impl<P: Process> WorkloadRunner<'_, P> {
         let ([previous, next], sections) = (self.neighbours(), self.workload.sections.clone());
         self.receive_rows(previous, &mut shard_pass.boundary)
             .await?;
-        self.work
+        self.training
             .process
             .reach(LifecyclePoint::Compute(shard_pass.shard().0))
             .await;
@@ -119,7 +119,7 @@ impl<P: Process> WorkloadRunner<'_, P> {
     ) -> Result<(), RankError> {
         let [previous, next] = self.neighbours();
         self.receive_rows(next, &mut shard_pass.boundary).await?;
-        self.work
+        self.training
             .process
             .reach(LifecyclePoint::Backward(shard_pass.shard().0))
             .await;
@@ -132,7 +132,7 @@ impl<P: Process> WorkloadRunner<'_, P> {
 
     fn empty_stage_sums(&self) -> StageSums {
         // The model allocates the gradient vectors, so none are taken from the pool.
-        let (num_shards, pool) = (self.work.spec.num_shards, Pool::without_spares());
+        let (num_shards, pool) = (self.training.spec.num_shards, Pool::without_spares());
         let sums = |entry: usize| {
             Accumulator::new(
                 num_shards,
@@ -194,15 +194,26 @@ impl<P: Process> WorkloadRunner<'_, P> {
     }
 
     async fn gather_stage(&mut self) -> Result<Parameters, RankError> {
-        let sections_for = |rank| self.agreed.arrangement.workload(rank).sections.clone();
-        self.work
-            .gather_parameters(self.links, &self.agreed.segments, self.model, sections_for)
+        let sections_for = |rank| {
+            self.parallel_plan
+                .arrangement
+                .workload(rank)
+                .sections
+                .clone()
+        };
+        self.training
+            .gather_parameters(
+                self.links,
+                &self.parallel_plan.segments,
+                self.model,
+                sections_for,
+            )
             .await
     }
 
     /// Returns the previous and the next stage.
     fn neighbours(&self) -> [Neighbour; 2] {
-        let (ranks, stage) = self.agreed.arrangement.stage_of(self.local_rank);
+        let (ranks, stage) = self.parallel_plan.arrangement.stage_of(self.local_rank);
         let previous = stage
             .checked_sub(1)
             .map(|stage| (ranks[stage], self.workload.sections.start));
@@ -222,39 +233,39 @@ impl<P: Process> WorkloadRunner<'_, P> {
         let Some((from, boundary)) = from else {
             return Ok(());
         };
-        self.work.begin(ActivityKind::Transferring);
+        self.training.begin(ActivityKind::Transferring);
         let values = self
             .links
             .recv_vector(from, rows.len_at(self.model, boundary))
             .await;
         rows.receive(
             self.model,
-            values.map_err(|error| self.work.close_on_error(&error))?,
+            values.map_err(|error| self.training.close_on_error(&error))?,
         );
         Ok(())
     }
 
     async fn send_rows(&mut self, to: Neighbour, rows: &[f32]) -> Result<(), RankError> {
         let Some((to, _)) = to else { return Ok(()) };
-        self.work.begin(ActivityKind::Transferring);
+        self.training.begin(ActivityKind::Transferring);
         self.links
             .send_vector(to, rows)
             .await
-            .map_err(|error| self.work.close_on_error(&error))
+            .map_err(|error| self.training.close_on_error(&error))
     }
 
     async fn receive(&mut self, from: RankId) -> Result<Vec<u8>, RankError> {
-        self.work.begin(ActivityKind::Transferring);
+        self.training.begin(ActivityKind::Transferring);
         self.links
             .recv(from)
             .await
-            .map_err(|error| self.work.close_on_error(&error))
+            .map_err(|error| self.training.close_on_error(&error))
     }
 
     async fn send(&mut self, to: RankId, message: Vec<u8>) -> Result<(), RankError> {
         self.links
             .send(to, message)
             .await
-            .map_err(|error| self.work.close_on_error(&error))
+            .map_err(|error| self.training.close_on_error(&error))
     }
 }

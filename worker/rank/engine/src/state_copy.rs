@@ -1,14 +1,12 @@
 //! Copies parts of a rank's state for its followers, the standby processes that replicate the state
 //! before they join. [`crate::feed`] decides which follower receives which part.
-//!
-//! A standby is a process that is waiting to join a job's ranks.
 
 use crate::error::{RankError, fatal};
 use crate::feed::{OutgoingPart, Ticket};
 use crate::process::{LifecyclePoint, Process, part_range};
-use crate::work::Work;
+use crate::training_loop::TrainingLoop;
 
-impl<P: Process> Work<P> {
+impl<P: Process> TrainingLoop<P> {
     /// Copies the state parts that all ranks agreed to send after this step. `tickets` lists the
     /// followers' requests, as announced by all ranks.
     pub(crate) async fn copy_parts(&self, tickets: &[Ticket]) -> Result<(), RankError> {

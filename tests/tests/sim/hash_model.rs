@@ -2,8 +2,8 @@
 //! reordered sum, an extra shard, a repeated step or a stale parameter therefore changes all later
 //! states.
 //!
-//! A shard is one micro-batch of a training step. A learner is a model as the trainer sees it: it
-//! computes gradients and metrics.
+//! A shard is a fixed slice of the global batch. Each forward and backward pass is a chain of
+//! hashes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -32,7 +32,7 @@ const BITS_PER_VALUE: u32 = 22;
 
 /// A sequence of four sections (groups of layers). The last shares its parameters with the first.
 #[derive(Debug)]
-pub(crate) struct Mixer {
+pub(crate) struct HashModel {
     layout: Layout,
     sections: Vec<Section>,
     device: Device,
@@ -65,7 +65,7 @@ fn decode_hash(rows: Tensor<2>) -> u64 {
     })
 }
 
-impl Mixer {
+impl HashModel {
     pub(crate) fn new() -> Self {
         let mut layout = Layout::default();
         for number in 0..NUM_ENTRIES {
@@ -148,7 +148,7 @@ fn input_hash(shard: Shard<'_>, input: Option<Tensor<2>>) -> u64 {
 }
 
 struct SavedForward<'a> {
-    mixer: &'a Mixer,
+    hash_model: &'a HashModel,
     range: Range<usize>,
     inputs: Vec<u64>,
     num_samples: usize,
@@ -157,9 +157,12 @@ struct SavedForward<'a> {
 impl ForwardState for SavedForward<'_> {
     fn backward(self: Box<Self>, parameters: &Parameters, gradient: Tensor<2>) -> Gradients {
         let is_first = self.range.start == 0;
-        let (entries, gradient) =
-            self.mixer
-                .backward_hashes(self.range, parameters, &self.inputs, decode_hash(gradient));
+        let (entries, gradient) = self.hash_model.backward_hashes(
+            self.range,
+            parameters,
+            &self.inputs,
+            decode_hash(gradient),
+        );
         Gradients {
             input: (!is_first).then(|| encode_hash(gradient, self.num_samples)),
             entries,
@@ -167,7 +170,7 @@ impl ForwardState for SavedForward<'_> {
     }
 }
 
-impl SequentialModel for Mixer {
+impl SequentialModel for HashModel {
     fn layout(&self) -> &Layout {
         &self.layout
     }
@@ -199,7 +202,7 @@ impl SequentialModel for Mixer {
         let last = inputs.pop().unwrap_or_default();
         let num_samples = shard.batch.labels.len();
         let saved = SavedForward {
-            mixer: self,
+            hash_model: self,
             range,
             inputs,
             num_samples,

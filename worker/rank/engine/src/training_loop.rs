@@ -1,7 +1,7 @@
-//! The state that a rank's main task keeps from one world (process group) to the next. The methods
-//! that drive it are in `world`, `rendezvous`, `checkpoints` and `feeding`.
+//! The state that a rank's main task keeps from one world (process group) to the next. Its methods
+//! are in `world`, `rendezvous`, `checkpoints` and `state_copy`.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,40 +17,40 @@ use muster_trainer::{ShardMetadata, SharedValues, Training};
 
 use crate::applied_step::AppliedStep;
 use crate::audit::Hash;
-use crate::held::PartialSums;
 use crate::machine::JobSettings;
+use crate::partial_sums::PartialSums;
 use crate::process::Process;
 use crate::process::task::Destination;
 
 /// A rank's trainer and its progress on the current step.
-pub(crate) struct Work<P: Process> {
+pub(crate) struct TrainingLoop<P: Process> {
     pub(crate) process: P,
     pub(crate) spec: JobSpec,
     pub(crate) train: TrainSpec,
     pub(crate) trainer: Box<dyn Training>,
-    pub(crate) rules: JobSettings,
+    pub(crate) settings: JobSettings,
     /// The destination of checkpoints.
     pub(crate) checkpoints: Arc<Destination>,
     pub(crate) pool: Pool,
     /// The gradient sums for the next step, kept with their metadata until the step is applied.
-    pub(crate) held: PartialSums,
-    /// The newest gradient, if it is still in the trainer's memory instead of in `held`.
-    pub(crate) borrowed: Option<(ShardId, SharedValues)>,
+    pub(crate) partial_sums: PartialSums,
+    /// The newest gradient, if it is still in the trainer's memory instead of in `partial_sums`.
+    pub(crate) in_place_gradient: Option<(ShardId, SharedValues)>,
     pub(crate) metadata: Vec<ShardMetadata>,
     /// The hash of the gradient that another rank will recompute as a check, if this rank holds it.
-    pub(crate) audited: Option<Hash>,
+    pub(crate) audit_hash: Option<Hash>,
     /// For a partitioned model, the sums of the next step, once they are complete on this rank.
     pub(crate) sums: Option<SegmentSums>,
     pub(crate) measurements: Measurements,
-    /// The last applied step, for ranks and followers that lag behind.
-    pub(crate) last: Option<Arc<AppliedStep>>,
+    /// The last applied step, for ranks and standby processes that lag behind.
+    pub(crate) last_step: Option<Arc<AppliedStep>>,
     /// The first step in which this rank announced that it is leaving.
     pub(crate) leave_announced_step: Option<u64>,
     /// The record of the evaluation at this step, if there was one.
     pub(crate) evaluation: Option<v1::StepRecord>,
     /// The time at which the previous step ended or the world started.
-    pub(crate) since: Duration,
-    /// The timings measured after `since`.
+    pub(crate) step_started_at: Duration,
+    /// The timings measured after `step_started_at`.
     pub(crate) time_spent: TimeSpent,
 }
 

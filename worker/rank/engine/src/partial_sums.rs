@@ -1,6 +1,6 @@
 //! The partial sums of a rank's gradients for the next step, stored on the host or on the model's
-//! device. Each shard (micro-batch) yields one gradient, and the gradients are summed in a fixed
-//! binary tree over the shards.
+//! device. Each shard (a fixed slice of the global batch) yields one gradient, and the gradients
+//! are summed in a fixed binary tree over the shards.
 
 use std::sync::Arc;
 
@@ -63,7 +63,7 @@ impl PartialSums {
     }
 
     /// Adds the gradient of `shard`, which must be on the same device as the others.
-    pub fn push(&mut self, shard: ShardId, values: Vector) -> Result<(), HeldError> {
+    pub fn push(&mut self, shard: ShardId, values: Vector) -> Result<(), PartialSumsError> {
         match (self, values) {
             (PartialSums::Host(sums), values) => Ok(sums.push(shard, values.into_host()?)?),
             (PartialSums::Device(sums), values) => Ok(sums.push(shard, DeviceSummand(values))?),
@@ -71,7 +71,7 @@ impl PartialSums {
     }
 
     /// Like [`Self::push`], for values in host memory that the caller keeps.
-    pub fn push_slice(&mut self, shard: ShardId, values: &[f32]) -> Result<(), HeldError> {
+    pub fn push_slice(&mut self, shard: ShardId, values: &[f32]) -> Result<(), PartialSumsError> {
         match self {
             PartialSums::Host(sums) => Ok(sums.push_slice(shard, values)?),
             PartialSums::Device(_) => self.push(shard, Vector::Host(values.to_vec())),
@@ -100,9 +100,9 @@ impl PartialSums {
             PartialSums::Device(sums) => sums
                 .subtrees()
                 .into_iter()
-                .map(|Subtree { run, values }| {
+                .map(|Subtree { run: range, values }| {
                     let values = Arc::new(values.0.host()?.into_owned());
-                    Ok(Subtree { run, values })
+                    Ok(Subtree { run: range, values })
                 })
                 .collect(),
         }
@@ -130,7 +130,7 @@ impl PartialSums {
 
 /// An error in adding a gradient.
 #[derive(Debug, thiserror::Error)]
-pub enum HeldError {
+pub enum PartialSumsError {
     #[error(transparent)]
     Push(#[from] PushError),
     #[error(transparent)]

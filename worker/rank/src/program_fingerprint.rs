@@ -1,6 +1,5 @@
-//! Checks that the user's training program has the same origin on every rank: the same libraries,
-//! data and initial state. Built-in models need no such check, since the build and the job
-//! determine all three.
+//! Checks that the user's training program has the same libraries, data and initial state on every
+//! rank. Built-in models need no such check, since the build and the job determine all three.
 
 use std::time::Duration;
 
@@ -10,13 +9,17 @@ use muster_trainer::ProgramFingerprint;
 
 use crate::shared::Shared;
 
-/// Encodes a rank's origin. `has_state` is true if this rank already holds the training state that
-/// the job resumes from.
-fn fingerprint(origin: &ProgramFingerprint, has_state: bool) -> Vec<u8> {
-    let state = if has_state { &origin.state[..] } else { "" };
+/// Encodes a rank's fingerprint. `has_state` is true if this rank already holds the training state
+/// that the job resumes from.
+fn encode(fingerprint: &ProgramFingerprint, has_state: bool) -> Vec<u8> {
+    let state = if has_state {
+        &fingerprint.state[..]
+    } else {
+        ""
+    };
     let ProgramFingerprint {
         numerics, samples, ..
-    } = origin;
+    } = fingerprint;
     format!("{}\n{numerics}\n{samples}\n{state}", u8::from(has_state)).into_bytes()
 }
 
@@ -27,21 +30,22 @@ fn fingerprint(origin: &ProgramFingerprint, has_state: bool) -> Vec<u8> {
 /// closed. The reference is the first rank that holds the state.
 pub(crate) fn compare(
     group: &mut Group,
-    origin: &ProgramFingerprint,
+    fingerprint: &ProgramFingerprint,
     has_state: bool,
     shared: &Shared,
     timeout: Duration,
 ) -> Result<(), RankError> {
     let world = group.membership();
-    let fingerprints = group.all_gather(fingerprint(origin, has_state), timeout);
-    let fingerprints = fingerprints
-        .map_err(|error| shared.update(|control| control.closed_by(world.generation.0, &error)))?;
+    let fingerprints = group.all_gather(encode(fingerprint, has_state), timeout);
+    let fingerprints = fingerprints.map_err(|error| {
+        shared.update(|control| control.on_collective_error(world.generation.0, &error))
+    })?;
     mismatch(&fingerprints, world.rank.0 as usize).map_or(Ok(()), Err)
 }
 
 /// Returns an error describing how `rank` differs from the reference rank, if it does.
 fn mismatch(fingerprints: &[Vec<u8>], rank: usize) -> Option<RankError> {
-    let origins: Vec<[String; 4]> = fingerprints
+    let decoded: Vec<[String; 4]> = fingerprints
         .iter()
         .map(|bytes| {
             let text = String::from_utf8_lossy(bytes);
@@ -49,11 +53,11 @@ fn mismatch(fingerprints: &[Vec<u8>], rank: usize) -> Option<RankError> {
             std::array::from_fn(|_| parts.next().unwrap_or_default())
         })
         .collect();
-    let first = origins
+    let first = decoded
         .iter()
         .position(|[has_state, ..]| has_state == "1")?;
-    let [_, numerics, samples, state] = &origins[rank];
-    let [_, first_numerics, first_samples, first_state] = &origins[first];
+    let [_, numerics, samples, state] = &decoded[rank];
+    let [_, first_numerics, first_samples, first_state] = &decoded[first];
     if numerics != first_numerics {
         return Some(RankError::HostUnusable(format!(
             "its program uses {numerics}, but that of rank {first} uses {first_numerics}, which \
@@ -90,12 +94,12 @@ mod tests {
         has_state: bool,
     ) -> Vec<u8> {
         let (numerics, state) = (numerics.to_owned(), state.to_owned());
-        let origin = ProgramFingerprint {
+        let fingerprint = ProgramFingerprint {
             numerics,
             samples: format!("{num_samples} samples"),
             state,
         };
-        fingerprint(&origin, has_state)
+        encode(&fingerprint, has_state)
     }
 
     #[test]
