@@ -1,4 +1,4 @@
-"""Draw the README's picture: the loss of a run whose ranks are killed, over that of an undisturbed run.
+"""Plot the README's figure: the loss curve of a run whose ranks are killed, on top of that of a run without kills.
 
 python benches/kill_curve.py MUSTER docs/images/kills.svg
 

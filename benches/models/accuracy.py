@@ -62,11 +62,13 @@ def accuracies(program: str, train: pd.DataFrame, test: pd.DataFrame, seed: int)
         predictions = [pd.read_csv(io.BytesIO(muster("predict", "data", "new.csv")))["class"].to_numpy()]
     # Give the scikit-learn models the same columns with the same preprocessing.
     features = pd.concat([train, test])[job.get("columns", train.columns.drop(label))]
-    known, new = np.split(pd.get_dummies(features).to_numpy(np.float32) / job.get("scale", 1), [len(train)])
+    train_features, test_features = np.split(
+        pd.get_dummies(features).to_numpy(np.float32) / job.get("scale", 1), [len(train)]
+    )
     scaler = StandardScaler() if job.get("standardize") else "passthrough"
     network = make_pipeline(SimpleImputer(), scaler, MLPClassifier(random_state=seed))
     for model in (network, HistGradientBoostingClassifier(random_state=seed)):
-        predictions.append(model.fit(known, train[label]).predict(new))
+        predictions.append(model.fit(train_features, train[label]).predict(test_features))
     return [100 * float((predicted == test[label].to_numpy()).mean()) for predicted in predictions]
 
 

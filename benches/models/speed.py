@@ -43,11 +43,11 @@ def predict() -> None:
         command = ["time", "-f", "%e %M", MUSTER, "predict", "a", "rows.csv"]
         runs = [subprocess.run(command, capture_output=True, check=True) for _ in ROUNDS]
         assert all(run.stdout.count(b"\n") == rows + 1 for run in runs)
-        seconds, kib = (median(float(run.stderr.split()[at]) for run in runs) for at in (-2, -1))
+        seconds, kib = (median(float(run.stderr.split()[index]) for run in runs) for index in (-2, -1))
         print(f"| {rows:,} | {rows / seconds:,.0f} | {kib / 1024:.0f} MiB |", flush=True)
 
 
-def ours(threads: int) -> float:
+def muster_speed(threads: int) -> float:
     command = [MUSTER, "sample", "a.safetensors", "--json", f"--tokens={TOKENS}", f"--threads={threads}"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as run:
         times = [time.perf_counter() for _ in run.stdout or []]
@@ -55,7 +55,7 @@ def ours(threads: int) -> float:
 
 
 @torch.inference_mode()
-def theirs(model: torch.nn.Module, threads: int) -> float:
+def torch_speed(model: torch.nn.Module, threads: int) -> float:
     torch.set_num_threads(threads)
     past: dict[int, object] = {}
     token, times = torch.tensor([10]), []
@@ -73,7 +73,7 @@ def sample() -> None:
         train("gpt2/job.toml", f"{sizes} train.global_batch_size=2 train.logical_shards=2 data.holdout=0.01")
         model, _ = load("a.safetensors")
         for threads in (1, 2):
-            pairs = [(ours(threads), theirs(model, threads)) for _ in ROUNDS]
+            pairs = [(muster_speed(threads), torch_speed(model, threads)) for _ in ROUNDS]
             speeds = " | ".join(f"{median(side):,.0f}" for side in zip(*pairs, strict=True))
             print(f"| {layers}, {width} | {threads} | {speeds} | {median(a / b for a, b in pairs):.2f} |", flush=True)
 

@@ -23,14 +23,14 @@ from pathlib import Path
 from runs import Run, gpt, settings, train
 
 LIMIT, RANKS = 1_000_000_000, 4
-# The ranks' failpoints. At `reduce`, the ranks confirm to each other that their sums are complete.
+# Failpoints (places where a rank can be paused). At `reduce`, the ranks confirm that their sums are complete.
 FAILPOINTS = ("sum", "reduce", "gather", "compute", "reduced")
 
 
 class Killer(socketserver.ThreadingTCPServer):
     """A failpoint server that kills one rank per step from the third step on.
 
-    After each step, every segment is held by two ranks again.
+    After each step, every segment (slice of the training state) is held by two ranks again.
     """
 
     daemon_threads = True
@@ -113,8 +113,8 @@ def main() -> None:
     for partition in sys.argv[3:]:
         with Killer(num_kills) as killer:
             threading.Thread(target=killer.serve_forever, daemon=True).start()
-            more = f"workers.partition={partition} workers.max={RANKS} checkpoint.every_steps={steps // 2}"
-            run = capped(muster, job + settings(more), killer)
+            overrides = f"workers.partition={partition} workers.max={RANKS} checkpoint.every_steps={steps // 2}"
+            run = capped(muster, job + settings(overrides), killer)
             killer.shutdown()
         end, plans = run.events[-1], run.events_of_kind("partition")
         if end["state"] != "completed":

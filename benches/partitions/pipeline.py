@@ -6,7 +6,7 @@ Each round runs both systems in turn. The bubble is the fraction of time that a 
 forward pass and its last backward pass, averaged over both stages. The theoretical bubble assumes equally fast cores,
 which a virtual machine does not have, so each round adds a run in which the ranks keep swapping cores.
 
-A shard is one micro-batch of a training step.
+A shard is a fixed slice of the global batch. The pipeline runs each shard as one micro-batch.
 """
 
 import os
@@ -88,10 +88,10 @@ def main() -> None:
     rounds = []
     for _ in range(int(sys.argv[2]) if len(sys.argv) > 2 else 5):
         run = train(sys.argv[1:2], job, 2, log=LOG)
-        ours, theirs = (BATCH * CONTEXT * 1e3 / step_ms for step_ms in (run.step_ms(), with_torch()))
+        muster_speed, torch_speed = (BATCH * CONTEXT * 1e3 / step_ms for step_ms in (run.step_ms(), with_torch()))
         with swapping_cores():
             swapped = train(sys.argv[1:2], job, 2, log=LOG)
-        rounds.append((ours, theirs, ours / theirs, bubble(run.log), bubble(swapped.log)))
+        rounds.append((muster_speed, torch_speed, muster_speed / torch_speed, bubble(run.log), bubble(swapped.log)))
         print(LINE.format(*rounds[-1]), flush=True)
     medians = map(median, zip(*rounds, strict=True))
     print("medians:", LINE.format(*medians))

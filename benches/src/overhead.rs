@@ -1,7 +1,5 @@
 //! The breakdown of step time into gradient computation, all-reduce, optimizer update, and protocol
 //! overhead (step records, directives to ranks, checkpoint snapshots).
-//!
-//! A contribution is the gradient and metrics computed from one micro-batch.
 
 use std::path::Path;
 

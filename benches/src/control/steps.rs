@@ -1,7 +1,7 @@
 //! A training job under repeated leader failover. Checks that each step appears exactly once in the
 //! event stream, and measures the longest pause between steps.
 //!
-//! A world is a job's set of ranks at one time.
+//! A new world (process group) starts whenever the job's ranks change.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::{Path, PathBuf};
@@ -31,14 +31,14 @@ const NUM_WORKERS: usize = 2;
 /// [`SETTLE_TIME`].
 const STEPS_PER_KILL: usize = 1500;
 
-/// A cluster started by `muster up`. Its processes are killed on drop.
-struct Up {
+/// A cluster started by `muster cluster`. Its processes are killed on drop.
+struct LocalCluster {
     child: Child,
     state: PathBuf,
     addresses: Vec<String>,
 }
 
-impl Drop for Up {
+impl Drop for LocalCluster {
     fn drop(&mut self) {
         // The process may already have exited. Its children exit with it.
         let _ = self.child.kill();
@@ -91,10 +91,15 @@ pub(crate) async fn run(muster: &Path, num_kills: usize) -> Result<String, Strin
 }
 
 async fn train(muster: &Path, steps: usize, num_kills: usize) -> Result<Outcome, String> {
-    let up = Up::start(muster)?;
+    let cluster = LocalCluster::start(muster)?;
     let job = format!("{}/../examples/digits/job.toml", env!("CARGO_MANIFEST_DIR"));
     let exit_status = Command::new(muster)
-        .args(["submit", &job, "--coordinator", &up.addresses.join(",")])
+        .args([
+            "submit",
+            &job,
+            "--coordinator",
+            &cluster.addresses.join(","),
+        ])
         .args(["--set", &format!("train.steps={steps}")])
         .args(["--set", &format!("workers.min={NUM_WORKERS}")])
         .stdout(Stdio::null())
@@ -103,10 +108,10 @@ async fn train(muster: &Path, steps: usize, num_kills: usize) -> Result<Outcome,
     if !exit_status.success() {
         return Err(format!("`muster submit` failed with {exit_status}"));
     }
-    let mut route = LeaderResolver::new(up.addresses.clone())?;
+    let mut route = LeaderResolver::new(cluster.addresses.clone())?;
     let mut job = FollowedJob::new(num_kills);
     while !job.is_finished {
-        let Err(status) = job.follow(&route, &up).await else {
+        let Err(status) = job.follow(&route, &cluster).await else {
             continue;
         };
         if route.record_error(&status) == Retry::AfterDelay {
@@ -140,7 +145,11 @@ impl FollowedJob {
     }
 
     /// Streams events from one member, and kills the leader when a kill is due.
-    async fn follow(&mut self, route: &LeaderResolver, up: &Up) -> Result<(), Status> {
+    async fn follow(
+        &mut self,
+        route: &LeaderResolver,
+        cluster: &LocalCluster,
+    ) -> Result<(), Status> {
         let channel = route
             .endpoint()
             .map_err(Status::unavailable)?
@@ -162,7 +171,7 @@ impl FollowedJob {
                 let kill_time = *self
                     .next_kill
                     .get_or_insert_with(|| Instant::now() + SETTLE_TIME);
-                if Instant::now() >= kill_time && up.kill_leader().await {
+                if Instant::now() >= kill_time && cluster.kill_leader().await {
                     self.kills_left -= 1;
                     self.next_kill = None;
                 }
@@ -205,7 +214,7 @@ fn outcome(events: &[Value], steps: u64, num_kills: usize) -> Result<Outcome, St
     })
 }
 
-impl Up {
+impl LocalCluster {
     fn start(muster: &Path) -> Result<Self, String> {
         let name = format!("muster-bench-{}-up", std::process::id());
         let state = std::env::temp_dir().join(name);
@@ -228,7 +237,7 @@ impl Up {
             .spawn()
             .map_err(|error| format!("{}: {error}", muster.display()))?;
         let stdout = child.stdout.take();
-        let mut up = Self {
+        let mut cluster = Self {
             child,
             state,
             addresses: Vec::new(),
@@ -245,10 +254,10 @@ impl Up {
             .ok_or("`muster up` reported no coordinators")?
             .iter();
         let addresses = addresses.filter_map(|member| member["addr"].as_str());
-        up.addresses = addresses.map(str::to_owned).collect();
+        cluster.addresses = addresses.map(str::to_owned).collect();
         // No more output is expected, but drain the pipe so that the process can never block on it.
         std::thread::spawn(move || stdout.read_to_end(&mut Vec::new()));
-        Ok(up)
+        Ok(cluster)
     }
 
     /// Kills the current leader. Returns `false` if there is none.

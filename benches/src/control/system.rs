@@ -1,7 +1,5 @@
 //! Clients of Muster and etcd. Both can send a durable command of at least 256 bytes and query a
 //! member's status, over the same kind of connection and codec.
-//!
-//! A shard is one micro-batch of a training step.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::path::PathBuf;

@@ -84,12 +84,15 @@ impl Accumulator {
     pub fn push_slice(&mut self, shard: ShardId, values: &[f32]) -> Result<(), PushError> {
         self.check(shard, values.len())?;
         if let Some(index) = self.sibling_index(shard)
-            && let Subtree { run, values: sum } = &mut self.sums[index]
+            && let Subtree {
+                run: range,
+                values: sum,
+            } = &mut self.sums[index]
             && let Some(sum) = Arc::get_mut(sum)
         {
             // Addition is commutative, so it does not matter which child is the left one.
             add_to(sum, values);
-            *run = IndexRange::new(run.start.min(shard.0), run.end.max(shard.0 + 1));
+            *range = IndexRange::new(range.start.min(shard.0), range.end.max(shard.0 + 1));
             self.merge_siblings(index);
             return Ok(());
         }
@@ -170,8 +173,8 @@ impl<V: Summand> Accumulator<V> {
     /// Returns the pushed shards as a minimal, sorted list of ranges.
     #[must_use]
     pub fn shards(&self) -> Vec<IndexRange> {
-        let runs: Vec<IndexRange> = self.sums.iter().map(|subtree| subtree.run).collect();
-        tree::union(&runs)
+        let ranges: Vec<IndexRange> = self.sums.iter().map(|subtree| subtree.run).collect();
+        tree::union(&ranges)
     }
 
     /// Returns the sums in shard order, one per node in the [`tree::cover`] of the pushed shards.
@@ -281,7 +284,7 @@ mod tests {
         ) {
             let shards = order.into_iter().filter(|shard| *shard < num_shards);
             let mut accumulator = Accumulator::new(num_shards, num_elements, Pool::default());
-            let mut held = Vec::new();
+            let mut held_ranges = Vec::new();
             let mut shared = Vec::new();
             for shard in shards.take(num_pushes) {
                 let num_sums = accumulator.sums.len();
@@ -293,28 +296,28 @@ mod tests {
                     push_shard(&mut accumulator, shard);
                 }
                 prop_assert_eq!(accumulator.sums.len() <= num_sums, has_sibling);
-                held = tree::union(&[held, vec![IndexRange::new(shard, shard + 1)]].concat());
-                prop_assert_eq!(&accumulator.shards(), &held);
+                held_ranges = tree::union(&[held_ranges, vec![IndexRange::new(shard, shard + 1)]].concat());
+                prop_assert_eq!(&accumulator.shards(), &held_ranges);
                 for shard in 0..num_shards {
-                    let is_held = held.iter().any(|run| run.contains(IndexRange::new(shard, shard + 1)));
+                    let is_held = held_ranges.iter().any(|range| range.contains(IndexRange::new(shard, shard + 1)));
                     prop_assert_eq!(accumulator.holds(ShardId(shard)), is_held);
                 }
                 if returned_after >> shard & 1 == 1 {
                     shared.pop();
                 }
                 if shared_after >> shard & 1 == 1 {
-                    shared.push((accumulator.subtrees(), held.clone()));
+                    shared.push((accumulator.subtrees(), held_ranges.clone()));
                 }
                 let current = accumulator.subtrees();
-                prop_assert_eq!(snapshots(&current), expected(num_shards, &held, num_elements));
+                prop_assert_eq!(snapshots(&current), expected(num_shards, &held_ranges, num_elements));
             }
-            for (subtrees, held) in &shared {
-                prop_assert_eq!(snapshots(subtrees), expected(num_shards, held, num_elements));
+            for (subtrees, held_ranges) in &shared {
+                prop_assert_eq!(snapshots(subtrees), expected(num_shards, held_ranges, num_elements));
             }
             accumulator.clear();
             prop_assert_eq!(accumulator.shards(), vec![]);
-            for (subtrees, held) in &shared {
-                prop_assert_eq!(snapshots(subtrees), expected(num_shards, held, num_elements));
+            for (subtrees, held_ranges) in &shared {
+                prop_assert_eq!(snapshots(subtrees), expected(num_shards, held_ranges, num_elements));
             }
         }
 
@@ -322,9 +325,9 @@ mod tests {
         fn ascending_push_order_keeps_few_vectors_live(
             num_shards in 1u32..40, a in 0u32..40, b in 0u32..40,
         ) {
-            let run = IndexRange::new(a.min(b).min(num_shards), a.max(b).min(num_shards));
+            let range = IndexRange::new(a.min(b).min(num_shards), a.max(b).min(num_shards));
             let mut accumulator = Accumulator::new(num_shards, 1, Pool::default());
-            for shard in run.shards() {
+            for shard in range.shards() {
                 push_shard(&mut accumulator, shard);
                 prop_assert!(accumulator.sums.len() <= 2 * (num_shards.ilog2() as usize + 1));
             }

@@ -17,8 +17,9 @@ const BLOCK_ELEMENTS: usize = 1024;
 /// while the next one is transferred. It is large enough to amortize its header and checksum.
 pub(crate) const PIECE_ELEMENTS: usize = 64 * 1024;
 
-/// In a world that is not flat, a short stripe has only as many pieces as it takes to keep them
-/// within this length (64 KiB). The number of frames then does not grow with the world.
+/// The maximum piece length in a short stripe (64 KiB), unless the topology is flat (small enough
+/// that all ranks are linked directly). Such a stripe gets as few pieces as possible, so the number
+/// of frames does not grow with the number of ranks.
 const SHORT_PIECE_ELEMENTS: usize = 16 * 1024;
 
 /// The partitioning of a parameter buffer of `num_elements` among `num_owners` ranks.
@@ -57,7 +58,8 @@ impl Chunks {
         bound(stripe)..bound(stripe.saturating_add(1))
     }
 
-    /// Returns the element ranges of a stripe's pieces, by slot. In a short stripe, some are empty.
+    /// Returns the element ranges of a stripe's pieces, by slot (index within the stripe). In a
+    /// short stripe, some are empty.
     pub(crate) fn pieces(&self, stripe: usize) -> impl Iterator<Item = Range<usize>> + use<> {
         let stripe = self.stripe(stripe);
         let num_slots = match self.is_flat {

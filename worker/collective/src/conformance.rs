@@ -3,9 +3,8 @@
 //! Tests wait for states, never for fixed times. Every operation that should succeed or fail
 //! immediately gets the long [`TIMEOUT`]. An immediate failure must occur well before it expires.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
-//! micro-batch of a training step. A contribution is the gradient and metrics computed from one
-//! micro-batch.
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is a
+//! fixed slice of the global batch.
 
 mod borrowing;
 mod device;
@@ -29,7 +28,7 @@ use muster_cluster::{Generation, History, RankId, ShardId, Step};
 
 use crate::accumulator::Accumulator;
 use crate::error::{Error, LossReason};
-use crate::frame::{Body, Cause, Frame, Refusal};
+use crate::frame::{Body, Cause, Frame, RejectReason};
 use crate::group::{Group, Revoker};
 use crate::membership::Membership;
 use crate::memory;
@@ -193,16 +192,16 @@ fn on_ranks<T: Send>(groups: Vec<Group>, work: impl Fn(Group) -> T + Sync) -> Ve
 /// Builds the operation for `group`'s rank, with test gradients from [`shard_values`].
 fn operation(group: &Group, step: u64, num_shards: u32, num_elements: usize) -> Operation {
     let world = group.membership();
-    let runs = tree::split_evenly(num_shards, world.size).expect("no more ranks than shards");
+    let ranges = tree::split_evenly(num_shards, world.size).expect("no more ranks than shards");
     let mut accumulator = Accumulator::new(num_shards, num_elements, group.pool());
-    push(&mut accumulator, runs[world.rank.0 as usize].shards());
+    push(&mut accumulator, ranges[world.rank.0 as usize].shards());
     Operation {
         step: Step(step),
         num_shards,
         num_elements,
-        holdings: runs
+        holdings: ranges
             .into_iter()
-            .map(|run| tree::subtrees(num_shards, run))
+            .map(|range| tree::subtrees(num_shards, range))
             .collect(),
         local_sums: accumulator.subtrees(),
         metadata: metadata(world.rank, step),
@@ -443,7 +442,7 @@ fn frames_of_other_generations_are_counted_and_not_applied(driver: Driver) {
             .expect("all ranks take part");
         assert_reduced(&group, 0, &reduced, &expected);
         if world.rank == RankId(1) {
-            let refused = [(Refusal::Stale, 4), (Refusal::Unknown, 2)].into();
+            let refused = [(RejectReason::Stale, 4), (RejectReason::Unknown, 2)].into();
             assert_eq!(group.counters().refused, refused);
         }
     });
@@ -465,7 +464,7 @@ fn frame_with_wrong_sender_fails_the_connection(driver: Driver) {
         }
         let error = group.barrier(TIMEOUT);
         if world.rank == RankId(1) {
-            let reason = LossReason::Malformed(Refusal::Sender);
+            let reason = LossReason::Malformed(RejectReason::Sender);
             assert_eq!(
                 error,
                 Err(Error::PeerLost {
@@ -473,7 +472,7 @@ fn frame_with_wrong_sender_fails_the_connection(driver: Driver) {
                     reason
                 })
             );
-            assert_eq!(group.counters().refused, [(Refusal::Sender, 1)].into());
+            assert_eq!(group.counters().refused, [(RejectReason::Sender, 1)].into());
         }
     });
 }

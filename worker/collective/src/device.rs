@@ -16,7 +16,7 @@
 //! `communicator_thread.rs` owns the communicator. This crate's tests use the fake in `memory.rs`,
 //! whose devices are host buffers.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 pub mod check;
 #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
@@ -34,7 +34,7 @@ use std::ops::Range;
 use muster_cluster::Step;
 use muster_cluster::tree::IndexRange;
 
-pub use group::{DeviceGroup, Running};
+pub use group::{DeviceGroup, RunningReduction};
 pub use schedule::{Add, Mode, Schedule};
 pub use transport::{DeviceTransport, DeviceTransportError, Kernels, P2pOp, Transfer, TransferId};
 

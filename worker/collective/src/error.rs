@@ -125,12 +125,12 @@ pub enum LossReason {
     },
     /// The rank sent bytes that are not a valid frame, so the rest of the stream cannot be trusted.
     #[error("it sent a malformed frame ({0})")]
-    Malformed(Refusal),
+    Malformed(RejectReason),
 }
 
 /// The reason why a received frame or handshake was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum Refusal {
+pub enum RejectReason {
     /// The bytes do not start with the magic number.
     #[error("wrong magic number")]
     Magic,

@@ -5,24 +5,18 @@
 //! of several ranks. A *sum* is a partial result of an all-reduce, and a *total* is a final result;
 //! both are sent in chunks called *pieces*. A *goodbye* announces that the sender is leaving.
 //!
-//! | bytes | content |
-//! |---|---|
-//! | 0..4 | the magic number `MSTR` |
-//! | 4..6 | format version |
-//! | 6 | kind: 1 metadata, 2 sum, 3 total, 4 message, 5 goodbye, 6 heartbeat, 7 bundle |
-//! | 7 | the cause of a goodbye, otherwise 0 |
-//! | 8..16, 16..24 | history, generation |
-//! | 24..32 | step |
-//! | 32..40 | sequence number of the operation within this generation |
-//! | 40..44 | sender rank |
-//! | 44..48 | piece index, part index, or the rank that a goodbye blames |
-//! | 48..52, 52..56 | sum: its shard range; otherwise the part count, and metadata's origin |
-//! | 56..60 | payload length in bytes; 0 for goodbye and heartbeat |
-//! | 60..64 | CRC-32 (IEEE) of bytes 0..60 and the payload; 0 in shared memory |
+//! | bytes | content | |---|---| | 0..4 | the magic number `MSTR` | | 4..6 | format version | | 6 |
+//! kind: 1 metadata, 2 sum, 3 total, 4 message, 5 goodbye, 6 heartbeat, 7 bundle | | 7 | the cause
+//! of a goodbye, otherwise 0 | | 8..16, 16..24 | history, generation | | 24..32 | step | | 32..40 |
+//! sequence number of the operation within this generation | | 40..44 | sender rank | | 44..48 |
+//! piece index, part index, or the rank that a goodbye reports as lost | | 48..52, 52..56 | sum:
+//! its shard range; otherwise the part count, and metadata's origin | | 56..60 | payload length in
+//! bytes; 0 for goodbye and heartbeat | | 60..64 | CRC-32 (IEEE) of bytes 0..60 and the payload; 0
+//! in shared memory |
 //!
 //! [`crate::reduction`] and [`crate::group`] define when a rank may send each kind of frame.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 mod parts;
 mod reading;
@@ -37,7 +31,7 @@ use crate::error::LossReason;
 use crate::membership::Membership;
 use crate::values::{Values, le_bytes};
 
-pub use crate::error::Refusal;
+pub use crate::error::RejectReason;
 pub use parts::{PART_BYTES, Part};
 pub(crate) use parts::{Reassembler, parts};
 pub(crate) use reading::FrameDecoder;
@@ -151,7 +145,7 @@ pub(crate) enum ReadError {
     #[error("the stream ended")]
     Closed(ErrorKind),
     #[error("{0}")]
-    Refused(Refusal),
+    Refused(RejectReason),
 }
 
 impl Frame {
@@ -176,14 +170,14 @@ impl Frame {
     /// Checks that a frame received on the connection from `from` is valid for `membership`.
     ///
     /// # Errors
-    /// Returns [`Refusal::Stale`], [`Refusal::Unknown`] or [`Refusal::Sender`] if it is not. Every
-    /// frame must pass this check before it reaches the state machine.
-    pub fn validate(&self, membership: &Membership, from: RankId) -> Result<(), Refusal> {
+    /// Returns [`RejectReason::Stale`], [`RejectReason::Unknown`] or [`RejectReason::Sender`] if it
+    /// is not. Every frame must pass this check before it reaches the state machine.
+    pub fn validate(&self, membership: &Membership, from: RankId) -> Result<(), RejectReason> {
         let theirs = (self.history, self.generation);
         match theirs.cmp(&(membership.history, membership.generation)) {
-            std::cmp::Ordering::Less => Err(Refusal::Stale),
-            std::cmp::Ordering::Greater => Err(Refusal::Unknown),
-            std::cmp::Ordering::Equal if self.from != from => Err(Refusal::Sender),
+            std::cmp::Ordering::Less => Err(RejectReason::Stale),
+            std::cmp::Ordering::Greater => Err(RejectReason::Unknown),
+            std::cmp::Ordering::Equal if self.from != from => Err(RejectReason::Sender),
             std::cmp::Ordering::Equal => Ok(()),
         }
     }

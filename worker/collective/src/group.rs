@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use muster_cluster::{RankId, Step};
 
 use crate::error::{Error, LossReason};
-use crate::frame::{Body, Cause, Frame, Reassembler, Refusal};
+use crate::frame::{Body, Cause, Frame, Reassembler, RejectReason};
 use crate::membership::Membership;
 use crate::queue::{PushError, TakeStatus, WhenFull};
 use crate::reduction::{Input, OverlappedReduction};
@@ -146,13 +146,13 @@ impl Group {
 
     /// Returns the last operation's straggler and the time spent waiting for it. The straggler is
     /// the rank whose frame arrived last, and the time is measured from when all ranks had started.
-    /// Returns `None` if this rank received nothing from which to tell.
+    /// Returns `None` if this rank received no frame that identifies a straggler.
     #[must_use]
     pub fn straggler(&self) -> Option<(RankId, Duration)> {
         self.stragglers.slowest()
     }
 
-    /// Returns a handle that revokes this group's generation from another thread.
+    /// Returns a handle that revokes (permanently cancels) this group from another thread.
     #[must_use]
     pub fn revoker(&self) -> Revoker {
         self.revoker.clone()
@@ -202,20 +202,22 @@ impl Group {
         let (from, frame) = match event {
             Event::Frame { from, frame } => (from, frame),
             Event::Lost { rank, reason } => {
-                if let LossReason::Malformed(refusal) = reason {
-                    self.counters.record_refusal(refusal);
+                if let LossReason::Malformed(reject_reason) = reason {
+                    self.counters.record_rejection(reject_reason);
                 }
                 return Ok(Some(self.record_loss(rank, reason)));
             }
         };
         match frame.validate(&self.membership, from) {
             Ok(()) => {}
-            Err(refusal @ Refusal::Sender) => {
-                self.counters.record_refusal(refusal);
-                return Ok(Some(self.record_loss(from, LossReason::Malformed(refusal))));
+            Err(reject_reason @ RejectReason::Sender) => {
+                self.counters.record_rejection(reject_reason);
+                return Ok(Some(
+                    self.record_loss(from, LossReason::Malformed(reject_reason)),
+                ));
             }
-            Err(refusal) => {
-                self.counters.record_refusal(refusal);
+            Err(reject_reason) => {
+                self.counters.record_rejection(reject_reason);
                 return Ok(None);
             }
         }
@@ -246,7 +248,7 @@ impl Group {
     fn dispatch_frame(&mut self, from: RankId, frame: Frame) -> Result<Option<Input>, Error> {
         let next = self.sequence + u64::from(self.is_running);
         if frame.sequence < self.sequence {
-            self.counters.record_refusal(Refusal::Stale);
+            self.counters.record_rejection(RejectReason::Stale);
             Ok(None)
         } else if frame.sequence < next {
             Ok(Some(Input::Frame { from, frame }))

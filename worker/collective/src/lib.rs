@@ -24,14 +24,14 @@
 //! use muster_collective::{Accumulator, Operation, memory};
 //!
 //! // Two ranks sum the vectors [s, 1] of the logical shards s = 0, 1, 2.
-//! let runs = tree::split_evenly(3, 2).unwrap();
-//! let holdings: Vec<_> = runs.iter().map(|run| tree::subtrees(3, *run)).collect();
+//! let ranges = tree::split_evenly(3, 2).unwrap();
+//! let holdings: Vec<_> = ranges.iter().map(|range| tree::subtrees(3, *range)).collect();
 //! let groups = memory::groups(History(0), Generation(1), 2);
-//! let ranks = groups.into_iter().zip(runs).map(|(mut group, run)| {
+//! let ranks = groups.into_iter().zip(ranges).map(|(mut group, range)| {
 //!     let holdings = holdings.clone();
 //!     std::thread::spawn(move || {
 //!         let mut accumulator = Accumulator::new(3, 2, group.pool());
-//!         for shard in run.shards() {
+//!         for shard in range.shards() {
 //!             let mut values = accumulator.buffer();
 //!             values.copy_from_slice(&[shard as f32, 1.0]);
 //!             accumulator.push(ShardId(shard), values).unwrap();
@@ -64,8 +64,7 @@
 //! - Once an operation over device memory returns, nothing accesses its vectors, unless the error
 //!   states that the process must exit.
 //!
-//! A contribution is the gradient and metrics computed from one micro-batch. A rank's holdings are
-//! the partial gradient sums that it has.
+//! A rank's holdings are the shard ranges whose partial sums it has.
 
 pub mod accumulator;
 mod chunks;

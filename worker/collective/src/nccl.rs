@@ -52,7 +52,7 @@ pub struct Options {
     /// is used.
     pub library: Option<PathBuf>,
     /// If set, the reason why this rank opts out, which makes the connection fail on all ranks.
-    pub refusal: Option<String>,
+    pub opt_out_reason: Option<String>,
 }
 
 /// One rank's NCCL communicator.
@@ -119,7 +119,7 @@ impl Readiness {
         membership: &Membership,
         options: &Options,
     ) -> Result<(Library, Self), DeviceTransportError> {
-        if let Some(reason) = &options.refusal {
+        if let Some(reason) = &options.opt_out_reason {
             return Err(DeviceTransportError::new(reason));
         }
         let library = Library::find(options.library.as_deref())?;
@@ -197,10 +197,10 @@ impl DeviceTransport for Nccl {
 
     fn wait(
         &mut self,
-        ticket: TransferId,
+        transfer_id: TransferId,
         timeout: Duration,
     ) -> Result<bool, DeviceTransportError> {
-        self.communicator.wait(ticket.0, timeout)
+        self.communicator.wait(transfer_id.0, timeout)
     }
 
     fn abort(&mut self, timeout: Duration) -> bool {

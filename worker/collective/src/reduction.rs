@@ -9,8 +9,7 @@
 //! ```
 //!
 //! 1. *Reduce-scatter:* partial sums move towards the owner. Each covers one subtree of the
-//!    canonical tree, a fixed binary tree over the logical shards. Once a rank has all sums of its
-//!    branch, it adds those that form larger subtrees, and sends the results to its parent.
+//!    canonical tree, a fixed binary tree over the logical shards. Once a rank has all sums of its branch (itself and its descendants), it adds those that form larger subtrees, and sends the results to its parent.
 //! 2. *All-gather:* the owner's total moves back down the same spanning tree.
 //!
 //! Every element is summed along the canonical tree, so the result does not depend on the number of
@@ -57,8 +56,8 @@ pub struct Reduced {
 pub enum Input {
     /// Starts the operation. Sent once.
     Start,
-    /// A validated frame of this operation. A peer's metadata and bundle frames arrive in order.
-    /// Frames may arrive before `Start`.
+    /// A validated frame of this operation. A peer's metadata frames and bundles (the collected
+    /// metadata of several ranks) arrive in order. Frames may arrive before `Start`.
     Frame {
         /// The rank on whose connection the frame arrived.
         from: RankId,
@@ -177,8 +176,8 @@ impl Reduction {
     }
 
     /// Returns the number of grace periods to wait beyond the timeout. The peer that this rank is
-    /// waiting for may itself be waiting. The rank closest to the cause must time out first, so that
-    /// the right rank is blamed.
+    /// waiting for may itself be waiting. The rank closest to the cause must time out first, so
+    /// that the right rank is blamed.
     pub(crate) fn num_grace_periods(&self) -> usize {
         if self.topology.is_flat() {
             return 0;
@@ -233,8 +232,8 @@ impl Reduction {
         result.map_err(|detail| Error::Protocol { rank: from, detail })
     }
 
-    /// Fails if a lost rank still owes this rank a frame. This is checked after every input,
-    /// because a bundle can announce more frames.
+    /// Fails if a lost rank has not sent all frames that this rank needs. This is checked after
+    /// every input, because a bundle can announce more frames.
     fn check_losses(&self) -> Result<(), Error> {
         let is_needed = |(rank, reason): &&(RankId, LossReason)| match reason {
             LossReason::Reported { by } => self.is_waiting_for(*rank) || self.is_waiting_for(*by),

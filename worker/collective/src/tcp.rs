@@ -1,13 +1,11 @@
 //! The TCP transport, for ranks in separate processes or on separate hosts.
 //!
-//! Two ranks that the [`Topology`] links share one connection of one or more streams. The lower
-//! rank dials; the higher rank binds its [`Listener`] before publishing the address. Streams belong
-//! to one world (a process group, identified by its generation number). A new world reconnects to
-//! the same port and repeats the [`handshake`]. Ranks on the same host use shared memory instead
-//! (`tcp/local.rs`). See `links.rs` for established connections and [`crate::frame`] for the wire
-//! format.
-//!
-//! A generation is the number of a world.
+//! Two ranks that are neighbors in the [`Topology`] share one connection of one or more streams.
+//! The lower rank dials; the higher rank binds its [`Listener`] before publishing the address.
+//! Streams belong to one world (a process group, identified by its generation number). A new world
+//! reconnects to the same port and repeats the [`handshake`]. Ranks on the same host use shared
+//! memory instead (`tcp/local.rs`). See `links.rs` for established connections and [`crate::frame`]
+//! for the wire format.
 
 pub mod handshake;
 pub(crate) mod local;
@@ -154,7 +152,7 @@ pub fn connect(
     let connector = mesh::Connector {
         listener,
         num_local_peers: linked_addresses.filter(is_local).count(),
-        linked: topology.peers(),
+        linked_ranks: topology.peers(),
         membership,
         peers,
         token,

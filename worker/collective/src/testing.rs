@@ -1,6 +1,6 @@
 //! Test helpers: values whose sum depends on the order of additions, and reference sums.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

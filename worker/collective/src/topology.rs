@@ -1,5 +1,5 @@
-//! The topology of a world: which ranks are linked, and the spanning trees along which collective
-//! operations send their data.
+//! The topology of a world (process group): which ranks are linked, and the spanning trees along
+//! which collective operations send their data.
 //!
 //! Ranks are sorted by host and arranged in nested groups of at most `radix` members: first within
 //! each host, then across hosts. Every rank is the root of one spanning tree. In that tree, each
@@ -87,7 +87,7 @@ pub(crate) struct Route {
     pub(crate) parent: Option<RankId>,
     /// The children, from the highest level to the lowest.
     pub(crate) children: Vec<Child>,
-    /// The positions of the ranks in this rank's branch, including itself.
+    /// The positions of the ranks in this rank's branch: itself and its descendants.
     pub(crate) branch: Range<usize>,
 }
 
@@ -100,7 +100,7 @@ pub(crate) struct Child {
     /// The level at which the child joins its parent; 0 for a leaf in the parent's own group.
     pub(crate) level: usize,
     /// Whether the branch is a single rank, or runs on one host other than its parent's. Only then
-    /// does a late frame from the child point to the child's machine.
+    /// can a late frame from the child be attributed to the child's machine.
     pub(crate) is_attributable: bool,
 }
 
@@ -118,7 +118,7 @@ impl Topology {
         let mut order: Vec<(RankId, RankId)> = (hosts.iter().zip(membership.ranks()))
             .map(|(host, rank)| (*first_ranks.entry(host).or_insert(rank), rank))
             .collect();
-        // Forwarding would cost a handful of ranks more in latency than it saves in traffic.
+        // With only a few ranks, the added latency of forwarding outweighs the saved traffic.
         let is_flat = order.len() <= options.radix / 2;
         if is_flat {
             order.iter_mut().for_each(|(host, _)| *host = RankId(0));
@@ -197,8 +197,9 @@ impl Topology {
         &self.order[positions.clone()]
     }
 
-    /// Returns the rank that sums piece `slot` of every stripe. Consecutive slots are spread over
-    /// groups at every level, so that a vector with few pieces still loads all hosts evenly.
+    /// Returns the rank that sums piece number `slot` of every stripe (a fixed-size range of the
+    /// vector). Consecutive slots are spread over groups at every level, so that a vector with few
+    /// pieces still loads all hosts evenly.
     pub(crate) fn owner(&self, slot: usize) -> RankId {
         let stride = if self.is_flat() { 1 } else { self.owner_stride };
         self.order[slot * stride % self.order.len()]
@@ -239,7 +240,8 @@ impl TopologyOptions {
 /// Nested groups. The *members* of level 0 are positions, and those of each higher level are the
 /// groups of the level below.
 struct Hierarchy {
-    /// For each level, the bounds of its groups: group `g` has the members `bounds[g]..bounds[g+1]`.
+    /// For each level, the bounds of its groups: group `g` has the members
+    /// `bounds[g]..bounds[g+1]`.
     levels: Vec<Vec<usize>>,
 }
 
@@ -327,8 +329,8 @@ impl Hierarchy {
     }
 }
 
-/// Returns the first number from `size / 1.618` on that is coprime to `size`. Its multiples visit
-/// every position, and any prefix of them is spread evenly.
+/// Returns the first number of at least `size / 1.618` that is coprime to `size`. Its multiples
+/// visit every position, and any prefix of them is spread evenly.
 fn golden_stride(size: usize) -> usize {
     let is_coprime = |stride: &usize| {
         (2..=*stride).all(|factor| !stride.is_multiple_of(factor) || !size.is_multiple_of(factor))

@@ -12,14 +12,14 @@
 //! all shards from the same area. The rank sums, sends and hashes this memory in place.
 //!
 //! The program always sends a request and waits for the reply, so its state changes only during an
-//! update. A program that is killed is restarted and resumes at the same step, unless it starts so
-//! slowly that other ranks should take over. Only an interrupted update leaves the state invalid.
+//! update. A program that is killed is restarted and resumes at the same step. If it starts slowly,
+//! other ranks take over its shards instead. Only an interrupted update leaves the state invalid.
 //! This file handles the calls to the program and its exits.
 //!
-//! A shard is one of the parts of a step's batch.
+//! A shard is a fixed slice of the global batch.
 
 mod allocator;
-mod copies;
+mod copy_policy;
 mod extra;
 mod memory;
 mod process;
@@ -35,10 +35,10 @@ use muster_cluster::job::JobSpec;
 use muster_trainer::{EarlyEnd, Error, Layout, Progress, Step, StopVote};
 
 use crate::jobs::ProgramSpec;
-use copies::Copies;
+use copy_policy::CopyPolicy;
 use memory::Memory;
 use process::{Exit, Process};
-use wire::{Hello, Left, Reply, Request, Welcome};
+use wire::{Hello, LoopExit, Reply, Request, Welcome};
 
 /// A rank's program, together with the job's state.
 #[derive(Debug)]
@@ -52,20 +52,20 @@ pub struct ProgramTrainer {
     progress: Progress,
     /// The job's `train.not_finite`, which the program enforces.
     not_finite: Option<String>,
-    copies: Copies,
+    copy_policy: CopyPolicy,
     /// A copy of the state before an update.
     undo: Vec<f32>,
     is_undo_current: bool,
-    /// The progress of `undo`, while it holds the state before the last completed change.
+    /// The step of `undo`, as long as `undo` holds the state before the last completed change.
     revertible: Option<Progress>,
-    /// Whether the state is that of `progress` although the program has failed.
+    /// Whether the state is still valid for `progress` after the program has failed.
     is_state_intact: bool,
-    /// The number of ranks, or 0 until this process has joined a world.
+    /// The number of ranks, or 0 until this process has joined a process group.
     world_size: u32,
-    /// The number of ranks without which the job cannot continue.
+    /// The minimum number of ranks that the job needs.
     min_ranks: u32,
     is_rank_zero: bool,
-    /// Whether the program was told that it is on rank 0 in its last reply.
+    /// The value of `is_rank_zero` that was last sent to the program.
     was_rank_zero: bool,
     position: Position,
     requested_end: Option<EarlyEnd>,
@@ -73,7 +73,7 @@ pub struct ProgramTrainer {
     agreed_end: Option<EarlyEnd>,
     /// Whether this rank's own program has requested a stop. The request outlives a restart.
     has_requested_stop: bool,
-    /// The program's view of a stop, or `None` if it has not changed the state since loading it.
+    /// The program's vote on stopping, or `None` if it has not changed the state since loading it.
     vote: Option<StopVote>,
     /// Whether the program's data has ended, which ends training like a requested stop.
     is_exhausted: bool,
@@ -152,7 +152,7 @@ impl ProgramTrainer {
         })?;
         let setting = spec.work.table.get("program.copy_state");
         let mut attached = Self {
-            copies: Copies::new(setting, layout.len() * size_of::<f32>()),
+            copy_policy: CopyPolicy::new(setting, layout.len() * size_of::<f32>()),
             process,
             memory,
             layout,
@@ -339,7 +339,7 @@ impl ProgramTrainer {
             )),
             (Err(mut error), _) => {
                 let is_unchanged =
-                    point.map_or(!changes_state, |point| point == Left::BeforeUpdate);
+                    point.map_or(!changes_state, |point| point == LoopExit::BeforeUpdate);
                 self.is_state_intact = is_unchanged || changes_state && self.restore_undo_state();
                 if let Error::Program { was_killed, .. } = &mut error {
                     // If the program of rank 0 fails too, that rank fails the job, after a
@@ -405,7 +405,10 @@ impl ProgramTrainer {
     /// Copies the current state, in case the program exits while changing it.
     fn save_undo_state(&mut self) {
         self.revertible = None;
-        if !self.copies.keeps_undo(self.world_size, self.is_rank_zero) {
+        if !self
+            .copy_policy
+            .keeps_undo(self.world_size, self.is_rank_zero)
+        {
             (self.undo, self.is_undo_current) = (Vec::new(), false);
         } else if !std::mem::replace(&mut self.is_undo_current, true) {
             let state = self.state_range(0..self.layout.len());

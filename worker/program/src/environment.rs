@@ -58,7 +58,7 @@ impl RankPosition {
 
 /// The settings for one launch of a program, in addition to its position.
 #[derive(Clone, Debug)]
-pub struct Start<'a> {
+pub struct LaunchSettings<'a> {
     /// The rendezvous id, or the job's name.
     pub run_id: &'a str,
     /// The name of the ranks' role, if the user chose one.
@@ -78,7 +78,7 @@ pub struct Start<'a> {
 
 /// Returns the `torchrun` variables for one rank.
 #[must_use]
-pub fn variables(position: &RankPosition, start: &Start<'_>) -> Vec<(String, String)> {
+pub fn variables(position: &RankPosition, settings: &LaunchSettings<'_>) -> Vec<(String, String)> {
     let pairs = [
         ("RANK", position.rank.to_string()),
         ("WORLD_SIZE", position.size.to_string()),
@@ -86,20 +86,23 @@ pub fn variables(position: &RankPosition, start: &Start<'_>) -> Vec<(String, Str
         ("LOCAL_WORLD_SIZE", position.local_size.to_string()),
         ("GROUP_RANK", position.node.to_string()),
         ("GROUP_WORLD_SIZE", position.num_nodes.to_string()),
-        ("ROLE_NAME", start.role.unwrap_or("default").to_owned()),
+        ("ROLE_NAME", settings.role.unwrap_or("default").to_owned()),
         ("ROLE_RANK", position.rank.to_string()),
         ("ROLE_WORLD_SIZE", position.size.to_string()),
-        ("MASTER_ADDR", start.store.ip().to_string()),
-        ("MASTER_PORT", start.store.port().to_string()),
-        ("TORCHELASTIC_RUN_ID", start.run_id.to_owned()),
-        ("TORCHELASTIC_RESTART_COUNT", start.attempt.to_string()),
-        ("TORCHELASTIC_MAX_RESTARTS", start.max_restarts.to_string()),
+        ("MASTER_ADDR", settings.store.ip().to_string()),
+        ("MASTER_PORT", settings.store.port().to_string()),
+        ("TORCHELASTIC_RUN_ID", settings.run_id.to_owned()),
+        ("TORCHELASTIC_RESTART_COUNT", settings.attempt.to_string()),
+        (
+            "TORCHELASTIC_MAX_RESTARTS",
+            settings.max_restarts.to_string(),
+        ),
         // The store is already running, so no rank should start one.
         ("TORCHELASTIC_USE_AGENT_STORE", "True".to_owned()),
-        ("TORCHELASTIC_ERROR_FILE", start.error_file.to_owned()),
+        ("TORCHELASTIC_ERROR_FILE", settings.error_file.to_owned()),
         (
             "TORCH_NCCL_ASYNC_ERROR_HANDLING",
-            start.nccl_error_handling.unwrap_or("1").to_owned(),
+            settings.nccl_error_handling.unwrap_or("1").to_owned(),
         ),
         // Show the program's output immediately.
         ("PYTHONUNBUFFERED", "1".to_owned()),

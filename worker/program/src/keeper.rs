@@ -36,8 +36,8 @@ use processes::{children, group_handles, is_python};
 
 use crate::signals::{catch_stop_signals, is_stop_signal};
 
-/// If a stop signal kills a wrapper such as a shell script, the time that the wrapped processes
-/// which handle the signal may keep running. The rank normally ends them much earlier.
+/// The grace period after a stop signal kills a wrapper such as a shell script. It applies to the
+/// wrapped processes that handle the signal. The rank normally ends them much earlier.
 const WRAPPED_GRACE: Duration = Duration::from_secs(600);
 
 /// The interval for checking whether those processes have exited.

@@ -5,7 +5,7 @@
 //! 2. [`environment`]: the environment variables that give a program its position in the world.
 //! 3. [`store`]: the key-value store through which the program's processes find each other.
 //! 4. [`pmi`]: the rendezvous service for MPI programs.
-//! 5. [`keeper`]: the parent process of a program, which kills everything the program leaves
+//! 5. [`keeper`]: the supervisor process of a program, which kills everything the program leaves
 //!    behind.
 //! 6. [`attached`]: a program that computes a job's steps and whose state survives a crash.
 //! 7. [`order`]: the sample order of such a program, used to verify which samples a job read.
@@ -21,8 +21,6 @@
 //! - No process of a program outlives its rank, regardless of how either one exits.
 //! - A store serves one world, and its contents are discarded with that world.
 //! - An attached program that is killed resumes at the same step.
-//!
-//! The keeper is the process that supervises a user's program.
 
 pub mod attached;
 pub mod environment;

@@ -84,7 +84,7 @@ pub struct RankLogs {
     /// The redirected descriptors and their files.
     files: Vec<(u8, PathBuf)>,
     /// The standard error file, positioned after earlier output, if it is not teed.
-    hidden_errors: Option<File>,
+    redirected_stderr: Option<File>,
     /// The thread that copies the teed files until the sender is dropped.
     tee: Option<(Sender<()>, JoinHandle<()>)>,
 }
@@ -103,7 +103,7 @@ impl LogFiles {
     pub fn open(&self, attempt: u64, local_rank: u32) -> io::Result<RankLogs> {
         let folder = self.folder.join(format!("attempt_{attempt}/{local_rank}"));
         fs::create_dir_all(&folder)?;
-        let (mut files, mut teed, mut hidden_errors) = (Vec::new(), Vec::new(), None);
+        let (mut files, mut teed, mut redirected_stderr) = (Vec::new(), Vec::new(), None);
         for (descriptor, name) in FILES {
             let is_teed = self.tee.contains(local_rank, descriptor);
             if !is_teed && !self.redirects.contains(local_rank, descriptor) {
@@ -117,7 +117,7 @@ impl LogFiles {
             if is_teed {
                 teed.push((file, Vec::new()));
             } else if descriptor == STDERR {
-                hidden_errors = Some(file);
+                redirected_stderr = Some(file);
             }
         }
         let (stop, stopped) = channel::<()>();
@@ -136,7 +136,7 @@ impl LogFiles {
         Ok(RankLogs {
             folder,
             files,
-            hidden_errors,
+            redirected_stderr,
             tee: Some((stop, thread)),
         })
     }
@@ -180,7 +180,7 @@ impl RankLogs {
     /// only to a file.
     #[must_use]
     pub fn finish(mut self) -> Option<String> {
-        let mut file = self.hidden_errors.take()?;
+        let mut file = self.redirected_stderr.take()?;
         let (start, end) = (file.stream_position().ok()?, file.metadata().ok()?.len());
         let start = start.max(end.saturating_sub(MAX_READ_BYTES));
         file.seek(SeekFrom::Start(start)).ok()?;

@@ -2,7 +2,7 @@
 //! because nodes may differ in their paths and options. A rank inherits them from its worker, in an
 //! environment variable.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 use std::path::PathBuf;
 
@@ -42,7 +42,7 @@ pub struct Node {
     pub shards_file: Option<PathBuf>,
 }
 
-/// The report of a program that was started as a torchrun script, but trains with `muster.Run`.
+/// The report of a program that was started as a torchrun script but trains with `muster.Run`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct ShardsReport {
     /// The `shards` argument of its `muster.Run`.

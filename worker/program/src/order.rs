@@ -2,7 +2,7 @@
 //! that a job's trace (the running hash of the samples read) can be recomputed without running the
 //! program.
 //!
-//! A shard is one of the parts of a step's batch.
+//! A shard is a fixed slice of the global batch.
 
 use muster_trainer::Progress;
 use rand_mt::Mt;
@@ -72,7 +72,8 @@ impl SampleOrder {
     }
 }
 
-/// The totals that a program records if only it can reproduce its samples, as with a `DataLoader`.
+/// The totals that a program records if its sample order cannot be replayed here, as with a
+/// `DataLoader`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SampleCounts {
     /// The number of samples in all steps so far.

@@ -79,8 +79,8 @@ impl Pmi {
     }
 }
 
-/// Formats the rank-to-machine mapping. Each run of consecutive ranks on one machine is written as
-/// `(machine index,1,number of ranks)`.
+/// Formats the rank-to-machine mapping. Each block of consecutive ranks on one machine is written
+/// as `(machine index,1,number of ranks)`.
 fn process_mapping(hosts: &[IpAddr]) -> String {
     let mut seen_hosts: Vec<IpAddr> = Vec::new();
     let blocks = hosts.chunk_by(|host, next| host == next).map(|block| {
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn consecutive_ranks_on_a_machine_form_one_run() {
+    fn consecutive_ranks_on_a_machine_form_one_block() {
         let hosts = [1, 1, 2, 1].map(|last| IpAddr::from([10, 0, 0, last]));
         assert_eq!(process_mapping(&hosts), "(vector,(0,1,2),(1,1,1),(0,1,1))");
     }

@@ -130,7 +130,8 @@ impl Shared {
         let mut is_legacy = None;
         loop {
             let [opcode] = read_array(&mut requests)?;
-            // An old client's first request counts it as a worker, which is an addition.
+            // A legacy client starts with an `add` request that counts it as a worker, instead of
+            // with a validation.
             let opcode = match *is_legacy.get_or_insert(opcode != 0) {
                 true => from_legacy_opcode(opcode),
                 false => opcode,

@@ -1,6 +1,6 @@
-//! Tests of reductions that read a shard from the caller's memory.
+//! Tests of reductions that read one shard's gradient from the caller's memory.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 use super::*;
 use crate::values::Values;
@@ -26,7 +26,8 @@ pub(super) fn borrowed_shard_is_summed_and_then_released(driver: Driver) {
         let rank = group.membership().rank.0;
         let mut accumulator = Accumulator::new(4, LEN, group.pool());
         push(&mut accumulator, (2..4).filter(|_| rank == 1));
-        let to_ranges = |runs: &Vec<_>| runs.iter().map(|&(a, b)| IndexRange::new(a, b)).collect();
+        let to_ranges =
+            |ranges: &Vec<_>| ranges.iter().map(|&(a, b)| IndexRange::new(a, b)).collect();
         let operation = Operation {
             holdings: holdings.iter().map(to_ranges).collect(),
             local_sums: accumulator.subtrees(),

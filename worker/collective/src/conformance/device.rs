@@ -1,8 +1,9 @@
 //! Tests of reductions over device memory, using fake devices. Results must be bitwise identical to
 //! the fixed-order reference sum and to the host all-reduce. The inputs must remain unmodified.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
-//! micro-batch of a training step. A rank's holdings are the partial gradient sums that it has.
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is a
+//! fixed slice of the global batch. A rank's holdings are the shard ranges whose partial sums it
+//! has.
 
 mod failures;
 
@@ -81,9 +82,9 @@ fn on_test_ranks<T: Send>(
 }
 
 /// Assigns a contiguous range of shards to each rank.
-fn runs(num_shards: u32, size: u32) -> Vec<Vec<IndexRange>> {
-    let runs = tree::split_evenly(num_shards, size).expect("no more ranks than shards");
-    runs.into_iter().map(|run| vec![run]).collect()
+fn even_ranges(num_shards: u32, size: u32) -> Vec<Vec<IndexRange>> {
+    let ranges = tree::split_evenly(num_shards, size).expect("no more ranks than shards");
+    ranges.into_iter().map(|range| vec![range]).collect()
 }
 
 /// Builds the operation for `rank`, with the sums of its shards in device memory.
@@ -100,11 +101,14 @@ fn device_operation(
         .iter()
         .map(|shards| tree::cover(num_shards, shards))
         .collect();
-    let sum = |run: &IndexRange| {
+    let sum = |range: &IndexRange| {
         let values = device.alloc(num_elements);
-        let written = device.write(values, &tree_sum(*run, num_elements));
+        let written = device.write(values, &tree_sum(*range, num_elements));
         written.expect("the region belongs to this device");
-        DeviceSubtree { run: *run, values }
+        DeviceSubtree {
+            run: *range,
+            values,
+        }
     };
     let local_sums = holdings[Membership::index(rank)].iter().map(sum).collect();
     let bucket_elements = 2 * BLOCK_ELEMENTS;
@@ -125,14 +129,14 @@ fn device_operation(
 
 /// Checks that the operation's input vectors have not changed.
 fn assert_unmodified(device: &Device, operation: &DeviceOperation) {
-    for DeviceSubtree { run, values } in &operation.local_sums {
+    for DeviceSubtree { run: range, values } in &operation.local_sums {
         let actual = device
             .read(*values)
             .expect("the region belongs to this device");
-        let expected = tree_sum(*run, operation.num_elements);
+        let expected = tree_sum(*range, operation.num_elements);
         assert!(
             bits(&actual) == bits(&expected),
-            "the sum of {run} was modified"
+            "the sum of {range} was modified"
         );
     }
 }
@@ -202,35 +206,42 @@ fn assert_device_all_reduce(
 pub(super) fn device_sums_match_the_tree_and_host_sums_bitwise(driver: Driver) {
     for size in [1, 2, 3, 5, 8] {
         for num_elements in [0, 1, 5000, BLOCK_ELEMENTS + 1, MULTI_BUCKET_LEN] {
-            assert_device_all_reduce(driver, 11, &runs(11, size), num_elements);
+            assert_device_all_reduce(driver, 11, &even_ranges(11, size), num_elements);
         }
     }
 }
 
 pub(super) fn devices_may_hold_any_shards_or_none(driver: Driver) {
-    let run = |start, end| IndexRange::new(start, end);
-    let scattered = [vec![run(0, 1), run(4, 6)], vec![run(1, 4), run(6, 8)]];
+    let range = |start, end| IndexRange::new(start, end);
+    let scattered = [
+        vec![range(0, 1), range(4, 6)],
+        vec![range(1, 4), range(6, 8)],
+    ];
     assert_device_all_reduce(driver, 8, &scattered, MULTI_BUCKET_LEN);
-    let one_rank_empty = [vec![], [run(0, 1), run(3, 8)].to_vec(), vec![run(1, 3)]];
+    let one_rank_empty = [
+        vec![],
+        [range(0, 1), range(3, 8)].to_vec(),
+        vec![range(1, 3)],
+    ];
     assert_device_all_reduce(driver, 8, &one_rank_empty, MULTI_BUCKET_LEN);
     assert_device_all_reduce(
         driver,
         8,
-        &[vec![run(0, 8)], vec![], vec![]],
+        &[vec![range(0, 8)], vec![], vec![]],
         MULTI_BUCKET_LEN,
     );
 }
 
 pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) {
-    let run = |start, end| IndexRange::new(start, end);
+    let range = |start, end| IndexRange::new(start, end);
     let worlds = [
-        runs(8, 1),
-        runs(8, 2),
-        runs(7, 3),
-        vec![vec![run(0, 1), run(4, 8)], vec![], vec![run(1, 4)]],
+        even_ranges(8, 1),
+        even_ranges(8, 2),
+        even_ranges(7, 3),
+        vec![vec![range(0, 1), range(4, 8)], vec![], vec![range(1, 4)]],
     ];
     for shards in worlds {
-        let num_shards = shards.iter().flatten().map(|run| run.end).max();
+        let num_shards = shards.iter().flatten().map(|range| range.end).max();
         let num_shards = num_shards.expect("at least one rank holds a shard");
         let size = u32::try_from(shards.len()).expect("the world size fits in a u32");
         let sums = on_test_ranks(
@@ -262,10 +273,10 @@ pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) 
             assert!(bits(sum) == bits(&sums[0]), "the ranks have different sums");
             for (index, sum) in sum.iter().enumerate() {
                 let terms = || values.iter().map(|values| f64::from(values[index]));
-                let (exact, size): (f64, f64) = (terms().sum(), terms().map(f64::abs).sum());
+                let (exact, magnitude): (f64, f64) = (terms().sum(), terms().map(f64::abs).sum());
                 // Eight terms take seven additions in any order. Each addition is off by at most
                 // half an ULP of its result, and no result exceeds the sum of the magnitudes.
-                let tolerance = 8.0 * f64::from(f32::EPSILON) * size;
+                let tolerance = 8.0 * f64::from(f32::EPSILON) * magnitude;
                 let error = (f64::from(*sum) - exact).abs();
                 assert!(error <= tolerance, "element {index}: {sum} is not {exact}");
             }
@@ -274,14 +285,14 @@ pub(super) fn fast_mode_is_accurate_and_preserves_contributions(driver: Driver) 
 }
 
 pub(super) fn buckets_may_be_started_one_by_one_and_ranks_may_be_slow(driver: Driver) {
-    let shards = runs(8, 3);
+    let shards = even_ranges(8, 3);
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(3)),
         |test_rank| {
             let rank = test_rank.membership().rank;
             let (mut group, mut device, fabric) = test_rank.join();
             if rank == RankId(1) {
-                fabric.hold(rank);
+                fabric.block(rank);
             }
             for mode in [Mode::Canonical, Mode::Fast] {
                 let operation = device_operation(&device, rank, mode, 8, &shards, MULTI_BUCKET_LEN);
@@ -294,7 +305,7 @@ pub(super) fn buckets_may_be_started_one_by_one_and_ranks_may_be_slow(driver: Dr
                     assert_eq!(running.start_next(&mut device), Ok(true));
                 }
                 if rank == RankId(1) {
-                    fabric.release(rank);
+                    fabric.unblock(rank);
                 }
                 let reduced = running.finish(metadata(rank, 4), &mut device);
                 assert_eq!(reduced, Ok(all_metadata(3)));
@@ -329,8 +340,8 @@ pub(super) fn mismatched_device_reductions_are_detected(driver: Driver) {
     ];
     for (change, expected) in changes {
         // Both ranks hold equally many shards, so swapping their assignments is valid too.
-        let run = |start, end| vec![IndexRange::new(start, end)];
-        let shards = [run(0, 2), run(2, 4)];
+        let range = |start, end| vec![IndexRange::new(start, end)];
+        let shards = [range(0, 2), range(2, 4)];
         on_test_ranks(
             test_ranks(driver, Generation(1), &devices(2)),
             |test_rank| {
@@ -342,8 +353,8 @@ pub(super) fn mismatched_device_reductions_are_detected(driver: Driver) {
                     change(&mut operation);
                     operation.scratch = device.alloc(4 * MULTI_BUCKET_LEN);
                     let holdings = operation.holdings[1].clone();
-                    for (subtree, run) in operation.local_sums.iter_mut().zip(holdings) {
-                        subtree.run = run;
+                    for (subtree, range) in operation.local_sums.iter_mut().zip(holdings) {
+                        subtree.run = range;
                     }
                 }
                 let error = group.all_reduce(operation, Vec::new(), &mut device, TIMEOUT);
@@ -396,7 +407,7 @@ pub(super) fn invalid_device_operation_leaves_the_group_usable(driver: Driver) {
             "is not a valid f32 region",
         ),
     ];
-    let shards = runs(4, 2);
+    let shards = even_ranges(4, 2);
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(2)),
         |test_rank| {

@@ -1,8 +1,10 @@
-//! Tests of a world that is too large to be flat, so that ranks forward each other's frames.
+//! Tests of a world (process group) that is too large for all ranks to be linked directly, so that
+//! ranks forward each other's frames.
 
 use super::*;
 
-/// The world has the groups 0..5 and 5..11. Rank 5 is the only child of rank 0 with children.
+/// The topology divides these ranks into the groups 0..5 and 5..11. Rank 5 is the only child of
+/// rank 0 with children.
 const SIZE: u32 = 11;
 
 pub(super) fn large_world_matches_the_tree_sum_bitwise(driver: Driver) {

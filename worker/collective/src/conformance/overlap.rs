@@ -1,4 +1,5 @@
-//! Tests of reductions that start before the last shard is fully computed.
+//! Tests of reductions that start before the gradient of a rank's last shard (a fixed slice of the
+//! global batch) is complete.
 
 use super::*;
 

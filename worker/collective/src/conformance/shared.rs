@@ -1,7 +1,5 @@
 //! Tests specific to the shared memory transport, and constructors for worlds (process groups) that
 //! use it. A *slot* is a shared buffer that holds one frame.
-//!
-//! A generation is the number of a world.
 
 use std::num::NonZero;
 
@@ -100,16 +98,19 @@ fn frames_written_before_a_crash_arrive_before_the_loss() {
 #[test]
 fn malformed_slot_is_blamed_on_its_sender() {
     let too_long = (PART_BYTES as u32 + 1).to_le_bytes();
-    for (offset, bytes, refusal) in [
-        (0, [0; 4], Refusal::Magic),
-        (56, too_long, Refusal::Length),
-        (48, [0; 4], Refusal::Field),
+    for (offset, bytes, reject_reason) in [
+        (0, [0; 4], RejectReason::Magic),
+        (56, too_long, RejectReason::Length),
+        (48, [0; 4], RejectReason::Field),
     ] {
         let (mut group, _socket, mut writer) = with_raw_peer(DETECT_TIMEOUT);
         let mut header = message(0).unchecksummed_header();
         header[offset..offset + 4].copy_from_slice(&bytes);
         writer.write(&header, &[0]).expect("the queue has space");
-        assert_eq!(recv_loss_reason(&mut group), LossReason::Malformed(refusal));
+        assert_eq!(
+            recv_loss_reason(&mut group),
+            LossReason::Malformed(reject_reason)
+        );
     }
 }
 

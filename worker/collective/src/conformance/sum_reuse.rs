@@ -2,8 +2,7 @@
 //! the missing shards, and reduce again in a new generation of the process group. The result must
 //! be bitwise identical to that of an uninterrupted step.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
-//! micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 use super::*;
 use crate::values::Subtree;
@@ -66,15 +65,18 @@ pub(super) fn survivors_reuse_their_sums_after_a_revocation(driver: Driver) {
 /// Fails an all-reduce among four ranks with two shards each. Ranks 0, 2 and 3 then finish the step
 /// without rank 1.
 fn assert_sums_are_reused(driver: Driver, cause: FailureCause) {
-    let run = |start, end| vec![IndexRange::new(start, end)];
-    let shards = [run(0, 2), run(2, 4), run(4, 6), run(6, 8)];
+    let range = |start, end| vec![IndexRange::new(start, end)];
+    let shards = [range(0, 2), range(2, 4), range(4, 6), range(6, 8)];
     let (revokers, revoker_rx) = mpsc::channel::<Revoker>();
     let revoker_rx = Mutex::new(revoker_rx);
     let failed = on_ranks(driver(4, Generation(1)), |mut group| {
         let world = group.membership();
         let mut accumulator = Accumulator::new(NUM_SHARDS, NUM_ELEMENTS, group.pool());
         let local_shards = shards[Membership::index(world.rank)].iter();
-        push(&mut accumulator, local_shards.flat_map(|run| run.shards()));
+        push(
+            &mut accumulator,
+            local_shards.flat_map(|range| range.shards()),
+        );
         let operation = build_operation(&accumulator, world, covers(&shards));
         if world.rank == RankId(1) && cause == FailureCause::Crash {
             crash_during(group, operation, Some(5));
@@ -111,7 +113,7 @@ fn assert_sums_are_reused(driver: Driver, cause: FailureCause) {
     assert_eq!(survivors.len(), 3);
 
     // Rank 0 merges the missing shards with its own into one sum. The others add nothing.
-    let shards = [run(0, 4), run(4, 6), run(6, 8)];
+    let shards = [range(0, 4), range(4, 6), range(6, 8)];
     let survivors = Mutex::new(survivors.into_iter().map(Some).collect::<Vec<_>>());
     let expected = tree_sum(IndexRange::new(0, NUM_SHARDS), NUM_ELEMENTS);
     on_ranks(driver(3, Generation(2)), |mut group| {
@@ -130,15 +132,18 @@ fn assert_sums_are_reused(driver: Driver, cause: FailureCause) {
 }
 
 pub(super) fn ranks_may_hold_no_shard(driver: Driver) {
-    let run = |start, end| vec![IndexRange::new(start, end)];
-    let one_rank_empty = [vec![], [run(0, 1), run(3, 8)].concat(), run(1, 3)];
+    let range = |start, end| vec![IndexRange::new(start, end)];
+    let one_rank_empty = [vec![], [range(0, 1), range(3, 8)].concat(), range(1, 3)];
     let expected = tree_sum(IndexRange::new(0, NUM_SHARDS), NUM_ELEMENTS);
-    for shards in [one_rank_empty, [run(0, 8), vec![], vec![]]] {
+    for shards in [one_rank_empty, [range(0, 8), vec![], vec![]]] {
         on_ranks(driver(3, Generation(1)), |mut group| {
             let world = group.membership();
             let mut accumulator = Accumulator::new(NUM_SHARDS, NUM_ELEMENTS, group.pool());
             let local_shards = shards[Membership::index(world.rank)].iter();
-            push(&mut accumulator, local_shards.flat_map(|run| run.shards()));
+            push(
+                &mut accumulator,
+                local_shards.flat_map(|range| range.shards()),
+            );
             for _ in 0..2 {
                 let operation = build_operation(&accumulator, world, covers(&shards));
                 let reduced = group.all_reduce(operation, TIMEOUT);

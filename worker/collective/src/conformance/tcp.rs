@@ -163,14 +163,14 @@ fn unknown_peers_are_rejected_and_counted_without_affecting_ranks() {
         [connect_as(0, first), connect_as(1, second)].map(|thread| thread.join().expect("no panic"))
     });
     let refused = [
-        (Refusal::Magic, 1),
-        (Refusal::Length, 1),
-        (Refusal::Version, 1),
-        (Refusal::Token, 1),
-        (Refusal::Stale, 1),
-        (Refusal::Unknown, 1),
-        (Refusal::Receiver, 1),
-        (Refusal::Sender, 1),
+        (RejectReason::Magic, 1),
+        (RejectReason::Length, 1),
+        (RejectReason::Version, 1),
+        (RejectReason::Token, 1),
+        (RejectReason::Stale, 1),
+        (RejectReason::Unknown, 1),
+        (RejectReason::Receiver, 1),
+        (RejectReason::Sender, 1),
     ];
     let mut counts = groups[1].counters().refused.clone();
     // One client closed its connection. The other two silent clients are counted only if connecting
@@ -180,7 +180,7 @@ fn unknown_peers_are_rejected_and_counted_without_affecting_ranks() {
     } else {
         3
     };
-    let silent = counts.remove(&Refusal::Silent);
+    let silent = counts.remove(&RejectReason::Silent);
     assert!(
         silent.is_some_and(|num| (1..=max_count).contains(&num)),
         "{silent:?} of at most {max_count}"
@@ -234,7 +234,7 @@ fn many_idle_connections_do_not_block_ranks() {
         "took {:?}",
         start.elapsed()
     );
-    assert!(groups[1].counters().refused[&Refusal::TooManyPending] >= 134);
+    assert!(groups[1].counters().refused[&RejectReason::TooManyPending] >= 134);
     drop(idle_streams);
 }
 
@@ -336,27 +336,27 @@ fn malformed_frame_is_rejected_and_blamed_on_its_sender() {
         frame
     };
     let cases = [
-        (vec![0xa5; 5000], Refusal::Magic),
+        (vec![0xa5; 5000], RejectReason::Magic),
         (
             b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\nUser-Agent: something-or-other/1.0\r\n\r\n"
                 .to_vec(),
-            Refusal::Magic,
+            RejectReason::Magic,
         ),
-        (patched(4, &[9, 9]), Refusal::Version),
-        (patched(6, &[77]), Refusal::Field),
-        (patched(56, &u32::MAX.to_le_bytes()), Refusal::Length),
+        (patched(4, &[9, 9]), RejectReason::Version),
+        (patched(6, &[77]), RejectReason::Field),
+        (patched(56, &u32::MAX.to_le_bytes()), RejectReason::Length),
         (
             patched(56, &(MAX_PAYLOAD_BYTES as u32 + 4).to_le_bytes()),
-            Refusal::Length,
+            RejectReason::Length,
         ),
-        (patched(44, &[1]), Refusal::Checksum),
-        (patched(100, &[1]), Refusal::Checksum),
+        (patched(44, &[1]), RejectReason::Checksum),
+        (patched(100, &[1]), RejectReason::Checksum),
     ];
-    for (bytes, refusal) in cases {
+    for (bytes, reject_reason) in cases {
         let (mut group, mut raw) = with_raw_peer(DETECT_TIMEOUT);
         raw.write_all(&bytes).expect("the connection is open");
         let start = Instant::now();
-        let reason = LossReason::Malformed(refusal);
+        let reason = LossReason::Malformed(reject_reason);
         assert_eq!(
             group.barrier(TIMEOUT),
             Err(Error::PeerLost {
@@ -365,7 +365,7 @@ fn malformed_frame_is_rejected_and_blamed_on_its_sender() {
             })
         );
         assert!(start.elapsed() < IMMEDIATE_LIMIT);
-        assert_eq!(group.counters().refused, [(refusal, 1)].into());
+        assert_eq!(group.counters().refused, [(reject_reason, 1)].into());
 
         // The sender of the malformed frame is notified that it is considered lost, so that it does
         // not mistake the closed connection for a crash.

@@ -1,7 +1,7 @@
 //! Tests of heartbeat-based failure detection over TCP. These tests need real time to pass, so they
 //! wait for messages that never arrive.
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number.
+//! A world is a process group, numbered by its generation.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

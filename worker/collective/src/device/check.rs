@@ -9,10 +9,8 @@
 //!
 //! A [`TestDevice`] implements the device operations and decides how a rank is killed.
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number. A shard is one
-//! micro-batch of a training step. A rank's holdings are the partial gradient sums that it has.
-//!
-//! A contribution is the gradient and metrics computed from one micro-batch.
+//! A world is a process group, numbered by its generation. A shard is a fixed slice of the global
+//! batch. A rank's holdings are the shard ranges whose partial sums it has.
 
 mod report;
 
@@ -170,8 +168,10 @@ struct ShardAssignment {
 impl ShardAssignment {
     fn initial(size: u32) -> Self {
         let num_shards = size * 2;
-        let runs = tree::split_evenly(num_shards, size).unwrap_or_default();
-        let holdings = runs.into_iter().map(|run| tree::subtrees(num_shards, run));
+        let ranges = tree::split_evenly(num_shards, size).unwrap_or_default();
+        let holdings = ranges
+            .into_iter()
+            .map(|range| tree::subtrees(num_shards, range));
         Self {
             num_shards,
             holdings: holdings.collect(),
@@ -320,11 +320,11 @@ fn allocate(
     let output = alloc(longest)?;
     let scratch = alloc(scratch)?;
     let mut sums = Vec::new();
-    for run in &assignment.holdings[Membership::index(world.rank)] {
-        sums.push((*run, alloc(longest)?));
+    for range in &assignment.holdings[Membership::index(world.rank)] {
+        sums.push((*range, alloc(longest)?));
     }
-    for (run, region) in &sums {
-        let values = host_sum(*run, longest);
+    for (range, region) in &sums {
+        let values = host_sum(*range, longest);
         let written = device.write(*region, &values);
         written.map_err(device_error("write the contributions"))?;
     }
@@ -346,10 +346,14 @@ struct ReductionCase<'a> {
 impl ReductionCase<'_> {
     fn operation(&self, options: &CheckOptions) -> DeviceOperation {
         let part = |region: &Region| region.slice(0..self.num_elements);
-        let local_sums = self.buffers.sums.iter().map(|(run, region)| DeviceSubtree {
-            run: *run,
-            values: part(region),
-        });
+        let local_sums = self
+            .buffers
+            .sums
+            .iter()
+            .map(|(range, region)| DeviceSubtree {
+                run: *range,
+                values: part(region),
+            });
         DeviceOperation {
             step: Step(0),
             mode: self.mode,
@@ -439,7 +443,7 @@ impl ReductionCase<'_> {
         let action = "wait for the other ranks before killing this rank";
         let running = group.begin(self.operation(options), options.timeout);
         running
-            .map(super::Running::forget)
+            .map(super::RunningReduction::forget)
             .map_err(group_error(action))?;
         for peer in group.membership().peers() {
             let signaled = group.group().recv(peer, options.timeout);

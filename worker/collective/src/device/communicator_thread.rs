@@ -310,7 +310,7 @@ fn phase_error(phase: &Phase) -> DeviceTransportError {
     }
 }
 
-/// Runs the thread's main function.
+/// The thread's main function.
 fn run<E: TransferEngine>(
     shared: &Shared,
     create_engine: impl FnOnce(&StopFlag) -> Result<E, DeviceTransportError>,

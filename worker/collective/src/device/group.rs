@@ -2,8 +2,9 @@
 //! job's current process group).
 //!
 //! Per-rank metadata, agreement and failure detection use the TCP [`Group`]. Only vectors use the
-//! [`DeviceTransport`]. The group is watched during transfers: a lost rank or a revocation aborts
-//! the communicator, so an operation fails within milliseconds even if a device is blocked.
+//! [`DeviceTransport`]. The group is watched during transfers: a lost rank or a revocation
+//! (cancellation) aborts the communicator, so an operation fails within milliseconds even if a
+//! device is blocked.
 //!
 //! ```text
 //! begin ---- all ranks confirm that they are present and describe the same reduction
@@ -25,7 +26,7 @@ use crate::error::Error;
 use crate::group::Group;
 use crate::membership::Membership;
 
-pub use running::Running;
+pub use running::RunningReduction;
 
 /// The interval between failure checks while waiting for a transfer. Completion is seen
 /// immediately.
@@ -123,7 +124,7 @@ impl DeviceGroup {
         &mut self,
         operation: DeviceOperation,
         timeout: Duration,
-    ) -> Result<Running<'_>, Error> {
+    ) -> Result<RunningReduction<'_>, Error> {
         self.group.check_usable()?;
         let deadline = Instant::now().checked_add(timeout);
         let plan = running::Plan::new(self.membership(), operation)?;
@@ -132,7 +133,7 @@ impl DeviceGroup {
         let result =
             descriptors.and_then(|descriptors| descriptor::check_all_equal(&plan, &descriptors));
         match result {
-            Ok(()) => Ok(Running::new(self, plan, deadline)),
+            Ok(()) => Ok(RunningReduction::new(self, plan, deadline)),
             Err(error) => Err(self.fail(error)),
         }
     }
@@ -149,7 +150,7 @@ impl DeviceGroup {
     /// Waits for a transfer to complete, while watching the group for failures.
     fn wait_for_transfer(
         &mut self,
-        ticket: TransferId,
+        transfer_id: TransferId,
         deadline: Option<Instant>,
     ) -> Result<(), Error> {
         loop {
@@ -160,7 +161,7 @@ impl DeviceGroup {
             let Some(transport) = &mut self.transport else {
                 return Ok(());
             };
-            match transport.wait(ticket, poll_timeout) {
+            match transport.wait(transfer_id, poll_timeout) {
                 Ok(true) => return Ok(()),
                 Ok(false) => self.group.watch(Duration::ZERO)?,
                 Err(failure) => return Err(self.diagnose(&failure, deadline)),
@@ -181,8 +182,8 @@ impl DeviceGroup {
     fn fail(&mut self, error: Error) -> Error {
         let error = self.group.fail(error);
         if let Error::PeerLost { .. } = error {
-            // Ranks without a link to the lost one learn of it only this way, and would blame their
-            // devices if they had to wait for the abort.
+            // This is the only way for ranks without a link to the lost rank to learn of the loss.
+            // If the notice waited for the abort, they would report a device failure instead.
             self.group.send_goodbye();
         }
         if self.abort() {

@@ -132,10 +132,10 @@ impl DeviceTransport for HostTransport {
 
     fn wait(
         &mut self,
-        ticket: TransferId,
+        transfer_id: TransferId,
         timeout: Duration,
     ) -> Result<bool, DeviceTransportError> {
-        self.communicator.wait(ticket.0, timeout)
+        self.communicator.wait(transfer_id.0, timeout)
     }
 
     fn abort(&mut self, timeout: Duration) -> bool {

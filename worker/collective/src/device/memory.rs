@@ -175,10 +175,10 @@ impl DeviceTransport for InMemoryTransport {
 
     fn wait(
         &mut self,
-        ticket: TransferId,
+        transfer_id: TransferId,
         timeout: Duration,
     ) -> Result<bool, DeviceTransportError> {
-        self.fabric.wait(self.rank, ticket.0, timeout)
+        self.fabric.wait(self.rank, transfer_id.0, timeout)
     }
 
     fn abort(&mut self, timeout: Duration) -> bool {

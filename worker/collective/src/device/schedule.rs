@@ -19,7 +19,7 @@
 //! A chunk consists of whole blocks, because the global gradient norm is computed block by block.
 //! The partitioning does not affect the results: every element is summed in tree order.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 use std::ops::Range;
 
@@ -257,7 +257,7 @@ impl Schedule {
 /// index of its leftmost leaf.
 fn adds(num_shards: u32, leaves: &[(IndexRange, RankId)]) -> Vec<Add> {
     let mut adds = Vec::new();
-    let mut leaf = |node: IndexRange| leaves.binary_search_by_key(&node, |(run, _)| *run).ok();
+    let mut leaf = |node: IndexRange| leaves.binary_search_by_key(&node, |(range, _)| *range).ok();
     let mut add = |into: usize, from: usize| {
         adds.push(Add { into, from });
         into

@@ -99,8 +99,11 @@ pub trait DeviceTransport: fmt::Debug + Send {
     ///
     /// # Errors
     /// Returns an error if the transfer will never complete.
-    fn wait(&mut self, ticket: TransferId, timeout: Duration)
-    -> Result<bool, DeviceTransportError>;
+    fn wait(
+        &mut self,
+        transfer_id: TransferId,
+        timeout: Duration,
+    ) -> Result<bool, DeviceTransportError>;
 
     /// Aborts all transfers and the communicator without harming the process, then waits up to
     /// `timeout` until nothing accesses their regions. Returns `false` on timeout, in which case

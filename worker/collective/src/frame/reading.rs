@@ -7,8 +7,8 @@ use muster_cluster::tree::IndexRange;
 use muster_cluster::{Generation, History, RankId, Step};
 
 use super::{
-    Body, Cause, Frame, HEADER_BYTES, MAGIC, MAX_PAYLOAD_BYTES, Part, ReadError, Refusal, VERSION,
-    checksum,
+    Body, Cause, Frame, HEADER_BYTES, MAGIC, MAX_PAYLOAD_BYTES, Part, ReadError, RejectReason,
+    VERSION, checksum,
 };
 use crate::slots::SlotGuard;
 use crate::values::{Pool, Values};
@@ -61,7 +61,7 @@ impl FrameDecoder {
             return Ok(None);
         }
         if checksum(&self.header, bytes) != u32_at(&self.header, 60) {
-            return Err(ReadError::Refused(Refusal::Checksum));
+            return Err(ReadError::Refused(RejectReason::Checksum));
         }
         let payload = match payload {
             Payload::Bytes(bytes) => Payload::Bytes(bytes),
@@ -76,10 +76,10 @@ impl FrameDecoder {
 impl Frame {
     /// Decodes the frame in `slot`. Vector data is used without copying if the slot may be
     /// retained.
-    pub(crate) fn from_slot(slot: SlotGuard, pool: &Pool) -> Result<Frame, Refusal> {
+    pub(crate) fn from_slot(slot: SlotGuard, pool: &Pool) -> Result<Frame, RejectReason> {
         let header = slot.header();
         let (kind, length) = parse_header(&header)?;
-        let bytes = slot.payload().get(..length).ok_or(Refusal::Length)?;
+        let bytes = slot.payload().get(..length).ok_or(RejectReason::Length)?;
         let num_values = length / size_of::<f32>();
         let payload = match kind {
             2 | 3 if cfg!(target_endian = "little") && slot.can_retain() => {
@@ -96,10 +96,12 @@ impl Frame {
     }
 
     /// Decodes a frame that consists only of a header without a checksum.
-    pub(crate) fn from_unchecksummed_header(header: &[u8; HEADER_BYTES]) -> Result<Frame, Refusal> {
+    pub(crate) fn from_unchecksummed_header(
+        header: &[u8; HEADER_BYTES],
+    ) -> Result<Frame, RejectReason> {
         match parse_header(header)? {
             (_, 0) => decode(header, Payload::Bytes(Vec::new())),
-            _ => Err(Refusal::Length),
+            _ => Err(RejectReason::Length),
         }
     }
 
@@ -140,7 +142,7 @@ fn from_le(mut values: Vec<f32>, pool: &Pool) -> Values {
     Values::from_pool(values, pool.clone())
 }
 
-fn decode(header: &[u8; HEADER_BYTES], payload: Payload<Values>) -> Result<Frame, Refusal> {
+fn decode(header: &[u8; HEADER_BYTES], payload: Payload<Values>) -> Result<Frame, RejectReason> {
     let [first, second, third] = [44, 48, 52].map(|offset| u32_at(header, offset));
     let part = |bytes: Vec<u8>| Part {
         part: first,
@@ -168,7 +170,7 @@ fn decode(header: &[u8; HEADER_BYTES], payload: Payload<Values>) -> Result<Frame
         (5, 3, _) => Body::Goodbye(Cause::Failed),
         (6, 0, _) => Body::Heartbeat,
         (7, 0, Payload::Bytes(bytes)) if first < second => Body::Bundle(part(bytes)),
-        _ => return Err(Refusal::Field),
+        _ => return Err(RejectReason::Field),
     };
     Ok(Frame {
         history: History(u64_at(header, 8)),
@@ -182,24 +184,24 @@ fn decode(header: &[u8; HEADER_BYTES], payload: Payload<Values>) -> Result<Frame
 
 /// Validates the header's magic number, version, kind and length. Returns the kind and payload
 /// length.
-fn parse_header(header: &[u8; HEADER_BYTES]) -> Result<(u8, usize), Refusal> {
+fn parse_header(header: &[u8; HEADER_BYTES]) -> Result<(u8, usize), RejectReason> {
     if header[0..4] != MAGIC {
-        return Err(Refusal::Magic);
+        return Err(RejectReason::Magic);
     }
     if header[4..6] != VERSION.to_le_bytes() {
-        return Err(Refusal::Version);
+        return Err(RejectReason::Version);
     }
-    let length = usize::try_from(u32_at(header, 56)).map_err(|_| Refusal::Length)?;
+    let length = usize::try_from(u32_at(header, 56)).map_err(|_| RejectReason::Length)?;
     let is_allowed = match header[6] {
         1 | 4 | 7 => length <= MAX_PAYLOAD_BYTES,
         2 | 3 => length <= MAX_PAYLOAD_BYTES && length.is_multiple_of(size_of::<f32>()),
         5 | 6 => length == 0,
-        _ => return Err(Refusal::Field),
+        _ => return Err(RejectReason::Field),
     };
     if is_allowed {
         Ok((header[6], length))
     } else {
-        Err(Refusal::Length)
+        Err(RejectReason::Length)
     }
 }
 

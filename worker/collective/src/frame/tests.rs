@@ -1,7 +1,7 @@
 //! Tests of the frame format: the recorded fixture, and every kind of malformed input.
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number. A job's history
-//! is an id that increases at each rollback or resubmission.
+//! A world is a process group, numbered by its generation. The history id increases each time a job
+//! is rolled back or resubmitted.
 
 use super::*;
 use crate::values::Pool;
@@ -77,7 +77,7 @@ fn version_2_frames_match_the_recorded_fixture() {
 }
 
 /// Overwrites bytes of the example `PartialSum` frame, fixes its checksum, and returns the refusal.
-fn refusal_with(offset: usize, bytes: &[u8]) -> Refusal {
+fn rejection_with(offset: usize, bytes: &[u8]) -> RejectReason {
     let mut frame = encode(&examples()[1]);
     frame[offset..offset + bytes.len()].copy_from_slice(bytes);
     let (header, payload) = frame.split_at(HEADER_BYTES);
@@ -85,24 +85,33 @@ fn refusal_with(offset: usize, bytes: &[u8]) -> Refusal {
     let checksum = checksum(header, payload).to_le_bytes();
     frame[60..64].copy_from_slice(&checksum);
     match Frame::read(&mut frame.as_slice(), &Pool::default()) {
-        Err(ReadError::Refused(refusal)) => refusal,
+        Err(ReadError::Refused(reject_reason)) => reject_reason,
         other => panic!("expected a refusal: {other:?}"),
     }
 }
 
 #[test]
 fn each_invalid_field_is_rejected_with_its_reason() {
-    assert_eq!(refusal_with(0, b"HTTP"), Refusal::Magic);
-    assert_eq!(refusal_with(4, &1u16.to_le_bytes()), Refusal::Version);
-    assert_eq!(refusal_with(6, &[9]), Refusal::Field);
-    assert_eq!(refusal_with(7, &[1]), Refusal::Field);
-    assert_eq!(refusal_with(48, &9u32.to_le_bytes()), Refusal::Field);
-    assert_eq!(refusal_with(56, &u32::MAX.to_le_bytes()), Refusal::Length);
+    assert_eq!(rejection_with(0, b"HTTP"), RejectReason::Magic);
     assert_eq!(
-        refusal_with(56, &(MAX_PAYLOAD_BYTES as u32 + 4).to_le_bytes()),
-        Refusal::Length
+        rejection_with(4, &1u16.to_le_bytes()),
+        RejectReason::Version
     );
-    assert_eq!(refusal_with(56, &3u32.to_le_bytes()), Refusal::Length);
+    assert_eq!(rejection_with(6, &[9]), RejectReason::Field);
+    assert_eq!(rejection_with(7, &[1]), RejectReason::Field);
+    assert_eq!(rejection_with(48, &9u32.to_le_bytes()), RejectReason::Field);
+    assert_eq!(
+        rejection_with(56, &u32::MAX.to_le_bytes()),
+        RejectReason::Length
+    );
+    assert_eq!(
+        rejection_with(56, &(MAX_PAYLOAD_BYTES as u32 + 4).to_le_bytes()),
+        RejectReason::Length
+    );
+    assert_eq!(
+        rejection_with(56, &3u32.to_le_bytes()),
+        RejectReason::Length
+    );
 }
 
 #[test]
@@ -122,19 +131,19 @@ fn frames_from_other_worlds_or_senders_are_rejected() {
     assert_eq!(frame(2, 6, 5).validate(&world, RankId(5)), Ok(()));
     assert_eq!(
         frame(2, 5, 5).validate(&world, RankId(5)),
-        Err(Refusal::Stale)
+        Err(RejectReason::Stale)
     );
     assert_eq!(
         frame(1, 9, 5).validate(&world, RankId(5)),
-        Err(Refusal::Stale)
+        Err(RejectReason::Stale)
     );
     assert_eq!(
         frame(2, 7, 5).validate(&world, RankId(5)),
-        Err(Refusal::Unknown)
+        Err(RejectReason::Unknown)
     );
     assert_eq!(
         frame(2, 6, 4).validate(&world, RankId(5)),
-        Err(Refusal::Sender)
+        Err(RejectReason::Sender)
     );
 }
 

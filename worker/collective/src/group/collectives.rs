@@ -1,6 +1,6 @@
 //! The collective operations of a [`Group`]: all-reduce, all-gather, broadcast and barrier.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::values::Values;
 
 impl Group {
     /// Sums vectors over all logical shards in a fixed order, and exchanges the metadata of all
-    /// ranks. In a world that is not flat, ranks exceed `timeout` by up to a quarter per level, so
-    /// that the rank next to a stuck one times out first.
+    /// ranks. If the topology has several levels, a rank extends `timeout` by up to a quarter per
+    /// level, so that the neighbor of a stuck rank times out first.
     ///
     /// # Errors
     /// Returns any kind of [`Error`]. After [`Error::Invalid`], the group remains usable.
@@ -28,9 +28,9 @@ impl Group {
         self.run(operation, None, timeout)
     }
 
-    /// Like [`Self::all_reduce`], with the contribution of `shard` read in place from `values`
-    /// instead of from `operation.local_sums`. After a failure, the transport may still read the
-    /// values for a moment; their owner is dropped afterwards.
+    /// Like [`Self::all_reduce`], with the gradient of `shard` read in place from `values` instead
+    /// of from `operation.local_sums`. After a failure, the transport may still read the values for
+    /// a moment; their owner is dropped afterwards.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::all_reduce`].

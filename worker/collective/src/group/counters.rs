@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::frame::Refusal;
+use crate::frame::RejectReason;
 
 /// The traffic that a group has sent, received and rejected, as of its last operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,11 +18,11 @@ pub struct Counters {
     /// The size of the accepted frames in bytes, including headers.
     pub bytes_received: u64,
     /// The number of rejected frames and handshakes, by reason.
-    pub refused: BTreeMap<Refusal, u64>,
+    pub refused: BTreeMap<RejectReason, u64>,
 }
 
 impl Counters {
-    pub(crate) fn record_refusal(&mut self, refusal: Refusal) {
-        *self.refused.entry(refusal).or_default() += 1;
+    pub(crate) fn record_rejection(&mut self, reject_reason: RejectReason) {
+        *self.refused.entry(reject_reason).or_default() += 1;
     }
 }

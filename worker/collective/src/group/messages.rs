@@ -13,8 +13,8 @@ use crate::queue::{PushError, WhenFull};
 /// The maximum number of complete, unreceived messages per peer. Exceeding it is a protocol error.
 const MAX_MESSAGES: usize = 4096;
 
-/// The interval at which a blocked send checks for revocation. The send waits on the receiver's
-/// queue, but a revocation interrupts only this rank's queue.
+/// The interval at which a blocked send checks for revocation (cancellation). The send waits on the
+/// receiver's queue, but a revocation interrupts only this rank's queue.
 const REVOCATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Group {

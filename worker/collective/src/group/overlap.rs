@@ -1,4 +1,5 @@
-//! Drives an [`OverlappedReduction`] while the rank computes its last shard.
+//! Drives an [`OverlappedReduction`] while the rank computes the gradient of its last shard (a
+//! fixed slice of the global batch).
 
 use std::time::Instant;
 

@@ -12,7 +12,8 @@ use crate::queue::{PushError, WhenFull};
 use crate::reduction::{Input, Operation, Output, Reduced, Reduction};
 use crate::values::Values;
 
-/// The ratio of an operation's timeout to a grace period ([`Reduction::num_grace_periods`]).
+/// An operation's timeout divided by the length of one grace period
+/// ([`Reduction::num_grace_periods`]).
 const TIMEOUT_PER_GRACE_PERIOD: u32 = 8;
 
 impl Group {

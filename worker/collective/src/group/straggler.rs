@@ -12,9 +12,10 @@ use crate::topology::Topology;
 /// Tracks when all ranks had started an operation, and which peer's frame arrived last.
 #[derive(Debug)]
 pub(super) struct StragglerTracker {
-    /// The peers whose partial sums come from one rank or one other host, each with the number of
-    /// ranks that it represents. Any other frame may be late because its sender was waiting too.
-    /// `None` in a flat world, where all frames count.
+    /// The peers to which a delay can be attributed, each with the size of its branch (the ranks
+    /// whose sums it forwards). Such a branch is a single rank or runs on a single remote host. Any
+    /// other frame may be late only because its sender was waiting too. `None` if all ranks are
+    /// linked directly, in which case all frames count.
     branches: Option<BTreeMap<RankId, usize>>,
     all_started_at: Option<Instant>,
     last_frame: Option<(RankId, Instant)>,
@@ -29,7 +30,7 @@ impl StragglerTracker {
         }
     }
 
-    /// Forgets the previous operation.
+    /// Resets the tracker for a new operation.
     pub(super) fn begin(&mut self) {
         (self.all_started_at, self.last_frame) = (None, None);
     }
@@ -48,8 +49,8 @@ impl StragglerTracker {
     }
 
     /// Returns the sender of the last frame, and the time from the last rank's start to that frame.
-    /// Only one rank per group hears from the representative of a branch, so the time is counted
-    /// once for each rank in the branch.
+    /// Only one rank per group receives a branch's sums, so the time is multiplied by the number of
+    /// ranks in the branch.
     pub(super) fn slowest(&self) -> Option<(RankId, Duration)> {
         let (sender, arrived_at) = self.last_frame?;
         let weight = self.branches.as_ref().map_or(1, |sizes| sizes[&sender]);

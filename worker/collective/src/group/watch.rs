@@ -7,8 +7,8 @@ use crate::error::{Error, LossReason};
 use crate::queue::TakeStatus;
 
 impl Group {
-    /// Waits up to `timeout` for a peer to be lost, to report a loss, or for the group to be
-    /// revoked. Returns `Ok` if neither happens.
+    /// Waits up to `timeout` until a peer is lost, a peer reports a loss, or the group is revoked
+    /// (cancelled). Returns `Ok` if none of these happens.
     ///
     /// Use this while the ranks cooperate outside the group. No rank may leave during that time, so
     /// even a clean goodbye (disconnect notice) counts as a loss.
@@ -47,7 +47,7 @@ impl Group {
     }
 
     /// Like [`Self::all_gather`], but visible to [`Self::has_peer_started_next`] on this rank's
-    /// neighbors in the topology. It costs every rank one frame per rank.
+    /// neighbors in the topology. Each rank receives one frame from every other rank.
     #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
     pub(crate) fn all_gather_eagerly(
         &mut self,

@@ -178,8 +178,8 @@ impl Link {
                     frame,
                 }),
                 Err(ReadError::Closed(kind)) => self.report_loss(input, LossReason::Closed(kind)),
-                Err(ReadError::Refused(refusal)) => {
-                    self.report_loss(input, LossReason::Malformed(refusal));
+                Err(ReadError::Refused(reject_reason)) => {
+                    self.report_loss(input, LossReason::Malformed(reject_reason));
                 }
             },
             InputState::Discarding => {

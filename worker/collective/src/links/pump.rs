@@ -33,12 +33,12 @@ struct LinkPump<'a> {
     has_sent_all: bool,
     /// Whether to ask the peer for a wakeup in the next step.
     wants_wakeup: bool,
-    next: Next,
+    next: NextStep,
 }
 
 /// The condition for a link's next step.
 #[derive(Clone, Copy)]
-enum Next {
+enum NextStep {
     Now,
     Wait {
         /// The sockets to wait on, by index.
@@ -58,12 +58,13 @@ enum RecvStatus {
     /// The socket with this index has no data. The peer is lost if none arrives within the
     /// duration.
     Idle(usize, Duration),
-    /// The rank is busy, and this peer's inbox lane is full.
+    /// The rank is busy, and its receive queue for this peer is full.
     Full,
     Closed,
 }
 
-/// Runs a link thread until all its links are closed. The rank has `num_rank_links` in all.
+/// Runs a link thread until all its links are closed. `num_rank_links` is the rank's total number
+/// of links.
 pub(super) fn serve(links: &[Arc<Link>], waker: &Waker, num_rank_links: usize) {
     let now = Instant::now();
     let mut pumps: Vec<_> = links.iter().map(|link| LinkPump::new(link, now)).collect();
@@ -75,18 +76,18 @@ pub(super) fn serve(links: &[Arc<Link>], waker: &Waker, num_rank_links: usize) {
         let (activity, now) = (links[0].context.activity(), Instant::now());
         for pump in pumps
             .iter_mut()
-            .filter(|pump| matches!(pump.next, Next::Now))
+            .filter(|pump| matches!(pump.next, NextStep::Now))
         {
             pump.next = pump.step(activity, now, poll_interval);
         }
-        pumps.retain(|pump| !matches!(pump.next, Next::Never));
+        pumps.retain(|pump| !matches!(pump.next, NextStep::Never));
         if pumps.is_empty() {
             return;
         }
         let is_watching = |pump: &LinkPump<'_>| {
             matches!(
                 pump.next,
-                Next::Wait {
+                NextStep::Wait {
                     is_watching: true,
                     ..
                 }
@@ -103,7 +104,7 @@ fn wait(pumps: &mut [LinkPump<'_>], waker: &Waker) {
     let (mut fds, mut owners) = (vec![PollFd::new(waker, PollFlags::IN)], Vec::new());
     let (mut first_deadline, mut is_any_due) = (None::<Instant>, false);
     for (index, pump) in pumps.iter().enumerate() {
-        let Next::Wait {
+        let NextStep::Wait {
             interests,
             deadline,
             ..
@@ -133,11 +134,11 @@ fn wait(pumps: &mut [LinkPump<'_>], waker: &Waker) {
         waker.reset();
     }
     if is_woken || deadline <= Instant::now() {
-        pumps.iter_mut().for_each(|pump| pump.next = Next::Now);
+        pumps.iter_mut().for_each(|pump| pump.next = NextStep::Now);
     }
     for (fd, index) in fds[1..].iter().zip(owners) {
         if !fd.revents().is_empty() {
-            pumps[index].next = Next::Now;
+            pumps[index].next = NextStep::Now;
         }
     }
 }
@@ -150,17 +151,17 @@ impl<'a> LinkPump<'a> {
             last_heartbeat: now,
             has_sent_all: false,
             wants_wakeup: false,
-            next: Next::Now,
+            next: NextStep::Now,
         }
     }
 
     /// Moves at most one batch of frames in each direction, and returns when to continue.
-    fn step(&mut self, activity: RankActivity, now: Instant, poll_interval: Duration) -> Next {
+    fn step(&mut self, activity: RankActivity, now: Instant, poll_interval: Duration) -> NextStep {
         let link = self.link;
         let until_heartbeat = self.until_heartbeat(now);
-        let needs_no_help = !link.is_shared && !link.has_dedicated_core;
-        if activity == RankActivity::Polling && needs_no_help && !until_heartbeat.is_zero() {
-            return Next::Wait {
+        let is_rank_doing_io = !link.is_shared && !link.has_dedicated_core;
+        if activity == RankActivity::Polling && is_rank_doing_io && !until_heartbeat.is_zero() {
+            return NextStep::Wait {
                 interests: [None, None],
                 deadline: now + poll_interval.min(until_heartbeat),
                 is_watching: false,
@@ -173,9 +174,9 @@ impl<'a> LinkPump<'a> {
         );
         let send_status = self.send(now);
         if recv_status == RecvStatus::Closed && self.has_sent_all {
-            return Next::Never;
+            return NextStep::Never;
         }
-        let wait = |interests, timeout: Duration, is_watching| Next::Wait {
+        let wait = |interests, timeout: Duration, is_watching| NextStep::Wait {
             interests,
             deadline: now + timeout.min(self.until_heartbeat(now)).min(MAX_WAIT),
             is_watching,
@@ -186,8 +187,8 @@ impl<'a> LinkPump<'a> {
             return wait([None, None], poll_interval, false);
         }
         let (input, timeout) = match recv_status {
-            _ if send_status == SendStatus::Progress => return Next::Now,
-            RecvStatus::Progress => return Next::Now,
+            _ if send_status == SendStatus::Progress => return NextStep::Now,
+            RecvStatus::Progress => return NextStep::Now,
             RecvStatus::Idle(socket, remaining) => (Some((socket, PollFlags::IN)), remaining),
             RecvStatus::Full => (None, poll_interval),
             RecvStatus::Closed => (None, Duration::MAX),
@@ -200,7 +201,7 @@ impl<'a> LinkPump<'a> {
             // The peer sends no wakeup for anything it did before it saw the request. So request
             // the wakeup first, then check once more before sleeping.
             self.wants_wakeup = true;
-            return Next::Now;
+            return NextStep::Now;
         }
         let space =
             (send_status == SendStatus::Blocked).then(|| lock(&link.send_half).request_space());

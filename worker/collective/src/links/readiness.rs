@@ -1,4 +1,5 @@
-//! Finds the TCP links that have data with one system call, for a rank with many of them.
+//! Uses epoll to find the TCP links (connections to peers) that have data. A rank with many links
+//! then needs only one system call.
 
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
@@ -41,8 +42,8 @@ impl Readiness {
         create().map_err(Error::system("create an epoll set"))
     }
 
-    /// Waits up to `timeout` for data or the waker. Calls `on_ready` with the index of each link that
-    /// has data, and returns whether the waker was signalled.
+    /// Waits up to `timeout` for data or the waker. Calls `on_ready` with the index of each link
+    /// that has data, and returns whether the waker was signalled.
     pub(super) fn wait(&self, timeout: Duration, mut on_ready: impl FnMut(usize)) -> bool {
         let mut events = [MaybeUninit::uninit(); MAX_EVENTS];
         let timeout = Timespec::try_from(timeout).unwrap_or_default();

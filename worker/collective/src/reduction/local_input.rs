@@ -16,8 +16,8 @@ fn invalid(detail: String) -> Error {
 }
 
 impl Reduction {
-    /// Validates `operation` and creates the state machine for `membership`'s rank. `sequence` is
-    /// the operation's number within the group. The result vector is taken from `pool`.
+    /// Validates `operation` and creates the state machine for this rank. `sequence` is the
+    /// operation's number within the group. The result vector is taken from `pool`.
     ///
     /// # Errors
     /// Returns [`Error::Invalid`] with the reason if the operation is invalid.
@@ -83,8 +83,8 @@ impl Reduction {
         Ok(self)
     }
 
-    /// Makes this rank broadcast its metadata however short it is, so that all its neighbors in the
-    /// topology learn at once that it has started.
+    /// Makes this rank broadcast its metadata even if it is short enough to be batched with that of
+    /// others, so that all its neighbors in the topology learn at once that it has started.
     #[cfg(any(test, feature = "nccl", feature = "host-devices"))]
     pub(crate) fn broadcast_metadata(&mut self) {
         self.metadata.broadcasts = true;
@@ -107,7 +107,7 @@ impl Reduction {
         let chunks = self.sums.chunks();
         for stripe in 0..chunks.num_stripes() {
             let sums = self.local_sums.iter();
-            let sums = sums.map(|(run, values)| (*run, values.subrange(chunks.stripe(stripe))));
+            let sums = sums.map(|(range, values)| (*range, values.subrange(chunks.stripe(stripe))));
             self.sums
                 .supply(stripe, &sums.collect::<Vec<_>>(), &mut self.outgoing);
         }

@@ -2,14 +2,17 @@
 //!
 //! Metadata reaches the other ranks in one of two ways:
 //!
-//! - **Broadcast** along the spanning tree rooted at the sender. Every rank receives each byte once,
-//!   and the load is spread over all links, but each sender costs every rank a frame. This is used
-//!   for large payloads, and for everything in a flat world.
-//! - **In a bundle,** which collects the entries of a branch on the way up the tree rooted at rank 0,
-//!   and carries all entries back down. Each rank sends one bundle up and receives one.
+//! - **Broadcast** along the spanning tree rooted at the sender. Every rank receives each byte
+//!   once, and the load is spread over all links, but each sender costs every rank a frame. This is
+//!   used for large payloads, and for all payloads if the topology is flat (small enough that all
+//!   ranks are linked directly).
+//! - **In a bundle,** which collects the entries of a branch (a rank and its descendants) on the
+//!   way up the tree rooted at rank 0, and carries all entries back down. Each rank sends one
+//!   bundle up and receives one.
 //!
 //! A bundle has one entry per rank, in the topology's order: a little-endian `u32` length and that
-//! many bytes. The length [`BROADCAST`] has no bytes, and means that the metadata is broadcast.
+//! many bytes. The special length [`BROADCAST`] is followed by no bytes, and means that the
+//! metadata is broadcast.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -39,7 +42,7 @@ pub(super) struct MetadataExchange {
     all: Vec<Payload>,
     num_missing: usize,
     /// The number of peers from which no part of a broadcast has arrived.
-    num_unheard: usize,
+    num_not_started: usize,
     /// The bundle of each child, in the route's order.
     from_children: Vec<Payload>,
     /// The bundle of all ranks.
@@ -92,7 +95,7 @@ impl MetadataExchange {
             is_started: false,
             all: Payload::missing(size),
             num_missing: size - 1,
-            num_unheard: size - 1,
+            num_not_started: size - 1,
             from_children: Payload::missing(if is_flat { 0 } else { num_children }),
             from_parent: Payload::Partial(Reassembler::default()),
         }
@@ -130,7 +133,7 @@ impl MetadataExchange {
             .filter(|_| self.topology.route(origin).parent == Some(from))
             .ok_or_else(|| format!("received the metadata of rank {origin} from the wrong rank"))?;
         self.num_missing -= usize::from(payload.add(part)?);
-        self.num_unheard -= usize::from(part.part == 0);
+        self.num_not_started -= usize::from(part.part == 0);
         self.broadcast(origin, part, outgoing);
         Ok(())
     }
@@ -163,7 +166,7 @@ impl MetadataExchange {
 
     pub(super) fn have_all_started(&self) -> bool {
         match self.topology.is_flat() {
-            true => self.num_unheard == 0,
+            true => self.num_not_started == 0,
             false => self.from_parent.get().is_some(),
         }
     }
@@ -181,7 +184,7 @@ impl MetadataExchange {
 
     pub(super) fn is_waiting_for(&self, rank: RankId) -> bool {
         if !self.topology.is_flat() && !self.have_all_started() {
-            // Only the bundle tells which ranks broadcast.
+            // Only the bundle shows which ranks broadcast.
             return self.topology.parent() == Some(rank)
                 || self.late_children().any(|child| child.rank == rank);
         }
@@ -207,8 +210,8 @@ impl MetadataExchange {
         }
     }
 
-    /// Sends the bundle of this rank's branch once all its entries are known: to the parent, or from
-    /// rank 0 back to the children.
+    /// Sends the bundle of this rank's branch once all its entries are known: to the parent, or
+    /// from rank 0 back to the children.
     fn send_bundle_if_ready(&mut self, outgoing: &mut Outgoing) -> Result<(), String> {
         if self.topology.is_flat() || !self.is_started || self.late_children().next().is_some() {
             return Ok(());

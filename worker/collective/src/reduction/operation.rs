@@ -1,6 +1,6 @@
 //! A rank's input to an all-reduce, and its validation.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 use muster_cluster::tree::{self, IndexRange};
 use muster_cluster::{RankId, Step};
@@ -64,11 +64,11 @@ pub(super) fn leaves(
     holders(membership.size, *num_shards, holdings)
 }
 
-/// Validates this rank's metadata, and checks that its sums are exactly those of `held`.
+/// Validates this rank's metadata, and checks that its sums are exactly those of `held_ranges`.
 pub(super) fn check_local_input(
     operation: &Operation,
     local_sums: &[(IndexRange, Values)],
-    held: &[IndexRange],
+    held_ranges: &[IndexRange],
 ) -> Result<(), String> {
     let Operation {
         num_elements,
@@ -81,20 +81,20 @@ pub(super) fn check_local_input(
             metadata.len()
         ));
     }
-    let mut supplied: Vec<IndexRange> = local_sums.iter().map(|(run, _)| *run).collect();
+    let mut supplied: Vec<IndexRange> = local_sums.iter().map(|(range, _)| *range).collect();
     supplied.sort_unstable();
-    if held != supplied {
+    if held_ranges != supplied {
         return Err(format!(
-            "this rank supplied the sums of {supplied:?}: expected its holdings {held:?}"
+            "this rank supplied the sums of {supplied:?}: expected its holdings {held_ranges:?}"
         ));
     }
-    if let Some((run, values)) = local_sums
+    if let Some((range, values)) = local_sums
         .iter()
         .find(|(_, values)| values.len() != *num_elements)
     {
         let len = values.len();
         return Err(format!(
-            "the sum of {run} has {len} elements: expected {num_elements}"
+            "the sum of {range} has {len} elements: expected {num_elements}"
         ));
     }
     Ok(())
@@ -116,27 +116,27 @@ pub(crate) fn holders(
     let mut leaves: Vec<(IndexRange, RankId)> = (0..size)
         .map(RankId)
         .zip(holdings)
-        .flat_map(|(rank, runs)| runs.iter().map(move |run| (*run, rank)))
+        .flat_map(|(rank, ranges)| ranges.iter().map(move |range| (*range, rank)))
         .collect();
     leaves.sort_unstable();
     let mut next = 0;
-    for (run, rank) in &leaves {
-        if run.start >= run.end
-            || run.end > num_shards
-            || tree::subtrees(num_shards, *run) != [*run]
+    for (range, rank) in &leaves {
+        if range.start >= range.end
+            || range.end > num_shards
+            || tree::subtrees(num_shards, *range) != [*range]
         {
             return Err(format!(
-                "rank {rank} holds {run}, which is not a node of the tree over {num_shards} \
+                "rank {rank} holds {range}, which is not a node of the tree over {num_shards} \
                  shards"
             ));
         }
-        if run.start != next {
+        if range.start != next {
             return Err(format!(
-                "the holdings continue with {run} (rank {rank}) instead of shard {next}: \
+                "the holdings continue with {range} (rank {rank}) instead of shard {next}: \
                  expected each shard once"
             ));
         }
-        next = run.end;
+        next = range.end;
     }
     if next != num_shards {
         return Err(format!("no rank holds shards {next}..{num_shards}"));

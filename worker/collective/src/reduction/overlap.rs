@@ -1,5 +1,5 @@
-//! Starts an all-reduce early, to overlap communication with the computation of a rank's last
-//! shard.
+//! Starts an all-reduce early, to overlap communication with the computation of a rank's last shard
+//! (a fixed slice of the global batch).
 //!
 //! That shard's gradient is processed in *stripes* (fixed-size ranges). As soon as a stripe is
 //! complete, it is added to the rank's other sums and sent. These are the same frames that the
@@ -152,12 +152,12 @@ impl OverlappedReduction {
             None => stripe_values.take_if(|_| node == self.last_shard),
         };
         let mut sums = Vec::new();
-        for run in self.machine.local_subtrees() {
-            let sum = tree::fold(run, &mut leaf, &mut Values::add);
+        for subtree in self.machine.local_subtrees() {
+            let sum = tree::fold(subtree, &mut leaf, &mut Values::add);
             let missing_error = || Error::Invalid {
-                detail: format!("this rank is missing more than its last shard of {run}"),
+                detail: format!("this rank is missing more than its last shard of {subtree}"),
             };
-            sums.push((run, sum.ok_or_else(missing_error)?));
+            sums.push((subtree, sum.ok_or_else(missing_error)?));
         }
         let machine = &mut self.machine;
         machine.sums.supply(stripe, &sums, &mut machine.outgoing);

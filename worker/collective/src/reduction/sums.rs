@@ -1,5 +1,7 @@
 //! The vector part of an all-reduce: collects, adds and forwards the pieces of partial sums, and
-//! distributes the totals.
+//! distributes the totals. The vector is split into *stripes*, and each stripe into at most one
+//! *piece* per rank. That rank is the piece's *owner* and computes its total. A partial sum covers
+//! a subtree of the fixed binary tree that defines the order of additions.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -54,13 +56,16 @@ struct Piece {
 impl SlotPlan {
     fn new(topology: &Topology, operation: &Operation, owner: RankId) -> Self {
         let (this_rank, route) = (topology.membership().rank, topology.route(owner));
-        let held = |rank: &RankId| &operation.holdings[Membership::index(*rank)];
-        // Adjacent holdings merge into larger subtrees.
+        let ranges_of = |rank: &RankId| &operation.holdings[Membership::index(*rank)];
+        // Adjacent shard ranges merge into larger subtrees.
         let cover = |branch: &Range<usize>| {
-            let ranges = topology.ranks(branch).iter().flat_map(held).copied();
+            let ranges = topology.ranks(branch).iter().flat_map(ranges_of).copied();
             tree::cover(operation.num_shards, &ranges.collect::<Vec<_>>())
         };
-        let mut inputs: Vec<_> = held(&this_rank).iter().map(|s| (*s, this_rank)).collect();
+        let mut inputs: Vec<_> = ranges_of(&this_rank)
+            .iter()
+            .map(|s| (*s, this_rank))
+            .collect();
         for child in &route.children {
             inputs.extend(cover(&child.branch).into_iter().map(|s| (s, child.rank)));
         }
@@ -140,7 +145,8 @@ impl Sums {
         self.vector
     }
 
-    /// Supplies one stripe of each of this rank's own sums, unless that stripe was already supplied.
+    /// Supplies one stripe of each of this rank's own sums, unless that stripe was already
+    /// supplied.
     pub(super) fn supply(
         &mut self,
         stripe: usize,
@@ -153,8 +159,9 @@ impl Sums {
         let membership = self.topology.membership();
         let (first, start) = (stripe * membership.len(), self.chunks.stripe(stripe).start);
         let num_slots = membership.len().min(self.pieces.len() - first);
-        // In a flat world, start after this rank, so that not all ranks send to the same peer first.
-        // Otherwise all ranks use the same order, so that the first pieces can move on at once.
+        // If all ranks are linked directly, start after this rank, so that not all ranks send to
+        // the same peer first. Otherwise all ranks use the same order, so that the first pieces can
+        // move on at once.
         let first_slot = match self.topology.is_flat() {
             true => Membership::index(membership.rank) + 1,
             false => 0,

@@ -1,8 +1,8 @@
 //! Tests of the all-reduce state machine without IO. They cover any number of ranks, shard
 //! assignment and arrival order, and every protocol violation.
 //!
-//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. A
-//! rank's holdings are the partial gradient sums that it has.
+//! A world is the job's current process group. A shard is a fixed slice of the global batch. A
+//! rank's holdings are the shard ranges whose partial sums it has.
 
 mod large_worlds;
 
@@ -34,7 +34,7 @@ fn machines_in(
     let machine = |rank: u32| {
         let local_sums = holdings[rank as usize]
             .iter()
-            .map(|run| subtree(*run, num_elements))
+            .map(|range| subtree(*range, num_elements))
             .collect();
         let operation = Operation {
             step: Step(3),
@@ -50,23 +50,24 @@ fn machines_in(
     (0..size).map(machine).collect()
 }
 
-/// Returns a rank's metadata. Every seventh is too long for a bundle.
+/// Returns a rank's metadata. Every seventh is too long to be bundled with that of other ranks.
 fn metadata(rank: usize) -> Vec<u8> {
     vec![rank as u8; if rank % 7 == 6 { 9000 } else { rank * 3 }]
 }
 
-fn subtree(run: IndexRange, num_elements: usize) -> Subtree {
+fn subtree(range: IndexRange, num_elements: usize) -> Subtree {
     Subtree {
-        run,
-        values: Arc::new(tree_sum(run, num_elements)),
+        run: range,
+        values: Arc::new(tree_sum(range, num_elements)),
     }
 }
 
 /// Assigns contiguous shard ranges, as the planner does.
 fn contiguous(num_shards: u32, size: u32) -> Vec<Vec<IndexRange>> {
-    let runs = tree::split_evenly(num_shards, size).expect("no more ranks than shards");
-    runs.into_iter()
-        .map(|run| tree::subtrees(num_shards, run))
+    let ranges = tree::split_evenly(num_shards, size).expect("no more ranks than shards");
+    ranges
+        .into_iter()
+        .map(|range| tree::subtrees(num_shards, range))
         .collect()
 }
 
@@ -402,7 +403,7 @@ fn invalid_operations_are_rejected_before_anything_is_sent() {
     let topology = topologies(&[0, 0], 8).remove(0);
     let check = |operation| Reduction::new(&topology, 0, operation, &Pool::default()).map(|_| ());
     assert_eq!(check(valid()), Ok(()));
-    let run = |start, end| vec![IndexRange::new(start, end)];
+    let range = |start, end| vec![IndexRange::new(start, end)];
     let invalid_cases = [
         (
             "expected at least one shard",
@@ -414,35 +415,35 @@ fn invalid_operations_are_rejected_before_anything_is_sent() {
         (
             "holdings for each",
             Operation {
-                holdings: vec![run(0, 4)],
+                holdings: vec![range(0, 4)],
                 ..valid()
             },
         ),
         (
             "not a node",
             Operation {
-                holdings: vec![run(0, 2), run(2, 5)],
+                holdings: vec![range(0, 2), range(2, 5)],
                 ..valid()
             },
         ),
         (
             "not a node",
             Operation {
-                holdings: vec![run(0, 1), run(1, 3)],
+                holdings: vec![range(0, 1), range(1, 3)],
                 ..valid()
             },
         ),
         (
             "each shard once",
             Operation {
-                holdings: vec![run(0, 2), run(0, 4)],
+                holdings: vec![range(0, 2), range(0, 4)],
                 ..valid()
             },
         ),
         (
             "no rank holds",
             Operation {
-                holdings: vec![run(0, 2), vec![]],
+                holdings: vec![range(0, 2), vec![]],
                 ..valid()
             },
         ),

@@ -13,13 +13,13 @@
 //! | 4..12, 12..20 | history, generation |
 //! | 20..24, 24..28, 28..32 | sender, receiver, world size |
 //!
-//! A generation is the number of a world. A job's history is an id that increases at each rollback
-//! or resubmission.
+//! Worlds are numbered by generation. The history id increases each time a job is rolled back or
+//! resubmitted.
 
 use muster_cluster::{Generation, History, RankId};
 
 use super::seal::{BODY_BYTES, HANDSHAKE_BYTES, HandshakeCodec, Token};
-use crate::frame::Refusal;
+use crate::frame::RejectReason;
 use crate::membership::Membership;
 
 const HANDSHAKE_CODEC: HandshakeCodec = HandshakeCodec {
@@ -88,7 +88,7 @@ impl Handshake {
 
     /// Decodes a possibly incomplete handshake. Returns `None` if `bytes` is a valid prefix, and
     /// rejects invalid input as early as possible.
-    pub(crate) fn decode(bytes: &[u8], token: Token) -> Result<Option<Self>, Refusal> {
+    pub(crate) fn decode(bytes: &[u8], token: Token) -> Result<Option<Self>, RejectReason> {
         let Some(body) = HANDSHAKE_CODEC.verify(bytes, token)? else {
             return Ok(None);
         };
@@ -110,7 +110,7 @@ impl Handshake {
             [1, stream, last, 0] if stream <= last => Kind::Hello,
             [2, 0, 0, 0] => Kind::Welcome,
             [3, 0, 0, 0] => Kind::Refused,
-            _ => return Err(Refusal::Field),
+            _ => return Err(RejectReason::Field),
         };
         Ok(Some(Self {
             kind,
@@ -126,20 +126,20 @@ impl Handshake {
 
     /// Checks that the sender is in the same world (process group) as `membership` and is
     /// addressing this rank.
-    pub(crate) fn validate(&self, membership: &Membership) -> Result<(), Refusal> {
+    pub(crate) fn validate(&self, membership: &Membership) -> Result<(), RejectReason> {
         match (self.history, self.generation).cmp(&(membership.history, membership.generation)) {
-            std::cmp::Ordering::Less => return Err(Refusal::Stale),
-            std::cmp::Ordering::Greater => return Err(Refusal::Unknown),
+            std::cmp::Ordering::Less => return Err(RejectReason::Stale),
+            std::cmp::Ordering::Greater => return Err(RejectReason::Unknown),
             std::cmp::Ordering::Equal => {}
         }
         if self.to != membership.rank || self.size != membership.size {
-            return Err(Refusal::Receiver);
+            return Err(RejectReason::Receiver);
         }
         let is_peer = self.from.0 < membership.size && self.from != membership.rank;
         if is_peer {
             Ok(())
         } else {
-            Err(Refusal::Sender)
+            Err(RejectReason::Sender)
         }
     }
 }
@@ -193,18 +193,21 @@ mod tests {
         };
         assert_eq!(
             Handshake::decode(b"GET / HTTP/1.1", TOKEN),
-            Err(Refusal::Magic)
+            Err(RejectReason::Magic)
         );
-        assert_eq!(decode_patched(8, 2, 12), Err(Refusal::Version));
-        assert_eq!(decode_patched(15, 0xff, 16), Err(Refusal::Length));
-        assert_eq!(decode_patched(16, 2, HANDSHAKE_BYTES), Err(Refusal::Token));
+        assert_eq!(decode_patched(8, 2, 12), Err(RejectReason::Version));
+        assert_eq!(decode_patched(15, 0xff, 16), Err(RejectReason::Length));
+        assert_eq!(
+            decode_patched(16, 2, HANDSHAKE_BYTES),
+            Err(RejectReason::Token)
+        );
         assert_eq!(
             decode_patched(79, !bytes[79], HANDSHAKE_BYTES),
-            Err(Refusal::Token)
+            Err(RejectReason::Token)
         );
         assert_eq!(
             Handshake::decode(&bytes, Token([0; 16])),
-            Err(Refusal::Token)
+            Err(RejectReason::Token)
         );
     }
 
@@ -212,18 +215,27 @@ mod tests {
     fn only_ranks_of_the_same_world_are_admitted() {
         let hello = hello();
         assert_eq!(hello.validate(&world(1, 7, 2, 3)), Ok(()));
-        assert_eq!(hello.validate(&world(1, 8, 2, 3)), Err(Refusal::Stale));
-        assert_eq!(hello.validate(&world(2, 1, 2, 3)), Err(Refusal::Stale));
-        assert_eq!(hello.validate(&world(1, 6, 2, 3)), Err(Refusal::Unknown));
-        assert_eq!(hello.validate(&world(1, 7, 1, 3)), Err(Refusal::Receiver));
-        assert_eq!(hello.validate(&world(1, 7, 2, 4)), Err(Refusal::Receiver));
+        assert_eq!(hello.validate(&world(1, 8, 2, 3)), Err(RejectReason::Stale));
+        assert_eq!(hello.validate(&world(2, 1, 2, 3)), Err(RejectReason::Stale));
+        assert_eq!(
+            hello.validate(&world(1, 6, 2, 3)),
+            Err(RejectReason::Unknown)
+        );
+        assert_eq!(
+            hello.validate(&world(1, 7, 1, 3)),
+            Err(RejectReason::Receiver)
+        );
+        assert_eq!(
+            hello.validate(&world(1, 7, 2, 4)),
+            Err(RejectReason::Receiver)
+        );
         let from_unknown_rank = Handshake {
             from: RankId(3),
             ..hello
         };
         assert_eq!(
             from_unknown_rank.validate(&world(1, 7, 2, 3)),
-            Err(Refusal::Sender)
+            Err(RejectReason::Sender)
         );
     }
 }

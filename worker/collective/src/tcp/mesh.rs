@@ -16,7 +16,7 @@ use super::handshake::{Handshake, Kind};
 use super::seal::{HANDSHAKE_BYTES, Token};
 use super::{Listener, local};
 use crate::error::Error;
-use crate::frame::{Body, Frame, Refusal};
+use crate::frame::{Body, Frame, RejectReason};
 use crate::group::{Counters, Revoker};
 use crate::links::silence::heartbeat_interval;
 use crate::links::{Connection, NO_SIGNAL};
@@ -44,7 +44,7 @@ pub(super) struct Connector<'a> {
     /// The number of peers on this host.
     pub(super) num_local_peers: usize,
     /// The ranks to connect to.
-    pub(super) linked: &'a BTreeSet<RankId>,
+    pub(super) linked_ranks: &'a BTreeSet<RankId>,
     pub(super) membership: Membership,
     pub(super) peers: &'a [SocketAddr],
     pub(super) token: Token,
@@ -103,7 +103,7 @@ enum DialState {
 enum HandshakeStatus {
     Complete(Handshake),
     Partial,
-    Refused(Refusal),
+    Refused(RejectReason),
 }
 
 impl Connector<'_> {
@@ -123,7 +123,7 @@ impl Connector<'_> {
         let mut last_check = now;
         let mut next_heartbeat = now.checked_add(heartbeat_interval(self.detect_timeout));
         let mut dials: Vec<Dial> = self
-            .linked
+            .linked_ranks
             .iter()
             .copied()
             .filter(|peer| *peer > self.membership.rank)
@@ -140,7 +140,7 @@ impl Connector<'_> {
             .collect();
         loop {
             let missing: Vec<RankId> = self
-                .linked
+                .linked_ranks
                 .iter()
                 .copied()
                 .filter(|peer| {
@@ -219,7 +219,7 @@ impl Connector<'_> {
             .collect()
     }
 
-    /// Waits until a socket is ready, or for one tick.
+    /// Waits until a socket is ready, for at most [`POLL_INTERVAL`].
     fn wait(&self, incoming: &VecDeque<Incoming>, dials: &[Dial]) -> Result<(), Error> {
         let is_due = |dial: &Dial| match dial.state {
             DialState::Waiting { deadline } => deadline <= Instant::now(),
@@ -257,7 +257,7 @@ impl Connector<'_> {
 
     fn accept(&self, incoming: &mut VecDeque<Incoming>, counters: &mut Counters) {
         // An error means that the backlog is empty, that a connection closed before it was
-        // accepted, or that file descriptors ran out. The next tick retries in any case.
+        // accepted, or that file descriptors ran out. The next poll retries in any case.
         let Listener { socket, local, .. } = self.listener;
         while let Some((stream, from)) = local
             .iter()
@@ -276,7 +276,7 @@ impl Connector<'_> {
             });
             if incoming.len() > self.membership.len() + MAX_EXTRA_INCOMING {
                 incoming.pop_front();
-                counters.record_refusal(Refusal::TooManyPending);
+                counters.record_rejection(RejectReason::TooManyPending);
             }
         }
     }
@@ -288,17 +288,17 @@ impl Connector<'_> {
         counters: &mut Counters,
     ) {
         for mut pending in std::mem::take(incoming) {
-            let refusal = match self.read_handshake(&pending.stream, &mut pending.received) {
+            let reject_reason = match self.read_handshake(&pending.stream, &mut pending.received) {
                 HandshakeStatus::Partial if pending.deadline > Instant::now() => {
                     incoming.push_back(pending);
                     continue;
                 }
-                HandshakeStatus::Partial => Refusal::Silent,
-                HandshakeStatus::Refused(refusal) => refusal,
+                HandshakeStatus::Partial => RejectReason::Silent,
+                HandshakeStatus::Refused(reject_reason) => reject_reason,
                 HandshakeStatus::Complete(hello) => match self.check(&hello, Kind::Hello) {
                     Ok(())
                         if self
-                            .linked
+                            .linked_ranks
                             .range(..self.membership.rank)
                             .any(|r| *r == hello.from) =>
                     {
@@ -314,15 +314,15 @@ impl Connector<'_> {
                         }
                         continue;
                     }
-                    Ok(()) => Refusal::Sender,
-                    Err(refusal) => {
+                    Ok(()) => RejectReason::Sender,
+                    Err(reject_reason) => {
                         // Send an explicit refusal to a rank of this job, so that it retries.
                         self.send(&pending.stream, &self.handshake(Kind::Refused, hello.from));
-                        refusal
+                        reject_reason
                     }
                 },
             };
-            counters.record_refusal(refusal);
+            counters.record_rejection(reject_reason);
         }
     }
 
@@ -390,14 +390,14 @@ impl Connector<'_> {
                 }
                 // The peer closed the connection, because it refused or left. Try its TCP port
                 // next.
-                HandshakeStatus::Refused(Refusal::Silent) => dial.try_shared_memory = false,
-                HandshakeStatus::Refused(refusal) => counters.record_refusal(refusal),
+                HandshakeStatus::Refused(RejectReason::Silent) => dial.try_shared_memory = false,
+                HandshakeStatus::Refused(reject_reason) => counters.record_rejection(reject_reason),
                 HandshakeStatus::Complete(reply) => match self.check(&reply, Kind::Welcome) {
                     Ok(()) if reply.from == dial.peer => return Some((stream, slots)),
-                    Ok(()) => counters.record_refusal(Refusal::Sender),
+                    Ok(()) => counters.record_rejection(RejectReason::Sender),
                     // The peer has already counted this refusal and its reason.
                     Err(_) if reply.kind == Kind::Refused => {}
-                    Err(refusal) => counters.record_refusal(refusal),
+                    Err(reject_reason) => counters.record_rejection(reject_reason),
                 },
             },
         }
@@ -409,7 +409,7 @@ impl Connector<'_> {
     }
 
     fn num_streams(&self, peer: RankId) -> u8 {
-        let num_remote = self.linked.len() - self.num_local_peers;
+        let num_remote = self.linked_ranks.len() - self.num_local_peers;
         match self.listener.num_streams {
             Some(count) => count.get(),
             None if self.peers[Membership::index(peer)].ip() == self.listener.addr.ip() => 1,
@@ -417,12 +417,12 @@ impl Connector<'_> {
         }
     }
 
-    fn check(&self, handshake: &Handshake, expected: Kind) -> Result<(), Refusal> {
+    fn check(&self, handshake: &Handshake, expected: Kind) -> Result<(), RejectReason> {
         handshake.validate(&self.membership)?;
         if handshake.kind == expected {
             Ok(())
         } else {
-            Err(Refusal::Field)
+            Err(RejectReason::Field)
         }
     }
 
@@ -443,9 +443,9 @@ impl Connector<'_> {
         // `sk_stream_is_writeable`), so the entire header fits in one write.
         let mut fds = [PollFd::new(&stream, PollFlags::OUT)];
         if poll(&mut fds, Some(&Timespec::default())) == Ok(1) {
-            let alive = Frame::new(&self.membership, 0, Step::default(), Body::Heartbeat);
+            let heartbeat = Frame::new(&self.membership, 0, Step::default(), Body::Heartbeat);
             // A closed connection is detected as soon as its reader starts.
-            let _ = stream.send_with_flags(&alive.header(&[]), NO_SIGNAL);
+            let _ = stream.send_with_flags(&heartbeat.header(&[]), NO_SIGNAL);
         }
     }
 
@@ -457,10 +457,10 @@ impl Connector<'_> {
             match Handshake::decode(received, self.token) {
                 Ok(Some(handshake)) => return HandshakeStatus::Complete(handshake),
                 Ok(None) => {}
-                Err(refusal) => return HandshakeStatus::Refused(refusal),
+                Err(reject_reason) => return HandshakeStatus::Refused(reject_reason),
             }
             match local::read(stream, &mut buffer[received.len()..], &mut partial.memory) {
-                Ok(0) => return HandshakeStatus::Refused(Refusal::Silent),
+                Ok(0) => return HandshakeStatus::Refused(RejectReason::Silent),
                 Ok(len) => {
                     let start = received.len();
                     received.extend_from_slice(&buffer[start..start + len]);
@@ -469,7 +469,7 @@ impl Connector<'_> {
                     return HandshakeStatus::Partial;
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(_) => return HandshakeStatus::Refused(Refusal::Silent),
+                Err(_) => return HandshakeStatus::Refused(RejectReason::Silent),
             }
         }
     }

@@ -11,7 +11,7 @@
 
 use std::fmt;
 
-use crate::frame::Refusal;
+use crate::frame::RejectReason;
 
 /// The length of a handshake.
 pub const HANDSHAKE_BYTES: usize = 80;
@@ -62,26 +62,30 @@ impl HandshakeCodec {
     ///
     /// # Errors
     /// Returns an error as soon as the bytes cannot be a valid handshake.
-    pub fn verify(&self, bytes: &[u8], token: Token) -> Result<Option<[u8; BODY_BYTES]>, Refusal> {
+    pub fn verify(
+        &self,
+        bytes: &[u8],
+        token: Token,
+    ) -> Result<Option<[u8; BODY_BYTES]>, RejectReason> {
         let prefix_len = bytes.len().min(self.magic.len());
         if bytes[..prefix_len] != self.magic[..prefix_len] {
-            return Err(Refusal::Magic);
+            return Err(RejectReason::Magic);
         }
         if bytes.len() >= 12 && bytes[8..12] != self.version.to_le_bytes() {
-            return Err(Refusal::Version);
+            return Err(RejectReason::Version);
         }
         if bytes.len() >= BODY_OFFSET
             && bytes[12..BODY_OFFSET] != (HANDSHAKE_BYTES as u32).to_le_bytes()
         {
-            return Err(Refusal::Length);
+            return Err(RejectReason::Length);
         }
         let Some(bytes) = bytes.first_chunk::<HANDSHAKE_BYTES>() else {
             return Ok(None);
         };
         let signature = blake3::Hash::from_slice(&bytes[SIGNED_BYTES..]);
         // BLAKE3 hashes are compared in constant time.
-        if signature.map_err(|_| Refusal::Field)? != self.signature(bytes, token) {
-            return Err(Refusal::Token);
+        if signature.map_err(|_| RejectReason::Field)? != self.signature(bytes, token) {
+            return Err(RejectReason::Token);
         }
         let body = bytes[BODY_OFFSET..SIGNED_BYTES].try_into();
         Ok(Some(body.expect("the range has the length of a body")))

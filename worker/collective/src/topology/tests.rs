@@ -1,4 +1,5 @@
-//! Tests that the ranks' separate views of a topology agree, and of the number of links.
+//! Tests that the ranks' separate views of a topology agree, and that the number of links stays
+//! small.
 
 use muster_cluster::{Generation, History};
 use proptest::prelude::*;

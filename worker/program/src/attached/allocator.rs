@@ -6,8 +6,9 @@
 const VARIABLE: &str = "GLIBC_TUNABLES";
 
 /// Requests transparent huge pages (glibc 2.35 and later), takes blocks of up to 32 MiB from the
-/// heap, and keeps up to 256 MiB free at its end. Larger blocks are still returned to the system,
-/// because they would fragment the heap. Other C libraries ignore the variable.
+/// heap, and keeps up to 256 MiB of free memory at the top of the heap. Larger blocks are still
+/// returned to the system, because they would fragment the heap. Other C libraries ignore the
+/// variable.
 const TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold=33554432:\
                         glibc.malloc.trim_threshold=268435456";
 

@@ -1,5 +1,5 @@
-//! The last tensor of a program's state. It holds bytes, not numbers: the Python objects of the
-//! state, after a header that the rank also uses.
+//! The last tensor in the state of a user's training program. It holds bytes, not numbers: the
+//! Python objects of the state, after a header that the rank also uses.
 //!
 //! ```text
 //! version 2 = 0: u32, length: u32, end record, pickles, free space, trailers
@@ -7,7 +7,8 @@
 //! end record = step: u64, total steps: u64, early end: u32
 //! ```
 //!
-//! The program converts version 1 when it loads it, and writes its own trailers.
+//! The end record stores that training ended early. The trailers describe the sample order. The
+//! program converts version 1 when loading, and writes the trailers itself.
 
 use muster_trainer::EarlyEnd;
 
@@ -25,8 +26,8 @@ pub(super) fn end_record(step: u64, total_steps: u64, end: EarlyEnd) -> [f32; EN
     words.map(|word| f32::from_bits(word as u32))
 }
 
-/// Returns the early end in `record`, unless training has continued since, or the number of steps
-/// has been changed so that it should.
+/// Returns the early end in `record`. Returns `None` if training has continued since then, or if
+/// the total number of steps has changed, which makes training continue.
 pub(super) fn recorded_end(record: &[f32], step: u64, total_steps: u64) -> Option<EarlyEnd> {
     let end = EarlyEnd::decode(u8::try_from(record.last()?.to_bits()).ok()?)?;
     let expected = end_record(step, total_steps, end).map(f32::to_bits);

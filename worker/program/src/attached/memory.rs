@@ -85,8 +85,9 @@ impl Memory {
         SharedValues::new(BorrowedRange { mapping, range })
     }
 
-    /// Waits until no borrow overlaps `range`. Links return a gradient when they have sent it or are
-    /// closed, and the checkpoint writer returns the state when it has finished or given up.
+    /// Waits until no borrow overlaps `range`. Connections to peers release a gradient once it is
+    /// sent or they are closed. The checkpoint writer releases the state when it has finished or
+    /// failed.
     pub(super) fn reclaim(&self, range: Range<usize>) {
         let overlaps = |borrow: &Range<usize>| borrow.start < range.end && range.start < borrow.end;
         let Mapping { returned, .. } = &*self.mapping;

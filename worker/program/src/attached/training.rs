@@ -1,9 +1,9 @@
-//! The [`Training`] interface of an attached program: each operation of a rank becomes a call to
-//! the program, or an access to the shared memory.
+//! The [`Training`] interface of an attached program (a user's training script in a separate
+//! process): each operation of a rank becomes a call to the program, or an access to the shared
+//! memory.
 //!
-//! A shard is one of the parts of a step's batch. A contribution is the gradient and metrics
-//! computed from one micro-batch. A job's identity is a fingerprint of the settings that affect its
-//! results.
+//! A shard is a fixed slice of the global batch. A contribution is the gradient and metrics of one
+//! shard. A job's identity is a fingerprint of the settings that affect its results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,8 +18,8 @@ use muster_trainer::{
     SharedValues, Snapshot, Step, StepReport, StopVote, Training, Vector, View, clip,
 };
 
-use super::copies::Copies;
-use super::wire::{Left, Reply};
+use super::copy_policy::CopyPolicy;
+use super::wire::{LoopExit, Reply};
 use super::{CallError, Position, ProgramTrainer, extra, unavailable};
 use crate::order::{SampleOrder, TRAILER_BYTES};
 
@@ -64,7 +64,7 @@ impl ProgramTrainer {
         error
     }
 
-    /// Has the program compute a shard, and returns the contribution in shared memory.
+    /// Makes the program compute a shard, and returns the contribution in shared memory.
     fn compute_shard(&mut self, shard: ShardId) -> Result<(SharedValues, ShardMetadata), Error> {
         let start = Instant::now();
         let request = match self.requested_end == Some(EarlyEnd::Left) || self.is_interrupted {
@@ -88,8 +88,8 @@ impl ProgramTrainer {
         self.memory.borrow_range(self.state_range(range)).hash()
     }
 
-    /// Reads a checkpoint into shared memory. Its space for Python objects may differ from the
-    /// program's.
+    /// Reads a checkpoint into shared memory. The checkpoint may reserve a different amount of
+    /// space for Python objects than the program does.
     fn read_checkpoint(
         &mut self,
         files: &Files,
@@ -179,7 +179,9 @@ impl Training for ProgramTrainer {
             let norm = self.write_mean(&sums);
             match self.exchange(Reply::Update(metadata)) {
                 Ok(request) => break (norm, request),
-                Err(CallError::Left(request)) if request.status.left == Some(Left::AfterUpdate) => {
+                Err(CallError::Left(request))
+                    if request.status.left == Some(LoopExit::AfterUpdate) =>
+                {
                     self.requested_end = Some(EarlyEnd::Left);
                     self.is_undo_current = false;
                     break (norm, *request);
@@ -407,7 +409,7 @@ impl Training for ProgramTrainer {
     }
 
     fn snapshots_in_place(&self) -> bool {
-        self.copies != Copies::All
+        self.copy_policy != CopyPolicy::All
     }
 
     fn arena_hash(&self) -> Result<String, DeviceError> {

@@ -17,9 +17,9 @@
 //! A payload is opaque to ranks. The program combines the payloads, and reports the resulting
 //! metrics in its next request. A [`Status`] that has `left` set gets no reply.
 //!
-//! The Python package of release 2 speaks version 0, in which a request ends after the metrics. It
+//! The Python package of release 2 uses version 0, in which a request ends after the metrics. It
 //! reports metric sums for each shard, and receives their means as the body of an update. Version 1
-//! has no evaluation on request, and no unknown number of steps.
+//! supports neither requested evaluations nor an unknown number of steps.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -49,8 +49,8 @@ pub(super) struct Hello {
     pub(super) version: u32,
     /// The name and shape of each state tensor, in order; parameters and buffers come first.
     pub(super) tensors: Vec<(String, Vec<usize>)>,
-    /// The number of tensors that are parameters or buffers. Each shard (micro-batch) produces a
-    /// gradient or a new value for these.
+    /// The number of tensors that are parameters or buffers. Each shard (a fixed slice of the
+    /// global batch) produces a gradient or a new value for these.
     pub(super) num_of_model: usize,
     /// The upper limit on the number of steps, or at least 2^63 if it is unknown.
     pub(super) total_steps: u64,
@@ -116,7 +116,8 @@ pub(super) struct Request {
 pub(super) struct Status {
     /// Whether the program requests that training end at this step.
     pub(super) stop: bool,
-    /// Whether the program intends to stop later, for example after the evaluation that it requests.
+    /// Whether the program intends to stop later, for example after the evaluation that it
+    /// requests.
     pub(super) stop_pending: bool,
     /// A checksum of the Python objects in the state.
     pub(super) checksum: u32,
@@ -125,7 +126,7 @@ pub(super) struct Status {
     /// Whether the program requests an evaluation at this step.
     pub(super) evaluate: bool,
     /// Set if the program has left its training loop. It will exit, unless it resumes the loop.
-    pub(super) left: Option<Left>,
+    pub(super) left: Option<LoopExit>,
     pub(super) learning_rate: Option<f64>,
     /// The factor by which the weights of the shards changed the mean gradient.
     pub(super) gradient_scale: Option<f64>,
@@ -137,7 +138,7 @@ pub(super) struct Status {
 /// from an exception; its exit code does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Left {
+pub(super) enum LoopExit {
     /// The state in shared memory is still that of the previous step.
     BeforeUpdate,
     /// The update is incomplete, or the state differs from that of other ranks.

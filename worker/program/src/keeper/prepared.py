@@ -1,6 +1,6 @@
 """Starts programs by forking an interpreter that has already imported the modules they need.
 
-Orders arrive on standard input, one line of JSON each: first the modules to import, then one launch per program, one
+Requests arrive on standard input, one line of JSON each: first the modules to import, then one launch per program, one
 at a time. Events go to standard output: the program's pid, then its exit status. The program's output goes to standard
 error, which is its rank's log.
 """
@@ -35,7 +35,7 @@ def prepare(modules: list[str]) -> None:
             torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 0.1)
 
 
-def breaks_forks() -> bool:
+def is_fork_unsafe() -> bool:
     """Returns whether an imported module has initialized CUDA, which a forked process then cannot use."""
     is_in_bad_fork = getattr(sys.modules.get("torch.cuda"), "_is_in_bad_fork", None)
     if is_in_bad_fork is None:
@@ -49,8 +49,8 @@ def breaks_forks() -> bool:
     return os.waitpid(probe, 0)[1] != 0
 
 
-def serve(orders: Any, events: Any) -> dict[str, Any]:
-    """Forks a program for each order. Returns the order, in the forked process only."""
+def serve(requests: Any, events: Any) -> dict[str, Any]:
+    """Forks a program for each request. Returns the request, in the forked process only."""
     reader, writer = os.pipe()
     for pipe in (reader, writer):
         os.set_blocking(pipe, False)
@@ -62,7 +62,7 @@ def serve(orders: Any, events: Any) -> dict[str, Any]:
         events.write((json.dumps(event) + "\n").encode())
 
     while True:
-        ready, _, _ = select.select([orders, reader], [], [])
+        ready, _, _ = select.select([requests, reader], [], [])
         if reader in ready:
             os.read(reader, 4096)
             options = os.WEXITED | os.WNOHANG | os.WNOWAIT
@@ -73,8 +73,8 @@ def serve(orders: Any, events: Any) -> dict[str, Any]:
                 code = os.waitstatus_to_exitcode(os.waitpid(program, 0)[1])
                 emit({"ended": {"Signal": -code} if code < 0 else {"Code": code}})
                 program = 0
-        if orders in ready:
-            line = orders.readline()
+        if requests in ready:
+            line = requests.readline()
             if not line:
                 if program:
                     os.killpg(program, signal.SIGKILL)
@@ -139,30 +139,30 @@ def strip_launcher(trace: TracebackType | None) -> TracebackType | None:
 
 
 def main() -> None:
-    orders, events = os.fdopen(os.dup(0), "rb", 0), os.fdopen(os.dup(1), "wb", 0)
+    requests, events = os.fdopen(os.dup(0), "rb", 0), os.fdopen(os.dup(1), "wb", 0)
     null = os.open(os.devnull, os.O_RDONLY)
     os.dup2(null, 0)
     os.dup2(2, 1)
-    modules = json.loads(orders.readline())
+    modules = json.loads(requests.readline())
     prepare(modules)
-    if breaks_forks():
+    if is_fork_unsafe():
         # The keeper starts the program directly when this process exits.
         print(f"importing {', '.join(modules)} initializes CUDA, so the program starts without preloading", flush=True)
         os._exit(0)
     # The garbage collector writes to each object that it visits, which would copy the pages that a fork shares.
     gc.freeze()
-    order = serve(orders, events)
-    orders.close()
+    request = serve(requests, events)
+    requests.close()
     serve_stack_dumps()
     # The keeper starts this interpreter with the stop signals blocked.
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
-    os.environ.update(order["variables"])
-    os.chdir(order["folder"])
+    os.environ.update(request["variables"])
+    os.chdir(request["folder"])
     if "numpy" in sys.modules:
         # Reseed, so that an unseeded program gets different random numbers on each start, as it would without a fork.
         sys.modules["numpy"].random.seed()
     try:
-        run(order["arguments"])
+        run(request["arguments"])
     except SystemExit:
         raise
     except BaseException as error:

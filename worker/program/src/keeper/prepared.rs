@@ -94,7 +94,8 @@ impl Interpreter {
             .stdout(Stdio::piped())
             .stderr(log_output()?)
             .process_group(0);
-        // The interpreter keeps them blocked, and each program that it forks unblocks them.
+        // The interpreter keeps the stop signals blocked, and each program that it forks unblocks
+        // them.
         let mut child = with_stop_signals_blocked(|| command.spawn())?;
         let (requests, events) = (child.stdin.take(), child.stdout.take());
         let (mut requests, events) = requests.zip(events).ok_or(io::ErrorKind::BrokenPipe)?;

@@ -20,8 +20,8 @@ pub(super) fn children(parent: Pid) -> Vec<Pid> {
 }
 
 /// Whether a descendant of `ancestor` in the process group `group` has a handler for a signal. This
-/// looks through wrappers such as shell scripts. It skips the children of a Python process, because
-/// PyTorch's data loaders handle SIGTERM even if their script does not.
+/// also checks the children of wrappers such as shell scripts. It skips the children of a Python
+/// process, because PyTorch's data loaders handle SIGTERM even if their script does not.
 pub(super) fn group_handles(ancestor: Pid, group: Pid, signal: i32) -> bool {
     children(ancestor).into_iter().any(|child| {
         if getpgid(Some(child)) != Ok(group) {

@@ -47,7 +47,7 @@ pub(super) fn between_devices(
             let options = nccl::Options {
                 ordinal,
                 library: None,
-                refusal: earlier_failure
+                opt_out_reason: earlier_failure
                     .map(|reason| format!("it failed on this rank earlier: {reason}")),
             };
             Some(Box::new(move |group: &mut Group, timeout| {

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use muster_program::environment::{RankPosition, Start, variables};
+use muster_program::environment::{LaunchSettings, RankPosition, variables};
 use muster_program::keeper::Launch;
 use muster_program::log_files::RankLogs;
 use muster_program::node::{LOCAL_RANK_MACRO, SHARDS_FILE_ENV_VAR};
@@ -97,7 +97,7 @@ impl ProgramRunner<'_> {
         let nccl_error_handling = std::env::var("TORCH_NCCL_ASYNC_ERROR_HANDLING").ok();
         let mut variables = variables(
             &position,
-            &Start {
+            &LaunchSettings {
                 run_id: node.run_id.as_deref().unwrap_or(&assignment.job),
                 role: node.role.as_deref(),
                 store,

@@ -152,7 +152,7 @@ impl ProgramRunner<'_> {
                 Ok(ProgramEvent::ExitOrdered) => return Ok(()),
                 Ok(ProgramEvent::Exited(exit_reason)) => {
                     is_running = false;
-                    let hidden_errors = self.logs.take().and_then(RankLogs::finish);
+                    let redirected_stderr = self.logs.take().and_then(RankLogs::finish);
                     let exit_reason = exit_reason.map_err(|error| keeper_lost(&error))?;
                     let is_stopped = self.exited_for_stop();
                     // This ends the process if its worker is shutting down.
@@ -161,7 +161,7 @@ impl ProgramRunner<'_> {
                         self.report_done(is_stopped);
                         continue;
                     }
-                    let log = hidden_errors.or_else(|| log_since(log_start).ok());
+                    let log = redirected_stderr.or_else(|| log_since(log_start).ok());
                     let reason = describe(&exit_reason, &log.unwrap_or_default());
                     match exit_reason {
                         ExitReason::NotStarted(_) => return Err(RankError::HostUnusable(reason)),

@@ -1,8 +1,8 @@
-//! Tests of failing reductions over device memory: rank loss in every phase, revocation, timeouts
-//! and device failures.
+//! Tests of failing reductions over device memory: rank loss in every phase, revocation
+//! (cancellation), timeouts and device failures.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
-//! micro-batch of a training step.
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is a
+//! fixed slice of the global batch.
 
 use super::*;
 
@@ -49,10 +49,10 @@ impl DeviceTransport for FaultyTransport {
 
     fn wait(
         &mut self,
-        ticket: TransferId,
+        transfer_id: TransferId,
         timeout: Duration,
     ) -> Result<bool, DeviceTransportError> {
-        let is_complete = self.inner.wait(ticket, timeout)?;
+        let is_complete = self.inner.wait(transfer_id, timeout)?;
         if is_complete && self.num_left == 0 {
             self.inject()?;
         }
@@ -108,8 +108,8 @@ pub(in super::super) fn device_rank_crash_in_any_phase_is_reported_and_recovered
 /// Crashes rank 1 of four after `num_left` transfers. The others finish the step in a new process
 /// group.
 fn assert_crash_recovery(driver: Driver, mode: Mode, num_left: u32) {
-    let run = |start, end| IndexRange::new(start, end);
-    let single_range = |start, end| vec![run(start, end)];
+    let range = |start, end| IndexRange::new(start, end);
+    let single_range = |start, end| vec![range(start, end)];
     let shards = [
         single_range(0, 2),
         single_range(2, 4),
@@ -151,13 +151,13 @@ fn assert_crash_recovery(driver: Driver, mode: Mode, num_left: u32) {
     // The survivors keep their existing sums. Two of them each recompute one of rank 1's shards.
     let shards = [
         single_range(0, 3),
-        vec![run(3, 4), run(4, 6)],
+        vec![range(3, 4), range(4, 6)],
         single_range(6, 8),
     ];
     let holdings = [
-        vec![run(0, 2), run(2, 3)],
-        vec![run(3, 4), run(4, 6)],
-        vec![run(6, 8)],
+        vec![range(0, 2), range(2, 3)],
+        vec![range(3, 4), range(4, 6)],
+        vec![range(6, 8)],
     ];
     on_test_ranks(test_ranks(driver, Generation(2), &devices), |test_rank| {
         let rank = test_rank.membership().rank;
@@ -180,7 +180,7 @@ fn assert_crash_recovery(driver: Driver, mode: Mode, num_left: u32) {
 }
 
 pub(in super::super) fn revocation_interrupts_blocked_device_transfers(driver: Driver) {
-    let shards = runs(6, 3);
+    let shards = even_ranges(6, 3);
     let (revokers, revoker_rx) = mpsc::channel::<Revoker>();
     let revoker_rx = Mutex::new(revoker_rx);
     for mode in [Mode::Canonical, Mode::Fast] {
@@ -222,7 +222,7 @@ pub(in super::super) fn revocation_interrupts_blocked_device_transfers(driver: D
 }
 
 pub(in super::super) fn timeout_interrupts_blocked_device_transfers(driver: Driver) {
-    let shards = runs(6, 3);
+    let shards = even_ranges(6, 3);
     // The timeout error names a rank that never joins the operation. It names no rank if a device
     // is merely slow, because all ranks still respond.
     with_growing_timeout(SHORT_TIMEOUT, |short_timeout| {
@@ -246,7 +246,7 @@ pub(in super::super) fn timeout_interrupts_blocked_device_transfers(driver: Driv
             |test_rank| {
                 let rank = test_rank.membership().rank;
                 let (mut group, mut device, fabric) = test_rank.join();
-                fabric.hold(RankId(1));
+                fabric.block(RankId(1));
                 let operation =
                     device_operation(&device, rank, Mode::Canonical, 6, &shards, MULTI_BUCKET_LEN);
                 group.group().barrier(TIMEOUT).expect("all ranks take part");
@@ -269,7 +269,7 @@ pub(in super::super) fn timeout_interrupts_blocked_device_transfers(driver: Driv
 }
 
 pub(in super::super) fn library_failure_is_distinguished_from_a_lost_rank(driver: Driver) {
-    let shards = runs(6, 3);
+    let shards = even_ranges(6, 3);
     let message = "unhandled cuda error (run with NCCL_DEBUG=INFO for details)";
     // Rank 2's library fails although no rank is lost. Rank 2 first waits for the group to report a
     // cause.
@@ -346,13 +346,13 @@ pub(in super::super) fn library_failure_is_distinguished_from_a_lost_rank(driver
 }
 
 pub(in super::super) fn unreleased_memory_is_reported_as_stuck(driver: Driver) {
-    let shards = runs(6, 2);
+    let shards = even_ranges(6, 2);
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(2)),
         |test_rank| {
             let rank = test_rank.membership().rank;
             let (mut group, mut device, fabric) = test_rank.join();
-            fabric.hold(RankId(1));
+            fabric.block(RankId(1));
             fabric.make_stuck(RankId(0));
             let operation =
                 device_operation(&device, rank, Mode::Canonical, 6, &shards, MULTI_BUCKET_LEN);
@@ -366,7 +366,7 @@ pub(in super::super) fn unreleased_memory_is_reported_as_stuck(driver: Driver) {
 }
 
 pub(in super::super) fn dropped_reduction_fails_the_group(driver: Driver) {
-    let shards = runs(6, 2);
+    let shards = even_ranges(6, 2);
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(2)),
         |test_rank| {
@@ -407,7 +407,7 @@ pub(in super::super) fn kernel_failure_is_a_device_error(driver: Driver) {
         }
     }
 
-    let shards = runs(6, 2);
+    let shards = even_ranges(6, 2);
     on_test_ranks(
         test_ranks(driver, Generation(1), &devices(2)),
         |test_rank| {

@@ -1,7 +1,7 @@
 //! Tests of the self-test itself, using fake devices. It must pass on healthy devices and locate an
 //! injected error.
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number.
+//! A world is a process group, numbered by its generation.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Mutex;

@@ -2,8 +2,6 @@
 //!
 //! Transfers between devices have no headers. Without this check, ranks that run different
 //! operations would deadlock or sum unrelated data.
-//!
-//! A shard is one micro-batch of a training step.
 
 use crate::error::Error;
 use crate::membership::Membership;
@@ -29,8 +27,8 @@ impl Descriptor {
     pub(super) fn from_plan(plan: &Plan) -> Self {
         let operation = plan.operation();
         let mut hasher = blake3::Hasher::new();
-        for (run, holder) in plan.schedule().leaves() {
-            for number in [run.start, run.end, holder.0] {
+        for (range, holder) in plan.schedule().leaves() {
+            for number in [range.start, range.end, holder.0] {
                 hasher.update(&number.to_le_bytes());
             }
         }

@@ -130,18 +130,18 @@ fn regions_by_leaf(
     schedule: &Schedule,
 ) -> Result<Vec<Option<Region>>, String> {
     let mut local_sums: Vec<Option<Region>> = vec![None; schedule.leaves().len()];
-    for DeviceSubtree { run, values } in &operation.local_sums {
-        let leaf = schedule.leaves().binary_search(&(*run, membership.rank));
+    for DeviceSubtree { run: range, values } in &operation.local_sums {
+        let leaf = schedule.leaves().binary_search(&(*range, membership.rank));
         let leaf = leaf.map_err(|_| {
-            format!("this rank supplied the sum of {run}, which is not in its holdings")
+            format!("this rank supplied the sum of {range}, which is not in its holdings")
         })?;
         if local_sums[leaf].replace(*values).is_some() {
-            return Err(format!("this rank supplied the sum of {run} twice"));
+            return Err(format!("this rank supplied the sum of {range} twice"));
         }
         let (len, expected) = (values.num_elements, operation.num_elements);
         if len != expected {
             return Err(format!(
-                "the sum of {run} has {len} elements: expected {expected}"
+                "the sum of {range} has {len} elements: expected {expected}"
             ));
         }
     }
@@ -150,8 +150,10 @@ fn regions_by_leaf(
         .find(|leaf| local_sums[*leaf].is_none())
     {
         Some(leaf) => {
-            let run = schedule.leaves()[leaf].0;
-            Err(format!("this rank holds {run} but did not supply the sum"))
+            let range = schedule.leaves()[leaf].0;
+            Err(format!(
+                "this rank holds {range} but did not supply the sum"
+            ))
         }
         None => Ok(local_sums),
     }
@@ -203,7 +205,7 @@ fn check_regions(
 /// with [`Self::start_next`], and [`Self::finish`] launches the rest. Dropping an unfinished
 /// reduction fails both the reduction and the group.
 #[derive(Debug)]
-pub struct Running<'a> {
+pub struct RunningReduction<'a> {
     group: &'a mut DeviceGroup,
     plan: Plan,
     deadline: Option<Instant>,
@@ -215,7 +217,7 @@ pub struct Running<'a> {
     is_finished: bool,
 }
 
-impl<'a> Running<'a> {
+impl<'a> RunningReduction<'a> {
     pub(super) fn new(group: &'a mut DeviceGroup, plan: Plan, deadline: Option<Instant>) -> Self {
         Self {
             group,
@@ -240,7 +242,7 @@ impl<'a> Running<'a> {
         self.next_bucket
     }
 
-    /// Returns a handle that revokes this operation's generation from another thread.
+    /// Returns a handle that cancels the group's operations from another thread.
     #[must_use]
     pub fn revoker(&self) -> Revoker {
         self.group.group.revoker()
@@ -325,21 +327,21 @@ impl<'a> Running<'a> {
                 Some(Transfer::AllReduce { input, output })
             }
         };
-        let ticket = match transfer {
+        let transfer_id = match transfer {
             Some(transfer) => Some(self.transfer(transfer, kernels)?),
             None => None,
         };
-        self.in_flight.push_back((bucket, ticket));
+        self.in_flight.push_back((bucket, transfer_id));
         self.next_bucket += 1;
         Ok(())
     }
 
     /// Advances the oldest bucket: waits for its parts, sums them, and starts sending the total.
     fn advance_oldest(&mut self, kernels: &mut dyn Kernels) -> Result<(), Error> {
-        let Some((bucket, Some(ticket))) = self.in_flight.pop_front() else {
+        let Some((bucket, Some(transfer_id))) = self.in_flight.pop_front() else {
             return Ok(());
         };
-        self.group.wait_for_transfer(ticket, self.deadline)?;
+        self.group.wait_for_transfer(transfer_id, self.deadline)?;
         if self.plan.operation.mode == Mode::Fast {
             return Ok(());
         }
@@ -385,7 +387,7 @@ impl<'a> Running<'a> {
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for RunningReduction<'_> {
     fn drop(&mut self) {
         if !self.is_finished && self.group.group.check_usable().is_ok() {
             let detail = "a reduction was dropped before it finished".to_owned();

@@ -167,8 +167,8 @@ fn reduce_scatter_then_all_gather_yields_the_full_sum() {
             output: region(&mut gathered),
         };
         for transfer in [scatter, gather] {
-            let ticket = transport.begin(transfer).expect("the ranks are connected");
-            let is_complete = transport.wait(ticket, Duration::from_secs(30));
+            let transfer_id = transport.begin(transfer).expect("the ranks are connected");
+            let is_complete = transport.wait(transfer_id, Duration::from_secs(30));
             assert_eq!(is_complete, Ok(true));
         }
         assert_eq!(gathered, [30.0, 33.0, 36.0, 39.0, 42.0, 45.0]);
@@ -187,12 +187,12 @@ fn abort_releases_the_regions_of_a_blocked_transfer() {
             from,
             into: region(&mut into),
         }];
-        let ticket = transport.begin(Transfer::Exchange(ops)).expect("connected");
-        assert_eq!(transport.wait(ticket, Duration::ZERO), Ok(false));
+        let transfer_id = transport.begin(Transfer::Exchange(ops)).expect("connected");
+        assert_eq!(transport.wait(transfer_id, Duration::ZERO), Ok(false));
         // An abort also affects the other rank, so both must get here first.
         barrier.wait();
         assert!(transport.abort(Duration::from_secs(30)));
-        assert!(transport.wait(ticket, Duration::ZERO).is_err());
+        assert!(transport.wait(transfer_id, Duration::ZERO).is_err());
     });
 }
 

@@ -41,7 +41,7 @@ struct Port {
     /// Whether the rank has shut down its communicator.
     is_closed: bool,
     /// Whether a test has blocked all traffic to and from the rank.
-    is_held: bool,
+    is_blocked: bool,
     /// Whether memory remains in use after an abort.
     is_stuck: bool,
 }
@@ -62,7 +62,7 @@ impl Fabric {
             num_completed: 0,
             failure: None,
             is_closed: false,
-            is_held: false,
+            is_blocked: false,
             is_stuck: false,
         };
         let state = State {
@@ -76,14 +76,14 @@ impl Fabric {
         }
     }
 
-    /// Blocks all traffic to and from a rank until [`Self::release`], as if it were slow or dead.
-    pub fn hold(&self, rank: RankId) {
-        self.update_port(rank, |port| port.is_held = true);
+    /// Blocks all traffic to and from a rank until [`Self::unblock`], as if it were slow or dead.
+    pub fn block(&self, rank: RankId) {
+        self.update_port(rank, |port| port.is_blocked = true);
     }
 
-    /// Undoes [`Self::hold`].
-    pub fn release(&self, rank: RankId) {
-        self.update_port(rank, |port| port.is_held = false);
+    /// Undoes [`Self::block`].
+    pub fn unblock(&self, rank: RankId) {
+        self.update_port(rank, |port| port.is_blocked = false);
     }
 
     /// Makes a rank's communication library fail with the message `detail`.
@@ -198,7 +198,7 @@ impl Fabric {
 
 impl Port {
     fn is_open(&self) -> bool {
-        !self.is_closed && !self.is_held && self.failure.is_none()
+        !self.is_closed && !self.is_blocked && self.failure.is_none()
     }
 
     fn check(&self) -> Result<(), DeviceTransportError> {

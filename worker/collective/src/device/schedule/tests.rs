@@ -2,8 +2,8 @@
 //! that sums it. Sender and receiver must agree on each transfer, and the additions must follow the
 //! fixed reduction tree.
 //!
-//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. A
-//! rank's holdings are the partial gradient sums that it has.
+//! A world is the job's current process group. A shard is a fixed slice of the global batch. A
+//! rank's holdings are the shard ranges whose partial sums it has.
 
 use proptest::prelude::*;
 
@@ -14,7 +14,7 @@ use crate::testing::{bits, tree_sum};
 /// Returns the subtrees that each rank holds, given that rank `shard_holders[shard]` holds `shard`.
 fn holdings(size: u32, shard_holders: &[u32]) -> Vec<Vec<IndexRange>> {
     let num_shards = u32::try_from(shard_holders.len()).expect("the shard count fits in a u32");
-    let held = |rank: u32| {
+    let held_ranges = |rank: u32| {
         let shards = (0..)
             .zip(shard_holders)
             .filter(|(_, holder)| **holder == rank);
@@ -23,7 +23,7 @@ fn holdings(size: u32, shard_holders: &[u32]) -> Vec<Vec<IndexRange>> {
             .collect();
         tree::cover(num_shards, &shards)
     };
-    (0..size).map(held).collect()
+    (0..size).map(held_ranges).collect()
 }
 
 /// Generates a number of ranks, the holder of each shard, a vector length and a bucket length.
@@ -39,8 +39,8 @@ fn schedule(
     (size, shard_holders, num_elements, bucket): &(u32, Vec<u32>, usize, usize),
 ) -> Schedule {
     let num_shards = u32::try_from(shard_holders.len()).expect("the shard count fits in a u32");
-    let held = holdings(*size, shard_holders);
-    let schedule = Schedule::new(*size, num_shards, *num_elements, *bucket, &held);
+    let held_ranges = holdings(*size, shard_holders);
+    let schedule = Schedule::new(*size, num_shards, *num_elements, *bucket, &held_ranges);
     schedule.expect("every shard has one holder")
 }
 
@@ -56,7 +56,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn buckets_tile_the_arena_and_chunks_tile_their_bucket(world in worlds()) {
+    fn buckets_tile_the_vector_and_chunks_tile_their_bucket(world in worlds()) {
         let schedule = schedule(&world);
         let mut next = 0;
         for bucket in 0..schedule.num_buckets() {
@@ -118,7 +118,7 @@ proptest! {
     #[test]
     fn additions_match_the_reference_tree_sum_bitwise(world in worlds()) {
         let schedule = schedule(&world);
-        let leaves = schedule.leaves().iter().map(|(run, _)| tree_sum(*run, 50));
+        let leaves = schedule.leaves().iter().map(|(range, _)| tree_sum(*range, 50));
         let mut values: Vec<Vec<f32>> = leaves.collect();
         for Add { into, from } in schedule.adds() {
             prop_assert!(into < from);
@@ -147,7 +147,7 @@ fn schedule_for_a_small_example() {
     let leaves: Vec<String> = schedule
         .leaves()
         .iter()
-        .map(|(run, holder)| format!("{run} at rank {holder}"))
+        .map(|(range, holder)| format!("{range} at rank {holder}"))
         .collect();
     let expected = [
         "0..2 at rank 0",

@@ -1,4 +1,5 @@
-//! Tests of the all-reduce in worlds with several levels, in which ranks forward frames.
+//! Tests of the all-reduce in worlds (process groups) whose topology has several levels, so that
+//! ranks forward frames. A bundle is a frame with the metadata of several ranks.
 
 use super::*;
 
@@ -33,13 +34,13 @@ fn several_stripes_match_the_tree_sum_bitwise() {
 fn trace(size: u32, num_elements: usize, mut on_frame: impl FnMut(usize, usize, &Frame)) {
     let hosts: Vec<usize> = (0..size as usize).map(|rank| rank / 8).collect();
     let (holdings, ones) = (contiguous(size, size), Arc::new(vec![1.0; num_elements]));
-    let machine = |(topology, held): (&Arc<Topology>, &Vec<IndexRange>)| {
+    let machine = |(topology, held_ranges): (&Arc<Topology>, &Vec<IndexRange>)| {
         let operation = Operation {
             num_shards: size,
             num_elements,
             holdings: holdings.clone(),
             local_sums: vec![Subtree {
-                run: held[0],
+                run: held_ranges[0],
                 values: Arc::clone(&ones),
             }],
             metadata: vec![0; 100],

@@ -8,21 +8,22 @@ const MAX_AUTO_BYTES: usize = 256 << 20;
 
 /// The purposes for which the state is copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Copies {
+pub(super) enum CopyPolicy {
     All,
-    /// Only the undo copy of a job's only rank, whose state no other rank could replace.
-    OnlyRankUndo,
+    /// Only an undo copy, and only in a single-rank job, where no other rank could supply the
+    /// state.
+    SingleRankUndo,
     None,
 }
 
-impl Copies {
+impl CopyPolicy {
     /// Interprets the value of `program.copy_state` for a state of `num_bytes`.
     pub(super) fn new(setting: Option<&str>, num_bytes: usize) -> Self {
         match setting {
             Some("always") => Self::All,
             Some("never") => Self::None,
             _ if num_bytes <= MAX_AUTO_BYTES => Self::All,
-            _ => Self::OnlyRankUndo,
+            _ => Self::SingleRankUndo,
         }
     }
 
@@ -30,7 +31,7 @@ impl Copies {
     pub(super) fn keeps_undo(self, world_size: u32, is_rank_zero: bool) -> bool {
         match self {
             Self::All => world_size <= 1 || is_rank_zero,
-            Self::OnlyRankUndo => world_size == 1,
+            Self::SingleRankUndo => world_size == 1,
             Self::None => false,
         }
     }
@@ -41,12 +42,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_state_is_copied_by_default_only_on_a_lone_rank() {
-        // A lone rank, the first of two, and the second of two.
+    fn large_state_is_copied_by_default_only_in_a_single_rank_job() {
+        // A single rank, the first of two, and the second of two.
         let keeps = |setting, num_bytes| {
-            let copies = Copies::new(setting, num_bytes);
+            let copy_policy = CopyPolicy::new(setting, num_bytes);
             [(1, true), (2, true), (2, false)]
-                .map(|(size, is_first)| copies.keeps_undo(size, is_first))
+                .map(|(size, is_first)| copy_policy.keeps_undo(size, is_first))
         };
         assert_eq!(keeps(None, 256 << 20), [true, true, false]);
         assert_eq!(keeps(None, 257 << 20), [true, false, false]);
