@@ -1,5 +1,5 @@
-//! Seeded fault injection. Half of the faults are triggered at a failpoint, such as the middle of a
-//! recovery. The rest occur at random times.
+//! Seeded fault injection. Half of the faults are triggered at a critical point, such as the middle
+//! of a recovery. The rest occur at random times.
 
 use muster_cluster::job::spec::Partition;
 

@@ -7,8 +7,8 @@
 //! 2. [`control`] has the coordinator group, its faults and its operator.
 //! 3. [`coordinator`], [`worker`], [`rank`] and [`group`] simulate the IO layers.
 //! 4. [`net`] is the clock and network, [`files`] the checkpoint disk, and [`rng`] the source of
-//!    randomness. [`model`] and [`hash_model`] define what is trained, and [`job`] is the coordinators'
-//!    view of it.
+//!    randomness. [`model`] and [`hash_model`] define what is trained, and [`job`] is the
+//!    coordinators' view of it.
 //!
 //! ```text
 //! SIM_SEED=7 cargo test -p muster-tests --test sim one_seed -- --nocapture          one seed, with

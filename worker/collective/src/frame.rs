@@ -5,14 +5,20 @@
 //! of several ranks. A *sum* is a partial result of an all-reduce, and a *total* is a final result;
 //! both are sent in chunks called *pieces*. A *goodbye* announces that the sender is leaving.
 //!
-//! | bytes | content | |---|---| | 0..4 | the magic number `MSTR` | | 4..6 | format version | | 6 |
-//! kind: 1 metadata, 2 sum, 3 total, 4 message, 5 goodbye, 6 heartbeat, 7 bundle | | 7 | the cause
-//! of a goodbye, otherwise 0 | | 8..16, 16..24 | history, generation | | 24..32 | step | | 32..40 |
-//! sequence number of the operation within this generation | | 40..44 | sender rank | | 44..48 |
-//! piece index, part index, or the rank that a goodbye reports as lost | | 48..52, 52..56 | sum:
-//! its shard range; otherwise the part count, and metadata's origin | | 56..60 | payload length in
-//! bytes; 0 for goodbye and heartbeat | | 60..64 | CRC-32 (IEEE) of bytes 0..60 and the payload; 0
-//! in shared memory |
+//! | bytes | content |
+//! |---|---|
+//! | 0..4 | the magic number `MSTR` |
+//! | 4..6 | format version |
+//! | 6 | kind: 1 metadata, 2 sum, 3 total, 4 message, 5 goodbye, 6 heartbeat, 7 bundle |
+//! | 7 | the cause of a goodbye, otherwise 0 |
+//! | 8..16, 16..24 | history, generation |
+//! | 24..32 | step |
+//! | 32..40 | sequence number of the operation within this generation |
+//! | 40..44 | sender rank |
+//! | 44..48 | piece index, part index, or the rank that a goodbye reports as lost |
+//! | 48..52, 52..56 | sum: its shard range; otherwise the part count, and metadata's origin |
+//! | 56..60 | payload length in bytes; 0 for goodbye and heartbeat |
+//! | 60..64 | CRC-32 (IEEE) of bytes 0..60 and the payload; 0 in shared memory |
 //!
 //! [`crate::reduction`] and [`crate::group`] define when a rank may send each kind of frame.
 //!

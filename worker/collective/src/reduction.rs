@@ -9,7 +9,9 @@
 //! ```
 //!
 //! 1. *Reduce-scatter:* partial sums move towards the owner. Each covers one subtree of the
-//!    canonical tree, a fixed binary tree over the logical shards. Once a rank has all sums of its branch (itself and its descendants), it adds those that form larger subtrees, and sends the results to its parent.
+//!    canonical tree, a fixed binary tree over the logical shards. Once a rank has all sums of its
+//!    branch (itself and its descendants), it adds those that form larger subtrees, and sends the
+//!    results to its parent.
 //! 2. *All-gather:* the owner's total moves back down the same spanning tree.
 //!
 //! Every element is summed along the canonical tree, so the result does not depend on the number of
