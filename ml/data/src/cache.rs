@@ -314,10 +314,10 @@ mod tests {
             file.set_modified(SystemTime::UNIX_EPOCH).expect("ours");
             file
         };
-        let being_written = create_huge_file("part-written");
-        flock(&being_written, FlockOperation::LockExclusive).expect("locked");
-        let being_read = create_huge_file("read");
-        flock(&being_read, FlockOperation::LockShared).expect("locked");
+        let writer_lock = create_huge_file("part-written");
+        flock(&writer_lock, FlockOperation::LockExclusive).expect("locked");
+        let reader_lock = create_huge_file("read");
+        flock(&reader_lock, FlockOperation::LockShared).expect("locked");
         drop((create_huge_file("part-left"), create_huge_file("old")));
         assert_eq!(get(&cache, "new", "text"), Ok(b"text".to_vec()));
         let is_present = |name: &str| path_of(name).exists();

@@ -21,12 +21,12 @@ const BUFFER_BYTES: usize = 1 << 18;
 
 /// A progress callback, called after every 16 MiB with the path, the bytes read so far, and the
 /// file size.
-pub type Listener = fn(&Path, u64, u64);
+pub type ProgressListener = fn(&Path, u64, u64);
 
-static LISTENER: OnceLock<Listener> = OnceLock::new();
+static LISTENER: OnceLock<ProgressListener> = OnceLock::new();
 
 /// Sets the process-wide progress callback for large files. Later calls have no effect.
-pub fn set_progress_listener(listener: Listener) {
+pub fn set_progress_listener(listener: ProgressListener) {
     let _ = LISTENER.set(listener);
 }
 

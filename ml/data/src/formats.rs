@@ -116,7 +116,7 @@ pub struct DataHints {
     pub missing: Option<MissingValues>,
     /// Whether to scale features to mean 0 and standard deviation 1.
     pub standardize: bool,
-    /// The rules for inspecting a table.
+    /// The version of the heuristics for inspecting a table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parser_version: Option<ParserVersion>,
     /// The integer type of token ids.

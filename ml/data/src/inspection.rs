@@ -40,7 +40,8 @@ pub fn format_of(path: &Path) -> Result<&'static Format, DataError> {
     Ok(format.expect("the last format accepts any file"))
 }
 
-/// Inspects a file whose BLAKE3 digest is `digest`, or returns the cached results.
+/// Inspects a file whose BLAKE3 digest is `digest`, or returns the cached results. `hints` holds
+/// the optional job settings that guide the inspection.
 ///
 /// # Errors
 /// Returns an error with the location if the file is invalid or ambiguous.

@@ -1,7 +1,7 @@
 //! Data loading: detects the layout of a data file and converts it to one memory-mapped file of
 //! samples, which all ranks on a machine share.
 //!
-//! 1. [`spec`]: the `[data]` section of a job file, with its `hints`.
+//! 1. [`spec`]: the `[data]` section of a job file. `hints`: the keys that guide file inspection.
 //! 2. [`formats`]: the supported data formats, one module each.
 //! 3. [`inspection`]: inspects a file once before a job starts. `head` reads the file's first
 //!    bytes, and `findings` defines the results.
@@ -47,7 +47,7 @@ pub mod table;
 mod testing;
 
 pub use csv_output::CsvQuoter;
-pub use decompress::{Listener, digest_file, set_progress_listener};
+pub use decompress::{ProgressListener, digest_file, set_progress_listener};
 pub use encoding::decode_text;
 pub use error::{DataError, quoted_list};
 pub use formats::{DataHints, FORMATS, Format};

@@ -1,6 +1,6 @@
-//! The sample order, which determines the samples of each logical shard of a step. An endless
-//! sequence of epochs, each a permutation of the training samples, is split into batches, and each
-//! batch into shards.
+//! The order in which a job reads its training samples. Each epoch is a permutation of the samples.
+//! The endless sequence of epochs is split into one global batch per step, and each batch into a
+//! fixed number of equal slices, called logical shards.
 //!
 //! ```text
 //! epoch 0                epoch 1                epoch 2

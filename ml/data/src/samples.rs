@@ -225,9 +225,9 @@ fn cache_entry_name(spec: &DataSpec) -> String {
         parse_settings,
     } = spec;
     let mut hasher = blake3::Hasher::new_derive_key("muster 3: samples of a file");
-    let mut hash_text = |hash_text: &str| {
-        hasher.update(&(hash_text.len() as u64).to_le_bytes());
-        hasher.update(hash_text.as_bytes());
+    let mut hash_text = |text: &str| {
+        hasher.update(&(text.len() as u64).to_le_bytes());
+        hasher.update(text.as_bytes());
     };
     hash_text(digest);
     hash_text(format.name);

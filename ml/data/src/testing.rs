@@ -13,8 +13,8 @@ pub(crate) fn inspect_bytes(
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join(name);
     std::fs::write(&path, bytes).expect("writable");
-    let found = find(&path, hints).and_then(|found| found.into_usable(&path));
-    found.map_err(|error| {
+    let inspection = find(&path, hints).and_then(|inspection| inspection.into_usable(&path));
+    inspection.map_err(|error| {
         error
             .to_string()
             .replace(&format!("{}/", folder.path().display()), "")

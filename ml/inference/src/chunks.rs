@@ -14,14 +14,14 @@ use crate::{Error, Model};
 /// The approximate number of input and output values computed at once.
 const VALUES_PER_BATCH: usize = 1 << 18;
 
-/// A run of consecutive samples.
+/// A group of consecutive samples that is evaluated in one forward pass.
 pub(crate) struct Chunk {
     pub(crate) batch: Batch,
     /// The 1-based row number of each sample.
     pub(crate) rows: Vec<u64>,
     /// The range of row numbers read for this chunk, including dropped rows. Empty if the chunk
     /// comes from a job's validation set.
-    pub(crate) read: Range<u64>,
+    pub(crate) row_range: Range<u64>,
 }
 
 /// Returns the chunks of a job's validation set.
@@ -38,7 +38,7 @@ pub(crate) fn validation_chunks(
             Ok(Chunk {
                 batch: dataset.validation_batch(start..start + rows.len() as u64),
                 rows: rows.iter().map(|row| row + 1).collect(),
-                read: 0..0,
+                row_range: 0..0,
             })
         })
 }
@@ -56,17 +56,17 @@ pub(crate) fn table_chunks(
             (next, Vec::new(), Vec::new(), Vec::new());
         while end.is_none() && next < first + SAMPLES_PER_EVAL_CHUNK {
             let start = features.len();
-            let read = table.read(&mut features).and_then(|row| match row {
+            let outcome = table.read(&mut features).and_then(|row| match row {
                 Some(Row::Read) => label(table).map(Some),
                 other => Ok(other.map(|_| None)),
             });
-            if let Ok(Some(Some(label))) = read {
+            if let Ok(Some(Some(label))) = outcome {
                 labels.push(label);
                 rows.push(next);
             } else {
                 features.truncate(start);
             }
-            match read {
+            match outcome {
                 Ok(Some(_)) => next += 1,
                 last => end = Some(last.err()),
             }
@@ -82,16 +82,17 @@ pub(crate) fn table_chunks(
         Some(Ok(Chunk {
             batch,
             rows,
-            read: first..next,
+            row_range: first..next,
         }))
     })
 }
 
-/// Runs `work` on the chunks in parallel, and passes the results to `on_result` in chunk order.
+/// Runs `process_chunk` on the chunks in parallel, and passes the results to `on_result` in chunk
+/// order.
 pub(crate) fn compute<T: Send>(
     model: &Model,
     mut chunks: impl Iterator<Item = Result<Chunk, DataError>>,
-    work: impl Fn(&Chunk) -> Result<T, Error> + Sync,
+    process_chunk: impl Fn(&Chunk) -> Result<T, Error> + Sync,
     mut on_result: impl FnMut(T) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let values_per_chunk = (model.samples().num_features() + model.samples().num_classes)
@@ -99,13 +100,18 @@ pub(crate) fn compute<T: Send>(
     let chunks_per_batch = (VALUES_PER_BATCH / values_per_chunk)
         .max(1)
         .next_multiple_of(rayon::current_num_threads());
-    let mut read = || chunks.by_ref().take(chunks_per_batch).collect::<Vec<_>>();
-    let mut current = read();
+    let mut read_chunks = || chunks.by_ref().take(chunks_per_batch).collect::<Vec<_>>();
+    let mut current = read_chunks();
     while !current.is_empty() {
         let mut results = Vec::new();
         current = rayon::in_place_scope(|scope| {
-            scope.spawn(|_| results = current.into_par_iter().map(|chunk| work(&chunk?)).collect());
-            read()
+            scope.spawn(|_| {
+                results = current
+                    .into_par_iter()
+                    .map(|chunk| process_chunk(&chunk?))
+                    .collect();
+            });
+            read_chunks()
         });
         results
             .into_iter()

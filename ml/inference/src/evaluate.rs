@@ -167,11 +167,12 @@ fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
 fn evaluate_chunk(model: &Model, chunk: &Chunk) -> Result<Evaluation, Error> {
     let mut result = Evaluation {
         num_samples: chunk.batch.labels.len() as u64,
-        num_incomplete: (chunk.read.end - chunk.read.start).saturating_sub(chunk.rows.len() as u64),
+        num_incomplete: (chunk.row_range.end - chunk.row_range.start)
+            .saturating_sub(chunk.rows.len() as u64),
         ..Evaluation::default()
     };
     if model.card().vocabulary.is_some() {
-        let sums = model.measure(&chunk.batch)?.sums;
+        let sums = model.metrics(&chunk.batch)?.sums;
         return Ok(Evaluation {
             losses: vec![sums["loss"]],
             num_correct: sums["accuracy"] as u64,

@@ -2,8 +2,8 @@
 //! names, clusters or terminals.
 //!
 //! 1. [`Model`]: loads a model from its files, and exports it as a single file.
-//! 2. `chunks`: splits samples into the same chunks as evaluation during training, and computes
-//!    them in parallel.
+//! 2. `chunks`: splits samples into the same fixed-size chunks that validation uses during
+//!    training, and processes them in parallel.
 //! 3. [`predict`], [`evaluate`], [`sample`]: classification, evaluation and text generation.
 //! 4. [`ProgramWeights`]: exports the weights in the checkpoint of a PyTorch program.
 //!

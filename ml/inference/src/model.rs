@@ -1,7 +1,5 @@
 //! A trained model, rebuilt from its parameters and its model card. The card is the metadata that
 //! describes the model's architecture and inputs.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use std::fmt;
 use std::path::Path;
@@ -26,6 +24,7 @@ pub struct Model {
     family: &'static dyn Family,
     options: Table,
     samples: SampleShape,
+    /// The model's layers and loss function, without parameter values.
     learner: Box<dyn Learner>,
     parameters: Parameters,
 }
@@ -67,7 +66,7 @@ impl Model {
     /// Returns an error if the model is inconsistent or has no model card.
     pub fn from_saved(mut saved: SavedModel) -> Result<Self, Error> {
         let card = saved.card.take().ok_or_else(|| {
-            saved.error(if ProgramWeights::is_in(&saved) {
+            saved.error(if ProgramWeights::is_program_checkpoint(&saved) {
                 "this is the checkpoint of a muster.Run program, and only that program can run \
                  its model; write the weights to a file with `muster export`, and pass them to \
                  the model's load_state_dict"
@@ -218,7 +217,7 @@ impl Model {
         }
     }
 
-    pub(crate) fn measure(&self, batch: &Batch) -> Result<Metrics, LearnerError> {
+    pub(crate) fn metrics(&self, batch: &Batch) -> Result<Metrics, LearnerError> {
         as_sequential(&*self.learner).measure(0, &self.parameters, batch, None)
     }
 

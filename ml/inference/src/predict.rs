@@ -51,10 +51,10 @@ pub fn predict(
         // A batch needs labels, but they do not affect the scores.
         Ok(Some(0))
     });
-    let work = |chunk: &Chunk| {
+    let predict_chunk = |chunk: &Chunk| {
         let (scores, mut lines) = (model.scores(&chunk.batch, &chunk.rows)?, Vec::new());
         let mut scores = chunk.rows.iter().zip(scores.rows()).peekable();
-        for row in chunk.read.clone() {
+        for row in chunk.row_range.clone() {
             let row_scores = scores.next_if(|(scored_row, _)| **scored_row == row);
             output_format.write_line(
                 &mut lines,
@@ -65,7 +65,9 @@ pub fn predict(
         }
         Ok(lines)
     };
-    chunks::compute(model, chunks, work, |lines| Ok(out.write_all(&lines)?))?;
+    chunks::compute(model, chunks, predict_chunk, |lines| {
+        Ok(out.write_all(&lines)?)
+    })?;
     Ok(table
         .notices()
         .chain(quoter.warning())

@@ -26,15 +26,15 @@ pub struct Generator<'a> {
     model: &'a Model,
     sampling: SamplingOptions,
     decoder: Box<dyn Decoder>,
-    /// The most recent tokens. The decoder has read the first `num_read` of them.
+    /// The most recent tokens. The decoder has processed the first `num_cached` of them.
     window: Vec<u32>,
-    num_read: usize,
-    num_written: u64,
+    num_cached: usize,
+    num_generated: u64,
 }
 
 impl fmt::Debug for Generator<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Writer({} tokens)", self.num_written)
+        write!(f, "Generator({} tokens)", self.num_generated)
     }
 }
 
@@ -80,8 +80,8 @@ impl<'a> Generator<'a> {
             sampling,
             decoder,
             window,
-            num_read: 0,
-            num_written: 0,
+            num_cached: 0,
+            num_generated: 0,
         })
     }
 
@@ -96,9 +96,9 @@ impl<'a> Generator<'a> {
             // Cached keys and values are tied to their positions and cannot shift, so reprocess the
             // last half of the context.
             self.window.drain(..self.window.len() - context.div_ceil(2));
-            (self.decoder, self.num_read) = (self.model.decoder()?, 0);
+            (self.decoder, self.num_cached) = (self.model.decoder()?, 0);
         }
-        let mut logits = self.decoder.read(&self.window[self.num_read..])?;
+        let mut logits = self.decoder.read(&self.window[self.num_cached..])?;
         if logits.iter().any(|logit| !logit.is_finite()) {
             return Err(Error::Unsuitable(
                 "the model output is NaN or infinite; use a model whose training did not \
@@ -111,11 +111,11 @@ impl<'a> Generator<'a> {
             logits.truncate(256);
         }
         let mut random = [0.0];
-        ShardRng::new(self.sampling.seed, self.num_written, 0)
+        ShardRng::new(self.sampling.seed, self.num_generated, 0)
             .stream("sample")
             .uniform(&mut random);
         let token = self.sampling.sample(&logits, random[0].into());
-        (self.num_read, self.num_written) = (self.window.len(), self.num_written + 1);
+        (self.num_cached, self.num_generated) = (self.window.len(), self.num_generated + 1);
         self.window.push(token as u32);
         let normalizer: f64 = logits
             .iter()

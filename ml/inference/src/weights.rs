@@ -1,16 +1,19 @@
-//! The weights in the checkpoint of a `muster.Run` program, and their export as a `state_dict`.
+//! Exports a `state_dict` from the checkpoint of a user's PyTorch program, that is, a training
+//! script that uses `muster.Run`.
 //!
-//! Such a checkpoint has no model card. Its f32 tensors are the trainable parameters, the buffers,
-//! the optimizer state (`optimizer.N.PARAMETER.KEY`), and `rest`, which holds bytes and ends with:
+//! Such a checkpoint has no model card (the architecture metadata of a built-in model). Its f32
+//! tensors are the trainable parameters, the buffers, the optimizer state
+//! (`optimizer.N.PARAMETER.KEY`), and `rest`. The `rest` tensor holds the remaining Python state as
+//! raw bytes, and ends with:
 //!
 //! | bytes | contents |
 //! |---|---|
-//! | `length` | a [`Description`] as JSON, padded with spaces |
+//! | `length` | a [`StateDictInfo`] as JSON, padded with spaces |
 //! | 4 | `length`, little-endian |
 //! | 8 | `weights\x01` |
 //! | 32 | the sample order |
 //!
-//! Checkpoints of release 2 have only the sample order.
+//! In checkpoints written by Muster release 2, the sample order is the only one of these fields.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +34,7 @@ const MAGIC: &[u8] = b"weights\x01";
 const ORDER_BYTES: usize = 32;
 
 /// Integers from this magnitude on may have been rounded when they were stored as f32.
-const INEXACT_INTEGER: f32 = 16_777_216.0;
+const EXACT_INTEGER_LIMIT: f32 = 16_777_216.0;
 
 /// The weights of a PyTorch program, by `state_dict` key.
 #[derive(Debug)]
@@ -46,10 +49,10 @@ pub struct ProgramWeights {
 /// The differences between the checkpoint's model tensors and the program's `state_dict`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Description {
+struct StateDictInfo {
     /// The original types of the tensors that are not f32.
     dtypes: BTreeMap<String, String>,
-    /// Further keys of tied tensors, with the name under which each is stored.
+    /// Maps each additional key of a tied tensor to the name under which the tensor is stored.
     aliases: BTreeMap<String, String>,
     /// The stored tensors that are not in the `state_dict`.
     omit: BTreeSet<String>,
@@ -60,7 +63,7 @@ struct Description {
 impl ProgramWeights {
     /// Returns whether `saved` is the checkpoint of a `muster.Run` program.
     #[must_use]
-    pub fn is_in(saved: &SavedModel) -> bool {
+    pub fn is_program_checkpoint(saved: &SavedModel) -> bool {
         saved.step.is_some()
             && saved.card.is_none()
             && saved.tensors.contains_key(PYTHON_STATE_TENSOR)
@@ -71,7 +74,7 @@ impl ProgramWeights {
     /// # Errors
     /// Returns an error if the checkpoint's description of its weights is invalid.
     pub fn from_checkpoint(saved: &SavedModel) -> Result<Option<Self>, Error> {
-        let Some(step) = saved.step.filter(|_| Self::is_in(saved)) else {
+        let Some(step) = saved.step.filter(|_| Self::is_program_checkpoint(saved)) else {
             return Ok(None);
         };
         let invalid = |reason: String| {
@@ -83,7 +86,7 @@ impl ProgramWeights {
         let rest = saved.tensors[PYTHON_STATE_TENSOR].values();
         let rest: Vec<u8> = rest.into_iter().flat_map(f32::to_le_bytes).collect();
         let mut warnings = Vec::new();
-        let description = Description::parse(&rest)
+        let description = StateDictInfo::parse(&rest)
             .map_err(invalid)?
             .unwrap_or_else(|| {
                 warnings.push(
@@ -94,15 +97,15 @@ impl ProgramWeights {
                  this file with strict=False"
                         .to_owned(),
                 );
-                Description::default()
+                StateDictInfo::default()
             });
-        let own_names = saved.tensors.keys().filter(|name| {
+        let model_tensor_names = saved.tensors.keys().filter(|name| {
             *name != PYTHON_STATE_TENSOR
                 && !is_optimizer_state(name, saved)
                 && !description.omit.contains(*name)
         });
-        let (mut tensors, mut rounded) = (BTreeMap::new(), Vec::new());
-        for (key, name) in own_names
+        let (mut tensors, mut rounded_keys) = (BTreeMap::new(), Vec::new());
+        for (key, name) in model_tensor_names
             .map(|name| (name, name))
             .chain(&description.aliases)
         {
@@ -111,7 +114,7 @@ impl ProgramWeights {
             let dtype = description.dtypes.get(name).map_or("F32", String::as_str);
             let (weight, is_exact) = Weight::new(stored, dtype);
             if !is_exact {
-                rounded.push(key.clone());
+                rounded_keys.push(key.clone());
             }
             tensors.insert(key.clone(), weight);
         }
@@ -123,11 +126,11 @@ impl ProgramWeights {
                 format_keys(&description.missing)
             ));
         }
-        if !rounded.is_empty() {
+        if !rounded_keys.is_empty() {
             warnings.push(format!(
                 "{} may be rounded to float32; for exact values, call run.export(path) in the \
                  program",
-                format_keys(&rounded)
+                format_keys(&rounded_keys)
             ));
         }
         Ok(Some(Self {
@@ -169,7 +172,7 @@ impl ProgramWeights {
     }
 }
 
-impl Description {
+impl StateDictInfo {
     /// Parses the description at the end of `rest`, if there is one.
     fn parse(rest: &[u8]) -> Result<Option<Self>, String> {
         let before_order = &rest[..rest.len().saturating_sub(ORDER_BYTES)];
@@ -224,7 +227,7 @@ impl Weight {
                 stored
                     .values()
                     .iter()
-                    .all(|value| value.abs() < INEXACT_INTEGER),
+                    .all(|value| value.abs() < EXACT_INTEGER_LIMIT),
             ),
             Ok(
                 dtype @ (Dtype::F32
@@ -301,13 +304,13 @@ mod tests {
                 MAGIC,
                 &[0; ORDER_BYTES],
             ];
-            Description::parse(&parts.concat())
+            StateDictInfo::parse(&parts.concat())
         };
         let description = parse(r#"{"missing":["a"]}   "#, 20).unwrap().unwrap();
         assert_eq!(description.missing, ["a"]);
         assert!(parse("{}  ", u32::MAX).is_err() && parse("{]  ", 4).is_err());
         for rest in [&[][..], &[0; 64]] {
-            assert!(Description::parse(rest).unwrap().is_none());
+            assert!(StateDictInfo::parse(rest).unwrap().is_none());
         }
     }
 }

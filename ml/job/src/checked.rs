@@ -23,7 +23,7 @@ pub struct CheckedJob {
     /// The job's settings for reading its data file; `None` if the job runs a user's program.
     hints: Option<DataHints>,
     /// The metadata of the saved model in `model.from`.
-    saved: Option<ModelCard>,
+    saved_card: Option<ModelCard>,
 }
 
 impl JobFile {
@@ -37,10 +37,10 @@ impl JobFile {
         mut self,
         locate: impl FnOnce(&str, &Path) -> Result<ModelLocation, String>,
     ) -> Result<CheckedJob, Error> {
-        let (mut saved, mut hints) = (None, None);
+        let (mut saved_card, mut hints) = (None, None);
         if self.kind == Kind::Model {
             let mut inherited = Vec::new();
-            saved = saved_model::inherit(&self.draft, &self.base_dir, locate, &mut inherited)?;
+            saved_card = saved_model::inherit(&self.draft, &self.base_dir, locate, &mut inherited)?;
             self.merge(&inherited)?;
             self.merge(data::format(&self.draft, &self.base_dir).as_slice())?;
             hints = Some(muster_data::spec::hints(&self.draft)?);
@@ -53,7 +53,7 @@ impl JobFile {
             provisional: self.kind.resolve(&draft, &self.base_dir, "")?,
             file: self,
             hints,
-            saved,
+            saved_card,
         })
     }
 }
@@ -90,9 +90,14 @@ impl CheckedJob {
             .table
             .get("data.source")
             .unwrap_or_default();
-        let inspected = data::inspect(Path::new(source), &file.draft, hints, self.saved.as_ref())?;
-        file.merge(&inspected.overrides)?;
-        let mut job = PreparedJob::new(file, inspected.digest, inspected.notices)?;
+        let data_info = data::inspect(
+            Path::new(source),
+            &file.draft,
+            hints,
+            self.saved_card.as_ref(),
+        )?;
+        file.merge(&data_info.overrides)?;
+        let mut job = PreparedJob::new(file, data_info.digest, data_info.notices)?;
         let (draft, spec, notices) = (&job.file.draft, &job.spec, &mut job.notices);
         notices.extend(validate::validate(spec)?);
         notices.extend(muster_models::fine_tuning::notices(spec).map_err(Error::with_causes)?);

@@ -15,10 +15,11 @@ use crate::error::Error;
 
 /// The result of inspecting a job's data file.
 #[derive(Debug)]
-pub(crate) struct InspectedData {
+pub(crate) struct DataInfo {
     /// BLAKE3 of the file, in hex.
     pub(crate) digest: String,
-    /// The values to add to the draft.
+    /// The values to add to the draft. `Override::found` marks each one as detected rather than set
+    /// by the user.
     pub(crate) overrides: Vec<Override>,
     /// Notices for the user, one line each.
     pub(crate) notices: Vec<String>,
@@ -74,7 +75,7 @@ pub(crate) fn inspect(
     draft: &JobDraft,
     hints: &DataHints,
     saved: Option<&ModelCard>,
-) -> Result<InspectedData, Error> {
+) -> Result<DataInfo, Error> {
     let location = draft.location("data.source");
     let file_error = |error: muster_data::DataError| {
         let reason = muster_cluster::error_chain(&error);
@@ -105,7 +106,7 @@ pub(crate) fn inspect(
             .iter()
             .map(|warning| format!("warning: {warning}")),
     );
-    Ok(InspectedData {
+    Ok(DataInfo {
         digest,
         overrides: overrides(draft, hints, &inspection, saved)?,
         notices,
@@ -130,7 +131,8 @@ fn overrides(
         }
     }
     // `data.reading` records how the file is parsed. Set it even to an empty value if the job has
-    // data hints or already has the key. A resubmitted job's file may have changed format.
+    // hints (keys that guide the inspection) or already has the key, because a resubmitted job's
+    // file may have changed format.
     let has_parse_settings = draft.value("data.reading").is_some();
     if !inspection.parse_settings.is_empty() || has_hints(draft) || has_parse_settings {
         overrides.push(Override::found("data.reading", &inspection.parse_settings));

@@ -24,10 +24,10 @@ pub(crate) fn resumable_checkpoints(spec: &JobSpec, project: &Path) -> Option<v1
         description.job == spec.name && description.settings.can_resume_with(&settings)
     };
     let by_name = checkpoint::newest(folder, Some(&spec.name), is_compatible);
-    let is_named_after =
+    let is_named_after_project =
         project.file_name().and_then(|name| name.to_str()) == Some(spec.name.as_str());
     let found = by_name.or_else(|| {
-        if !is_named_after || !folder.starts_with(project) {
+        if !is_named_after_project || !folder.starts_with(project) {
             return None;
         }
         let identity = &spec.work.identity;

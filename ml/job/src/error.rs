@@ -1,4 +1,4 @@
-//! The error of job preparation.
+//! The error type for job preparation.
 
 use muster_cluster::{error_chain, job};
 use muster_data::DataError;

@@ -29,8 +29,8 @@ impl Kind {
         }
     }
 
-    /// Validates a draft and fills in its defaults. `digest` is the hex digest of the data file,
-    /// or empty if it is not known yet.
+    /// Validates a parsed job file and fills in its defaults. `digest` is the hex digest of the
+    /// data file, or empty if it is not known yet.
     pub(crate) fn resolve(
         self,
         draft: &JobDraft,
@@ -44,7 +44,8 @@ impl Kind {
     }
 }
 
-/// Returns the function with which a coordinator resolves submitted jobs of both kinds.
+/// Returns the function that a coordinator calls to validate a submitted job of either kind and
+/// fill in its defaults.
 #[must_use]
 pub fn resolver() -> ResolveJob {
     Arc::new(

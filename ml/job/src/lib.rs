@@ -19,8 +19,9 @@
 //!    caller can now choose the number of ranks.
 //! 3. [`PreparedJob`]: the data file was inspected and the model fits it.
 //!
-//! The crate also has the [`resolver`] that coordinators apply to submissions, the model [`costs`]
-//! for partition planning, and the discovery of existing checkpoints ([`checkpoint_settings`]).
+//! The crate also validates submitted jobs for coordinators ([`resolver`]), estimates a model's
+//! memory and time for planning model parallelism ([`costs`]), and reads the settings of existing
+//! checkpoints ([`checkpoint_settings`]).
 //!
 //! Nothing here prints or contacts a coordinator.
 

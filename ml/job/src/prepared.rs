@@ -36,7 +36,8 @@ impl PreparedJob {
         self.file.kind == Kind::Program
     }
 
-    /// Limits the job to this many processes, including spares, so that it does not wait for more.
+    /// Limits the job to this many processes, including spare ranks, so that it does not wait for
+    /// more.
     ///
     /// # Errors
     /// Returns an error if the job needs more ranks.

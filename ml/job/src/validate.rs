@@ -13,7 +13,8 @@ use muster_trainer::{Dataset, Trainer};
 
 use crate::error::Error;
 
-/// Loads the job's data, builds its model, and checks that they fit. Returns warnings.
+/// Loads the job's data, builds its model, and checks that they are compatible. Returns warnings. A
+/// `Recipe` holds the job's training settings as typed values.
 pub(crate) fn validate(spec: &JobSpec) -> Result<Vec<String>, Error> {
     let recipe = Recipe::from_spec(spec).map_err(Error::with_causes)?;
     let dataset = Dataset::load(&recipe.data).map_err(Error::with_causes)?;
@@ -50,22 +51,22 @@ fn check_stages(partition: Partition, model: &Model) -> Result<(), Error> {
     }
 }
 
-/// Returns the sizes of a job's model. If `is_timed` returns true for these sizes, also profiles
-/// each section with `num_threads` local threads.
+/// Returns the sizes of a job's model. If `should_profile` returns true for these sizes, also
+/// profiles each section with `num_threads` local threads.
 ///
 /// # Errors
 /// Returns an error if the data cannot be loaded or the model cannot be built.
 pub fn costs(
     spec: &JobSpec,
     num_threads: usize,
-    is_timed: impl FnOnce(&Model) -> bool,
+    should_profile: impl FnOnce(&Model) -> bool,
 ) -> Result<(Model, Option<Timings>), Error> {
     muster_trainer::use_threads(num_threads);
     let recipe = Recipe::from_spec(spec).map_err(Error::with_causes)?;
     let dataset = Dataset::load(&recipe.data).map_err(Error::with_causes)?;
     let mut trainer = unallocated_trainer(&recipe, dataset)?;
     let (model, start) = (trainer.sizes().map_err(Error::with_causes)?, Instant::now());
-    let profile = is_timed(&model).then(|| trainer.profile_sections(&|| start.elapsed()));
+    let profile = should_profile(&model).then(|| trainer.profile_sections(&|| start.elapsed()));
     let profile = profile.transpose().map_err(Error::with_causes)?;
     Ok((model, profile.map(|profile| profile.timings)))
 }

@@ -1,7 +1,7 @@
 //! Builds a job's learner on the device assigned to its rank. A learner is a model together with
 //! its loss and gradient computation.
 
-use muster_tensor::Device as Tensors;
+use muster_tensor::Device as TensorDevice;
 use muster_trainer::job::Table;
 use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::Recipe;
@@ -51,11 +51,11 @@ pub fn build_model(
 ///
 /// # Errors
 /// Returns an error if `device` is a GPU and this build has no CUDA support.
-pub fn tensors(device: Device) -> Result<Tensors, LearnerError> {
+pub fn tensors(device: Device) -> Result<TensorDevice, LearnerError> {
     match device {
         Device::Cpu => Ok(cpu_device()),
         #[cfg(feature = "cuda")]
-        Device::Cuda(index) => Ok(Tensors::cuda(index as usize)),
+        Device::Cuda(index) => Ok(TensorDevice::cuda(index as usize)),
         #[cfg(not(feature = "cuda"))]
         gpu @ Device::Cuda(_) => Err(LearnerError(format!(
             "cannot use {gpu}: muster was built without CUDA; rebuild it with `cargo build \
@@ -68,10 +68,10 @@ pub fn tensors(device: Device) -> Result<Tensors, LearnerError> {
 ///
 /// A test build can run CPU jobs on CubeCL's CPU runtime. This tests the GPU code path without a
 /// GPU, because the kernels and the vector transfers are the same.
-fn cpu_device() -> Tensors {
+fn cpu_device() -> TensorDevice {
     #[cfg(feature = "cube-cpu")]
     if std::env::var_os("MUSTER_TEST_CUBE").is_some() {
-        return Tensors::cube_cpu();
+        return TensorDevice::cube_cpu();
     }
-    Tensors::Host
+    TensorDevice::Host
 }

@@ -1,6 +1,6 @@
-//! The canary: a hash that fingerprints a machine's floating-point behaviour. It covers a small,
-//! fixed computation whose operations can give different results on different machines. Machines
-//! with the same build and kind of hardware produce the same hash. No model is involved.
+//! Computes the canary, a hash that fingerprints a machine's floating-point behaviour. It covers a
+//! small, fixed computation whose operations can give different results on different machines.
+//! Machines with the same build and kind of hardware produce the same hash. No model is involved.
 //!
 //! Matrix products vary with the size of the CPU's L1 cache, and `exp`, `log` and `tanh` vary with
 //! the C library. On a given machine, the hash does not depend on the number of threads.

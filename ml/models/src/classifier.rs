@@ -1,11 +1,10 @@
-//! The [`Learner`] for a [`Network`]. It validates batches, runs the forward and backward passes,
-//! and sums the metrics. Each model family defines its network in `families/`.
+//! Implements [`Learner`], the trainer's interface to a model, for a classifier [`Network`]. It
+//! validates batches, runs the forward and backward passes, and sums the metrics. Each model family
+//! defines its network in `families/`.
 //!
 //! A network is a sequence of sections (groups of layers). With pipeline parallelism, a rank runs
-//! only a range of them.
-//!
-//! A shard is one micro-batch of a training step. A learner is a model as the trainer sees it: it
-//! computes gradients and metrics.
+//! only a range of them. Each training pass processes one [`Shard`], a fixed slice of the global
+//! batch.
 
 use std::ops::Range;
 
@@ -234,12 +233,12 @@ impl SequentialModel for ClassifierLearner {
     }
 
     fn activations(&self, section: usize, num_samples: usize) -> Activations {
-        let recorded = num_samples * self.network.num_activations(section);
+        let num_values = num_samples * self.network.num_activations(section);
         Activations {
             kept: 0,
-            recorded,
-            passing: recorded,
-            evaluating: recorded,
+            recorded: num_values,
+            passing: num_values,
+            evaluating: num_values,
         }
     }
 

@@ -1,6 +1,4 @@
 //! The [`Family`] trait, which every model family implements, and the types in its signatures.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use std::fmt;
 
@@ -11,7 +9,8 @@ use muster_trainer::recipe::{Precision, Recompute};
 use muster_trainer::sequential::Parameters;
 use muster_trainer::{Entry, Learner};
 
-/// A model architecture: defines its options, computes the model size, and builds the learner.
+/// A model architecture: defines its options, computes the model size, and builds the [`Learner`],
+/// which computes the loss and gradients for the trainer.
 pub trait Family: fmt::Debug + Sync {
     /// Returns the name that selects this family in `model.family`.
     fn name(&self) -> &'static str;

@@ -1,8 +1,6 @@
 //! Fine-tuning: validates the `model.from` and `model.rename` keys, and selects the parameters to
-//! load from the saved model. The `frozen` module wraps a learner to load those parameters and to
-//! freeze layers.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
+//! load from the saved model. The `frozen` module wraps a [`Learner`] (the trainer's interface to a
+//! model) to load those parameters and to freeze layers.
 
 mod frozen;
 

@@ -52,7 +52,7 @@ pub(crate) fn lstm(layout: &Layout, entry: &Entry, seed: u64, values: &mut [f32]
     }
 }
 
-/// Returns the number of inputs per output of the layer that `entry` belongs to.
+/// Returns the number of inputs per output of the layer that owns the parameter `entry`.
 fn fan_in(layout: &Layout, entry: &Entry) -> usize {
     let layer = entry.name.rsplit_once('.').map_or("", |(layer, _)| layer);
     let weight = layout.entry(&format!("{layer}.weight")).unwrap_or(entry);

@@ -247,9 +247,10 @@ impl SampleShape {
 pub fn estimate_rank_memory(spec: &JobSpec) -> u64 {
     /// Fixed overhead of the executable, its threads and their allocations.
     const BASE_BYTES: u64 = 56 << 20;
-    /// The number of parameter-sized vectors. It counts the parameters, a shard's gradient (per
-    /// layer and flattened), and local and received partial sums. It also counts the copies for a
-    /// checkpoint and for standbys, which replicate the state before they join the job.
+    /// The number of parameter-sized vectors. It counts the parameters, the gradient of one slice
+    /// of the batch (per layer and flattened), and local and received partial sums. It also counts
+    /// the copies for a checkpoint and for standby ranks, which replicate the state before they
+    /// join the job.
     const NUM_VECTORS: u64 = 13;
     let Ok(recipe) = Recipe::from_spec(spec) else {
         return BASE_BYTES;

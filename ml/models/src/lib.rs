@@ -9,7 +9,8 @@
 //! 3. [`build()`]: builds a job's learner on a device.
 //! 4. `classifier`: the learner for a network. It validates batches, runs the forward and backward
 //!    passes, and computes metrics.
-//! 5. `network`: layers, their parameters, and the sections that make up a network.
+//! 5. `network`: layers, their parameters, and sections (groups of layers that are never split
+//!    across ranks).
 //! 6. `init`: parameter initialization. `dropout`: dropout masks.
 //! 7. [`canary()`]: a hash that fingerprints this machine's floating-point behaviour. [`smoke()`]:
 //!    checks that a device's results match the host's.
@@ -21,8 +22,6 @@
 //! layers. The job keys, their reference text and their validation are derived from the options.
 //!
 //! Initial values and dropout masks come only from Muster's own random number generator.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 mod build;
 mod canary;

@@ -1,5 +1,5 @@
-//! Smoke tests that compare a device with the host. Every operation that the families use runs
-//! forward and backward on seeded inputs. `muster doctor` runs these first on a GPU, to catch
+//! Smoke tests that compare a device with the host. Every operation that the built-in models use
+//! runs forward and backward on seeded inputs. `muster doctor` runs these first on a GPU, to catch
 //! kernels that fail to compile or give wrong results before training starts.
 
 mod families;

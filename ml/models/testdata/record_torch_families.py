@@ -131,9 +131,9 @@ def main(target):
     torch.set_num_threads(1)
     torch.manual_seed(11)
     tokens = torch.randint(VOCABULARY, (3 * CONTEXT + 1,))
-    inputs, following = tokens[:-1].view(3, CONTEXT), tokens[1:].view(3, CONTEXT)
-    tensors = {"gpt.tokens": inputs, "gpt.next": following}
-    record(tensors, "gpt", gpt_parameters(), lambda p: gpt(p, inputs), following.flatten())
+    inputs, targets = tokens[:-1].view(3, CONTEXT), tokens[1:].view(3, CONTEXT)
+    tensors = {"gpt.tokens": inputs, "gpt.next": targets}
+    record(tensors, "gpt", gpt_parameters(), lambda p: gpt(p, inputs), targets.flatten())
 
     samples, labels = torch.randn(4, 2, 16, 16), torch.tensor([0, 2, 1, 2])
     tensors |= {"resnet.samples": samples, "resnet.labels": labels}

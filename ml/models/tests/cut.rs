@@ -5,10 +5,6 @@
 //!
 //! Each stage has only its own part of the flat parameter buffer. Activations are copied between
 //! stages as they would be between machines.
-//!
-//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
-//! computed from one micro-batch. A learner is a model as the trainer sees it: it computes
-//! gradients and metrics.
 
 mod common;
 
@@ -47,6 +43,7 @@ fn simulate_transfer(rows: Tensor<2>) -> Tensor<2> {
 /// The gradient's bit patterns, the training metrics and the evaluation metrics.
 type Results = (Vec<u32>, Metrics, Metrics);
 
+/// Computes the reference results. `Learner::contribute` computes the gradient of a batch.
 fn run_unsplit(
     learner: &mut dyn Learner,
     flat_params: &[f32],
@@ -55,8 +52,8 @@ fn run_unsplit(
 ) -> Results {
     let flat_params = FlatParams::Host(flat_params.to_vec());
     let (out, metrics) = if learner.device().is_some() {
-        let contributed = learner.contribute_on_device(&flat_params, batch, rng);
-        let (out, metrics) = contributed.expect("a valid batch");
+        let result = learner.contribute_on_device(&flat_params, batch, rng);
+        let (out, metrics) = result.expect("a valid batch");
         (out.into_vec().expect("readable"), metrics)
     } else {
         let mut out = vec![0.0; flat_params.len()];
@@ -69,11 +66,11 @@ fn run_unsplit(
         );
         (out, metrics.expect("a valid batch"))
     };
-    let evaluated = learner
+    let eval_metrics = learner
         .evaluate(&flat_params, batch)
         .expect("a valid batch");
     let bits = out.into_iter().map(f32::to_bits).collect();
-    (bits, metrics, evaluated)
+    (bits, metrics, eval_metrics)
 }
 
 /// Checks that the gradients reported during the backward pass are final, are reported once, and
@@ -134,8 +131,8 @@ fn run_split(
         saved_states.push((stage, saved));
         rows = Some(simulate_transfer(next));
     }
-    let finished = model.finish(last.start, &parameters(last), shard, rows, &mut |_, _| {});
-    let (mut gradients, metrics) = finished.expect("a valid batch");
+    let result = model.finish(last.start, &parameters(last), shard, rows, &mut |_, _| {});
+    let (mut gradients, metrics) = result.expect("a valid batch");
     let mut contributions = Contributions::new(model.layout());
     for (stage, saved) in saved_states.into_iter().rev() {
         contributions.add(gradients.entries);
@@ -153,12 +150,12 @@ fn run_split(
 
     let mut rows = None;
     for stage in earlier_stages {
-        let inferred = model.infer(stage.clone(), &parameters(stage), batch, rows);
-        rows = Some(simulate_transfer(inferred.expect("a valid batch")));
+        let output = model.infer(stage.clone(), &parameters(stage), batch, rows);
+        rows = Some(simulate_transfer(output.expect("a valid batch")));
     }
-    let evaluated = model.measure(last.start, &parameters(last), batch, rows);
-    let evaluated = evaluated.expect("a valid batch");
-    (bits, metrics().expect("readable"), evaluated)
+    let eval_metrics = model.measure(last.start, &parameters(last), batch, rows);
+    let eval_metrics = eval_metrics.expect("a valid batch");
+    (bits, metrics().expect("readable"), eval_metrics)
 }
 
 /// Compares every split with the unsplit model on the host. `num_sections` is the expected section
@@ -187,12 +184,12 @@ fn assert_splits_match_on(
     let sections = model.sections();
     assert_eq!(sections.len(), num_sections, "{sections:?}");
 
-    let singles: Vec<_> = (0..num_sections)
+    let one_stage_per_section: Vec<_> = (0..num_sections)
         .map(|section| section..section + 1)
         .collect();
-    let pairs =
+    let two_stage_splits =
         (1..num_sections).map(|split_point| vec![0..split_point, split_point..num_sections]);
-    for stages in pairs.chain([singles]) {
+    for stages in two_stage_splits.chain([one_stage_per_section]) {
         let actual = run_split(model, &flat_params, batch, &rng, &stages);
         assert!(
             actual == expected,

@@ -1,14 +1,11 @@
 //! Determinism tests. Every operation that the networks use must give bitwise-identical results and
 //! gradients with 1, 2 and 4 threads, at several parameter offsets in the flat parameter buffer,
-//! and after unrelated work. Full shard gradients are checked too, and so is the canary (the hash
-//! that fingerprints a machine's floating-point behaviour).
+//! and after unrelated work. The gradients of whole models are checked too, on several shards
+//! (fixed slices of the global batch), and so is the canary (the hash that fingerprints a machine's
+//! floating-point behaviour).
 //!
 //! The thread count is fixed per process, so the test runs its own binary with different thread
 //! counts and compares the output of the child processes.
-//!
-//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
-//! computed from one micro-batch. A learner is a model as the trainer sees it: it computes
-//! gradients and metrics.
 
 mod common;
 
@@ -152,14 +149,14 @@ fn operation_hash(
         flat_params.extend(random_values(&format!("{name} {i}"), len));
     }
     flat_params.extend([0.5; 3]);
-    let arena_len = flat_params.len();
-    let arena_tensor = Tensor::new(flat_params, [arena_len], &Device::Host);
+    let buffer_len = flat_params.len();
+    let buffer = Tensor::new(flat_params, [buffer_len], &Device::Host);
     let tape = Tape::default();
     let mut start = offset;
     let parameters: Vec<Var<1>> = lengths
         .iter()
         .map(|&len| {
-            let view = arena_tensor.clone().slice_dim(0, start..start + len);
+            let view = buffer.clone().slice_dim(0, start..start + len);
             start += len;
             tape.parameter(view)
         })
@@ -168,25 +165,25 @@ fn operation_hash(
     let samples = tape.parameter(Tensor::new(samples, *shape, &Device::Host));
 
     let result = operation(samples.clone(), &parameters);
-    let mut bits = result.value().into_vec().expect("readable");
-    let grad_output = random_values("weights", bits.len());
+    let mut values = result.value().into_vec().expect("readable");
+    let grad_output = random_values("weights", values.len());
     let grad_output = Tensor::new(grad_output, result.dims(), &Device::Host);
     let mut gradients = result.backward(grad_output);
     let gradient = gradients
         .take(&samples)
         .expect("the samples have a gradient");
-    bits.extend(gradient.into_vec().expect("readable"));
+    values.extend(gradient.into_vec().expect("readable"));
     for parameter in parameters {
         let gradient = gradients
             .take(&parameter)
             .expect("every parameter has a gradient");
-        bits.extend(gradient.into_vec().expect("readable"));
+        values.extend(gradient.into_vec().expect("readable"));
     }
-    hash(&bits)
+    hash(&values)
 }
 
 /// Hashes a shard's gradient and loss.
-fn contribution_hash(
+fn gradient_hash(
     learner: &mut dyn Learner,
     samples: BatchGenerator,
     flat_params: &FlatParams,
@@ -248,7 +245,7 @@ fn report() -> String {
         for shard in 0..3 {
             lines.push(format!(
                 "{name} {shard}: {}",
-                contribution_hash(&mut *learner, samples, &flat_params, shard)
+                gradient_hash(&mut *learner, samples, &flat_params, shard)
             ));
         }
     }
@@ -261,7 +258,7 @@ fn run_unrelated_work() {
     let _ = noise.clone().matmul(noise).into_vec();
     let mut other = learner(&cnn(&[5], 9, 0.5), &[1, 8, 8], 10);
     let flat_params = FlatParams::Host(other.init(3));
-    contribution_hash(&mut *other, digit_batch, &flat_params, 77);
+    gradient_hash(&mut *other, digit_batch, &flat_params, 77);
 }
 
 fn child_report(threads: usize, other_work_first: bool) -> String {
@@ -279,7 +276,7 @@ fn child_report(threads: usize, other_work_first: bool) -> String {
             if other_work_first {
                 "after other work"
             } else {
-                "at once"
+                "immediately"
             },
         )
         .output()
@@ -326,7 +323,7 @@ fn results_do_not_depend_on_threads_or_earlier_work() {
 }
 
 #[test]
-fn results_do_not_depend_on_the_arena_offset() {
+fn results_do_not_depend_on_the_parameter_offset() {
     let mut seen = std::collections::BTreeSet::new();
     for operation in operations() {
         let hashes = OFFSETS.map(|offset| operation_hash(&operation, offset));
@@ -348,16 +345,16 @@ fn results_do_not_depend_on_the_arena_offset() {
 fn gradient_is_unchanged_after_other_shards_and_evaluations() {
     for (name, mut learner, samples) in learners() {
         let flat_params = FlatParams::Host(learner.init(7));
-        let first = contribution_hash(&mut *learner, samples, &flat_params, 0);
+        let first = gradient_hash(&mut *learner, samples, &flat_params, 0);
         assert_ne!(
             first,
-            contribution_hash(&mut *learner, samples, &flat_params, 1),
+            gradient_hash(&mut *learner, samples, &flat_params, 1),
             "{name}: shards differ"
         );
         let other = FlatParams::Host(learner.init(8));
         assert_ne!(
             first,
-            contribution_hash(&mut *learner, samples, &other, 0),
+            gradient_hash(&mut *learner, samples, &other, 0),
             "{name}: parameters differ"
         );
         learner
@@ -366,7 +363,7 @@ fn gradient_is_unchanged_after_other_shards_and_evaluations() {
         run_unrelated_work();
         assert_eq!(
             first,
-            contribution_hash(&mut *learner, samples, &flat_params, 0),
+            gradient_hash(&mut *learner, samples, &flat_params, 0),
             "{name}"
         );
         // A new learner gives the same result as one that has already been used.
@@ -376,7 +373,7 @@ fn gradient_is_unchanged_after_other_shards_and_evaluations() {
             .expect("a learner with this name");
         assert_eq!(
             first,
-            contribution_hash(&mut *fresh, samples, &flat_params, 0),
+            gradient_hash(&mut *fresh, samples, &flat_params, 0),
             "{name}"
         );
     }

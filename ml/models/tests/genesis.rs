@@ -1,5 +1,5 @@
-//! Trains the job in `examples/gpt2` on real text in one process, and checks the losses reported in
-//! docs/performance.md.
+//! Trains the job in `examples/gpt2` on real text (the Book of Genesis) in one process, and checks
+//! the losses reported in docs/performance.md.
 
 mod common;
 

@@ -1,8 +1,6 @@
-//! Tests for the GPT learner: parameter names, initialization, per-token metrics, causality, bf16
-//! accuracy, and errors instead of panics for invalid batches.
-//!
-//! A contribution is the gradient and metrics computed from one micro-batch. A learner is a model
-//! as the trainer sees it: it computes gradients and metrics.
+//! Tests for the GPT model, through the trainer's `Learner` interface: parameter names,
+//! initialization, per-token metrics, causality, bf16 accuracy, and errors instead of panics for
+//! invalid batches.
 
 mod common;
 
@@ -28,7 +26,7 @@ fn build_with(model: &Table, precision: Precision, recompute: Recompute) -> Box<
     build_model(model, &samples(&[12], VOCABULARY), &compute).expect("a valid model")
 }
 
-fn contribution(
+fn gradient_and_metrics(
     learner: &mut dyn Learner,
     flat_params: &FlatParams,
     batch: &Batch,
@@ -65,8 +63,8 @@ fn layout_matches_gpt2_names_and_parameter_count() {
     assert!(decays("wte.weight") && decays("h2.mlp.c_fc.weight"));
     assert!(!decays("h2.ln_1.weight") && !decays("h2.mlp.c_fc.bias"));
     // The published model has 124,439,808 parameters.
-    let published = learner(&gpt([12, 12, 768, 1024], 0.0), &[1024], 50_257);
-    assert_eq!(published.layout().len(), 124_439_808);
+    let gpt2_small = learner(&gpt([12, 12, 768, 1024], 0.0), &[1024], 50_257);
+    assert_eq!(gpt2_small.layout().len(), 124_439_808);
 }
 
 #[test]
@@ -98,16 +96,16 @@ fn initialization_matches_gpt2() {
 }
 
 #[test]
-fn metrics_are_sums_over_tokens_and_evaluation_agrees_with_contribution() {
+fn metrics_are_sums_over_tokens_and_evaluation_agrees_with_training() {
     let batch = windows("metrics", 3, 12, VOCABULARY);
     let mut learner = small_gpt(0.0);
     let flat_params = FlatParams::Host(learner.init(7));
-    let (_, training_metrics) = contribution(&mut *learner, &flat_params, &batch);
+    let (_, training_metrics) = gradient_and_metrics(&mut *learner, &flat_params, &batch);
     assert_eq!(training_metrics.num_samples, 36);
-    let evaluated = learner
+    let eval_metrics = learner
         .evaluate(&flat_params, &batch)
         .expect("a valid batch");
-    assert_eq!(training_metrics, evaluated);
+    assert_eq!(training_metrics, eval_metrics);
     // An untrained model gives every token about the same probability.
     assert!((training_metrics.means()["loss"] - f64::from(VOCABULARY).ln()).abs() < 0.1);
     let empty = windows("metrics", 0, 12, VOCABULARY);
@@ -125,9 +123,9 @@ fn tied_logits_predict_the_lowest_token() {
     let metrics = learner
         .evaluate(&flat_params, &batch)
         .expect("a valid batch");
-    let zeros = batch.labels.iter().filter(|&&label| label == 0).count();
-    assert!(zeros > 0, "the batch has token 0");
-    assert_eq!(metrics.sums["accuracy"], zeros as f64);
+    let num_zeros = batch.labels.iter().filter(|&&label| label == 0).count();
+    assert!(num_zeros > 0, "the batch has token 0");
+    assert_eq!(metrics.sums["accuracy"], num_zeros as f64);
     // The tolerance covers f32 rounding in 48 losses of about 3.4 each.
     assert!((metrics.sums["loss"] - 48.0 * f64::from(VOCABULARY).ln()).abs() < 48.0 * 5e-7);
 }
@@ -188,18 +186,18 @@ fn attention_is_causal() {
 }
 
 #[test]
-fn dropout_is_deterministic_per_shard_and_off_in_evaluation() {
+fn dropout_is_deterministic_and_off_in_evaluation() {
     let batch = windows("dropout", 3, 12, VOCABULARY);
     let (mut with_dropout, mut without_dropout) = (small_gpt(0.3), small_gpt(0.0));
     let flat_params = FlatParams::Host(with_dropout.init(7));
-    let (dropped, _) = contribution(&mut *with_dropout, &flat_params, &batch);
+    let (gradient, _) = gradient_and_metrics(&mut *with_dropout, &flat_params, &batch);
     assert_eq!(
-        hash(&dropped),
-        hash(&contribution(&mut *with_dropout, &flat_params, &batch).0)
+        hash(&gradient),
+        hash(&gradient_and_metrics(&mut *with_dropout, &flat_params, &batch).0)
     );
     assert_ne!(
-        hash(&dropped),
-        hash(&contribution(&mut *without_dropout, &flat_params, &batch).0)
+        hash(&gradient),
+        hash(&gradient_and_metrics(&mut *without_dropout, &flat_params, &batch).0)
     );
     assert_eq!(
         with_dropout.evaluate(&flat_params, &batch),
@@ -222,19 +220,20 @@ fn half_batches_add_up_to_the_full_batch() {
         inputs: Inputs::Tokens(tokens[range.clone()].to_vec()),
         labels: full.labels[range].to_vec(),
     };
-    let (gradient, metrics) = contribution(&mut *learner, &flat_params, &full);
-    let (first, mut sums) = contribution(&mut *learner, &flat_params, &half(0..1280));
-    let (second, second_metrics) = contribution(&mut *learner, &flat_params, &half(1280..2560));
+    let (gradient, metrics) = gradient_and_metrics(&mut *learner, &flat_params, &full);
+    let (first, mut sums) = gradient_and_metrics(&mut *learner, &flat_params, &half(0..1280));
+    let (second, second_metrics) =
+        gradient_and_metrics(&mut *learner, &flat_params, &half(1280..2560));
     sums.add(&second_metrics);
     assert_eq!(metrics.num_samples, sums.num_samples);
     assert_eq!(metrics.sums["accuracy"], sums.sums["accuracy"]);
     // The matmul may block the rows differently, which changes the last few bits of an f32.
     assert!((metrics.sums["loss"] / sums.sums["loss"] - 1.0).abs() < 1e-6);
-    let evaluated = learner
+    let eval_metrics = learner
         .evaluate(&flat_params, &full)
         .expect("a valid batch");
-    assert_eq!(evaluated.num_samples, 2560);
-    assert!((evaluated.sums["loss"] / sums.sums["loss"] - 1.0).abs() < 1e-6);
+    assert_eq!(eval_metrics.num_samples, 2560);
+    assert!((eval_metrics.sums["loss"] / sums.sums["loss"] - 1.0).abs() < 1e-6);
     let largest = gradient
         .iter()
         .fold(0.0_f32, |max, value| max.max(value.abs()));
@@ -253,11 +252,11 @@ fn half_batches_add_up_to_the_full_batch() {
 fn bf16_is_close_to_f32_but_not_identical() {
     let batch = windows("bf16", 4, 12, VOCABULARY);
     let model = gpt([2, 2, 16, 12], 0.1);
-    let [mut f32s, mut bf16s] = [Precision::F32, Precision::Bf16]
+    let [mut f32_learner, mut bf16_learner] = [Precision::F32, Precision::Bf16]
         .map(|precision| build_with(&model, precision, Recompute::None));
-    let flat_params = FlatParams::Host(f32s.init(7));
-    let (exact, exact_metrics) = contribution(&mut *f32s, &flat_params, &batch);
-    let (approx, approx_metrics) = contribution(&mut *bf16s, &flat_params, &batch);
+    let flat_params = FlatParams::Host(f32_learner.init(7));
+    let (exact, exact_metrics) = gradient_and_metrics(&mut *f32_learner, &flat_params, &batch);
+    let (approx, approx_metrics) = gradient_and_metrics(&mut *bf16_learner, &flat_params, &batch);
     assert_ne!(hash(&exact), hash(&approx));
     let (exact_loss, approx_loss) = (
         exact_metrics.means()["loss"],
@@ -295,7 +294,7 @@ fn activation_checkpointing_gives_identical_results() {
                 [Recompute::None, Recompute::Blocks].map(|recompute| {
                     let mut learner = build_with(&model, precision, recompute);
                     let flat_params = FlatParams::Host(learner.init(7));
-                    contribution(&mut *learner, &flat_params, &batch)
+                    gradient_and_metrics(&mut *learner, &flat_params, &batch)
                 });
             let description = format!("{precision:?}, dropout {dropout}");
             assert_eq!(hash(&recomputed), hash(&baseline), "{description}");

@@ -1,7 +1,5 @@
-//! Checks the gradient of every layer that the families use against central finite differences of
-//! the f64 reference implementations.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
+//! Checks the gradient of every layer that the built-in models use against central finite
+//! differences of the f64 reference implementations.
 
 mod common;
 

@@ -1,9 +1,6 @@
-//! Tests for the classifier learner: parameter names, initialization, deterministic dropout,
-//! metrics, and errors instead of panics for invalid batches.
-//!
-//! A shard is one micro-batch of a training step. A contribution is the gradient and metrics
-//! computed from one micro-batch. A learner is a model as the trainer sees it: it computes
-//! gradients and metrics.
+//! Tests for the classifier models, through the trainer's `Learner` interface: parameter names,
+//! initialization, deterministic dropout, metrics, and errors instead of panics for invalid
+//! batches.
 
 mod common;
 
@@ -12,7 +9,8 @@ use muster_tensor::{Device, Tensor};
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Batch, FlatParams, Group, Inputs, Learner};
 
-fn contribution(
+/// Returns the gradient for one shard, a fixed slice of the global batch.
+fn gradient(
     learner: &mut dyn Learner,
     flat_params: &FlatParams,
     batch: &Batch,
@@ -103,20 +101,10 @@ fn dropout_depends_on_seed_step_and_shard_and_is_off_in_evaluation() {
     let (mut with_dropout, mut without_dropout) = (digits_cnn(0.5), digits_cnn(0.0));
     let flat_params = FlatParams::Host(with_dropout.init(7));
     let rng = ShardRng::new(1, 2, 3);
-    let dropped = hash(&contribution(
-        &mut *with_dropout,
-        &flat_params,
-        &batch,
-        &rng,
-    ));
+    let gradient_hash = hash(&gradient(&mut *with_dropout, &flat_params, &batch, &rng));
     assert_eq!(
-        dropped,
-        hash(&contribution(
-            &mut *with_dropout,
-            &flat_params,
-            &batch,
-            &rng
-        ))
+        gradient_hash,
+        hash(&gradient(&mut *with_dropout, &flat_params, &batch, &rng))
     );
     for other in [
         ShardRng::new(9, 2, 3),
@@ -124,23 +112,13 @@ fn dropout_depends_on_seed_step_and_shard_and_is_off_in_evaluation() {
         ShardRng::new(1, 2, 9),
     ] {
         assert_ne!(
-            dropped,
-            hash(&contribution(
-                &mut *with_dropout,
-                &flat_params,
-                &batch,
-                &other
-            ))
+            gradient_hash,
+            hash(&gradient(&mut *with_dropout, &flat_params, &batch, &other))
         );
     }
     assert_ne!(
-        dropped,
-        hash(&contribution(
-            &mut *without_dropout,
-            &flat_params,
-            &batch,
-            &rng
-        ))
+        gradient_hash,
+        hash(&gradient(&mut *without_dropout, &flat_params, &batch, &rng))
     );
     assert_eq!(
         with_dropout
@@ -153,7 +131,7 @@ fn dropout_depends_on_seed_step_and_shard_and_is_off_in_evaluation() {
 }
 
 #[test]
-fn device_and_host_arenas_give_identical_results() {
+fn device_and_host_parameters_give_identical_results() {
     let batch = batch("arena", 8, &[1, 8, 8], 10);
     let mut learner = digits_cnn(0.5);
     let values = learner.init(7);
@@ -162,8 +140,8 @@ fn device_and_host_arenas_give_identical_results() {
     let on_host = FlatParams::Host(values);
     let rng = ShardRng::new(1, 2, 3);
     assert_eq!(
-        hash(&contribution(&mut *learner, &on_device, &batch, &rng)),
-        hash(&contribution(&mut *learner, &on_host, &batch, &rng))
+        hash(&gradient(&mut *learner, &on_device, &batch, &rng)),
+        hash(&gradient(&mut *learner, &on_host, &batch, &rng))
     );
     assert_eq!(
         learner.evaluate(&on_device, &batch),

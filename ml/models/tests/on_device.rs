@@ -2,8 +2,6 @@
 //! results on the device must be bitwise identical for any number of ranks. The device is CubeCL's
 //! CPU runtime, which runs the same kernels as a GPU. `muster doctor` checks the kernels on a real
 //! GPU.
-//!
-//! A shard is one micro-batch of a training step.
 
 #![cfg(feature = "cube-cpu")]
 
@@ -34,8 +32,9 @@ fn trainer(recipe: &Recipe, device: &Device) -> Trainer {
         .expect("the model and data match the job")
 }
 
-/// Runs `num_steps` steps and returns their losses. Gradients are summed in the order that
-/// `num_ranks` ranks would use, and stay on the trainer's device.
+/// Runs `num_steps` steps and returns their losses. The gradients of the shards (fixed slices of
+/// the global batch) are summed in the order that `num_ranks` ranks would use, and stay on the
+/// trainer's device.
 fn losses(trainer: &mut Trainer, num_shards: u32, num_ranks: u32, num_steps: u64) -> Vec<f64> {
     let mut losses = Vec::new();
     for _ in 0..num_steps {
@@ -103,8 +102,8 @@ fn device_results_are_identical_for_any_number_of_ranks() {
         .map(|num_ranks| {
             let mut trainer = trainer(&spec, &Device::cube_cpu());
             losses(&mut trainer, num_shards, num_ranks, 3);
-            let flat_params = trainer.arena_hash().expect("readable");
-            (flat_params, trainer.optimizer_hash().expect("readable"))
+            let parameter_hash = trainer.arena_hash().expect("readable");
+            (parameter_hash, trainer.optimizer_hash().expect("readable"))
         })
         .collect();
     assert!(
@@ -127,9 +126,9 @@ fn state_round_trips_between_device_and_host() {
         .load_state(sender.progress(), std::slice::from_ref(&values))
         .expect("a complete state");
     let hashes = |trainer: &Trainer| {
-        let flat_params = trainer.arena_hash().expect("readable");
+        let parameter_hash = trainer.arena_hash().expect("readable");
         (
-            flat_params,
+            parameter_hash,
             trainer.optimizer_hash().expect("readable"),
             trainer.step(),
         )

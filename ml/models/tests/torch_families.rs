@@ -1,7 +1,5 @@
 //! Compares one training step each of `gpt` and `resnet` with steps recorded from PyTorch.
 //! `testdata/record_torch_families.py` records them and documents the file's contents.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 mod common;
 
@@ -31,8 +29,8 @@ fn recorded_params(prefix: &str, layout: &Layout) -> Vec<f32> {
     flat_params
 }
 
-/// Asserts that the learner's loss and accuracy match the recording, and that its gradient is
-/// within `tolerance`.
+/// Asserts that the model's loss and accuracy match the recording, and that its gradient is within
+/// `tolerance`.
 fn assert_step_matches(learner: &mut dyn Learner, batch: &Batch, name: &str, tolerance: f32) {
     let layout = learner.layout();
     let flat_params = FlatParams::Host(recorded_params(&format!("{name}.init"), &layout));

@@ -1,7 +1,5 @@
 //! Compares training steps with steps recorded from PyTorch. `testdata/record_torch_step.py`
 //! records them and documents the file's contents.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 mod common;
 

@@ -32,7 +32,7 @@ impl Score {
 /// The metric that selects the best evaluation, and the early stopping patience.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Selection {
-    is_by_accuracy: bool,
+    uses_accuracy: bool,
     patience: Option<u64>,
 }
 
@@ -40,21 +40,21 @@ impl Selection {
     /// Returns `None` if the job keeps only its latest parameters.
     pub(crate) fn from_table(table: &Table) -> Result<Option<Self>, TableError> {
         let patience = table.optional("train.patience")?;
-        let is_by_accuracy = match table.get("train.best") {
+        let uses_accuracy = match table.get("train.best") {
             None if patience.is_none() => return Ok(None),
             None | Some("loss") => false,
             Some("accuracy") => true,
             Some(_) => return Err(table.unknown("train.best", "a metric supported by this build")),
         };
         Ok(Some(Self {
-            is_by_accuracy,
+            uses_accuracy,
             patience,
         }))
     }
 
     /// Returns the better score. Ties in accuracy go to the lower loss, then to the earlier step.
     pub(crate) fn better(self, earlier: Option<Score>, later: Option<Score>) -> Option<Score> {
-        let sort_key = |score: Score| (self.is_by_accuracy.then_some(score.accuracy), -score.loss);
+        let sort_key = |score: Score| (self.uses_accuracy.then_some(score.accuracy), -score.loss);
         if later.map(sort_key) > earlier.map(sort_key) {
             later
         } else {
@@ -62,13 +62,13 @@ impl Selection {
         }
     }
 
-    /// Returns the reason to stop early, if `num_evaluations` without improvement exhaust the
-    /// patience.
+    /// Returns the reason to stop early, if the number of evaluations without improvement has
+    /// reached the patience.
     pub(crate) fn reason_to_stop(self, num_evaluations: u64) -> Option<String> {
         let patience = self
             .patience
             .filter(|patience| num_evaluations >= *patience)?;
-        let metric = if self.is_by_accuracy {
+        let metric = if self.uses_accuracy {
             "accuracy"
         } else {
             "loss"
@@ -108,9 +108,9 @@ mod tests {
             (score(2, 0.5, 0.8), 1, 1),
             (score(2, f64::NAN, 0.9), 1, 1),
         ] {
-            let best = |is_by_accuracy| {
+            let best = |uses_accuracy| {
                 Selection {
-                    is_by_accuracy,
+                    uses_accuracy,
                     patience: None,
                 }
                 .better(score(1, 0.5, 0.8), later)

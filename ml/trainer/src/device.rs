@@ -56,7 +56,8 @@ impl Groups {
     }
 
     /// Returns the groups of the elements in `range`. The range must start at a multiple of 16,
-    /// because each word packs 16 groups. Optimizer state segments are always aligned this way.
+    /// because each word packs 16 groups. The slices of a sharded optimizer state are always
+    /// aligned this way.
     pub(crate) fn slice(&self, range: &Range<usize>) -> Self {
         let words = range.start / 16..range.end.div_ceil(16);
         if words == (0..self.0.shape().num_elements()) {

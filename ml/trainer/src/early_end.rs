@@ -1,7 +1,7 @@
 //! The ways in which a user's program can end training before its last step.
 
-/// The way in which a program ended training. If ranks differ, the greatest variant applies to all
-/// of them.
+/// The reason why a program ended training. If ranks report different reasons, the variant with the
+/// highest value applies to all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EarlyEnd {
     /// The program requested a stop, and still runs the final evaluation.
@@ -10,14 +10,16 @@ pub enum EarlyEnd {
     Left = 2,
 }
 
-/// One rank's view of a stop at a step boundary. Ranks compare theirs before the stop takes effect.
+/// One rank's vote on stopping at a step boundary. The ranks compare their votes before the job
+/// stops.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StopVote {
-    /// Whether this rank's own program requests a stop, now or for later.
+    /// Whether this rank's program has requested a stop, including one that is still pending.
     pub is_stopping: bool,
-    /// Whether the program has evaluated since its update, which may have changed its state.
+    /// Whether the program has run an evaluation since its last update. An evaluation may change
+    /// the program's state.
     pub is_evaluated: bool,
-    /// A checksum of the state, without weights and optimizer tensors.
+    /// A checksum of the program's state, excluding weights and optimizer tensors.
     pub checksum: u32,
 }
 

@@ -1,7 +1,5 @@
 //! The trait that a model implements to be trained by Muster. Its parameters are passed in as one
 //! flat buffer.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +9,8 @@ use muster_tensor::{Device, HostCopyError, Tensor};
 use crate::flat_params::{FlatParams, Layout};
 use crate::sequential::SequentialModel;
 
-/// A trainable model, computed one logical shard (micro-batch) at a time. This is a rank's only
-/// interface to the model.
+/// A trainable model, computed one logical shard (a fixed slice of the global batch) at a time.
+/// This is a rank's only interface to the model.
 ///
 /// A learner keeps no state between calls. Given the same parameters, samples and random numbers,
 /// its results must be bitwise identical.

@@ -6,13 +6,15 @@
 //! 2. [`flat_params`]: all parameters of a model as one flat [`vector`], and the layout that names
 //!    its tensors.
 //! 3. [`trainer`]: a job's training state and the training step. For a partitioned model,
-//!    [`shard_pass`] runs a shard (micro-batch) through some of the layers. [`sums`] holds a rank's
-//!    part of the gradient sum, and [`arena_hash`] computes the hash of all parameters.
+//!    [`shard_pass`] runs one shard (a fixed slice of the global batch) through some of the layers.
+//!    [`sums`] holds a rank's part of the gradient sum, and [`arena_hash`] computes the hash of all
+//!    parameters.
 //! 4. [`data`]: the samples, in the order defined by [`permutation`].
 //! 5. [`optimizers`], [`optimizer`], [`clip`] and [`schedule`]: optimizers, gradient clipping and
 //!    learning rate schedules. [`recipe`]: the job settings that configure them.
 //! 6. [`rng`]: counter-based random numbers that depend only on where they are used.
-//! 7. [`segments`]: how optimizer state is split so that it can be sharded across ranks.
+//! 7. [`segments`]: the split of the training state into 32 fixed slices, which can be distributed
+//!    across ranks.
 //! 8. [`metadata`]: the values sent with each shard's gradient. [`trace`]: a hash of the samples
 //!    read. [`finite`]: NaN and infinity detection.
 //! 9. `device` (feature `cube`): the same operations on device memory.
@@ -27,9 +29,6 @@
 //! - Results do not depend on the number of ranks, on threads or on timing.
 //! - A gradient with NaN or infinite values never changes the parameters or the optimizer state.
 //!   Every rank learns from the metadata which shard produced it (`finite`).
-//!
-//! A segment is one of 32 fixed slices of the training state. A learner is a model as the trainer
-//! sees it: it computes gradients and metrics. `arena_hash` is the hash of all parameters.
 
 pub mod arena_hash;
 pub mod best;

@@ -1,6 +1,6 @@
-//! The metadata that ranks exchange with the gradient of each shard (micro-batch): the shard id,
-//! the metrics and a digest of the samples read. It comes from other ranks, so decoding treats it
-//! as untrusted.
+//! The metadata that ranks exchange with the gradient of each shard (a fixed slice of the global
+//! batch): the shard id, the metrics and a digest of the samples read. It comes from other ranks,
+//! so decoding treats it as untrusted.
 //!
 //! Other crates transport it. The wire format is:
 //!
@@ -162,7 +162,7 @@ impl Metrics {
     ///
     /// # Panics
     /// Panics if a name is longer than 255 bytes or there are more than 1024 metrics. Names are
-    /// constants in a learner, so either is a programming error.
+    /// constants in a model's code, so either is a programming error.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let count = u32::try_from(self.sums.len()).unwrap_or(u32::MAX);
         assert!(

@@ -40,7 +40,8 @@ pub struct TrainSpec {
     pub seed: u64,
     /// The number of samples per step.
     pub global_batch_size: u32,
-    /// The number of micro-batches per step. Must divide `global_batch_size`.
+    /// The number of logical shards, the equal slices that the global batch is split into. Must
+    /// divide `global_batch_size`.
     pub logical_shards: u32,
     /// The length of the job, in steps or epochs.
     pub stop: StopSpec,
@@ -75,7 +76,7 @@ pub enum Precision {
 /// The order in which a step's gradients are summed across ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reduction {
-    /// Along a fixed binary tree over the micro-batches. Results are bitwise identical for any
+    /// Along a fixed binary tree over the logical shards. Results are bitwise identical for any
     /// number of ranks.
     Canonical,
     /// NCCL's all-reduce on GPUs, which transfers fewer bytes. Results depend on the number of
@@ -138,9 +139,9 @@ const TRAIN_KEYS: [Key; 14] = [
     Key::integer("logical_shards", 1, MAX_SHARDS as u64, "4")
         .default_to_example()
         .about(
-            "Micro-batches per step, distributed over the ranks (gradient accumulation if a \
-             rank has several). Must divide global_batch_size, affects the results, and limits \
-             workers.max.",
+            "Number of equal slices of the global batch, distributed over the ranks (gradient \
+             accumulation if a rank has several). Must divide global_batch_size, affects the \
+             results, and limits workers.max.",
         ),
     Key::integer("epochs", 1, MAX_EPOCHS, "30")
         .optional()
@@ -246,7 +247,7 @@ impl Recipe {
         Err(TableError::new("its identity", found, expected))
     }
 
-    /// Parses a table and computes its identity.
+    /// Parses a table and computes the digest of its settings ([`Self::identity`]).
     ///
     /// # Errors
     /// Returns an error if the table's keys differ from those of this build.
@@ -281,8 +282,8 @@ impl Recipe {
         if let Some(end) = &end {
             keys.insert("schedule.decay_steps", end);
         }
-        // The real device is not part of the identity; hardware is compared separately. This
-        // constant key is part of existing identities, and removing it would invalidate their
+        // The job's actual device is not hashed, because hardware is compared separately. Existing
+        // jobs have this constant in their digest, so removing it would invalidate their
         // checkpoints.
         keys.insert("workers.device", "cpu");
         identity(&keys)

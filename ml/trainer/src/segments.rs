@@ -60,7 +60,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn segments_tile_the_arena_in_order(num_elements in 0usize..300_000) {
+        fn segments_tile_the_buffer_in_order(num_elements in 0usize..300_000) {
             let segment_layout = SegmentLayout::new(num_elements);
             let mut next = 0;
             for segment in all() {

@@ -6,12 +6,11 @@
 //!   samples -> [section 0] -> activations -> [section 1] -> ... -> [last section] -> loss
 //! ```
 //! An unpartitioned model is the range of all its sections, so both cases use the same code, and
-//! every [`SequentialModel`] is automatically a [`Learner`].
+//! every [`SequentialModel`] is automatically a [`Learner`], the trainer's interface to a model.
 //!
-//! An *entry* is one named tensor of the model. A *contribution* is the gradient that one
-//! micro-batch produces for an entry, or the new value if the entry is a buffer.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
+//! An *entry* is one named tensor of the model. A *contribution* is the gradient that one shard (a
+//! fixed slice of the global batch) produces for an entry, or the new value if the entry is a
+//! buffer.
 
 use std::fmt;
 use std::ops::Range;
@@ -114,7 +113,8 @@ pub type GradientHook<'a> = &'a mut dyn FnMut(usize, &Tensor<1>);
 /// index.
 pub type PartHook<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
-/// Overwrites an entry's initial values with the saved ones, if there are any.
+/// A function that overwrites an entry's initial values with those of a pretrained model, if that
+/// model has the entry.
 pub type SavedValues = Box<dyn Fn(&Entry, &mut [f32])>;
 
 /// An indivisible part of a model.
@@ -166,7 +166,7 @@ pub trait ForwardState {
 pub struct Gradients {
     /// The gradient of the input activations; `None` for the first section.
     pub input: Option<Tensor<2>>,
-    /// The run's contributions, by layout entry index. Entries that are not listed receive none.
+    /// The range's contributions, by layout entry index. Entries that are not listed receive none.
     pub entries: Vec<(usize, Contribution)>,
 }
 

@@ -1,15 +1,13 @@
-//! The forward and backward passes of one shard (micro-batch) on one rank of a partitioned model.
+//! The forward and backward passes of one shard (a fixed slice of the global batch) on one rank of
+//! a partitioned model.
 //!
 //! The rank computes ranges of consecutive sections, which are indivisible groups of layers. The
 //! caller supplies the parameters for each pass. Activations are either kept for the next range or
 //! sent to another rank as plain values.
 //!
 //! ```text
-//!   [receive] forward(run) ... [send | receive] ... backward [send] take(entry) ... metadata
+//!   [receive] forward(range) ... [send | receive] ... backward [send] take(entry) ... metadata
 //! ```
-//!
-//! A contribution is the gradient and metrics computed from one micro-batch. A learner is a model
-//! as the trainer sees it: it computes gradients and metrics.
 
 mod tied;
 
@@ -92,6 +90,7 @@ pub struct ShardPass<'a> {
     pub boundary: BoundaryValues,
     /// The saved state of the ranges that still need their backward pass.
     saved_states: Vec<Box<dyn ForwardState + 'a>>,
+    /// The gradients computed so far, by tensor.
     contributions: Contributions,
     metrics: Metrics,
     not_finite: Option<NotFinite>,
@@ -201,12 +200,12 @@ impl<'a> ShardPass<'a> {
 /// different sample digests are not merged, which causes the step to be rejected.
 pub fn merge_metadata(metadata: &mut Vec<ShardMetadata>) {
     metadata.dedup_by(|later, first| {
-        let is_same = (later.shard, later.digest) == (first.shard, first.digest);
-        if is_same {
+        let is_same_shard = (later.shard, later.digest) == (first.shard, first.digest);
+        if is_same_shard {
             first.metrics.add(&later.metrics);
             first.not_finite = NotFinite::first([first.not_finite, later.not_finite]);
         }
-        is_same
+        is_same_shard
     });
 }
 

@@ -4,8 +4,8 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// Values in host memory, whose owner is dropped with the last clone. The owner is a vector, or a
-/// borrow of memory that stays unchanged until then.
+/// A reference-counted slice of host memory. It is backed either by a vector or by borrowed memory,
+/// which must stay unchanged until the last clone is dropped.
 #[derive(Clone)]
 pub struct SharedValues(Arc<dyn AsRef<[f32]> + Send + Sync>);
 

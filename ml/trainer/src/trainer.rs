@@ -6,12 +6,11 @@
 //!         reads params, samples                       updates params, optimizer, step, trace
 //! ```
 //!
-//! A *contribution* is the gradient of one shard (micro-batch). It comes with metadata: the shard's
-//! metrics and a digest of its samples. A contribution depends only on the state, the step and the
-//! shard id, so this module is independent of the number of ranks. See [`crate::checkpoint`] for
-//! checkpoint files.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
+//! A *contribution* is the gradient of one shard, a fixed slice of the global batch. It comes with
+//! metadata: the shard's metrics and a digest of its samples. A contribution depends only on the
+//! state, the step and the shard id, so this module is independent of the number of ranks. The
+//! model itself is a [`Learner`], and the *trace* is a running hash of the samples read. See
+//! [`crate::checkpoint`] for checkpoint files.
 
 mod contribution;
 mod costs;
@@ -78,7 +77,7 @@ pub struct Trainer {
     identity: String,
     read_time: Duration,
     evaluations: Evaluations,
-    /// The model card written to checkpoints.
+    /// The description of the model's architecture and inputs, which is written to checkpoints.
     card: Option<ModelCard>,
 }
 
@@ -301,11 +300,11 @@ impl Trainer {
     ) -> Result<StepReport, Error> {
         self.check_metadata(metadata)?;
         let skipped = self.diagnose(stats.not_finite, metadata);
-        if let (Some(fault), NotFinitePolicy::Stop) = (&skipped, self.not_finite) {
+        if let (Some(cause), NotFinitePolicy::Stop) = (&skipped, self.not_finite) {
             return Err(Error::NotFinite {
                 step: self.step,
-                fault: fault.clone(),
-                extreme_input: self.find_extreme_input(fault),
+                fault: cause.clone(),
+                extreme_input: self.find_extreme_input(cause),
             });
         }
         self.save_best_parameters()?;

@@ -1,15 +1,17 @@
 //! The `csv` format: a text table with one sample per row, consisting of features and a class.
 //!
-//! `inspect` detects the table's dialect and column types, and records them in the parse
-//! `settings`. `write` converts rows to samples using only those settings. Both split rows with
-//! `records`, and parse fields with `cell`, `decimals` and `names`. A model stores its
-//! `preprocessing`, which `new_rows` applies to other tables for inference.
+//! `inspect` detects the table's dialect and column types, and records them as parse settings
+//! (`settings`). `write` converts rows to samples using only those settings. Both split rows with
+//! `records`, and parse fields with `cell`, `decimals` and `names`. A trained model stores its
+//! `preprocessing`, which `inference_rows` applies to other tables.
+//!
+//! A *hint* is an optional job key that guides the inspection, such as `data.label`.
 
 mod cell;
 mod decimals;
+mod inference_rows;
 mod inspect;
 mod names;
-mod new_rows;
 mod options;
 mod preprocessing;
 mod records;
@@ -22,7 +24,7 @@ use muster_cluster::job::{JobDraft, Key, Kind};
 use self::options::Options;
 use super::{DataHints, Format, KeyError, hint};
 
-pub use self::new_rows::{InferenceRows, Row};
+pub use self::inference_rows::{InferenceRows, Row};
 pub use self::options::{Label, MissingValues, ParserVersion};
 pub use self::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, Preprocessing};
 pub use self::write::count_dropped_rows;

@@ -131,7 +131,7 @@ fn write(
     })
 }
 
-/// Copies a file's bytes, skipping a byte-order mark if `may_have_mark`. Returns the byte count.
+/// Copies a file's bytes, skipping a byte-order mark if `may_have_bom`. Returns the byte count.
 fn write_bytes(
     path: &Path,
     may_have_bom: bool,

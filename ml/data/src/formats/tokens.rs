@@ -2,6 +2,8 @@
 //!
 //! `inspect` detects the integer type of the ids, `write` converts them to samples, and `header`
 //! parses the supported headers. `settings` defines the integer types and parse settings.
+//!
+//! The only *hint* (an optional job key that guides the inspection) is `data.token_type`.
 
 mod header;
 mod inspect;

@@ -1,6 +1,6 @@
 //! Tests that permutations are bijective for any length and key, and that epochs use every sample.
 //!
-//! A shard is one micro-batch of a training step.
+//! Each step's global batch is split into equal slices, called shards.
 
 use std::collections::BTreeSet;
 

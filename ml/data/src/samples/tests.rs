@@ -97,7 +97,7 @@ fn gzip_is_detected_regardless_of_file_name() {
 }
 
 #[test]
-fn spaces_blank_lines_and_a_missing_last_newline_are_fine() {
+fn spaces_blank_lines_and_a_missing_last_newline_are_accepted() {
     let fixture = fixture("rows.csv", b"1, 2 ,0\r\n\r\n-3,4e0,1\n,,\n 5,6,2.0");
     let expected = vec![
         (vec![0.25, 0.5], 0),
@@ -260,12 +260,12 @@ fn corrupt_and_missing_files_are_reported_by_name() {
 fn changed_file_is_rejected_unless_its_samples_are_cached() {
     let fixture = fixture("rows.csv", rows(12).as_bytes());
     fs::write(&fixture.spec.source, rows(13)).expect("writable");
-    let error_text = fixture.open().expect_err("a changed file");
+    let error = fixture.open().expect_err("a changed file");
     let DataError::WrongDigest {
         expected, found, ..
-    } = error_text
+    } = error
     else {
-        panic!("{error_text}")
+        panic!("{error}")
     };
     assert_eq!(expected, fixture.spec.digest);
     assert_eq!(found, digest_file(&fixture.spec.source).expect("readable"));
@@ -305,10 +305,10 @@ fn empty_file_has_no_samples() {
 fn validation_split_is_unbiased_for_periodic_rows() {
     let folder = tempfile::tempdir().expect("a folder");
     let split = Split::open(&Cache::new(folder.path()), 10_000, 0.2).expect("a cache");
-    let (train, heldout) = split.parts();
-    assert_eq!((heldout.len(), train.len()), (2000, 8000));
+    let (train, validation) = split.parts();
+    assert_eq!((validation.len(), train.len()), (2000, 8000));
     for class in 0..10 {
-        let count = heldout.iter().filter(|&row| row % 10 == class).count() as f64;
+        let count = validation.iter().filter(|&row| row % 10 == class).count() as f64;
         // Five standard deviations of a hypergeometric draw: sqrt(1000 * 0.2 * 0.8 * 0.9).
         assert!(
             (count - 200.0).abs() < 5.0 * 12.0,

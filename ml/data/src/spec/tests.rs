@@ -1,4 +1,6 @@
 //! Tests for parsing and validating the `[data]` section of a job file.
+//!
+//! Hints are the optional keys that guide the inspection of the data file, such as `data.label`.
 
 use std::path::Path;
 
@@ -126,8 +128,7 @@ fn hint_pairs_differ_only_if_the_hints_differ() {
     assert_ne!(hint_values(""), hint_values("missing = \"mean\""));
 }
 
-/// The JSON form of the hints (the keys that guide file inspection) is hashed into cache entry
-/// names, so it must stay stable.
+/// The JSON form of the hints is hashed into cache entry names, so it must stay stable.
 #[test]
 fn hints_json_is_stable() {
     let json = |keys: &str| {

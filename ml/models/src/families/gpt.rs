@@ -1,7 +1,8 @@
 //! The `gpt` family: a language model with the GPT-2 architecture (Radford et al. 2019).
 //!
 //! ```text
-//! tokens -> wte + wpe -> [x + attention(norm(x)); x + mlp(norm(x))] * layers -> norm -> wte^T -> logits
+//! tokens -> wte + wpe -> [x + attention(norm(x)); x + mlp(norm(x))] * layers
+//!        -> norm -> wte^T -> logits
 //! ```
 //!
 //! Unlike the other families, this one has a manual backward pass instead of using autodiff.
@@ -15,13 +16,12 @@
 //!
 //! The manual pass also makes the saved activations and every mixed precision cast explicit.
 //!
-//! 1. `config`, `weights`: dimensions, parameter names, initial values, and each section's tensors.
-//! 2. `learner`: the model as a sequence of sections (the embedding, each block, and the head).
+//! 1. `config`, `weights`: dimensions, parameter names, initial values, and each layer's tensors.
+//! 2. `learner`: the trainer's interface to the model, which computes the loss and gradients. It
+//!    presents the model as a sequence of sections: the embedding, each block, and the head.
 //! 3. `stack`, `block`, `attention`, `ops`: forward and backward passes of the transformer blocks.
 //! 4. `embedding` maps tokens to activations, and `head` maps activations to the loss.
 //! 5. `decoder`: incremental decoding for text generation.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 mod attention;
 mod block;

@@ -1,9 +1,6 @@
-//! A learner wrapper for fine-tuning, which loads pretrained weights and freezes layers. A frozen
-//! layer has no gradient and no weight decay, so no optimizer changes it. Its buffers, such as
-//! batch norm statistics, are still updated, as in PyTorch.
-//!
-//! A shard is one micro-batch of a training step. A learner is a model as the trainer sees it: it
-//! computes gradients and metrics.
+//! Wraps a [`Learner`] (the trainer's interface to a model) for fine-tuning: loads pretrained
+//! weights and freezes layers. A frozen layer has no gradient and no weight decay, so no optimizer
+//! changes it. Its buffers, such as batch norm statistics, are still updated, as in PyTorch.
 
 use std::ops::Range;
 
@@ -22,7 +19,7 @@ pub(super) struct FineTuningLearner {
     learner: Box<dyn Learner>,
     recipe: Recipe,
     layout: Layout,
-    /// Whether each layout entry is frozen.
+    /// Whether each layout entry (a parameter or buffer tensor) is frozen.
     is_frozen: Vec<bool>,
 }
 

@@ -3,8 +3,6 @@
 //!
 //! Resolving a job file validates it and fills in defaults. The result is a `JobSpec`, whose `work`
 //! field holds the training settings. `work.table` maps each key to its resolved value.
-//!
-//! A shard is one micro-batch of a training step.
 
 mod errors;
 mod identity;
@@ -343,12 +341,12 @@ fn every_listed_choice_resolves() {
     for name in ["auto", "cpu", "cuda", "cuda:0", "cuda:7"] {
         let spec = resolve_with(MINIMAL_JOB, &[&format!("workers.device={name}")]).unwrap();
         assert_eq!(spec.workers.device.to_string(), name);
-        // The device is not a training setting, so `work` must not change. It is part of the
-        // numerics class instead: the build and the kind of hardware that run the job.
+        // The device is not a training setting, so `work` must not change. Muster compares the
+        // build and the kind of hardware separately.
         let other = resolve(MINIMAL_JOB).unwrap();
         assert_eq!(
             spec.work, other.work,
-            "the device belongs to the numerics class, not to the job's work"
+            "the device must not affect the job's training settings"
         );
     }
 }

@@ -25,6 +25,7 @@ pub(crate) fn resnet(width: u32) -> Table {
     options("resnet", &[&format!("width={width}")]).expect("valid options")
 }
 
+/// Builds a model on the host, as the `Learner` that computes its loss and gradients.
 pub(crate) fn learner(model: &Table, shape: &[u32], num_classes: u32) -> Box<dyn Learner> {
     let compute = ComputeOptions::on(muster_tensor::Device::Host);
     build_model(model, &samples(shape, num_classes), &compute).expect("a valid model")

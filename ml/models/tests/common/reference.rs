@@ -5,7 +5,7 @@ use muster_trainer::job::Table;
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Batch, Inputs, Layout};
 
-/// The parameters in f64, with a shard's random number generator and the dropout rate.
+/// The parameters in f64, with the random number generator and the rate for dropout.
 pub(crate) struct Reference<'a> {
     pub(crate) layout: &'a Layout,
     pub(crate) values: Vec<f64>,
@@ -26,7 +26,7 @@ impl Reference<'_> {
         self.layout.entry(name).is_some()
     }
 
-    /// Returns the dropout mask for `site`.
+    /// Returns the dropout mask for `site`, which names a position in the model.
     fn mask(&self, site: &str, len: usize) -> Vec<f64> {
         if self.rate == 0.0 {
             return vec![1.0; len];

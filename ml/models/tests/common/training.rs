@@ -1,7 +1,6 @@
-//! Single-process training for tests. Shard gradients are summed in the same fixed tree order as on
-//! a cluster, so the results match those of any cluster.
-//!
-//! A shard is one micro-batch of a training step.
+//! Single-process training for tests. Each step's global batch is split into fixed slices, called
+//! shards. Their gradients are summed in the same fixed tree order as on a cluster, so the results
+//! match those of any cluster.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -63,7 +62,7 @@ pub(crate) fn evaluate(trainer: &mut Trainer) -> BTreeMap<String, f64> {
 
 pub(crate) fn step(trainer: &mut Trainer, num_shards: u32) -> StepReport {
     let mut metadata = Vec::new();
-    let mut contribute = |node: IndexRange| {
+    let mut shard_gradient = |node: IndexRange| {
         (node.num_shards() == 1).then(|| {
             let mut out = vec![0.0; trainer.num_elements()].into();
             let shard_metadata = trainer.contribute(ShardId(node.start), &mut out);
@@ -77,8 +76,12 @@ pub(crate) fn step(trainer: &mut Trainer, num_shards: u32) -> StepReport {
             .for_each(|(left, right)| *left += right);
         left
     };
-    let sum = tree::fold(IndexRange::new(0, num_shards), &mut contribute, &mut add)
-        .expect("every shard is present");
+    let sum = tree::fold(
+        IndexRange::new(0, num_shards),
+        &mut shard_gradient,
+        &mut add,
+    )
+    .expect("every shard is present");
     trainer.apply(&sum, &metadata).expect("a finite step")
 }
 

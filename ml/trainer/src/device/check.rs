@@ -18,7 +18,7 @@ use crate::vector::{DeviceError, to_device, to_host};
 
 /// The check result for one kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Kernel {
+pub struct KernelResult {
     /// The kernel's display name.
     pub name: &'static str,
     /// Whether the result is bitwise identical to the host's, or the error that prevented the
@@ -31,7 +31,7 @@ pub struct Kernel {
 
 /// Compares every kernel with its host implementation, using `num_elements` values on `device`.
 #[must_use]
-pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
+pub fn check(device: &Device, num_elements: usize) -> Vec<KernelResult> {
     let len = num_elements.max(1);
     let layout = layout(len);
     let parameters = values(len, 1);
@@ -126,7 +126,7 @@ pub fn check(device: &Device, num_elements: usize) -> Vec<Kernel> {
 fn run_timed(
     name: &'static str,
     mut run: impl FnMut() -> Result<(bool, Duration), DeviceError>,
-) -> Kernel {
+) -> KernelResult {
     let result = run().and_then(|(first, _)| {
         let (second, time) = run()?;
         Ok((first && second, time))
@@ -135,7 +135,7 @@ fn run_timed(
         Ok((is_identical, time)) => (Ok(is_identical), time),
         Err(error) => (Err(error.to_string()), Duration::ZERO),
     };
-    Kernel {
+    KernelResult {
         name,
         is_identical,
         time,

@@ -201,11 +201,11 @@ pub fn sum(
     if parts.iter().any(|part| part.range.len() != len) {
         return Err(DeviceError("the parts have different lengths".to_owned()));
     }
-    let is_used_once = additions.len() + 1 == parts.len().max(1);
+    let is_count_valid = additions.len() + 1 == parts.len().max(1);
     let are_in_range = additions
         .iter()
         .all(|(into, from)| into < from && *from < parts.len());
-    if !is_used_once || !are_in_range {
+    if !is_count_valid || !are_in_range {
         let (additions, parts) = (additions.len(), parts.len());
         let message = format!("{additions} additions do not reduce {parts} parts to one sum");
         return Err(DeviceError(message));

@@ -1,9 +1,7 @@
 //! Exposes the kernels as Burn tensor operations, so they are ordered with the device's other
 //! operations. All vectors are flat, and integer tensors hold arbitrary 32-bit words.
 //!
-//! The `arena_` operations work on the flat parameter buffer, or on a vector of the same length.
-//!
-//! A shard is one micro-batch of a training step.
+//! The `flat_` operations work on the flat parameter buffer, or on a vector of the same length.
 #![allow(
     unsafe_code,
     reason = "kernel arguments are built from a raw buffer and an unchecked length"
@@ -24,7 +22,8 @@ use cubecl::server::Handle;
 use super::blake3::{self, CHUNK_BYTES, CV_WORDS};
 use super::kernels::{self, BLOCK, LANES};
 
-/// The scaling of a gradient sum. An update uses `sum / num_shards * factor`.
+/// The scaling of a gradient sum. An update uses `sum / num_shards * factor`, where `num_shards` is
+/// the number of slices of the global batch and `factor` is the gradient clipping factor.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scale {
     pub(crate) num_shards: f32,

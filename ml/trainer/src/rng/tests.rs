@@ -1,7 +1,7 @@
 //! Checks the generator against published test vectors, and its distributions against their
 //! closed-form moments.
 //!
-//! A shard is one micro-batch of a training step.
+//! Each step and each shard (a fixed slice of the global batch) has its own random streams.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,7 @@
 //! Sends the first pipeline stage's gradient for a tied weight to the last stage. The last stage
-//! adds the two gradients before any micro-batches are summed. This matches the summation order of
-//! an unpartitioned model. For an embedding, only a few rows are sent.
+//! adds the two gradients for each shard (a fixed slice of the global batch) before any shards are
+//! summed. This matches the summation order of an unpartitioned model. For an embedding, only a few
+//! rows are sent.
 //!
 //! ```text
 //! message     = a sequence of dense or sparse parts
@@ -8,9 +9,6 @@
 //! sparse part = width, number of rows, row indices, row values
 //! ```
 //! All fields are little-endian 32-bit words.
-//!
-//! A contribution is the gradient and metrics computed from one micro-batch. A learner is a model
-//! as the trainer sees it: it computes gradients and metrics.
 
 use muster_tensor::{Device, Indices, Tensor, read_at_once};
 

@@ -1,6 +1,5 @@
-//! Computes a contribution: the gradient of one shard (micro-batch) for the next step.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
+//! Computes a contribution: the gradient of one shard (a fixed slice of the global batch) for the
+//! next step.
 
 use std::time::Instant;
 

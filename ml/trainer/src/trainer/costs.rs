@@ -1,8 +1,9 @@
-//! Profiles a model's sections (indivisible groups of layers) for partition planning. The model
-//! reports their sizes. Times are measured on synthetic values, once for all sections with the same
-//! shapes. Profiling needs no training state and holds only one section in memory.
+//! Profiles a model's sections (indivisible groups of layers) in order to plan how the model is
+//! partitioned across ranks. The model reports their sizes. Times are measured on synthetic values,
+//! once for all sections with the same shapes. Profiling needs no training state and holds only one
+//! section in memory.
 //!
-//! A shard is one micro-batch of a training step, not a part of the parameters.
+//! A shard is a fixed slice of the global batch, not a part of the parameters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
@@ -100,7 +101,7 @@ impl Trainer {
         })
     }
 
-    /// Times one micro-batch in each distinct section, using the clock `now`.
+    /// Times one shard in each distinct section, using the clock `now`.
     ///
     /// # Errors
     /// Returns an error if the model cannot be partitioned or rejects the samples.
@@ -111,7 +112,7 @@ impl Trainer {
         let (step, shard) = (self.step, ShardId(0));
         let samples = self.samples(shard)?;
         let model = self.as_sequential()?;
-        let (mut kinds, mut sections, mut hasher) =
+        let (mut times_by_shape, mut sections, mut hasher) =
             (BTreeMap::new(), Vec::new(), blake3::Hasher::new());
         for (index, section) in model.sections().iter().enumerate() {
             let shapes: Vec<_> = section
@@ -120,9 +121,9 @@ impl Trainer {
                 .map(|entry| &self.layout.entries()[*entry].shape)
                 .collect();
             let num_outputs = model.sections().get(index + 1).map(|next| next.num_inputs);
-            let kind = (shapes, section.num_inputs, num_outputs);
+            let shape_key = (shapes, section.num_inputs, num_outputs);
             let time =
-                match kinds.get(&kind) {
+                match times_by_shape.get(&shape_key) {
                     Some(time) => *time,
                     None => time_section(model, index, &samples, now, &mut hasher).map_err(
                         |source| Error::Learner {
@@ -132,7 +133,7 @@ impl Trainer {
                         },
                     )?,
                 };
-            kinds.insert(kind, time);
+            times_by_shape.insert(shape_key, time);
             sections.push(time);
         }
         let [update_s, copy_s] = self.time_update(now);

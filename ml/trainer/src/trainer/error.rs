@@ -1,6 +1,6 @@
 //! The trainer's error type.
 //!
-//! A shard is one micro-batch of a training step. A learner is a model as the trainer sees it: it
+//! A shard is a fixed slice of the global batch. The learner is the model implementation, which
 //! computes gradients and metrics.
 
 use muster_cluster::{ShardId, Step};

@@ -1,4 +1,4 @@
-//! Tracks the best evaluation and its parameters as part of the training state (ADR 26).
+//! Tracks the best evaluation and its parameters as part of the training state.
 //!
 //! An evaluation becomes part of the state only with the next step. Ranks at the same step
 //! therefore have the same state, even if only some have run that step's evaluation. The best
@@ -20,7 +20,7 @@ pub(super) struct Evaluations {
     pub(super) current: Option<BTreeMap<String, f64>>,
     /// The best evaluation before the current step.
     pub(super) best: Option<Score>,
-    /// The best parameters for the segments held. Meaningless while `best` is `None`.
+    /// The best parameters for this rank's segments. Meaningless while `best` is `None`.
     pub(super) parameters: BTreeMap<u32, Vec<f32>>,
 }
 

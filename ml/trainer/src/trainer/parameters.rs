@@ -29,7 +29,7 @@ impl Storage {
     pub(super) fn full(&self) -> Result<&FlatParams, DeviceError> {
         match self {
             Storage::Full(flat_params) => Ok(flat_params),
-            Storage::Partitioned(_) => Err(not_full()),
+            Storage::Partitioned(_) => Err(partitioned_error()),
         }
     }
 
@@ -37,16 +37,16 @@ impl Storage {
     pub(super) fn full_mut(&mut self) -> Result<&mut FlatParams, DeviceError> {
         match self {
             Storage::Full(flat_params) => Ok(flat_params),
-            Storage::Partitioned(_) => Err(not_full()),
+            Storage::Partitioned(_) => Err(partitioned_error()),
         }
     }
 }
 
-fn not_full() -> DeviceError {
+fn partitioned_error() -> DeviceError {
     DeviceError("this rank holds only some of the parameters".to_owned())
 }
 
-/// Creates a job's initial parameters and optimizer in the memory that its learner uses.
+/// Creates a job's initial parameters and optimizer on the model's device, or on the host.
 pub(super) fn init_state(
     device: Option<muster_tensor::Device>,
     values: Vec<f32>,

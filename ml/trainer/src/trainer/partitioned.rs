@@ -3,8 +3,6 @@
 //!
 //! The model is computed one section (an indivisible group of layers) at a time, and ranks exchange
 //! the parameters that each section needs. See [`crate::shard_pass`].
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
 
 use super::parameters::Storage;
 use super::{Error, StepReport, Trainer};
@@ -27,24 +25,24 @@ impl Trainer {
     }
 
     /// Initializes a job that has no checkpoint. Loads the saved model that the job starts from, if
-    /// any. For a partitioned model, also initializes the remaining parameters of the segments
-    /// held.
+    /// any. For a partitioned model, also initializes the remaining parameters of this rank's
+    /// segments.
     ///
     /// # Errors
     /// Returns [`Error::Incompatible`] if a value is not finite or the saved model cannot be read.
     pub fn begin(&mut self) -> Result<(), Error> {
-        let saved = self
+        let load_pretrained = self
             .learner
             .as_sequential()
             .map_or(Ok(None), SequentialModel::saved_values);
-        let saved = saved.map_err(|error| Error::Incompatible(error.0))?;
-        let segments = match (&mut self.flat_params, &saved) {
+        let load_pretrained = load_pretrained.map_err(|error| Error::Incompatible(error.0))?;
+        let segments = match (&mut self.flat_params, &load_pretrained) {
             (Storage::Partitioned(segments), _) => segments,
             (Storage::Full(_), None) => return Ok(()),
-            (Storage::Full(flat_params), Some(saved)) => {
+            (Storage::Full(flat_params), Some(load_pretrained)) => {
                 let mut values = flat_params.host()?.into_owned();
                 for entry in self.layout.entries() {
-                    saved(entry, &mut values[entry.range()]);
+                    load_pretrained(entry, &mut values[entry.range()]);
                 }
                 flat_params.set(values);
                 return Ok(());
@@ -76,8 +74,8 @@ impl Trainer {
             }
             let mut values = vec![0.0; entry.len()];
             model.first_values(entry, self.seed, &mut values);
-            if let Some(saved) = &saved {
-                saved(entry, &mut values);
+            if let Some(load_pretrained) = &load_pretrained {
+                load_pretrained(entry, &mut values);
             }
             if let Some(found) = NotFinite::find(&values) {
                 let index = found.index + range.start as u64;
@@ -97,7 +95,7 @@ impl Trainer {
         Ok(())
     }
 
-    /// Reads the inputs of one shard (micro-batch) for the next step.
+    /// Reads the inputs of one shard (a fixed slice of the global batch) for the next step.
     ///
     /// # Errors
     /// Returns an error if the shard does not exist.

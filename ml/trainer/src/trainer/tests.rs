@@ -1,10 +1,8 @@
 //! Tests of the trainer, using a minimal linear regression model.
 //!
-//! Each step is split into shards (micro-batches). A shard produces a gradient and metadata: its
-//! metrics and a digest of its samples. The trace is the running hash of those digests.
-//!
-//! A contribution is the gradient and metrics computed from one micro-batch. A learner is a model
-//! as the trainer sees it: it computes gradients and metrics.
+//! Each step's global batch is split into fixed slices, called shards. A shard produces a gradient
+//! and metadata: its metrics and a digest of its samples. The trace is the running hash of those
+//! digests, and `arena_hash` is the hash of all parameters.
 
 mod invalid_calls;
 mod not_finite;
@@ -162,20 +160,20 @@ fn optimizer_hash(trainer: &Trainer) -> Option<String> {
     trainer.optimizer_hash().expect("readable")
 }
 
-fn files(trainer: &Trainer, is_sharded: bool) -> checkpoint::Files {
+fn files(trainer: &Trainer, has_sharded_optimizer: bool) -> checkpoint::Files {
     let job = JobName::new("rows").expect("a name");
     let meta = Meta {
         job,
         identity: trainer.identity().to_owned(),
         history: History(1),
     };
-    let encode = |content| {
+    let encode = |kind| {
         let snapshot = trainer.snapshot().expect("readable");
-        checkpoint::encode(&snapshot, content, &meta).to_vec()
+        checkpoint::encode(&snapshot, kind, &meta).to_vec()
     };
-    let files = FileKind::all(is_sharded).into_iter();
+    let files = FileKind::all(has_sharded_optimizer).into_iter();
     files
-        .map(|content| (content.to_string(), encode(content).into()))
+        .map(|kind| (kind.to_string(), encode(kind).into()))
         .collect()
 }
 
@@ -189,7 +187,7 @@ fn reduce_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<Sh
         left
     };
     let mut metadata = Vec::new();
-    let mut held = BTreeMap::new();
+    let mut subtree_sums = BTreeMap::new();
     for range in tree::split_evenly(NUM_SHARDS, num_ranks).expect("no more ranks than shards") {
         for subtree in tree::subtrees(NUM_SHARDS, range) {
             let mut leaf = |node: IndexRange| {
@@ -200,14 +198,15 @@ fn reduce_over_ranks(trainer: &mut Trainer, num_ranks: u32) -> (Vec<f32>, Vec<Sh
                     out.host().expect("readable").into_owned()
                 })
             };
-            held.insert(
+            subtree_sums.insert(
                 subtree,
                 tree::fold(subtree, &mut leaf, &mut add).expect("complete subtree"),
             );
         }
     }
     let all = IndexRange::new(0, NUM_SHARDS);
-    let sum = tree::fold(all, &mut |node| held.remove(&node), &mut add).expect("all are held");
+    let sum = tree::fold(all, &mut |node| subtree_sums.remove(&node), &mut add)
+        .expect("every subtree is present");
     (sum, metadata)
 }
 
@@ -247,8 +246,8 @@ fn results_are_bitwise_identical_for_any_number_of_ranks() {
 fn trainer_can_move_to_another_thread() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut trainer = trainer(&job(folder.path(), ADAMW));
-    let moved = std::thread::spawn(move || run(&mut trainer, 1)[0].step);
-    assert_eq!(moved.join().expect("no panic"), Step(1));
+    let thread = std::thread::spawn(move || run(&mut trainer, 1)[0].step);
+    assert_eq!(thread.join().expect("no panic"), Step(1));
 }
 
 #[test]
@@ -290,7 +289,7 @@ fn restored_run_is_bitwise_identical_to_an_uninterrupted_one() {
         run(&mut stopped, 8);
         let (state_at_step_8, files) = (
             state(&stopped),
-            [false, true].map(|is_sharded| files(&stopped, is_sharded)),
+            [false, true].map(|has_sharded_optimizer| files(&stopped, has_sharded_optimizer)),
         );
         run(&mut stopped, 3);
         for files in files {
@@ -313,7 +312,7 @@ fn snapshot_is_unaffected_by_later_steps() {
     run(&mut trainer, 2);
     let (snapshot, expected) = (trainer.snapshot().expect("readable"), state(&trainer));
     run(&mut trainer, 1);
-    let found = (
+    let actual = (
         snapshot.step(),
         snapshot.arena_hash().expect("the parameters were copied"),
         snapshot
@@ -322,7 +321,7 @@ fn snapshot_is_unaffected_by_later_steps() {
             .expect("all segments were copied"),
         snapshot.trace(),
     );
-    assert_eq!(found, expected);
+    assert_eq!(actual, expected);
 }
 
 #[test]
@@ -359,10 +358,10 @@ fn only_the_segment_owner_updates_parameters_and_others_copy_them() {
     run(&mut owner, 2);
     let (sum, metadata) = reduce_sequentially(&mut trainer(&spec));
     assert!(other.apply(&sum, &metadata).is_ok());
-    let copied = other.partial_snapshot(false, &BTreeSet::from([31]));
-    let copied = copied.expect("readable");
+    let snapshot = other.partial_snapshot(false, &BTreeSet::from([31]));
+    let snapshot = snapshot.expect("readable");
     assert_eq!(
-        (copied.arena_hash(), copied.optimizer().num_values()),
+        (snapshot.arena_hash(), snapshot.optimizer().num_values()),
         (None, 8)
     );
 }

@@ -1,9 +1,8 @@
 //! Applies a step's parameter update on the host or on a device, and diagnoses non-finite
 //! gradients.
 //!
-//! A segment is a fixed, contiguous slice of the flat parameter buffer.
-//!
-//! A shard is one micro-batch of a training step.
+//! A segment is a fixed, contiguous slice of the flat parameter buffer. A shard is a fixed slice of
+//! the global batch.
 
 use super::parameters::Storage;
 use super::{Error, ExtremeInput, Trainer};
@@ -60,8 +59,8 @@ impl Trainer {
             (Vector::Host(flat_params), AnyOptimizer::Host(optimizer)) => {
                 let reduced = reduced.host()?;
                 let mut gradient = Vec::new();
-                let held: Vec<u32> = optimizer.state().segments.keys().copied().collect();
-                for segment in held {
+                let local_segments: Vec<u32> = optimizer.state().segments.keys().copied().collect();
+                for segment in local_segments {
                     let range = self.segment_layout.range(segment);
                     gradient.resize(range.len(), 0.0);
                     clip::mean(&reduced[range.clone()], num_shards, &mut gradient);
@@ -153,8 +152,8 @@ const EXTREME_INPUT_THRESHOLD: f32 = 1e18;
 impl Trainer {
     /// Returns the largest-magnitude input value of the affected shard, if it is large enough to
     /// explain the non-finite gradient.
-    pub(super) fn find_extreme_input(&self, fault: &NonFiniteCause) -> Option<ExtremeInput> {
-        let NonFiniteCause::Contribution { shard, .. } = fault else {
+    pub(super) fn find_extreme_input(&self, cause: &NonFiniteCause) -> Option<ExtremeInput> {
+        let NonFiniteCause::Contribution { shard, .. } = cause else {
             return None;
         };
         let ids = self.order.ids(self.step.0, *shard);

@@ -1,5 +1,5 @@
-//! Table inspection: detects the dialect, label and features, and builds the [`ParseSettings`]
-//! that every rank uses.
+//! Table inspection: detects the dialect, label and features, and builds the [`ParseSettings`] with
+//! which every training process reads the file.
 
 mod columns;
 pub(super) mod dialect;
@@ -87,7 +87,7 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
         // them for most columns, because a large file has millions.
         table = profile(&|index| candidates.contains(index) || mixed_columns.contains(&index))?;
     }
-    let label = match label::uses_contents(options) {
+    let label = match label::should_guess_from_contents(options) {
         true => guess::choose(path, &dialect, &table, &candidates)?,
         false => label::choose(path, &table, &candidates, options)?,
     };
@@ -126,7 +126,7 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
         let columns = features
             .iter()
             .map(|index| (*index, &table.columns[*index]));
-        let imprecise = columns.filter(|(_, column)| column.loses_digits());
+        let imprecise = columns.filter(|(_, column)| column.loses_precision());
         settings.offsets = imprecise
             .map(|(index, column)| (index, column.min))
             .collect();
@@ -171,7 +171,7 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
         .chain(warnings::label(&dialect, &table, label, &classes, options))
         .chain(warnings::names(&dialect, &table, label, &settings))
         .chain(decimal_separators.thousands_warning(settings.separator))
-        .chain(warnings::lost_digits(
+        .chain(warnings::precision_loss(
             &dialect, &table, &features, &settings,
         ))
         .chain(warnings::scales(&dialect, &table, &features, options))
@@ -244,12 +244,13 @@ fn unsuitable_columns(
 fn max_pixel_value(table: &Table, features: &[usize]) -> Option<u8> {
     let columns = || features.iter().map(|index| &table.columns[*index]);
     let max = columns().map(|column| column.max).fold(0.0, f64::max);
-    let are_counts = columns().all(|column| {
+    let are_non_negative_integers = columns().all(|column| {
         column.num_numbers == table.num_rows && column.is_integer && column.min >= 0.0
     });
     let have_similar_range =
         2 * columns().filter(|column| column.max >= 0.9 * max).count() >= features.len();
-    (are_counts && have_similar_range && (15.0..=255.0).contains(&max)).then_some(max as u8)
+    (are_non_negative_integers && have_similar_range && (15.0..=255.0).contains(&max))
+        .then_some(max as u8)
 }
 
 /// Returns the indices of the feature columns in ascending order.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The hints that apply to a table. See [`crate::DataHints`] for the fields.
+/// The optional settings that apply to a table. See [`crate::DataHints`] for the fields.
 #[derive(Default)]
 pub(super) struct Options<'a> {
     pub(super) label: Option<&'a Label>,
@@ -14,12 +14,13 @@ pub(super) struct Options<'a> {
     pub(super) num_classes: Option<u32>,
 }
 
-/// The version of the rules that derive parse settings from a table. A job inspects its file again
-/// whenever it resumes, so a released version must keep producing the same settings for every file
-/// that it accepts. A correction that changes settings or rejects more files needs a new version.
+/// The version of the heuristics that detect a table's parse settings. A job inspects its file
+/// again whenever it resumes, so a released version must keep producing the same settings for every
+/// file that it accepts. A correction that changes settings or rejects more files needs a new
+/// version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum ParserVersion {
-    /// The rules of releases 1 and 2, for jobs that do not set `data.parser_version`.
+    /// The behaviour of Muster releases 1 and 2, for jobs that do not set `data.parser_version`.
     #[default]
     V1 = 1,
     /// Keeps the spelling of names and the digits of large numbers, detects more headers, rejects

@@ -1,8 +1,8 @@
 //! Tests with tables that were typed by hand, saved on Windows or exported from spreadsheets. Each
 //! table must either be read like its clean equivalent or be rejected with a reason.
 //!
-//! Inspection returns the detected parse settings in `parse_settings`, as JSON. The string is empty
-//! if the defaults apply.
+//! Hints are the optional job keys that guide inspection. Inspection returns the detected parse
+//! settings in `parse_settings`, as JSON. The string is empty if the defaults apply.
 
 mod dialects;
 mod labels;
@@ -47,8 +47,8 @@ fn inspect_with(text: &str, hints: &DataHints) -> Inspection {
 }
 
 #[track_caller]
-fn assert_warns(found: &Inspection, expected: &str) {
-    let warnings = &found.warnings;
+fn assert_warns(inspection: &Inspection, expected: &str) {
+    let warnings = &inspection.warnings;
     assert!(
         warnings.iter().any(|text| text.contains(expected)),
         "{warnings:?}"
@@ -63,23 +63,27 @@ fn error_text(text: &str, hints: &DataHints) -> String {
     inspect_bytes("rows.csv", text.as_bytes(), hints).expect_err("no table")
 }
 
-fn settings(found: &Inspection) -> ParseSettings {
-    crate::settings::deserialize(&found.parse_settings).expect("valid data.reading")
+fn settings(inspection: &Inspection) -> ParseSettings {
+    crate::settings::deserialize(&inspection.parse_settings).expect("valid data.reading")
 }
 
 #[test]
 fn clean_table_has_default_settings() {
-    let found = inspect(&clean_table());
-    assert_eq!(found.parse_settings, "");
+    let inspection = inspect(&clean_table());
+    assert_eq!(inspection.parse_settings, "");
     assert_eq!(
-        (found.num_features, found.num_classes, found.count),
+        (
+            inspection.num_features,
+            inspection.num_classes,
+            inspection.count
+        ),
         (2, 3, 30)
     );
     assert_eq!(
-        found.summary,
+        inspection.summary,
         "30 rows, 2 features, 3 classes in column 3 (0: 10, 1: 10, 2: 10)"
     );
-    assert_eq!(found.warnings, [""; 0]);
+    assert_eq!(inspection.warnings, [""; 0]);
 }
 
 /// Each variant of the clean table adds only the settings that it needs to `data.reading`.
@@ -139,8 +143,8 @@ fn each_dialect_adds_only_the_settings_it_needs() {
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
-    let found = inspect_bytes("rows.csv", &utf16, &hints()).expect("a table");
-    assert_eq!(found.parse_settings, r#"{"encoding":"utf-16le"}"#);
+    let inspection = inspect_bytes("rows.csv", &utf16, &hints()).expect("a table");
+    assert_eq!(inspection.parse_settings, r#"{"encoding":"utf-16le"}"#);
 }
 
 #[test]
@@ -177,8 +181,12 @@ fn leading_row_number_column_is_not_a_feature() {
         num_features: Some(3),
         ..hints()
     };
-    let found = inspect_bytes("rows.csv", numbered.as_bytes(), &hints_with_shape).expect("a table");
-    assert_eq!((found.num_features, settings(&found).features), (3, vec![]));
+    let inspection =
+        inspect_bytes("rows.csv", numbered.as_bytes(), &hints_with_shape).expect("a table");
+    assert_eq!(
+        (inspection.num_features, settings(&inspection).features),
+        (3, vec![])
+    );
 }
 
 #[test]
@@ -247,9 +255,9 @@ fn label_is_detected_or_specified() {
         Label::Number(1),
         Label::First,
     ] {
-        let found =
+        let inspection =
             inspect_bytes("rows.csv", species.as_bytes(), &explicit_hints(label)).expect("a table");
-        assert_eq!(settings(&found).label, Some(0));
+        assert_eq!(settings(&inspection).label, Some(0));
     }
     assert_eq!(
         error_text(&species, &explicit_hints(Label::Name("kind".to_owned()))),
@@ -308,14 +316,14 @@ fn column_with_few_distinct_strings_is_categorical() {
         columns: vec!["age".to_owned()],
         ..hints()
     };
-    let found = inspect_bytes(
+    let inspection = inspect_bytes(
         "rows.csv",
         format!("name,age,class\n{rows_with_names}").as_bytes(),
         &selected_columns,
     )
     .expect("a table");
     assert_eq!(
-        (found.num_features, settings(&found).features),
+        (inspection.num_features, settings(&inspection).features),
         (1, vec![(1, 1)])
     );
 }
@@ -407,9 +415,13 @@ fn very_different_feature_scales_cause_a_warning() {
         standardize: true,
         ..hints()
     };
-    let found = inspect_bytes("rows.csv", text.as_bytes(), &standardize_hints).expect("a table");
+    let inspection =
+        inspect_bytes("rows.csv", text.as_bytes(), &standardize_hints).expect("a table");
     assert_eq!(
-        (found.warnings.len(), found.parse_settings.as_str()),
+        (
+            inspection.warnings.len(),
+            inspection.parse_settings.as_str()
+        ),
         (0, r#"{"standardize":true}"#)
     );
 }

@@ -107,8 +107,8 @@ fn unsupported_files_are_reported_by_type() {
     assert!(workbook.contains("an old Excel workbook"), "{workbook}");
     // Valid ids can start like a pickle, or like a safetensors length followed by a brace.
     let pickle = [0x80, 2, 7, 0];
-    let eight_bytes_each = [9, 0, 0, 0, 0, 0, 0, 0, b'{', b'"', 0, 0, 0, 0, 0, 0];
-    for bytes in [&pickle[..], &eight_bytes_each] {
+    let safetensors_prefix = [9, 0, 0, 0, 0, 0, 0, 0, b'{', b'"', 0, 0, 0, 0, 0, 0];
+    for bytes in [&pickle[..], &safetensors_prefix] {
         assert_eq!(inspect::describe_unsupported(bytes), None);
     }
 }

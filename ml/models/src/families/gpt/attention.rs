@@ -6,7 +6,7 @@ use muster_tensor::{Device, Tensor};
 use super::ops::{MixedPrecision, apply_mask};
 use crate::dropout::Dropout;
 
-/// Attention dimensions and the causal mask. Created once per learner and shared by all blocks.
+/// Attention dimensions and the causal mask. Created once per model and shared by all blocks.
 #[derive(Debug)]
 pub(super) struct Attention {
     heads: usize,
@@ -53,7 +53,8 @@ impl Attention {
     }
 
     /// Returns the attention output, `[rows, width]`, in matmul precision. `qkv` is the
-    /// concatenation of queries, keys and values, `[rows, 3 * width]`.
+    /// concatenation of queries, keys and values, `[rows, 3 * width]`. `site` names the layer, and
+    /// seeds its dropout mask.
     pub(super) fn forward(
         &self,
         qkv: Tensor<2>,

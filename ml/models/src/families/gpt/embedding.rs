@@ -34,7 +34,8 @@ pub(super) fn forward(
     (apply_mask(rows, mask.clone()), mask)
 }
 
-/// Returns the gradients of `wte` (excluding the part from the output head) and `wpe`.
+/// Returns the gradients of the token embedding `wte` (excluding the part from the output head) and
+/// of the position embedding `wpe`, each with its parameter index.
 pub(super) fn backward(
     gradient: Tensor<2>,
     tokens: &[u32],

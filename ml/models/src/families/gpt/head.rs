@@ -1,5 +1,6 @@
-//! The GPT output head: computes the logits, the loss, and the gradients of the activations and
-//! `wte`. Rows are processed in chunks, so the full logits tensor is never allocated.
+//! The GPT output head: computes the logits, the loss, and the gradients of the activations and of
+//! the tied token embedding `wte`. Rows are processed in chunks, so the full logits tensor is never
+//! allocated.
 //!
 //! The gradient of a row of logits is its softmax minus 1 at the target. No element is written
 //! twice, so the device's execution order does not matter. (One-hot targets would be as large as
@@ -98,7 +99,7 @@ pub(super) fn forward_and_backward(
     HeadGradients {
         metrics,
         activations: Tensor::cat(grad_activations, 0),
-        wte: grad_wte.expect("invariant: a shard has at least one row"),
+        wte: grad_wte.expect("invariant: a batch has at least one row"),
     }
 }
 

@@ -1,8 +1,7 @@
 //! The GPT learner, which computes the model's loss and gradients. The model is a sequence of
 //! sections, the units that pipeline parallelism assigns to ranks: the embedding (section 0), one
-//! section per transformer block, and the output head.
-//!
-//! A shard is one micro-batch of a training step.
+//! section per transformer block, and the output head. Each training pass processes one [`Shard`],
+//! a fixed slice of the global batch.
 
 use std::ops::Range;
 
@@ -254,15 +253,15 @@ impl SequentialModel for GptLearner {
                 ],
             }
         };
-        let [saved, temporary] = count_values(num_samples);
-        let retained = match self.recompute {
-            Recompute::None => saved,
-            Recompute::Blocks => saved.min(num_samples * context * width),
+        let [num_saved, num_temporary] = count_values(num_samples);
+        let num_retained = match self.recompute {
+            Recompute::None => num_saved,
+            Recompute::Blocks => num_saved.min(num_samples * context * width),
         };
         Activations {
-            kept: retained,
+            kept: num_retained,
             recorded: 0,
-            passing: temporary + saved - retained,
+            passing: num_temporary + num_saved - num_retained,
             evaluating: count_values(num_samples.min(WINDOWS_PER_EVALUATION))
                 .iter()
                 .sum(),
@@ -287,14 +286,14 @@ impl SequentialModel for GptLearner {
         let tokens = self.validate_batch(shard.batch)?;
         let stack = self.stack(&range, parameters, self.dropout(shard));
         let (rows, saved) = stack.forward(tokens, input.map(|input| self.to_token_rows(input)));
-        let retained = BackwardState {
+        let state = BackwardState {
             learner: self,
             range,
             shard,
             tokens,
             saved,
         };
-        Ok((self.to_sample_rows(rows), Box::new(retained)))
+        Ok((self.to_sample_rows(rows), Box::new(state)))
     }
 
     fn finish<'a>(

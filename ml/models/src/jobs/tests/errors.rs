@@ -1,6 +1,6 @@
 //! Snapshots of the full error messages for invalid job files.
 //!
-//! A shard is one micro-batch of a training step.
+//! The key `logical_shards` sets the number of equal slices that the global batch is split into.
 
 use std::path::Path;
 

@@ -13,7 +13,7 @@ use crate::jobs::{check, schema};
 
 const JOB: &str = include_str!("../../../testdata/identity.toml");
 
-fn resolve_work(settings: &str, base_dir: &str, data_digest: &str) -> TrainingSettings {
+fn training_settings(settings: &str, base_dir: &str, data_digest: &str) -> TrainingSettings {
     let settings: Vec<_> = settings
         .split_whitespace()
         .map(|setting| Override::parse(setting).unwrap())
@@ -26,7 +26,7 @@ fn resolve_work(settings: &str, base_dir: &str, data_digest: &str) -> TrainingSe
 
 #[test]
 fn only_keys_that_affect_results_change_the_identity() {
-    let old = resolve_work("", "/a", "d1");
+    let old = training_settings("", "/a", "d1");
     let mut out = String::new();
     for settings in [
         "name=other workers.min=2 workers.max=3",
@@ -47,7 +47,7 @@ fn only_keys_that_affect_results_change_the_identity() {
         "schedule.decay_steps=600",
         "schedule.kind=constant",
     ] {
-        let new = resolve_work(settings, "/b", "d1");
+        let new = training_settings(settings, "/b", "d1");
         out.push_str(&format!("{settings}\n"));
         let prefix = if old.identity == new.identity {
             "same identity: "
@@ -107,7 +107,7 @@ fn only_keys_that_affect_results_change_the_identity() {
             schedule.kind changed from cosine to constant
     "#]]
     .assert_eq(&out);
-    let changed = old.table.changed(&resolve_work("", "/a", "d2").table);
+    let changed = old.table.changed(&training_settings("", "/a", "d2").table);
     let message = "the data file has changed since the job started";
     assert_eq!(changed[0].to_string(), message);
 }
@@ -115,7 +115,10 @@ fn only_keys_that_affect_results_change_the_identity() {
 #[test]
 fn only_compatible_changes_keep_the_training_state() {
     let describe_changes = |old: &str, new: &str| {
-        let (old, new) = (resolve_work(old, "/", "d1"), resolve_work(new, "/", "d1"));
+        let (old, new) = (
+            training_settings(old, "/", "d1"),
+            training_settings(new, "/", "d1"),
+        );
         let changes = old.table.changed(&new.table);
         let descriptions = changes
             .iter()
@@ -166,13 +169,13 @@ fn only_compatible_changes_keep_the_training_state() {
 fn stop_condition_affects_identity_only_if_the_schedule_spans_the_job() {
     for schedule in ["schedule.kind=constant", "schedule.decay_steps=600"] {
         let identity_with =
-            |stop: &str| resolve_work(&format!("{schedule} {stop}"), "/", "d1").identity;
+            |stop: &str| training_settings(&format!("{schedule} {stop}"), "/", "d1").identity;
         assert_eq!(
             identity_with("train.epochs=1"),
             identity_with("train.steps=1000")
         );
     }
-    let identity_with = |stop: &str| resolve_work(stop, "/", "d1").identity;
+    let identity_with = |stop: &str| training_settings(stop, "/", "d1").identity;
     assert_ne!(
         identity_with("train.steps=600"),
         identity_with("train.steps=601")
@@ -294,5 +297,5 @@ fn identity_hashes_a_fixed_set_of_keys_for_each_kind_of_job() {
 #[test]
 fn identity_digest_is_stable() {
     expect!["44cdd3c3b2195a5acbffc540e115f451f1eada081d155fecf9b2c952769fd7b2"]
-        .assert_eq(&resolve_work("", "/", "d1").identity);
+        .assert_eq(&training_settings("", "/", "d1").identity);
 }

@@ -1,8 +1,6 @@
 //! Tests of invalid trainer calls, which must fail and leave the state unchanged.
 //!
-//! A valid step needs metadata for each shard (micro-batch), in shard order.
-//!
-//! A learner is a model as the trainer sees it: it computes gradients and metrics.
+//! A valid step needs metadata for each shard (a fixed slice of the global batch), in shard order.
 
 use super::*;
 
@@ -61,7 +59,7 @@ fn out_of_range_shards_and_chunks_are_rejected() {
     );
 }
 
-/// A learner with a fixed layout and initial values, which rejects every batch.
+/// A model with a fixed layout and initial values, which rejects every batch.
 struct FailingLearner(Layout, Vec<f32>);
 
 impl Learner for FailingLearner {
@@ -75,7 +73,7 @@ impl Learner for FailingLearner {
 
     fn contribute(
         &mut self,
-        _arena: &FlatParams,
+        _flat_params: &FlatParams,
         _batch: &Batch,
         _rng: &ShardRng,
         _out: &mut [f32],
@@ -83,7 +81,11 @@ impl Learner for FailingLearner {
         Err(LearnerError("this learner always fails".to_owned()))
     }
 
-    fn evaluate(&mut self, _arena: &FlatParams, _batch: &Batch) -> Result<Metrics, LearnerError> {
+    fn evaluate(
+        &mut self,
+        _flat_params: &FlatParams,
+        _batch: &Batch,
+    ) -> Result<Metrics, LearnerError> {
         Err(LearnerError("this learner always fails".to_owned()))
     }
 }

@@ -1,17 +1,14 @@
 //! Tests of steps with non-finite gradients. Such a step is rejected or skipped, and skipping keeps
 //! all ranks bitwise identical.
 //!
-//! Each shard (micro-batch) reports its first non-finite value in the metadata sent with its
-//! gradient.
-//!
-//! A contribution is the gradient and metrics computed from one micro-batch. A learner is a model
-//! as the trainer sees it: it computes gradients and metrics.
+//! Each shard (a fixed slice of the global batch) reports its first non-finite value in the
+//! metadata sent with its gradient.
 
 use super::*;
 use crate::clip;
 use crate::finite::NonFiniteKind;
 
-/// A learner that sets the second weight's gradient to `value` if a shard contains `sample`.
+/// A model that sets the second weight's gradient to `value` if a shard contains `sample`.
 struct PoisonedLearner {
     inner: Regression,
     sample: Vec<f32>,
@@ -71,20 +68,21 @@ fn skipping_job(folder: &Path) -> Recipe {
 }
 
 /// Returns the first step and shard that read a training sample.
-fn first_reader(trainer: &Trainer, id: u64) -> (u64, ShardId) {
-    let readers = (0..25).flat_map(|step| (0..NUM_SHARDS).map(move |shard| (step, ShardId(shard))));
-    let mut readers =
-        readers.filter(|(step, shard)| trainer.order.ids(*step, *shard).contains(&id));
-    readers.next().expect("an epoch reads every sample")
+fn first_step_with_sample(trainer: &Trainer, id: u64) -> (u64, ShardId) {
+    let positions =
+        (0..25).flat_map(|step| (0..NUM_SHARDS).map(move |shard| (step, ShardId(shard))));
+    let mut positions =
+        positions.filter(|(step, shard)| trainer.order.ids(*step, *shard).contains(&id));
+    positions.next().expect("an epoch reads every sample")
 }
 
 #[test]
 fn stop_policy_reports_step_shard_samples_and_value_and_applies_nothing() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let spec = job(folder.path(), ADAMW);
-    for (value, word) in [(f32::NAN, "NaN"), (f32::NEG_INFINITY, "-inf")] {
+    for (value, value_text) in [(f32::NAN, "NaN"), (f32::NEG_INFINITY, "-inf")] {
         let mut trainer = poisoned_trainer(&spec, 7, value);
-        let (step, shard) = first_reader(&trainer, 7);
+        let (step, shard) = first_step_with_sample(&trainer, 7);
         run(&mut trainer, step);
         let before = state(&trainer);
         let (sum, metadata) = reduce_sequentially(&mut trainer);
@@ -94,7 +92,7 @@ fn stop_policy_reports_step_shard_samples_and_value_and_applies_nothing() {
         assert!(rows.contains(&trainer.dataset.row(7)));
         let fault = NonFiniteCause::Contribution {
             shard,
-            description: format!("{word} in weight, element 1"),
+            description: format!("{value_text} in weight, element 1"),
             rows,
             num_others: 0,
         };
@@ -151,7 +149,7 @@ fn skipped_step_counts_but_leaves_parameters_and_optimizer_unchanged() {
     let spec = skipping_job(folder.path());
     let mut trainer = poisoned_trainer(&spec, 7, f32::NAN);
     let mut reference = super::trainer(&spec);
-    let (bad_step, shard) = first_reader(&trainer, 7);
+    let (bad_step, shard) = first_step_with_sample(&trainer, 7);
     run(&mut trainer, bad_step);
     run(&mut reference, bad_step);
     assert_eq!(

@@ -41,7 +41,7 @@ pub(super) struct ColumnProfile {
     pub(super) values: HashMap<String, ValueStats>,
     /// The name of each distinct value, in order of first appearance.
     value_names: Vec<String>,
-    /// The first name that parser version 1 changes, such as `01`.
+    /// The first value that parser version 1 rewrites, such as `01`, which it stores as `1`.
     pub(super) first_normalized: Occurrence,
     decimals: DecimalSeparators,
     /// A hash of all values in row order.
@@ -334,7 +334,7 @@ impl ColumnProfile {
 
     /// Whether f32 rounds the numbers noticeably, because they are large but close together. Such a
     /// column has at most 4,096 distinct f32 values.
-    pub(super) fn loses_digits(&self) -> bool {
+    pub(super) fn loses_precision(&self) -> bool {
         let (magnitude, range) = (self.max.abs().max(self.min.abs()), self.max - self.min);
         let is_exact = self.is_integer && magnitude <= f64::from(1 << f32::MANTISSA_DIGITS);
         self.num_strings == 0 && !is_exact && range > 0.0 && range * 4096.0 < magnitude

@@ -20,8 +20,9 @@ use crate::humanize::format_integer;
 const MAX_LINES: usize = 1000;
 const MAX_BYTES: usize = 1 << 20;
 
-/// The maximum number of columns from parser version 2 on: as many features as a model can store
-/// the preprocessing of, and a label. Inspection needs about 2 KB of memory per column.
+/// The maximum number of columns in parser version 2 and later: one label, plus the largest number
+/// of features whose preprocessing fits in a model file. Inspection needs about 2 KB of memory per
+/// column.
 pub(in crate::formats::csv) const MAX_COLUMNS: usize = MAX_PREPROCESSED_FEATURES + 1;
 
 /// The dialect of a table.

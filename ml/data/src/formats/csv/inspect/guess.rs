@@ -10,10 +10,12 @@ use crate::formats::csv::options::Options;
 use crate::formats::csv::settings::Separator;
 use crate::humanize::format_count;
 
-/// The maximum number of distinct numbers that look like classes without being indices.
-const MAX_FEW_NUMBERS: usize = 20;
-/// The maximum number of distinct strings that look more like classes than like names or dates.
-const MAX_FEW_NAMES: usize = 50;
+/// A numeric column with at most this many distinct values may hold classes, even if the values are
+/// not consecutive indices.
+const MAX_NUMERIC_CLASSES: usize = 20;
+/// A text column with at most this many distinct values is more likely to hold classes than
+/// personal names or dates.
+const MAX_CLASS_NAMES: usize = 50;
 /// The minimum number of columns in a table of images, which often has the label first.
 const MIN_IMAGE_COLUMNS: usize = 64;
 
@@ -21,9 +23,9 @@ const MIN_IMAGE_COLUMNS: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ColumnKind {
     /// A few repeated strings.
-    Names,
+    ClassNames,
     /// Two integers that are close together, such as 0 and 1.
-    Flag,
+    Binary,
     /// Consecutive integers from 0 or 1.
     Indices,
     /// A few other integers, or many repeated strings.
@@ -39,12 +41,13 @@ impl ColumnKind {
         let (num_values, range) = (column.values.len(), column.max - column.min);
         if column.num_strings > 0 {
             return match may_be_label(column, num_rows, &Options::default()) {
-                true if num_values <= MAX_FEW_NAMES => Self::Names,
+                true if num_values <= MAX_CLASS_NAMES => Self::ClassNames,
                 true => Self::OtherClasses,
                 false => Self::Other,
             };
         }
-        // Distinct numbers are tracked only for candidates. Elsewhere, the range bounds them.
+        // Distinct numbers are tracked only for label candidates. For other columns, the range
+        // gives an upper bound on their count.
         let is_tracked = num_values > 0;
         let has_classes = match is_tracked {
             true => may_be_label(column, num_rows, &Options::default()),
@@ -53,11 +56,11 @@ impl ColumnKind {
         match has_classes {
             false if range > 0.0 => Self::Quantity,
             false => Self::Other,
-            true if range == 1.0 || num_values == 2 && range == 2.0 => Self::Flag,
+            true if range == 1.0 || num_values == 2 && range == 2.0 => Self::Binary,
             true if num_values as f64 == range + 1.0 && (0.0..=1.0).contains(&column.min) => {
                 Self::Indices
             }
-            true if num_values <= MAX_FEW_NUMBERS => Self::OtherClasses,
+            true if num_values <= MAX_NUMERIC_CLASSES => Self::OtherClasses,
             true => Self::Quantity,
         }
     }
@@ -77,9 +80,9 @@ pub(super) fn choose(
     table: &Table,
     candidates: &Candidates,
 ) -> Result<usize, DataError> {
-    let content = |index: usize| ColumnKind::from_profile(&table.columns[index], table.num_rows);
+    let kind_of = |index: usize| ColumnKind::from_profile(&table.columns[index], table.num_rows);
     let reject = |reason: String| {
-        // A few rows say nothing about the contents of a column.
+        // With so few rows, the contents of a column cannot be classified.
         if table.num_rows < 4 {
             let num_rows = format_count(table.num_rows, "row");
             let problem = format!("the table has only {num_rows}; add rows, or set data.label");
@@ -105,21 +108,21 @@ pub(super) fn choose(
     if let Some(index) = named.clone().find(has_classes) {
         return Ok(index);
     }
-    if let Some(index) = named.find(|index| content(*index) == ColumnKind::Quantity) {
+    if let Some(index) = named.find(|index| kind_of(*index) == ColumnKind::Quantity) {
         return Err(reject_quantity("the likely label", index));
     }
     let mut possible = candidates.possible.iter().copied();
-    let possible = possible.find(|index| content(*index).holds_classes());
+    let possible = possible.find(|index| kind_of(*index).holds_classes());
     if !candidates.has_order {
         return possible.ok_or_else(|| reject("no key has a typical label name".to_owned()));
     }
     let last = table.last_varying_column();
-    if content(last) == ColumnKind::Names {
+    if kind_of(last) == ColumnKind::ClassNames {
         return Ok(last);
     }
     possible
         .or_else(|| choose_by_position(dialect, table, last))
-        .ok_or_else(|| match content(last) {
+        .ok_or_else(|| match kind_of(last) {
             ColumnKind::Quantity => reject_quantity("the last column", last),
             _ => reject("neither the last column nor the first one looks like a label".to_owned()),
         })
@@ -127,26 +130,27 @@ pub(super) fn choose(
 
 /// Chooses between the first column and the last one, which holds no class names.
 fn choose_by_position(dialect: &Dialect, table: &Table, last: usize) -> Option<usize> {
-    let content = |index: usize| ColumnKind::from_profile(&table.columns[index], table.num_rows);
+    let kind_of = |index: usize| ColumnKind::from_profile(&table.columns[index], table.num_rows);
     let num_values = |index: usize| table.columns[index].values.len();
     // A label may follow a column of identifiers.
     let is_id = table.columns[0].has_mostly_unique_values()
         && (table.columns[0].num_strings > 0 || table.columns[0].is_integer);
-    let first = usize::from(is_id && last > 1 && content(1) == ColumnKind::Names);
+    let first = usize::from(is_id && last > 1 && kind_of(1) == ColumnKind::ClassNames);
     let is_wide = dialect.width >= MIN_IMAGE_COLUMNS;
-    let is_first = match (content(first), content(last)) {
-        (_, ColumnKind::Flag) => false,
-        // Two names in the first column are often a feature, such as sex.
-        (ColumnKind::Names, ColumnKind::Indices | ColumnKind::OtherClasses) => {
+    let is_first = match (kind_of(first), kind_of(last)) {
+        (_, ColumnKind::Binary) => false,
+        // A first column with only two distinct strings is often a feature, such as sex.
+        (ColumnKind::ClassNames, ColumnKind::Indices | ColumnKind::OtherClasses) => {
             first == 0 && num_values(first) > 2
         }
-        (ColumnKind::Flag | ColumnKind::Indices, ColumnKind::Indices) => {
-            is_wide && num_values(last) > num_values(first).max(MAX_FEW_NUMBERS)
+        (ColumnKind::Binary | ColumnKind::Indices, ColumnKind::Indices) => {
+            is_wide && num_values(last) > num_values(first).max(MAX_NUMERIC_CLASSES)
         }
-        (ColumnKind::Flag | ColumnKind::Indices, ColumnKind::OtherClasses) => is_wide,
+        (ColumnKind::Binary | ColumnKind::Indices, ColumnKind::OtherClasses) => is_wide,
         (_, ColumnKind::Indices | ColumnKind::OtherClasses) => false,
-        (ColumnKind::Names | ColumnKind::Flag, _) => true,
-        // A named count before a quantity, such as rooms before a price, is a regression table.
+        (ColumnKind::ClassNames | ColumnKind::Binary, _) => true,
+        // In a narrow table with a header, a count followed by a quantity (such as rooms and price)
+        // suggests a regression task, so the count is not chosen.
         (ColumnKind::Indices, ColumnKind::Quantity) if is_wide || dialect.names.is_none() => true,
         (ColumnKind::Indices | ColumnKind::OtherClasses, ColumnKind::Other) => true,
         _ => return None,
@@ -154,8 +158,8 @@ fn choose_by_position(dialect: &Dialect, table: &Table, last: usize) -> Option<u
     Some(if is_first { first } else { last })
 }
 
-/// Returns a sentence that calls `label` a guess and lists the alternatives. Returns `None` if the
-/// job or the column's name leaves no doubt.
+/// Returns a message that says that `label` was guessed, and lists the alternatives. Returns `None`
+/// if the job or the column's name leaves no doubt.
 pub(super) fn describe_guess(
     dialect: &Dialect,
     table: &Table,
@@ -204,7 +208,7 @@ fn list_alternatives(
         .zip(&table.columns)
         .filter(|(_, column)| num_classes.is_none_or(|count| column.values.len() == count as usize))
         .map(|(index, column)| (ColumnKind::from_profile(column, table.num_rows), index))
-        .filter(|(content, index)| content.holds_classes() && Some(*index) != label)
+        .filter(|(kind, index)| kind.holds_classes() && Some(*index) != label)
         .collect();
     columns.sort_unstable();
     let listed = columns.iter().take(MAX_LISTED);

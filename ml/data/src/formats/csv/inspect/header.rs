@@ -121,7 +121,7 @@ pub(super) fn is_header(first: &[String], data_rows: &[&[String]]) -> bool {
 /// columns. A sample with a rare class has these properties too, so one of these is also required:
 ///
 /// - A field is a common name for the label column.
-/// - The row's numbers are ascending years, or count 1, 2, 3. This includes rows without numbers.
+/// - The row's numbers are ascending years or the sequence 1, 2, 3, ..., or it has no numbers.
 pub(super) fn is_likely_header(first: &[String], data_rows: &[&[String]]) -> bool {
     // Concatenating files repeats their header.
     let other_rows = || data_rows.iter().filter(|row| **row != first);
@@ -141,11 +141,11 @@ pub(super) fn is_likely_header(first: &[String], data_rows: &[&[String]]) -> boo
         .collect();
     let is_year = |number: &f64| number.fract() == 0.0 && (1800.0..2200.0).contains(number);
     let are_years = numbers.iter().all(is_year) && numbers.is_sorted_by(|a, b| a < b);
-    let are_counted = numbers
+    let are_ordinals = numbers
         .iter()
         .zip(1..)
         .all(|(number, count)| *number == f64::from(count));
-    // A single year or count is more likely to be a value.
-    let are_names = numbers.len() != 1 && (are_years || are_counted);
+    // A single year or ordinal is more likely to be a value than a column name.
+    let are_names = numbers.len() != 1 && (are_years || are_ordinals);
     has_novel_string && (first.iter().any(is_label_name) || are_names)
 }

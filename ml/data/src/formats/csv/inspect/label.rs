@@ -78,7 +78,7 @@ impl Candidates {
                 .filter_map(|name| find_unique(&[*name]))
                 .collect()
         };
-        let (preferred, possible) = match uses_contents(options) {
+        let (preferred, possible) = match should_guess_from_contents(options) {
             true => (find_each(&LABEL_NAMES), find_each(&POSSIBLE_NAMES)),
             false => (
                 find_unique(&LABEL_NAMES)
@@ -109,7 +109,7 @@ impl Candidates {
 
 /// Whether the label is guessed from the contents of the columns. A known number of classes is
 /// stronger evidence, and [`choose`] relies on that instead.
-pub(super) fn uses_contents(options: &Options<'_>) -> bool {
+pub(super) fn should_guess_from_contents(options: &Options<'_>) -> bool {
     options.version >= ParserVersion::V2 && options.label.is_none() && options.num_classes.is_none()
 }
 
@@ -328,8 +328,9 @@ pub(super) fn extract_classes(
         // Numeric classes are ordered by value rather than by first appearance.
         values.sort_by(|(a, _), (b, _)| as_number(a).total_cmp(&as_number(b)));
         let is_zero_based = values.len() as f64 == column.max + 1.0 && column.min == 0.0;
-        // Indices are printed as plain integers, so other spellings need names. That is impossible
-        // if some classes have no rows.
+        // Class indices are printed as plain integers, so classes with another spelling, such as
+        // `1.0`, are stored by name. If some classes have no rows, their names are unknown, so
+        // indices are used anyway.
         let is_plain = |name: &str| {
             name.parse()
                 .is_ok_and(|index: u32| index.to_string() == name)

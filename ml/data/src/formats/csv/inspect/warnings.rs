@@ -86,8 +86,8 @@ pub(super) fn label(
         });
     }
     let (class, value) = values.first()?;
-    let is_lone = value.line == first_line && value.num_rows == 1;
-    (is_lone && table.num_rows >= 4 * values.len() as u64).then(|| {
+    let is_only_in_first_row = value.line == first_line && value.num_rows == 1;
+    (is_only_in_first_row && table.num_rows >= 4 * values.len() as u64).then(|| {
         format!(
             "line {first_line} is the only row of class {}; if it is a header, give the columns \
              names that are not numbers",
@@ -142,14 +142,14 @@ fn find_lookalikes(column: &ColumnProfile) -> Option<[&str; 2]> {
 }
 
 /// Warns about a feature whose values f32 cannot tell apart.
-pub(super) fn lost_digits(
+pub(super) fn precision_loss(
     dialect: &Dialect,
     table: &Table,
     features: &[usize],
     settings: &ParseSettings,
 ) -> Option<String> {
     let index = *features.iter().find(|index| {
-        table.columns[**index].loses_digits() && !settings.offsets.contains_key(index)
+        table.columns[**index].loses_precision() && !settings.offsets.contains_key(index)
     })?;
     let column = &table.columns[index];
     Some(format!(

@@ -26,8 +26,8 @@ fn timestamps() -> String {
     })
 }
 
-/// The expected settings are those that release 2 stores for the same files. A job cannot resume if
-/// they change.
+/// The expected settings are those that Muster release 2 stores for the same files. A job cannot
+/// resume if they change.
 #[test]
 fn version_1_keeps_the_settings_of_release_2_and_warns() {
     let hints = DataHints {

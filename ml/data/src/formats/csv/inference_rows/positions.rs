@@ -73,7 +73,7 @@ pub(super) fn open_table(
             detected.accept_likely_header();
         }
     }
-    let finish = |separator, start: Start, positions, notice: Option<String>| {
+    let finish = |separator, start: DataStart, positions, notice: Option<String>| {
         let mut records = open(separator)?;
         records.keys.clone_from(&json_keys);
         records.skip_to(start.line)?;
@@ -99,7 +99,7 @@ pub(super) fn open_table(
             })
         });
         if let Some((separator, line, positions)) = name_match {
-            let mut start = Start::find(open(separator)?, line, Record::is_empty);
+            let mut start = DataStart::find(open(separator)?, line, Record::is_empty);
             // Skipping the header needs no warning.
             start.skipped.pop();
             return finish(separator, start, positions, None);
@@ -117,7 +117,7 @@ pub(super) fn open_table(
         let num_names = count_known_names(record, &positions, model, classes);
         record.is_empty() || num_names.is_some_and(|count| count > 0 || names.is_none())
     };
-    let start = Start::find(open(separator)?, line, is_row);
+    let start = DataStart::find(open(separator)?, line, is_row);
     let names = names.filter(|_| !start.has_recovered_values);
     if let Some(problem) = name_problem.filter(|_| names.is_some()) {
         return Err(to_error(problem));
@@ -131,21 +131,21 @@ pub(super) fn open_table(
     finish(separator, start, positions, notice)
 }
 
-/// The start of a table's rows.
-struct Start {
+/// The position of a table's first data row, after any title and header.
+struct DataStart {
     line: u64,
     /// The line numbers of the non-empty rows before `line`.
     skipped: Vec<u64>,
-    /// Whether a row with values precedes the first row that dialect detection found.
+    /// Whether dialect detection had mistaken a non-empty data row for a title or header.
     has_recovered_values: bool,
 }
 
-impl Start {
+impl DataStart {
     /// Moves the start from `detected_line` back over the adjacent rows that satisfy `is_row`.
     fn find(mut records: Records, detected_line: u64, is_row: impl Fn(&Record) -> bool) -> Self {
         let (mut record, mut first, mut non_empty) = (Record::default(), None, Vec::new());
         while records.next_line() < detected_line
-            && records.read_next(&mut record).is_ok_and(|is_read| is_read)
+            && records.read_next(&mut record).is_ok_and(|has_row| has_row)
         {
             if !record.is_blank_line() {
                 first = is_row(&record).then(|| first.unwrap_or(record.line));

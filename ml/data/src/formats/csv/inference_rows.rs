@@ -34,7 +34,7 @@ pub struct InferenceRows<'a> {
     means: Vec<f64>,
     /// The warnings about the lines before the first row.
     initial_notices: Vec<String>,
-    num_filled: u64,
+    num_imputed: u64,
     num_dropped: u64,
     num_empty: u64,
     /// The number of blank lines that precede a row.
@@ -65,7 +65,7 @@ fn index_of(names: &NameIndex<'_>, text: &str) -> Result<Option<u32>, String> {
 
 impl fmt::Debug for InferenceRows<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "NewRows({})", self.path.display())
+        write!(f, "InferenceRows({})", self.path.display())
     }
 }
 
@@ -101,7 +101,7 @@ impl<'a> InferenceRows<'a> {
             decimal_separators: DecimalSeparators::default(),
             means: preprocessing.centered_means(),
             initial_notices: notices,
-            num_filled: 0,
+            num_imputed: 0,
             num_dropped: 0,
             num_empty: 0,
             num_blank: 0,
@@ -170,7 +170,7 @@ impl<'a> InferenceRows<'a> {
     /// Returns one-sentence warnings about the rows read so far.
     pub fn notices(&self) -> impl Iterator<Item = String> {
         let counts = [
-            ("missing values filled in", self.num_filled),
+            ("missing values filled in", self.num_imputed),
             (
                 "rows with a missing value get no prediction, because data.missing was \"drop\"",
                 self.num_dropped,
@@ -264,7 +264,7 @@ impl<'a> InferenceRows<'a> {
                     ));
                 }
             };
-            self.num_filled += 1;
+            self.num_imputed += 1;
             features.extend(std::iter::repeat_n(
                 fill_value,
                 column.categories.len().max(1),
