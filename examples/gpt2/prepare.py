@@ -45,11 +45,11 @@ def train(text: str, vocabulary: int) -> list[Pair]:
     words = [list(piece) for piece in counts]
     weights = list(counts.values())
     pairs = collections.Counter()
-    where = collections.defaultdict(set)
+    words_with_pair = collections.defaultdict(set)
     for number, word in enumerate(words):
         for pair in zip(word, word[1:]):
             pairs[pair] += weights[number]
-            where[pair].add(number)
+            words_with_pair[pair].add(number)
     # Take the most frequent pair first, and break ties by lowest ids so that training is
     # deterministic. Stale entries stay in the heap and are skipped when popped.
     heap = [(-count, pair) for pair, count in pairs.items()]
@@ -62,16 +62,16 @@ def train(text: str, vocabulary: int) -> list[Pair]:
         new = 256 + len(merges)
         merges.append(pair)
         changed = set()
-        for number in where.pop(pair):
+        for number in words_with_pair.pop(pair):
             word, weight = words[number], weights[number]
             for old in zip(word, word[1:]):
                 pairs[old] -= weight
                 changed.add(old)
             words[number] = word = merge(word, pair, new)
-            for fresh in zip(word, word[1:]):
-                pairs[fresh] += weight
-                where[fresh].add(number)
-                changed.add(fresh)
+            for new_pair in zip(word, word[1:]):
+                pairs[new_pair] += weight
+                words_with_pair[new_pair].add(number)
+                changed.add(new_pair)
         for changed_pair in changed:
             if pairs[changed_pair] > 0:
                 heapq.heappush(heap, (-pairs[changed_pair], changed_pair))
@@ -79,14 +79,14 @@ def train(text: str, vocabulary: int) -> list[Pair]:
 
 
 def merge(word: list[int], pair: Pair, new: int) -> list[int]:
-    out, at = [], 0
-    while at < len(word):
-        if at + 1 < len(word) and (word[at], word[at + 1]) == pair:
+    out, index = [], 0
+    while index < len(word):
+        if index + 1 < len(word) and (word[index], word[index + 1]) == pair:
             out.append(new)
-            at += 2
+            index += 2
         else:
-            out.append(word[at])
-            at += 1
+            out.append(word[index])
+            index += 1
     return out
 
 
@@ -95,7 +95,7 @@ class Tokenizer:
         self.merges = [tuple(pair) for pair in merges]
         self.vocabulary = vocabulary
         self.ranks = {pair: rank for rank, pair in enumerate(self.merges)}
-        self.known: dict[bytes, list[int]] = {}
+        self.cache: dict[bytes, list[int]] = {}
 
     def save(self, path: str) -> None:
         with open(path, "w") as file:
@@ -113,15 +113,15 @@ class Tokenizer:
 
     def piece(self, piece: bytes) -> list[int]:
         """Tokenize one piece by applying the merges in the order they were learned."""
-        if piece in self.known:
-            return self.known[piece]
+        if piece in self.cache:
+            return self.cache[piece]
         word = list(piece)
         while len(word) > 1:
             rank = min(self.ranks.get(pair, len(self.ranks)) for pair in zip(word, word[1:]))
             if rank == len(self.ranks):
                 break
             word = merge(word, self.merges[rank], 256 + rank)
-        self.known[piece] = word
+        self.cache[piece] = word
         return word
 
     def encode(self, text: str) -> list[int]:
@@ -132,8 +132,8 @@ class Tokenizer:
         for left, right in self.merges:
             parts.append(parts[left] + parts[right])
         end = self.vocabulary - 1
-        known = (END.encode() if token == end else parts[token] for token in tokens)
-        return b"".join(known).decode(errors="replace")
+        chunks = (END.encode() if token == end else parts[token] for token in tokens)
+        return b"".join(chunks).decode(errors="replace")
 
 
 def read_text(path: str) -> str:
@@ -173,7 +173,7 @@ def read_text(path: str) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("act", choices=["train", "encode", "decode"])
+    parser.add_argument("action", choices=["train", "encode", "decode"])
     parser.add_argument("source")
     parser.add_argument("--vocabulary", type=int, default=4096, help="257 to 65536")
     parser.add_argument("--tokenizer", default="tokenizer.json")
@@ -182,7 +182,7 @@ def main() -> None:
     options = parser.parse_args()
     if not 257 <= options.vocabulary <= 65536:
         parser.error("--vocabulary must be between 257 and 65536: ids are 16 bits, and 256 are reserved for bytes")
-    if options.act == "decode":
+    if options.action == "decode":
         tokens = array("H")
         with open(options.source, "rb") as file:
             tokens.frombytes(file.read())
@@ -191,7 +191,7 @@ def main() -> None:
         sys.stdout.write(Tokenizer.load(options.tokenizer).decode(tokens))
         return
     text = read_text(options.source)
-    if options.act == "train":
+    if options.action == "train":
         tokenizer = Tokenizer(train(text, options.vocabulary), options.vocabulary)
         tokenizer.save(options.tokenizer)
     else:

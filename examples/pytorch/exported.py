@@ -18,14 +18,14 @@ from torch import Tensor, nn
 
 Card = dict[str, Any]
 # The KV cache: the keys and values of the previous tokens, by block index.
-Past = dict[int, tuple[Tensor, Tensor]]
+KvCache = dict[int, tuple[Tensor, Tensor]]
 
 
-def named(**modules: nn.Module) -> nn.Sequential:
+def named_sequential(**modules: nn.Module) -> nn.Sequential:
     return nn.Sequential(OrderedDict(modules))
 
 
-def linears(model: nn.Sequential, widths: list[int]) -> nn.Module:
+def append_linear_layers(model: nn.Sequential, widths: list[int]) -> nn.Module:
     model.append(nn.Flatten())
     for number, (inputs, outputs) in enumerate(pairwise(widths), 1):
         if number > 1:
@@ -39,7 +39,9 @@ def cnn(shape: list[int], channels: list[int], hidden: int, classes: int) -> nn.
     for number, (inputs, outputs) in enumerate(pairwise([shape[0], *channels]), 1):
         model.add_module(f"conv{number}", nn.Conv2d(inputs, outputs, 3, padding=1))
         model.append(nn.ReLU()).append(nn.MaxPool2d(2))
-    return linears(model, [channels[-1] * prod(side >> len(channels) for side in shape[1:]), hidden, classes])
+    return append_linear_layers(
+        model, [channels[-1] * prod(side >> len(channels) for side in shape[1:]), hidden, classes]
+    )
 
 
 class Lstm(nn.Module):
@@ -64,12 +66,14 @@ class Residual(nn.Module):
         if stride > 1:
             self.downsample.append(nn.Conv2d(inputs, outputs, 1, stride, bias=False)).append(nn.BatchNorm2d(outputs))
 
-    def forward(self, maps: Tensor) -> Tensor:
-        return F.relu(self.bn2(self.conv2(F.relu(self.bn1(self.conv1(maps))))) + self.downsample(maps))
+    def forward(self, feature_maps: Tensor) -> Tensor:
+        return F.relu(self.bn2(self.conv2(F.relu(self.bn1(self.conv1(feature_maps))))) + self.downsample(feature_maps))
 
 
 def resnet(channels: int, width: int, classes: int) -> nn.Module:
-    model = named(conv1=nn.Conv2d(channels, width, 3, 1, 1, bias=False), bn1=nn.BatchNorm2d(width), relu=nn.ReLU())
+    model = named_sequential(
+        conv1=nn.Conv2d(channels, width, 3, 1, 1, bias=False), bn1=nn.BatchNorm2d(width), relu=nn.ReLU()
+    )
     for number, (inputs, outputs) in enumerate(pairwise(width * factor for factor in (1, 1, 2, 4, 8)), 1):
         model.add_module(f"layer{number}", nn.Sequential(Residual(inputs, outputs), Residual(outputs, outputs)))
     model.append(nn.AdaptiveAvgPool2d(1)).append(nn.Flatten()).add_module("fc", nn.Linear(8 * width, classes))
@@ -81,9 +85,11 @@ class Block(nn.Module):
         super().__init__()
         self.number, self.heads, self.ln_1, self.ln_2 = number, heads, nn.LayerNorm(width), nn.LayerNorm(width)
         self.attn = nn.ModuleDict({"c_attn": nn.Linear(width, 3 * width), "c_proj": nn.Linear(width, width)})
-        self.mlp = named(c_fc=nn.Linear(width, 4 * width), gelu=nn.GELU("tanh"), c_proj=nn.Linear(4 * width, width))
+        self.mlp = named_sequential(
+            c_fc=nn.Linear(width, 4 * width), gelu=nn.GELU("tanh"), c_proj=nn.Linear(4 * width, width)
+        )
 
-    def forward(self, rows: Tensor, past: Past) -> Tensor:
+    def forward(self, rows: Tensor, past: KvCache) -> Tensor:
         parts = self.attn["c_attn"](self.ln_1(rows))
         queries, keys, values = parts.view(len(rows), 3, self.heads, -1).permute(1, 2, 0, 3)
         if self.number in past:
@@ -103,7 +109,7 @@ class Gpt(nn.Module):
         self.h = nn.ModuleList(Block(number, heads, width) for number in range(layers))
         self.ln_f = nn.LayerNorm(width)
 
-    def forward(self, tokens: Tensor, past: Past) -> Tensor:
+    def forward(self, tokens: Tensor, past: KvCache) -> Tensor:
         """Return the logits after each of ``tokens``, which continue one sequence. ``past`` starts out empty."""
         start = past[0][0].shape[1] if past else 0
         rows = self.wte(tokens) + self.wpe.weight[start : start + len(tokens)]
@@ -119,7 +125,7 @@ def build(card: Card) -> nn.Module:
     shape, classes = card["shape"], len(card["classes"])
     match card["family"]:
         case "mlp":
-            return linears(nn.Sequential(), [prod(shape), *option("hidden"), classes])
+            return append_linear_layers(nn.Sequential(), [prod(shape), *option("hidden"), classes])
         case "cnn":
             return cnn(shape, option("channels"), option("hidden"), classes)
         case "lstm":

@@ -1,6 +1,7 @@
-"""Module buffers, such as running means. Every shard starts from the same values, and their results are averaged.
+"""Module buffers, such as BatchNorm's running means.
 
-A shard is one of the parts of a step's batch.
+Each step's batch is split into a fixed number of slices, called shards. Every shard starts from the same buffer values.
+After the step, each buffer is set to its mean over the shards.
 """
 
 from collections.abc import Iterable, Sequence
@@ -32,7 +33,7 @@ class Buffers:
         }
         self.replaced_caches: list[str] = []
 
-    def reclaim(self) -> None:
+    def absorb_reassignments(self) -> None:
         """Move the values of buffers that a module has reassigned (``self.mean = ...``) back into their tensors."""
         assigned = []
         for module, key, index in self.owners:
@@ -54,13 +55,13 @@ class Buffers:
             module._buffers[key] = buffer
 
     def snapshot(self) -> list[Tensor]:
-        """Return the values before a shard."""
-        self.reclaim()
+        """Return a copy of the buffers' values. Call this before computing a shard."""
+        self.absorb_reassignments()
         return [buffer.clone() for buffer in self._tensors]
 
     def write_contribution(self, before: Sequence[Tensor], outputs: Sequence[Tensor]) -> list[int]:
         """Write a shard's results to ``outputs``, restore the buffers, and return the indices of those that changed."""
-        self.reclaim()
+        self.absorb_reassignments()
         changed = []
         for index, (buffer, old, output) in enumerate(zip(self._tensors, before, outputs, strict=True)):
             is_changed = not torch.equal(buffer, old)
@@ -76,13 +77,13 @@ class Buffers:
                 buffer.copy_(old)
         return changed
 
-    def apply(self, changed: Iterable[int], means: Sequence[Tensor], share: float = 1.0) -> None:
-        """Set the buffers that any shard changed to their means over the ``share`` of shards that had samples."""
+    def apply(self, changed: Iterable[int], means: Sequence[Tensor], fraction: float = 1.0) -> None:
+        """Set the buffers that any shard changed to their means over the ``fraction`` of shards that had samples."""
         for index in changed:
             buffer, mean = self._tensors[index], means[index]
-            if share != 1:
+            if fraction != 1:
                 unchanged = 0 if buffer.dtype in _WIDE_DTYPES else buffer.to(mean)
-                mean = unchanged + (mean - unchanged) / share
+                mean = unchanged + (mean - unchanged) / fraction
             if buffer.dtype in _WIDE_DTYPES:
                 buffer.add_((mean if buffer.is_floating_point() else mean.round()).to(buffer))
             else:
@@ -90,7 +91,7 @@ class Buffers:
 
     def save(self, views: Sequence[Tensor]) -> dict[int, Tensor]:
         """Copy the buffers to float32 ``views``. Returns those that must also be stored exactly, by index."""
-        self.reclaim()
+        self.absorb_reassignments()
         exact = {}
         for index, (buffer, view) in enumerate(zip(self._tensors, views, strict=True)):
             view.copy_(buffer.real if buffer.is_complex() else buffer)

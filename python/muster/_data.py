@@ -1,6 +1,6 @@
 """Deterministic assignment of samples to steps and shards, and batch loading.
 
-A shard is one of the fixed number of parts that each batch is split into.
+A shard is one of the fixed number of slices that each step's batch is split into.
 """
 
 import hashlib
@@ -113,7 +113,7 @@ class Samples(IndexedDataset):
 
 @contextmanager
 def single_threaded() -> Iterator[None]:
-    """Read samples with one thread, as prefetch processes do. The count affects reductions, such as image sums."""
+    """Read samples with one thread, as prefetch processes do. The thread count affects floating-point sums."""
     num_threads = torch.get_num_threads()
     if num_threads > 1:
         torch.set_num_threads(1)
@@ -170,7 +170,7 @@ def unwrap_all(source: Any) -> list[Any]:
 
 def set_epoch(source: Any, epoch: int) -> None:
     """Call ``set_epoch`` on a loader, sampler or dataset, and on those that it wraps."""
-    # The outermost object comes last, because it may pass another number on.
+    # The outermost object comes last, because it may forward a different epoch number.
     for part in reversed(unwrap_all(source)):
         if hasattr(part, "set_epoch"):
             part.set_epoch(epoch)

@@ -1,4 +1,8 @@
-"""Evaluation on a validation set, distributed across all ranks."""
+"""Evaluation on a validation set, distributed across all ranks.
+
+The validation set is divided into chunks, usually one per batch. Each chunk is evaluated by one rank, and every rank
+then combines the results of all chunks.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
@@ -16,10 +20,11 @@ from muster._serialize import dumps, loads
 Measure = Callable[[Any], Mapping[str, Any]]
 ComputeMetrics = Callable[[dict[str, Any]], Mapping[str, float | torch.Tensor]]
 
-# Intervals that are never reached. `ON_REQUEST` also leaves out the evaluation after the last step.
+# Special evaluation intervals. With `ON_REQUEST`, evaluation runs only when the program requests it. With `AT_END`, it
+# also runs after the last step.
 ON_REQUEST, AT_END = 0, 1 << 62
 
-# The limit on the outputs for the whole validation set.
+# The maximum size of the serialized outputs for the whole validation set.
 _MAX_GATHERED_BYTES = 256 << 20
 
 
@@ -30,7 +35,7 @@ class Evaluator(Protocol):
     num_samples: int
 
     def compute(self, chunk: int, /) -> Any:
-        """Evaluate a chunk, on one of the ranks. Must not change the state."""
+        """Evaluate a chunk, on one of the ranks. Must not change the training state."""
 
     def combine(self, values: list[Any], /) -> Mapping[str, float]:
         """Return the metrics, given the values of all chunks. Runs on every rank, and must not change the state."""
@@ -109,7 +114,7 @@ class Evaluation:
                 buffer.copy_(value)
                 if key not in part._non_persistent_buffers_set:
                     part._buffers[key] = buffer
-        # The last chunk may be short, which leaves more for the others.
+        # The last chunk may be short, so the size limit is divided among the other chunks.
         limit = _MAX_GATHERED_BYTES // max(1, self.evaluator.num_chunks - 1)
         if len(payload) > limit:
             raise ValueError(

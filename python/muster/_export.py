@@ -38,13 +38,13 @@ _TYPES = {
 
 
 def describe_weights(stored: Sequence[tuple[str, Tensor]], state_dict: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the description from which ``muster export`` rebuilds ``state_dict``, given the tensors in a state."""
+    """Return the metadata that ``muster export`` needs to rebuild ``state_dict`` from the ``stored`` tensors."""
     exact = {name: tensor for name, tensor in stored if fits_float32(tensor)}
-    names = {_location(tensor): name for name, tensor in exact.items()}
+    names = {_identity_key(tensor): name for name, tensor in exact.items()}
     aliases = {
-        key: names[_location(value)]
+        key: names[_identity_key(value)]
         for key, value in state_dict.items()
-        if key not in exact and _location(value) in names
+        if key not in exact and _identity_key(value) in names
     }
     dtypes = {name: _TYPES.get(str(tensor.dtype).removeprefix("torch."), "F32") for name, tensor in exact.items()}
     return {
@@ -55,13 +55,13 @@ def describe_weights(stored: Sequence[tuple[str, Tensor]], state_dict: Mapping[s
     }
 
 
-def _location(value: Any) -> Any:
+def _identity_key(value: Any) -> Any:
     """Return a key that is equal for tied tensors."""
     is_dense = isinstance(value, Tensor) and value.layout == torch.strided
     return (value.data_ptr(), value.shape, value.stride()) if is_dense else id(value)
 
 
-def _type(name: str, value: Any) -> str:
+def _safetensors_dtype(name: str, value: Any) -> str:
     kind = str(value.dtype).removeprefix("torch.") if isinstance(value, Tensor) else type(value).__name__
     if kind not in _TYPES or value.layout != torch.strided:
         layout_note = f" with layout {value.layout}" if isinstance(value, Tensor) else ""
@@ -78,7 +78,7 @@ def write(path: str | os.PathLike[str], tensors: Mapping[str, Any]) -> None:
     Tied tensors are written once per name, so that ``load_state_dict`` accepts the file with ``strict=True``.
     """
     header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
-    types = {name: _type(name, tensor) for name, tensor in tensors.items()}
+    types = {name: _safetensors_dtype(name, tensor) for name, tensor in tensors.items()}
     # Write the widest dtypes first, so that every tensor is aligned to its element size.
     names = sorted(tensors, key=lambda name: -tensors[name].element_size())
     end = 0

@@ -1,4 +1,7 @@
-"""The side effects that one rank performs for all, and that its successor repeats if it fails."""
+"""Side effects that only the first rank (rank 0) performs, such as printing warnings and exporting weights.
+
+If the first rank fails, another process takes over its role and repeats the side effects that may have been lost.
+"""
 
 import os
 from collections.abc import Callable
@@ -28,7 +31,7 @@ class FirstRank:
             self._exports[os.path.abspath(path)] = self._versions()
 
     def on_reply(self, reply: Reply) -> None:
-        """Take over the first rank's duties if the reply assigns them. Call this before carrying out the reply."""
+        """Become the first rank if the reply says so. Call this before executing the reply's action."""
         self.is_first = self._warnings.is_printing = reply.is_first
         is_active = reply.is_first and reply.action != LOAD_STATE
         if is_active or reply.action in (UPDATE, LOAD_STATE, FINISH):

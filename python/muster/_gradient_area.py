@@ -1,6 +1,7 @@
-"""The part of the shared memory that holds a shard's gradient, and later the mean over all shards.
+"""The region of shared memory through which the training program exchanges gradients with its Muster rank.
 
-A shard is one of the parts of a step's batch.
+The region first holds the gradient of one shard (a fixed slice of the step's batch). After the all-reduce, it holds the
+mean over all shards.
 """
 
 import math
@@ -14,12 +15,12 @@ from torch.utils.hooks import RemovableHandle
 
 # The number of elements that are scaled and then summed at a time, while they are in the CPU cache.
 _BLOCK_SIZE = 1 << 17
-# For a smaller parameter, a hook costs more time than its memory is worth.
+# Gradients of smaller parameters are copied afterwards, because a hook's overhead outweighs the memory that it saves.
 _MIN_MOVED_SIZE = 1 << 14
 
 
 class GradientArea:
-    """The shared memory for gradients. ``views`` are its parts that belong to each parameter."""
+    """The shared memory for gradients. ``views`` has one slice of it per parameter."""
 
     def __init__(self, named: Sequence[tuple[str, nn.Parameter]], area: Tensor, views: Sequence[Tensor]) -> None:
         self._named, self.views = named, views
@@ -71,7 +72,8 @@ class GradientArea:
 
     def scale_and_check(self, factor: float) -> str:
         """Multiply the area by ``factor``. Returns a description of its first non-finite value, or an empty string."""
-        # A sum needs no memory. It can also overflow, which the search then finds harmless.
+        # Summing detects non-finite values without allocating memory. If the sum merely overflows, the search below
+        # finds nothing.
         if math.isfinite(sum(float((block if factor == 1 else block.mul_(factor)).sum()) for block in self._blocks)):
             return ""
         for (name, _), view in zip(self._named, self.views, strict=True):

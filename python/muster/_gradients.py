@@ -1,4 +1,9 @@
-"""The gradients of a step: passes each shard's gradient to the host, and gives the optimizers the weighted mean."""
+"""The gradients of a step: sends each shard's gradient to the host, and gives the optimizers the weighted mean.
+
+A shard is a fixed slice of the step's batch. The host is the Muster rank process, or its in-process substitute, which
+averages the shards' gradients. The inner loop is the user's loop over the micro-batches of a step. A plain loop is the
+same training code without Muster.
+"""
 
 import inspect
 import math
@@ -61,35 +66,36 @@ class Gradients:
         self._learning_rate: float | None = None
         self._step = 0
         self._versions = [parameter._version for parameter in self._parameters]
-        # The hooks on parameters that had a gradient before the inner loop, and those whose gradient was dropped.
-        self._leftovers: dict[int, RemovableHandle] = {}
+        # A gradient is stale if it existed before the inner loop. These are the hooks that drop stale gradients, and
+        # the indices of the parameters whose stale gradient was dropped.
+        self._stale_gradient_hooks: dict[int, RemovableHandle] = {}
         self._dropped: set[int] = set()
-        self._stepped: set[int] = set()
+        self._stepped_optimizers: set[int] = set()
         self._had_gradient: set[int] = set()
-        # A loop that clears gradients itself expects them to accumulate otherwise.
+        # A loop that calls `zero_grad` expects gradients to accumulate between those calls.
         self._clears_gradients = self._zeroes_gradients = False
-        # A parameter that was updated without a gradient that a plain loop would have accumulated.
+        # The name of a parameter whose update omitted a stale gradient, which a plain loop would have included.
         self.discarded: str | None = None
-        # A parameter that is skipped in this step, although a plain loop would give it a gradient of zeros.
+        # The name of a parameter that is skipped in this step, although a plain loop would give it a gradient of zeros.
         self.skipped_name: str | None = None
         self.num_optimizer_steps = 0
         self._scale = 1.0
         self.not_finite: NotFinite | None = None
-        self.was_refused = False
+        self.was_update_rejected = False
         for number, optimizer in enumerate(state.optimizers):
             _call_before_step(optimizer, partial(self._before_optimizer_step, number))
             self._observe_zero_grad(optimizer)
         for parameter in self._parameters:
             parameter.grad = None
 
-    def watch_leftovers(self) -> None:
-        """Prepare the first shard of a step to detect gradients that a plain loop would add it to.
+    def watch_stale_gradients(self) -> None:
+        """Detect stale gradients, to which a plain loop would add the gradient of the step's first shard.
 
         They stay in place until the backward pass reaches them, because the inner loop may still clear them.
         """
         for index, parameter in enumerate(self._parameters):
             if parameter.grad is not None and parameter.requires_grad:
-                self._leftovers[index] = parameter.register_hook(partial(self._drop_leftover, index))
+                self._stale_gradient_hooks[index] = parameter.register_hook(partial(self._drop_stale_gradient, index))
             else:
                 parameter.grad = None
 
@@ -98,8 +104,8 @@ class Gradients:
 
         The micro-batches of a shard are added up.
         """
-        for index in list(self._leftovers):
-            self._leftovers.pop(index).remove()
+        for index in list(self._stale_gradient_hooks):
+            self._stale_gradient_hooks.pop(index).remove()
             self._parameters[index].grad = None
         gradients = [parameter.grad if results.weight else None for parameter in self._parameters]
         for index, parameter in enumerate(self._parameters):
@@ -126,13 +132,13 @@ class Gradients:
         results = [result for shard in shards for result in shard if result.num_samples] or shards[0]
         total_weight = math.fsum(result.weight for result in results)
         self._step, self._scale = step, unit_weight * len(shards) / total_weight if total_weight else 1.0
-        in_sum = self.area.scale_and_check(self._scale)
+        problem_in_sum = self.area.scale_and_check(self._scale)
         affected = [number for number, shard in enumerate(shards) if shard[-1].not_finite]
         if affected:
             description = shards[affected[0]][-1].not_finite
             self.not_finite = NotFinite(description, affected[0], rows(affected[0]), len(affected) - 1)
-        elif in_sum:
-            self.not_finite = NotFinite(in_sum, None, [], 0)
+        elif problem_in_sum:
+            self.not_finite = NotFinite(problem_in_sum, None, [], 0)
         # As in a plain loop, optimizers skip a parameter without a gradient: no momentum or weight decay applies.
         unused = set.intersection(*(set(result.without_gradient) for result in results))
         if self._zeroes_gradients and unused & self._had_gradient:
@@ -157,7 +163,7 @@ class Gradients:
     def status(self) -> dict[str, Any]:
         """Return the fields of the rank's status that describe this step's gradient."""
         # The program or its GradScaler may have skipped the update by itself.
-        was_skipped = self.not_finite is not None and (self._policy != "stop" or not self._stepped)
+        was_skipped = self.not_finite is not None and (self._policy != "stop" or not self._stepped_optimizers)
         return {
             "gradient_scale": self._scale if math.isfinite(self._scale) else None,
             "skipped": vars(self.not_finite) if was_skipped else None,
@@ -166,18 +172,24 @@ class Gradients:
 
     def are_parameters_modified(self) -> bool:
         """Return whether an optimizer has stepped, or a parameter was changed in place, since this step began."""
-        return bool(self._stepped) or self._versions != [parameter._version for parameter in self._parameters]
+        return bool(self._stepped_optimizers) or self._versions != [
+            parameter._version for parameter in self._parameters
+        ]
 
     def begin_step(self) -> None:
-        """Forget the previous step."""
+        """Reset the per-step state."""
         self._versions = [parameter._version for parameter in self._parameters]
-        self._stepped, self._dropped, self.not_finite, self.was_refused = set(), set(), None, False
+        self._stepped_optimizers, self._dropped, self.not_finite, self.was_update_rejected = set(), set(), None, False
         self.discarded = None
 
     def check_update(self) -> None:
         """Raise an error if the update that has just ended turns out to differ from that of a plain loop."""
-        leftovers = [self._parameters[index].grad for index in self._dropped]
-        if self.discarded and leftovers and all(gradient is None or not gradient.any() for gradient in leftovers):
+        stale_gradients = [self._parameters[index].grad for index in self._dropped]
+        if (
+            self.discarded
+            and stale_gradients
+            and all(gradient is None or not gradient.any() for gradient in stale_gradients)
+        ):
             raise self._accumulation_error()
         if (
             self.not_finite
@@ -191,7 +203,7 @@ class Gradients:
         unused = {
             index
             for number, optimizer in enumerate(self._optimizer_states)
-            if keep_unused and number not in self._stepped and not self.not_finite
+            if keep_unused and number not in self._stepped_optimizers and not self.not_finite
             for index in optimizer.parameter_indices()
         }
         for index, parameter in enumerate(self._parameters):
@@ -204,18 +216,18 @@ class Gradients:
         if dropped := self._dropped.intersection(indices):
             self.discarded = self._named[min(dropped)][0]
             if self._clears_gradients:
-                self.was_refused = True
+                self.was_update_rejected = True
                 raise self._accumulation_error()
         # The program may have replaced the non-finite values itself.
         if self.not_finite and self._policy == "stop":
             gradients = (self._parameters[index].grad for index in indices)
             if any(gradient is not None and not gradient.isfinite().all() for gradient in gradients):
-                self.was_refused = True
+                self.was_update_rejected = True
                 raise self.not_finite.to_error(self._step)
-        if not self._stepped:
+        if not self._stepped_optimizers:
             rate = self._optimizers[number].param_groups[0].get("lr")
             self._learning_rate = rate if isinstance(rate, float) and math.isfinite(rate) else None
-        self._stepped.add(number)
+        self._stepped_optimizers.add(number)
         self.num_optimizer_steps += 1
 
     def _accumulation_error(self) -> RuntimeError:
@@ -238,12 +250,12 @@ class Gradients:
 
         optimizer.zero_grad = zero_grad  # type: ignore[method-assign]
 
-    def _drop_leftover(self, index: int, _: Tensor) -> None:
-        self._leftovers.pop(index).remove()
-        leftover = self._parameters[index].grad
-        if leftover is not None and leftover.any():
+    def _drop_stale_gradient(self, index: int, _: Tensor) -> None:
+        self._stale_gradient_hooks.pop(index).remove()
+        stale_gradient = self._parameters[index].grad
+        if stale_gradient is not None and stale_gradient.any():
             self._dropped.add(index)
-            leftover.zero_()
+            stale_gradient.zero_()
 
 
 def _call_before_step(optimizer: Optimizer, callback: Callable[[], None]) -> None:

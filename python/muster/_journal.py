@@ -1,4 +1,4 @@
-"""A part of the training state that grows by appending, and whose cost per step does not grow with it."""
+"""An append-only part of the training state. Saving it copies only the bytes that were added since the last save."""
 
 import zlib
 
@@ -10,9 +10,9 @@ Mark = tuple[int, int]
 
 
 class Journal:
-    """Bytes that are saved incrementally. A part of a run has one as its attribute ``journal``.
+    """Bytes that are saved incrementally. An object passed to ``muster.Run`` may have one as ``journal``.
 
-    The journal gets the run's ``reserve_bytes``. The part keeps the result of :meth:`write` in its ``state_dict``.
+    Its capacity is the run's ``reserve_bytes``. The owner stores the result of :meth:`write` in its ``state_dict``.
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
 """Detects a training loop that was launched like a torchrun script, in which every process would train alone.
 
-A shard is one of the parts of a step's batch.
+``muster run`` can recover from this: it restarts the program with ``--shards``, the number of slices per batch.
 """
 
 import json
@@ -9,7 +9,8 @@ import time
 
 import torch
 
-# The time that `muster run` may take to notice a report. It waits for a rank on the first node to get this far.
+# The maximum time to wait for `muster run` to restart the program. It does so only after a rank on the first node has
+# written the report file.
 _RELAUNCH_TIMEOUT_S = 3600
 
 

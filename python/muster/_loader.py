@@ -1,6 +1,6 @@
 """A ``DataLoader`` as a function of the step and the shard, so that any rank can read any part of any batch.
 
-A shard is one of the fixed number of parts that each batch is split into.
+A shard is one of the fixed number of slices that each step's batch is split into.
 """
 
 import hashlib
@@ -62,7 +62,7 @@ class Batches:
             raise ValueError("the DataLoader has no batches; check that its dataset found its files, and drop_last")
         self._epochs: dict[int, Epoch] = {}
         first = self.epoch(0)
-        if self._list(0).digest != first.digest:
+        if self._sample_epoch(0).digest != first.digest:
             sampler = loader.sampler if type(self._sampler) is BatchSampler else self._sampler
             raise ValueError(
                 f"{type(sampler).__name__} yields another order each time, which a restarted rank could not reproduce;"
@@ -79,7 +79,7 @@ class Batches:
         if number not in self._epochs:
             # Keep the previous epoch, because prefetching alternates between the two around their boundary.
             self._epochs = {known: epoch for known, epoch in self._epochs.items() if known == number - 1}
-            self._epochs[number] = self._list(number)
+            self._epochs[number] = self._sample_epoch(number)
         return self._epochs[number]
 
     def read(self, batch: int) -> Any:
@@ -105,7 +105,7 @@ class Batches:
         if (length := _length(self.loader.dataset)) != self._lengths[1]:
             raise _length_error(f"{self._lengths[1]} samples", length)
 
-    def _list(self, number: int) -> Epoch:
+    def _sample_epoch(self, number: int) -> Epoch:
         with torch.random.fork_rng([]):
             seed_for(self.seed, number)
             for generator, initial_seed in self._generators:

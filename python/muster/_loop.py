@@ -1,6 +1,8 @@
-"""The outer training loop: carries out the host's instructions, and moves through the phases of a run.
+"""The outer training loop, which iterates over steps and executes the actions that the host requests.
 
-A shard is one of the parts of a step's batch.
+The host is the Muster rank process that started this program, or an in-process substitute. A shard is a fixed slice of
+a step's batch, and the inner loop iterates over this process's shards. A phase is the sequence of steps from one call
+of ``Run.steps``.
 """
 
 import logging
@@ -16,7 +18,7 @@ from muster._evaluation import ON_REQUEST, DatasetEvaluator, Evaluation, Evaluat
 from muster._first_rank import FirstRank
 from muster._monitor import Warnings
 from muster._numerics import numerics
-from muster._phases import Schedule
+from muster._phases import PhaseSchedule
 from muster._random import seed
 from muster._rank import (
     COMBINE,
@@ -32,7 +34,7 @@ from muster._rank import (
 )
 from muster._sources import DatasetSource
 from muster._state import State
-from muster._step import Driver, Step
+from muster._step import Step, StepContext
 from muster._variables import LoopVariables
 
 
@@ -41,21 +43,21 @@ class OuterLoop:
 
     def __init__(self, state: State, seed: int, shards: int, not_finite: str) -> None:
         self._state = state
-        self._schedule = Schedule(self._state.position)
+        self._schedule = PhaseSchedule(self._state.position)
         self._run_seed, self._shards, self._not_finite = seed, shards, not_finite
         self._host: Host | None = None
         self._current: Step | None = None
         self._warnings = Warnings()
         self._first_rank = FirstRank(self._state, self._warnings)
         self._is_stopping = False
-        # Returns whether a framework's trainer has been told to stop, which may take effect only later.
+        # Returns whether a framework's trainer has received a stop request, which may take effect only later.
         self._is_stop_pending: Callable[[], bool] = lambda: False
         # Whether the current step has been counted in `step`.
         self._is_counted = True
         # The number of phases whose loops the program has entered.
         self._num_entered = 0
         # Whether the program is skipping phases that the run completed before this process had its state.
-        self._is_skipping = False
+        self._is_skipping_phases = False
         self._has_finished = False
         # The description of the last update, until it is sent to the host.
         self._status_fields: dict[str, Any] = {}
@@ -67,7 +69,7 @@ class OuterLoop:
     def _request_stop(self) -> None:
         self._is_stopping = True
         if self._current is not None and self._current._results is not None:
-            # Passing the request on with the shard keeps it from being lost with this process.
+            # Send the request with the shard's results, so that it survives a crash of this process.
             self._current._results.stop = True
 
     def _set_evaluator(self, evaluator: Evaluator, every: int = ON_REQUEST) -> None:
@@ -76,9 +78,9 @@ class OuterLoop:
         self._evaluation = Evaluation(evaluator, every)
 
     def _skip_to(self, batch: int, epoch: int, index: int) -> None:
-        """Continue a loader at the batch of a framework's checkpoint: before the loop, or in its first update."""
+        """Skip to the batch at which a framework's checkpoint was saved. Call this before the first step completes."""
         step = self._current
-        assert self.step == 0 < batch and not (step and step._is_open)
+        assert self.step == 0 < batch and not (step and step._is_inner_loop_pending)
         cursor = self._schedule.skip_to(0 if step is None else 1, batch, epoch, index)
         if step is not None:
             step._progress = (cursor, *step._progress[1:])
@@ -109,7 +111,7 @@ class OuterLoop:
         self.step = host.step or 0
         schedule.check_position(self.step)
         parts = state, host, schedule, self._warnings, host.not_finite or self._not_finite
-        self._current = Step(Driver(*parts, lambda: self.step, self._seed, self._report_shard, self._request_stop))
+        self._current = Step(StepContext(*parts, lambda: self.step, self._seed, self._report_shard, self._request_stop))
 
     def _attach(self, has_state: bool) -> None:
         assert self._host is not None
@@ -128,7 +130,8 @@ class OuterLoop:
         phase.source.open(phase.num_steps // len(phase.rounds), host.sockets)
         try:
             variables, first_step = LoopVariables(caller), None
-            # A phase ends without a request, so the code before the next loop is part of its last update.
+            # The host is not contacted between phases, so the code before the next loop counts as part of this phase's
+            # last update.
             while schedule.number == number and not schedule.may_begin_next_phase(self.step):
                 reply = self._request(self._status(**self._status_fields))
                 self._status_fields = {}
@@ -145,7 +148,7 @@ class OuterLoop:
                 # Random numbers drawn before the inner loop must also be the same on every rank.
                 self._seed(-1)
                 yield step
-                if step._is_open:
+                if step._is_inner_loop_pending:
                     raise RuntimeError("the inner loop must run to completion, but this step still has samples left")
                 if self._num_entered > number + 1:
                     raise RuntimeError(f"phase {number + 1} cannot continue, because a later phase has begun")
@@ -176,7 +179,7 @@ class OuterLoop:
             self._connect()
         elif schedule.number < number:
             assert self._current is not None
-            if self._current._is_open:
+            if self._current._is_inner_loop_pending:
                 raise RuntimeError("to end a phase early, leave its loop after the inner loop and optimizer.step()")
             schedule.phases[number - 1].source.close()
             self._current._gradients.end_step(keep_unused=False)
@@ -187,15 +190,15 @@ class OuterLoop:
         elif schedule.number == number:
             # Discard the changes that the code between the loops has made again.
             self._attach(has_state=True)
-            self._is_skipping = False
+            self._is_skipping_phases = False
         if schedule.number > number:
             self._leave_phase(number)
         return schedule.number == number
 
     def _leave_phase(self, number: int) -> None:
         """Prepare for the code between two loops. If it has already run once, it only gets copies of the tensors."""
-        if self._schedule.number > number and not self._is_skipping:
-            self._is_skipping = True
+        if self._schedule.number > number and not self._is_skipping_phases:
+            self._is_skipping_phases = True
             self._detach()
             logging.getLogger("muster").warning(
                 "warning: this process resumed in phase %s, so the code between earlier loops runs again, and sees the"
@@ -205,7 +208,7 @@ class OuterLoop:
             )
         elif self._status_fields:
             # If the program exits instead of entering the next loop, the host keeps this step.
-            self._report_leaving(self._status(**self._status_fields, left="after_update"))
+            self._report_loop_exit(self._status(**self._status_fields, left="after_update"))
         self._seed(-2)
 
     def _finish(self) -> None:
@@ -256,26 +259,27 @@ class OuterLoop:
         }
         return Status(self._state.means, {**requests, **fields})
 
-    def _leave(self) -> None:
+    def _on_early_exit(self) -> None:
         """Handle a loop that ends in the middle of an iteration: by ``break``, ``return`` or an exception.
 
-        These look the same here. The rank waits for the program's exit code, and keeps the step only if that is 0.
+        These cases cannot be distinguished here. The rank waits for the program's exit code, and keeps the step only if
+        that is 0.
         """
         step = self._current
         assert step is not None
         step._monitor.unwatch()
-        if step._is_open or step._gradients.was_refused:
+        if step._is_inner_loop_pending or step._gradients.was_update_rejected:
             is_invalid = step._has_diverged or step._gradients.are_parameters_modified()
             status = self._status(left="invalid" if is_invalid else "before_update")
         else:
             self._complete_step(step)
             status = self._status(**self._status_fields, left="after_update")
-        self._report_leaving(status)
+        self._report_loop_exit(status)
 
-    def _report_leaving(self, status: Status) -> None:
+    def _report_loop_exit(self, status: Status) -> None:
         assert self._host is not None
         self._detach()
-        self._host.report_leaving(self.step, status)
+        self._host.report_loop_exit(self.step, status)
 
     def _print_notices(self) -> None:
         while self._state.notices:
@@ -298,7 +302,7 @@ class OuterLoop:
         return reply
 
     def _request(self, result: ShardResult | Status) -> Reply:
-        """Return the next action for the training loop, after any evaluation. `LOAD_STATE` is already carried out."""
+        """Return the next action for the training loop, after any evaluation. This method executes `LOAD_STATE`."""
         assert self._host is not None
         while True:
             reply = self._host.request(self.step, result)

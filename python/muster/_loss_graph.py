@@ -3,7 +3,7 @@
 That holds if each term of the loss is a mean over independent samples. The analysis is a heuristic that only reads the
 graph. It cannot see compiled regions, custom functions, or tensors without gradients.
 
-A shard is one of the parts of a step's batch.
+A shard is one of the fixed slices of a step's batch. Each shard has its own loss and backward pass.
 """
 
 import math
@@ -31,8 +31,8 @@ _REDUCTIONS = {"Mean": _MEAN, "Sum": _SUM, "Nansum": _SUM}
 
 
 @dataclass
-class Loss:
-    """The findings about the losses of one shard."""
+class LossAnalysis:
+    """The results of analyzing the losses of one micro-batch."""
 
     num_samples: int
     batch_size: int

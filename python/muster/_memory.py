@@ -1,4 +1,7 @@
-"""Tensors that live in the memory shared with the host, and copy-on-write mappings of that memory."""
+"""Tensors in shared memory, and copy-on-write mappings of that memory.
+
+The memory belongs to the host: the Muster rank process that started this program, or an in-process substitute.
+"""
 
 import ctypes
 import math
@@ -17,7 +20,7 @@ _MFD_CLOEXEC = 1
 
 
 def is_on_device(device: torch.device) -> bool:
-    """Return whether tensors on ``device`` (a GPU) must be copied to and from the memory, rather than live in it."""
+    """Return whether tensors on ``device`` (a GPU) must be copied to and from the shared memory."""
     return device.type != _HOST_DEVICE_TYPE
 
 

@@ -1,4 +1,8 @@
-"""Warnings for loops whose results depend on the number of shards, or would change after a restart."""
+"""Warnings for loops whose results depend on the number of shards, or would change after a restart.
+
+A shard is a fixed slice of a step's batch, and is computed as one or more micro-batches. The inner loop is the user's
+loop over those micro-batches.
+"""
 
 import gc
 import logging
@@ -11,12 +15,12 @@ import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 
-from muster._loss_graph import Loss, reads_samples
+from muster._loss_graph import LossAnalysis, reads_samples
 from muster._results import Results
 from muster._state import State
 
 # The number of steps between the checks that visit the whole autograd graph or all parameters.
-_SEARCH_INTERVAL = 64
+_FULL_CHECK_INTERVAL = 64
 
 # Names of metrics that are not means over samples.
 _NOT_A_MEAN = re.compile(
@@ -37,7 +41,7 @@ class Warnings:
     def __init__(self) -> None:
         self.is_printing = True
         self.topics: set[str] = set()
-        # The advice that replaces the last clause of a topic's warning, in the terms of a framework.
+        # Framework-specific advice by topic, which replaces the last clause of the warning.
         self.advice: dict[str, str] = {}
         self._checked_names: set[str] = set()
 
@@ -59,13 +63,13 @@ class Warnings:
                 self._checked_names.add(name)
 
 
-class Monitor:
+class LoopMonitor:
     """Watches a training loop. Findings about a shard are sent with its results, for the first rank to print."""
 
     def __init__(self, state: State, warnings: Warnings, num_shards: int) -> None:
         self._state, self._warnings = state, warnings
         self._batch_size = self._num_samples = 1
-        self._is_sharded = num_shards > 1
+        self._is_batch_split = num_shards > 1
         self._modules = state.submodules
         self._batch_norms = [(name, module) for name, module in self._modules if isinstance(module, _BatchNorm)]
         self._attributes = [
@@ -81,18 +85,18 @@ class Monitor:
         }
         self._modes: list[bool] | None = None
         self._schedulers: list[Mapping[str, Any]] | None = None
-        self._loss: Loss | None = None
+        self._loss: LossAnalysis | None = None
         # The name, parameter, gradient and version of each gradient after the last backward pass.
         self._gradients: list[tuple[str, Tensor, Tensor, int]] = []
         self._changed_gradient: str | None = None
-        self._probes: list[bytes] | None = None
+        self._parameter_samples: list[bytes] | None = None
         self._num_steps = 0
         self._is_first_shard = True
         self._backward: Any = None
 
     def watch(self) -> None:
         """Start observing calls of ``backward()``. PyTorch has no hook that receives the loss."""
-        if self._backward is None and self._is_sharded:
+        if self._backward is None and self._is_batch_split:
             original = self._backward = torch.autograd.backward
 
             def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
@@ -120,10 +124,10 @@ class Monitor:
     def begin_micro_batch(self, num_samples: int, batch_size: int) -> None:
         """Attribute the following backward passes to a new micro-batch, which is part of a batch."""
         self._num_samples, self._batch_size = num_samples, batch_size
-        self._is_sharded |= num_samples < batch_size
+        self._is_batch_split |= num_samples < batch_size
         self.watch()
-        self._loss, self._gradients = Loss(self._num_samples, self._batch_size), []
-        self._probes = self._state.probe_parameters() if self._is_searching() else None
+        self._loss, self._gradients = LossAnalysis(self._num_samples, self._batch_size), []
+        self._parameter_samples = self._state.probe_parameters() if self._is_full_check_due() else None
 
     def check_gradients(self) -> None:
         """Record a gradient that the inner loop has changed after its last backward pass."""
@@ -138,7 +142,7 @@ class Monitor:
         """Add the findings about a micro-batch to its results."""
         loss, self._loss = self._loss, None
         assert loss is not None
-        found = self._module_findings() if self._is_first_shard else {}
+        findings = self._module_findings() if self._is_first_shard else {}
         self._is_first_shard = False
         results.denominators = loss.denominators
         subset = f"a micro-batch of {self._num_samples} instead of the batch of {self._batch_size}"
@@ -147,28 +151,28 @@ class Monitor:
             for divisors in loss.suspect_divisors
         ]
         if results.weight and not all(is_weight):
-            found["sum"] = (
+            findings["sum"] = (
                 f"the loss is a sum over {subset}, and gradients are averaged over micro-batches, so they are smaller"
                 " than in a plain loop; divide the sum by the size of the micro-batch"
             )
         if loss.nonlinear:
-            found["nonlinear"] = (
+            findings["nonlinear"] = (
                 f"the loss is not a mean over samples: it applies {loss.nonlinear} to {subset}, so results depend on"
                 " the number of shards; use a mean of per-sample losses, or one shard"
             )
         if loss.mixing and not (loss.mixing.endswith("BatchNorm") and self._batch_norms):
-            found["mixing"] = (
+            findings["mixing"] = (
                 f"the loss seems to combine different samples ({loss.mixing}), as in-batch negatives do, but sees only"
                 f" {subset}, so results depend on the number of shards; use fewer shards"
             )
         unexpected = [index for index in results.changed_buffers if index not in self._expected_buffers]
-        if unexpected and self._is_sharded:
-            found["buffer"] = (
+        if unexpected and self._is_batch_split:
+            findings["buffer"] = (
                 f"the inner loop changes the buffer {self._state.buffers.named[unexpected[0]][0]}, which is"
                 " averaged over micro-batches; this is right for a running mean, but to count or sum, use step.add and"
                 " update the buffer after the inner loop"
             )
-        results.warnings = {topic: text for topic, text in found.items() if topic not in self._warnings.topics}
+        results.warnings = {topic: text for topic, text in findings.items() if topic not in self._warnings.topics}
 
     def receive(self, results: Sequence[Results]) -> None:
         """Print the warnings about all shards of a step."""
@@ -187,7 +191,7 @@ class Monitor:
             for topic, message in result.warnings.items():
                 if not (topic == "sum" and "weights" in self._warnings.topics):
                     self._warnings.warn(topic, message)
-            if self._is_sharded:
+            if self._is_batch_split:
                 self._warnings.check_metric_names(result.metrics, "compute it from step.sums or step.gathered")
 
     def end_step(self) -> None:
@@ -204,12 +208,12 @@ class Monitor:
                 " failure or resume; add it: muster.Run(model, optimizer, scheduler)",
             )
 
-    def _is_searching(self) -> bool:
-        return self._is_first_shard and self._num_steps % _SEARCH_INTERVAL == 0
+    def _is_full_check_due(self) -> bool:
+        return self._is_first_shard and self._num_steps % _FULL_CHECK_INTERVAL == 0
 
     def _on_backward(self, loss: Tensor) -> None:
         if self._loss is not None:
-            self._loss.add(loss.grad_fn, self._is_searching())
+            self._loss.add(loss.grad_fn, self._is_full_check_due())
         elif "outside" not in self._warnings.topics and reads_samples(loss.grad_fn):
             self._warnings.warn(
                 "outside",
@@ -218,21 +222,21 @@ class Monitor:
             )
 
     def _module_findings(self) -> dict[str, str]:
-        found = {}
+        findings = {}
         active = (name for name, module in self._batch_norms if module.training or module.running_mean is None)
-        if self._is_sharded and (name := next(active, None)) is not None:
-            found["batch norm"] = (
+        if self._is_batch_split and (name := next(active, None)) is not None:
+            findings["batch norm"] = (
                 f"batch normalization ({name}) computes its statistics over a micro-batch of {self._num_samples}"
                 f" instead of the batch of {self._batch_size}, so results depend on the number of shards; use fewer"
                 " shards, GroupNorm or LayerNorm"
             )
         if self._changed_gradient:
-            found["gradient"] = (
+            findings["gradient"] = (
                 f"the inner loop changes the gradient of {self._changed_gradient}, where it covers only one"
                 " micro-batch; clip gradients after the inner loop"
             )
-        if self._probes is not None and self._probes != self._state.probe_parameters():
-            found["data"] = (
+        if self._parameter_samples is not None and self._parameter_samples != self._state.probe_parameters():
+            findings["data"] = (
                 "the inner loop changes a parameter through .data, which is repeated for each micro-batch and makes"
                 " ranks diverge; change parameters after the inner loop"
             )
@@ -242,18 +246,18 @@ class Monitor:
             name = next(
                 name for (name, module), mode in zip(self._modules, previous, strict=True) if module.training != mode
             )
-            found["mode"] = (
+            findings["mode"] = (
                 f"{name or 'the model'} switched between train() and eval(), which is not saved; set the mode in every"
                 " step and on every rank, for example from run.step"
             )
         if "attribute" not in self._warnings.topics:
             changed = (attribute[0] for attribute in self._attributes if _has_changed(*attribute[1:]))
             if (name := next(changed, None) or next(iter(self._state.buffers.replaced_caches), None)) is not None:
-                found["attribute"] = (
+                findings["attribute"] = (
                     f"the module attribute {name} changed, but is not saved or shared between ranks; unless it is a"
                     " cache or is set from run.step in every step, make it a persistent buffer or keep it in run.state"
                 )
-        return found
+        return findings
 
 
 def _is_plain_tensor(value: Any) -> bool:
@@ -263,7 +267,7 @@ def _is_plain_tensor(value: Any) -> bool:
 def _has_changed(attributes: Mapping[str, Any], key: str, initial: Any, version: int) -> bool:
     value = attributes.get(key)
     if isinstance(value, Tensor):
-        # A tensor with a history is an output or a reparametrized weight, which each forward pass recomputes.
+        # A tensor with a `grad_fn` is an output or a reparametrized weight, which each forward pass recomputes.
         return _is_plain_tensor(value) and (value is not initial or value._version != version)
     return value is not initial and (isinstance(initial, Tensor) or value != initial)
 

@@ -1,4 +1,8 @@
-"""The state of an optimizer: its tensors, which live in the memory, its numbers and its parameter groups."""
+"""The state of an optimizer: its tensors, its scalar values and its parameter groups.
+
+The tensors are stored in shared memory, which survives a crash of this process. A slot is one tensor that the optimizer
+keeps for one parameter, such as Adam's ``exp_avg``.
+"""
 
 import gc
 from collections.abc import Callable, Iterator, Sequence
@@ -11,7 +15,7 @@ from torch import Tensor
 from torch.optim import Adam, AdamW, Optimizer
 
 from muster._memory import is_on_device
-from muster._trial import find_slots
+from muster._optimizer_slots import find_slots
 from muster._weights import HalfWeight, Weight
 
 UNFREEZE_ADVICE = "declare it with muster.Run(..., unfreeze=[module or parameter]), so that memory is reserved for it"
@@ -38,21 +42,21 @@ class OptimizerState:
         self.slots = find_slots(optimizer, self._indices)
         self._addable: set[int] = set()
         if declared:
-            # They may be meant for another optimizer, and be unsuitable for this one.
+            # The declared parameters may be meant for another optimizer, and be unsuitable for this one.
             with suppress(TypeError):
                 self.slots = find_slots(optimizer, self._indices, declared)
                 self._addable = {id(parameter) for parameter in declared}
         self._initial_groups = self._group_ids()
         self.num_initial_groups = len(self._initial_groups)
-        # The position and the place in the memory of each slot, by the `id` of its parameter and by its key.
+        # The index and the shared-memory view of each slot, by the `id` of its parameter and by its key.
         self._slots_by_parameter: dict[int, dict[str, tuple[int, Tensor]]] = {}
         self._is_attached = False
         self.is_present = bytes(len(self.slots))
         """Whether each slot had a value at the last save."""
-        self.numbers: ScalarState = {}
+        self.scalars: ScalarState = {}
         if type(optimizer) in (Adam, AdamW) or any(isinstance(weight, HalfWeight) for weight in weights):
             _wrap(optimizer, "step", self._step_context)
-            _wrap(optimizer, "load_state_dict", self._using_masters)
+            _wrap(optimizer, "load_state_dict", self._using_master_weights)
 
     def parameter_indices(self) -> list[int]:
         """Return the stored parameters that the optimizer has at present."""
@@ -79,24 +83,24 @@ class OptimizerState:
             )
 
     def attach(self, views: Sequence[Tensor]) -> None:
-        """Use ``views`` as the places of the slots."""
+        """Store the slots in ``views``, which are in the shared memory."""
         self._slots_by_parameter, self._is_attached = {}, True
         for position, (slot, view) in enumerate(zip(self.slots, views, strict=True)):
             self._slots_by_parameter.setdefault(id(slot.parameter), {})[slot.key] = position, view
 
     def save(self) -> None:
-        """Move the tensors to the memory, and update :attr:`is_present` and :attr:`numbers`."""
-        is_present, numbers = bytearray(len(self.slots)), {}
+        """Move the tensors to the shared memory, and update :attr:`is_present` and :attr:`scalars`."""
+        is_present, scalars = bytearray(len(self.slots)), {}
         for parameter, state in self.optimizer.state.items():
             if (index := self._indices.get(id(parameter))) is None:
                 continue
-            parameter_slots, others = self._slots_by_parameter.get(id(parameter), {}), []
+            parameter_slots, scalar_keys = self._slots_by_parameter.get(id(parameter), {}), []
             for key, value in state.items():
                 position, view = parameter_slots.get(key, (-1, None))
                 if view is not None and value is view:
                     is_present[position] = True
                 elif not torch.is_tensor(value):
-                    others.append(key)
+                    scalar_keys.append(key)
                 elif view is None:
                     raise RuntimeError(
                         f"{type(self.optimizer).__name__} added {key!r} to its state after its first step, so a crash"
@@ -108,13 +112,13 @@ class OptimizerState:
                     view.copy_(value)
                     if not is_on_device(value.device):
                         state[key] = view
-            if others:
-                numbers[index] = {key: state[key] for key in sorted(others)}
+            if scalar_keys:
+                scalars[index] = {key: state[key] for key in sorted(scalar_keys)}
         # The order of an optimizer's own dicts depends on when each parameter first had a gradient.
-        self.is_present, self.numbers, self._is_attached = bytes(is_present), dict(sorted(numbers.items())), True
+        self.is_present, self.scalars, self._is_attached = bytes(is_present), dict(sorted(scalars.items())), True
 
     def load(
-        self, is_present: Sequence[int], numbers: ScalarState, groups: Sequence[dict[str, Any]], added: list[list[int]]
+        self, is_present: Sequence[int], scalars: ScalarState, groups: Sequence[dict[str, Any]], added: list[list[int]]
     ) -> None:
         """Reverse :meth:`save`, given the settings of all ``groups`` and the result of :meth:`added_groups`."""
         optimizer = self.optimizer
@@ -124,7 +128,7 @@ class OptimizerState:
             if has_value:
                 _, view = self._slots_by_parameter[id(parameter)][key]
                 optimizer.state[parameter][key] = view.to(device, copy=True) if is_on_device(device) else view
-        for index, values in numbers.items():
+        for index, values in scalars.items():
             optimizer.state[self._weights[index].parameter].update(values)
         optimizer.param_groups[self.num_initial_groups :] = [
             {"params": [self._weights[index].parameter for index in group]} for group in added
@@ -133,7 +137,7 @@ class OptimizerState:
             group.update(settings)
 
     def detach(self, private: Sequence[Tensor]) -> None:
-        """Use ``private``, copies of the places of the slots, until the next :meth:`save` or :meth:`load`."""
+        """Use ``private``, which holds private copies of the slots, until the next :meth:`save` or :meth:`load`."""
         self._is_attached = False
         for (parameter, key, *_), copy in zip(self.slots, private, strict=True):
             state = self.optimizer.state.get(parameter, {})
@@ -148,7 +152,7 @@ class OptimizerState:
         return [weight for weight in weights if isinstance(weight, HalfWeight)]
 
     @contextmanager
-    def _using_masters(self) -> Iterator[None]:
+    def _using_master_weights(self) -> Iterator[None]:
         with ExitStack() as stack:
             for weight in self._half_weights():
                 stack.enter_context(weight.as_master())
@@ -157,10 +161,10 @@ class OptimizerState:
     def _step_context(self) -> AbstractContextManager[None]:
         if self._is_attached and type(self.optimizer) in (Adam, AdamW) and not all(self.is_present):
             self._create_moments()
-        return self._using_masters()
+        return self._using_master_weights()
 
     def _create_moments(self) -> None:
-        """Create Adam's initial state, which is all zeros, in the memory. Adam would allocate it a second time."""
+        """Create Adam's all-zero initial state in the shared memory, so that Adam does not allocate a second copy."""
         for group in self.optimizer.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is None or self.optimizer.state.get(parameter) or is_on_device(parameter.device):
@@ -189,7 +193,7 @@ def require_no_optimizer(weights: Sequence[Weight]) -> None:
 
 
 def _wrap(optimizer: Optimizer, name: str, context: Callable[[], AbstractContextManager[None]]) -> None:
-    """Run each call of an optimizer's method in ``context``, instead of that of any earlier run."""
+    """Run each call of an optimizer's method in ``context``, which replaces the context of any earlier run."""
     contexts = vars(optimizer).setdefault("_muster_contexts", {})
     is_wrapped, contexts[name] = name in contexts, lambda: context()
     if is_wrapped:

@@ -1,4 +1,8 @@
-"""The phases of a run, one per call of ``Run.steps``, and the run's position in them."""
+"""The phases of a run, one per call of ``Run.steps``, and the run's position in them.
+
+The program trains on each phase in a loop of its own. A phase may take several steps on each batch, called rounds, as
+when a GAN alternates between its two models. A cursor is a saved position in the phase's data.
+"""
 
 import struct
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -12,7 +16,7 @@ from muster._loader import Batches, LoaderPlan
 from muster._sources import DatasetSource, IterableSource, LoaderSource, Source, StreamSource
 from muster._stream import Stream
 
-# A number of steps from this one on means that a run's length is unknown. The value is part of the wire protocol.
+# A step count of at least this value means that a run's length is unknown. The value is part of the wire protocol.
 UNKNOWN_STEPS = 1 << 63
 
 _TRAILER = struct.Struct("<8sQQq")
@@ -71,7 +75,7 @@ class Phase:
     epochs: float | None
     # The number of batches, or None if it is unknown.
     num_batches: int | None
-    # The name of each step on a batch.
+    # The name of each round.
     rounds: Sequence[Any]
     begin: Callable[[], None] | None
 
@@ -84,7 +88,7 @@ class Phase:
         return self.source.description + (f", {len(self.rounds)} rounds" if len(self.rounds) > 1 else "")
 
 
-class Schedule:
+class PhaseSchedule:
     """The phases of a run. ``position`` is part of the training state, and has these optional keys.
 
     - ``phase``, ``start``: the current phase, and the step at which it began, which skipped batches make negative.
@@ -127,7 +131,7 @@ class Schedule:
         return max(0, -self._start)
 
     def skip_to(self, step: int, batch: int, epoch: int, index: int) -> Any:
-        """After ``step`` steps, read ``batch``, which has ``index`` in ``epoch``. Returns the cursor before it."""
+        """Make ``batch``, number ``index`` of ``epoch``, the next one after ``step`` steps. Returns its cursor."""
         cursor = self.phases[0].source.cursor_at(batch, epoch, index)
         self._position.update(start=step - batch, source=self.phases[0].description, cursor=cursor)
         return cursor
@@ -171,7 +175,7 @@ class Schedule:
         self._position.update(phase=self.number + 1, start=step, source=None, cursor=None)
 
     def seek(self, step: int) -> tuple[Phase, BatchPosition, int]:
-        """Select the batch after ``step`` completed steps. Returns its phase and place, and the round on it."""
+        """Select the batch after ``step`` completed steps. Returns its phase, position and round number."""
         self._position.pop("stopped", None)
         phase = self.phases[self.number]
         batch, round_number = divmod(step - self._start, len(phase.rounds))
@@ -187,7 +191,7 @@ class Schedule:
             self._position.update(cursor=cursor, samples=samples, epochs=epochs + ends_epoch)
 
     def trailer(self, seed: int) -> bytes:
-        """Return the end of the saved state, from which ``muster ledger --verify`` learns about the samples."""
+        """Return the last bytes of the saved state, which ``muster ledger --verify`` reads to audit the samples."""
         if source := self.plain_dataset:
             return _TRAILER.pack(b"samples\x01", source.num_samples, source.batch_size, seed)
         return _TRAILER.pack(b"counted\x01", self._position.get("samples", 0), self._position.get("epochs", 0), 0)

@@ -1,9 +1,7 @@
 """Background processes that prefetch batches, so that a slow dataset does not stall training.
 
-Only the rank knows which shards come next. They are almost always the same as in the previous step, so the readers
-prefetch those.
-
-A shard is one of the parts of a step's batch.
+Each step's batch is split into fixed slices, called shards. The program does not know in advance which shards Muster
+will assign to it. They are almost always the same as in the previous step, so the readers prefetch those.
 """
 
 import atexit

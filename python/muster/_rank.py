@@ -1,4 +1,8 @@
-"""Hosts, which decide what the program computes next: a Muster rank, or an in-process stand-in with the same sums."""
+"""Hosts, which own the shared memory and decide what the training program computes next.
+
+The host is normally the Muster rank process that started the program. Without one, an in-process host sums the
+gradients in the same order. The program computes one shard (a fixed slice of a step's batch) per request.
+"""
 
 import json
 import os
@@ -39,7 +43,7 @@ class ShardResult:
 
 @dataclass(frozen=True)
 class Status:
-    """The state of the program between shards. ``fields`` are those of the rank's type of the same name."""
+    """The state of the program between shards. ``fields`` match the rank's Rust struct ``Status``."""
 
     metrics: dict[str, float] = field(default_factory=dict)
     fields: dict[str, Any] = field(default_factory=dict)
@@ -76,7 +80,7 @@ class Host(Protocol):
 
     def request(self, step: int, result: ShardResult | Status) -> Reply: ...
 
-    def report_leaving(self, step: int, status: Status) -> None: ...
+    def report_loop_exit(self, step: int, status: Status) -> None: ...
 
 
 def _receive_exactly(connection: socket.socket, length: int) -> bytes:
@@ -128,7 +132,7 @@ class Rank:
             payloads.append(body[start:end])
         return Reply(action, shard, step, bool(is_first), payloads)
 
-    def report_leaving(self, step: int, status: Status) -> None:
+    def report_loop_exit(self, step: int, status: Status) -> None:
         # A forked child may unwind the loop too. If the rank is gone, the program is about to be terminated.
         if os.getpid() == self._pid:
             with suppress(OSError):
@@ -164,7 +168,7 @@ class InProcessHost:
     ) -> None:
         self._total_steps = total_steps
         self._evaluation = evaluation
-        self._evaluated = 0
+        self._last_evaluated_step = 0
         self._is_evaluation_requested = False
         self.memory_file = create_file(length)
         weakref.finalize(self, os.close, self.memory_file)
@@ -174,8 +178,8 @@ class InProcessHost:
         self.sockets: list[socket.socket] = []
         self._gradient = self.memory[:num_elements]
         self._sums: dict[tuple[int, int], Tensor] = {}
-        # The tensors of sums that were added to others. Reusing them avoids page faults.
-        self._spares: list[Tensor] = []
+        # The buffers of partial sums that are no longer needed. Reusing them avoids page faults.
+        self._free_buffers: list[Tensor] = []
         self.not_finite: str | None = None
         self._payloads: list[bytes] = []
 
@@ -185,7 +189,7 @@ class InProcessHost:
             self._is_evaluation_requested = bool(result.fields.get("evaluate"))
             if result.fields.get("stop") or result.fields.get("exhausted"):
                 self._total_steps = step
-        if self._evaluation and self._evaluated < step:
+        if self._evaluation and self._last_evaluated_step < step:
             every = self._evaluation["every"]
             if self._is_evaluation_requested or (every and (step == self._total_steps or step % every == 0)):
                 return self._evaluate(step, result, self._evaluation["num_chunks"])
@@ -197,13 +201,13 @@ class InProcessHost:
             return Reply(COMPUTE, result.shard + 1)
         return Reply(UPDATE, payloads=self._payloads)
 
-    def report_leaving(self, step: int, status: Status) -> None:
+    def report_loop_exit(self, step: int, status: Status) -> None:
         """Do nothing: there is no checkpoint to save."""
 
     def _evaluate(self, step: int, result: ShardResult | Status, num_chunks: int) -> Reply:
         if isinstance(result, ShardResult):
             if len(self._payloads) == num_chunks:
-                self._evaluated = step
+                self._last_evaluated_step = step
                 return Reply(EVALUATED, metrics=dict(sorted(result.metrics.items())))
             self._payloads.append(result.payload)
         if len(self._payloads) < num_chunks:
@@ -211,7 +215,7 @@ class InProcessHost:
         return Reply(COMBINE, payloads=self._payloads)
 
     def _add(self, shard: int) -> None:
-        """Add a shard's gradient to the binary reduction tree. The last shard's is replaced by the mean."""
+        """Add a shard's gradient to the binary reduction tree. After the last shard, store the mean."""
         node, total = (shard, shard + 1), self._gradient
         while node != (0, self.num_shards):
             parent, left, _ = self._parent(node)
@@ -219,14 +223,14 @@ class InProcessHost:
                 self._sums[node] = self._copy(total) if total is self._gradient else total
                 return
             if total is not self._gradient:
-                self._spares.append(total)
+                self._free_buffers.append(total)
             node, total = parent, self._sums.pop(left).add_(total)
         torch.div(total, self.num_shards, out=self._gradient)
         if total is not self._gradient:
-            self._spares.append(total)
+            self._free_buffers.append(total)
 
     def _copy(self, values: Tensor) -> Tensor:
-        return self._spares.pop().copy_(values) if self._spares else values.clone()
+        return self._free_buffers.pop().copy_(values) if self._free_buffers else values.clone()
 
     def _parent(self, node: tuple[int, int]) -> tuple[tuple[int, int], tuple[int, int], tuple[int, int]]:
         start, end = 0, self.num_shards

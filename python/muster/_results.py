@@ -1,6 +1,7 @@
-"""The results of a shard or validation chunk besides its gradient, and their combination in shard order.
+"""The results of a shard or validation chunk other than its gradient, such as metrics, and how they are combined.
 
-Every rank receives the results of all shards, so the combined values are identical on all ranks.
+A shard is a fixed slice of a step's batch, and a chunk is a slice of the validation set. Every rank receives the
+results of all shards and combines them in shard order, so the combined values are identical on all ranks.
 """
 
 import io
@@ -19,9 +20,9 @@ from muster._serialize import dumps, load, loads
 
 @dataclass
 class Results:
-    """The results of one micro-batch or chunk. Those about a whole shard are part of its last micro-batch."""
+    """The results of one micro-batch or chunk. A shard's last micro-batch also has the per-shard fields."""
 
-    # The share of this micro-batch in means: by default, its number of samples.
+    # The weight of this micro-batch in means. The default is its number of samples.
     weight: float
     metrics: dict[str, float] = field(default_factory=dict)
     sums: dict[str, Any] = field(default_factory=dict)
@@ -41,7 +42,7 @@ class Results:
     checksum: int = 0
     # The number of samples, which is 0 for an empty shard.
     num_samples: int = 0
-    # The data source's report on the shard.
+    # A value from the data source for all ranks, such as its position after this shard.
     report: Any = None
 
     def encode(self, limit: int) -> bytes:
@@ -85,7 +86,7 @@ def means(results: Sequence[Results]) -> dict[str, float]:
     weights: dict[str, float] = {}
     for result in results:
         for name, value in result.metrics.items():
-            # The mean over zero elements is NaN, and must not spread.
+            # The mean over zero elements is NaN, and must not affect the result.
             sums[name] = sums.get(name, 0.0) + (value * result.weight if result.weight else 0.0)
             weights[name] = weights.get(name, 0.0) + result.weight
     return {name: value / weights[name] if weights[name] else math.nan for name, value in sorted(sums.items())}

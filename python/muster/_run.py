@@ -1,4 +1,8 @@
-"""The public training loop API: ``Run``."""
+"""The public training loop API: ``Run``.
+
+A training loop has two levels. The outer loop iterates over the steps from ``Run.steps``. The inner loop iterates over
+the micro-batches of a step that this process computes.
+"""
 
 import os
 import sys
@@ -20,13 +24,13 @@ class Run(OuterLoop):
     Args:
         *parts: The models, their optimizers, and any other objects with a ``state_dict``, such as schedulers.
         seed: The seed for the sample order and for randomness within a step, such as dropout.
-        shards: The number of micro-batches that each batch is split into, unless ``muster run --shards`` sets it.
+        shards: The number of slices that each batch is split into, unless ``muster run --shards`` sets it.
             Results are bitwise identical only for the same number of shards.
         not_finite: The action when a gradient contains NaN or infinity, unless the job sets ``train.not_finite``:
             ``"stop"`` with an error, or ``"skip"`` the update. With a ``GradScaler``, the scaler decides.
         reserve_bytes: Additional space for :attr:`state` and other Python objects that grow during training.
         unfreeze: The modules or parameters that are frozen at first but trained later, or that are added to an
-            optimizer later. They take memory and traffic from the start, unlike other frozen parameters.
+            optimizer later. Unlike other frozen parameters, they use memory and bandwidth from the start.
     """
 
     def __init__(
@@ -48,8 +52,8 @@ class Run(OuterLoop):
     def state(self) -> dict[str, Any]:
         """A dict for your own values, such as the best loss. It is saved with the model, and survives failures.
 
-        Set initial values before :meth:`steps`, which replaces them when it resumes. Change them on every rank alike,
-        outside the inner loop. Values may be numbers, strings, tensors, and lists or dicts of them.
+        Set initial values before :meth:`steps`, which replaces them when it resumes. Change them identically on all
+        ranks, outside the inner loop. Values may be numbers, strings, tensors, and lists or dicts of them.
         """
         return self._state.values
 
@@ -69,14 +73,14 @@ class Run(OuterLoop):
 
     @property
     def is_first(self) -> bool:
-        """Whether this process is the first rank. Use it to print and write files from one rank only."""
+        """Whether this process is the first rank (rank 0). Use it to print and write files from one rank only."""
         return self._first_rank.is_first
 
     def log(self, **values: float | torch.Tensor) -> None:
         """Record metrics, such as ``loss``, for the current micro-batch. :attr:`means` has their batch means."""
         if self._current is None:
             raise RuntimeError("run.log applies to the current micro-batch: call it in the inner loop")
-        metrics = self._current._current("run.log").metrics
+        metrics = self._current._current_results("run.log").metrics
         for name, value in values.items():
             metrics[name] = metrics.get(name, 0.0) + float(value.detach() if isinstance(value, torch.Tensor) else value)
 
@@ -120,15 +124,16 @@ class Run(OuterLoop):
         """Evaluate after the current step, in addition to the schedule. Call this after the inner loop."""
         if self._evaluation is None:
             raise RuntimeError("there is no validation set: call run.evaluate before run.steps")
-        if self._current is None or self._current._is_open:
+        if self._current is None or self._current._is_inner_loop_pending:
             raise RuntimeError("call run.request_evaluation in the outer loop, after the inner loop")
         self._state.position["evaluate"] = True
 
     def on_first(self, callback: Callable[[], None]) -> None:
         """Register a function that runs whenever this process starts to act as the first rank.
 
-        It runs at the start, after a restart and after a takeover, always before the next update. Use it to open a
-        tracker, or to write a file that a failed first rank may have missed. It must not change the training state.
+        It runs at the start, after a restart, and when this process replaces a failed first rank, always before the
+        next update. Use it to open a tracker, or to write a file that a failed first rank may have missed. It must not
+        change the training state.
         """
         self._first_rank.callbacks.append(callback)
 
@@ -138,7 +143,7 @@ class Run(OuterLoop):
         Tensor names are the ``state_dict`` keys. With several models, they are prefixed with the model index (``0.``).
         """
         # While completed phases are skipped, the models already have the weights of a later one.
-        if not self._is_skipping:
+        if not self._is_skipping_phases:
             self._first_rank.export(path)
 
     def steps(
@@ -157,7 +162,8 @@ class Run(OuterLoop):
     ) -> Steps[Step]:
         """Iterate over the remaining training steps. Leaving the loop with ``break`` ends training on all ranks.
 
-        For several phases, call this once for each before the first loop, and then iterate over the results in order.
+        For several training phases, each with its own loop, call this once for each before the first loop, and then
+        iterate over the results in order.
 
         Args:
             dataset: A map-style dataset, a ``DataLoader``, or a :class:`Stream`. Without one, the inner loop yields
@@ -192,7 +198,7 @@ class Run(OuterLoop):
         limits = [count, None if epochs is None else source.num_batches(epochs)]
         num_batches = min((limit for limit in limits if limit is not None), default=None)
         self._schedule.phases.append(Phase(source, epochs, num_batches, rounds, begin))
-        return Steps(self._steps(number, sys._getframe(1)), self._leave)
+        return Steps(self._steps(number, sys._getframe(1)), self._on_early_exit)
 
 
 def _require_at_least(minimum: int, **values: float | None) -> None:

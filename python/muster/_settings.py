@@ -19,7 +19,7 @@ Settings = dict[tuple[str | int, ...], Any]
 _RATES = ("lr", "_last_lr")
 _BASE_RATES = ("initial_lr", "base_lrs")
 
-_PROGRESS = ("last_epoch",)
+_STEP_COUNT_PATH = ("last_epoch",)
 
 
 class InitialSettings:
@@ -29,7 +29,7 @@ class InitialSettings:
         self._others = others
         self._schedulers = [part for part in others if hasattr(part, "optimizer")]
         self._parts = [*optimizers, *self._schedulers]
-        self._records = [record(part) for part in self._parts]
+        self._records = [settings_of(part) for part in self._parts]
         self.serialized = dumps(self._records)
         self._rescheduled: list[Any] = []
 
@@ -44,7 +44,7 @@ class InitialSettings:
             state for state, part in zip(saved["others"], self._others, strict=True) if hasattr(part, "optimizer")
         ]
         states, records = [*saved["groups"], *schedulers], loads(saved["settings"])
-        if progress(records) != progress(self._records):
+        if step_counts(records) != step_counts(self._records):
             # The program has loaded a checkpoint of its own, so its values are not initial settings.
             self.serialized = saved["settings"]
             return []
@@ -64,18 +64,20 @@ def groups_of(optimizer: Optimizer) -> list[dict[str, Any]]:
     return [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
 
 
-def record(part: Any) -> tuple[str, Settings]:
+def settings_of(part: Any) -> tuple[str, Settings]:
     """Return the class name and the current settings of an optimizer or scheduler."""
     values = groups_of(part) if isinstance(part, Optimizer) else part.state_dict()
     settings = {path: parent[path[-1]] for path, parent in _leaves(loads(dumps(values)))}
     if isinstance(part, Optimizer):
-        settings[_PROGRESS] = max((float(state.get("step", 1)) for state in part.state.values() if state), default=0.0)
+        settings[_STEP_COUNT_PATH] = max(
+            (float(state.get("step", 1)) for state in part.state.values() if state), default=0.0
+        )
     return type(part).__name__, settings
 
 
-def progress(records: Sequence[tuple[str, Settings]]) -> list[Any]:
+def step_counts(records: Sequence[tuple[str, Settings]]) -> list[Any]:
     """Return how far each optimizer and scheduler had stepped when its settings were recorded."""
-    return [settings.get(_PROGRESS) for _, settings in records]
+    return [settings.get(_STEP_COUNT_PATH) for _, settings in records]
 
 
 def recompute_rates(scheduler: Any, num_schedulers: int) -> None:

@@ -1,4 +1,4 @@
-"""Signal handling in a program that runs on a rank.
+"""Signal handling in a training program that was started by a Muster rank process.
 
 Batch systems and service managers send their stop signal to every process of a job. The program must survive it, so
 that its rank can finish the step and save a checkpoint. The program's own children keep the default actions, because

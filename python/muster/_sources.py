@@ -1,4 +1,8 @@
-"""The sources of training data: a dataset, a loader, streams, or nothing. Each gives any rank any shard of a batch."""
+"""The sources of training data: a dataset, a loader, streams, or no data.
+
+Each batch is split into fixed slices, called shards, and any rank can read any shard from a source. A cursor is a saved
+position in the data.
+"""
 
 import math
 from collections.abc import Callable, Sequence
@@ -24,7 +28,7 @@ class ShardData:
     """The data of one shard."""
 
     micro_batches: list[MicroBatch]
-    # The digest of its samples, for the ledger.
+    # The digest of its samples, for the job's audit record (the ledger).
     digest: bytes
     # A value that every rank receives in `Source.advance`.
     report: Any = None
@@ -42,7 +46,7 @@ class Source:
         self._number = 0
 
     def num_batches(self, epochs: float) -> int | None:
-        """Return the number of batches in ``epochs`` epochs, or None if only reading them will show."""
+        """Return the number of batches in ``epochs`` epochs, or None if it is not known in advance."""
         raise TypeError("epochs needs a dataset; without one, pass the number of steps: run.steps(count=1000)")
 
     def check_shards(self, num_shards: int) -> None:
@@ -130,8 +134,8 @@ class IndexedSource(Source):
         return [index for index in self._indices(shard) if isinstance(index, int) and index >= 0]
 
     def _start_workers(self) -> Prefetcher:
-        """Return the workers for the selected batch, after replacing those of another one."""
-        batches = self._batches_of_workers()
+        """Return the prefetcher for the selected batch. Starts new worker processes if that batch needs them."""
+        batches = self._worker_batch_range()
         if self._prefetcher is None or batches != self._prefetched_batches:
             self.close()
             arguments = (
@@ -144,8 +148,8 @@ class IndexedSource(Source):
             self._prefetcher, self._prefetched_batches = Prefetcher(self._micro_batches, *arguments), batches
         return self._prefetcher
 
-    def _batches_of_workers(self) -> range:
-        """Return the batches that the same worker processes read as the selected one."""
+    def _worker_batch_range(self) -> range:
+        """Return the range of batches, including the selected one, that one set of worker processes reads."""
         return range(self._num_batches)
 
     def _indices(self, shard: int) -> list[Any]:
@@ -214,7 +218,7 @@ class LoaderSource(IndexedSource):
     def cursor_at(self, number: int, epoch: int, index: int) -> Any:
         return self._loader_plan.order_digest(number)
 
-    def _batches_of_workers(self) -> range:
+    def _worker_batch_range(self) -> range:
         # As with a DataLoader, each epoch has new workers, which see the changes that the loop has made to the dataset.
         first = self._number - self._number % self._loader_plan.steps_per_epoch
         return range(first, first + self._loader_plan.steps_per_epoch)
@@ -257,14 +261,14 @@ class IterableSource(_SequentialSource):
         loader: DataLoader[Any],
         accumulate: int,
         seed: int,
-        micro: int | None,
+        micro_batch_size: int | None,
         limit: int | None,
         keep_whole: bool = False,
     ):
         size = loader.batch_size or 1
         super().__init__(size * accumulate)
         self._loader, self._seed, self._accumulate, self._keep_whole = loader, seed, accumulate, keep_whole
-        self._micro_batch_size = micro if loader.batch_size else 1
+        self._micro_batch_size = micro_batch_size if loader.batch_size else 1
         self.description = f"an IterableDataset in batches of {self.batch_size}, seed={seed}"
         # With drop_last, an epoch ends before the first incomplete batch of the loader.
         multiple = size if loader.drop_last else 1
@@ -306,7 +310,8 @@ class IterableSource(_SequentialSource):
         return ShardData(micro_batches, digest_of(samples), self._report(shard))
 
     def _report(self, shard: int) -> Any:
-        # Equal positions need not have equal states, so all ranks adopt that of the first shard.
+        # The stream's `state_dict` may differ between ranks at the same position, so all ranks adopt the first shard's
+        # cursor.
         return self._reader.digest(self._index), None if shard else self._next
 
     def advance(self, reports: Sequence[Any], position: BatchPosition) -> tuple[Any, bool]:

@@ -1,7 +1,10 @@
-"""Training state, stored in memory that survives a crash of this process.
+"""Training state, stored in shared memory that survives a crash of this process.
 
 The memory holds every tensor that training changes (see ``_weights``, ``_buffers`` and ``_optimizers``), followed by
-the Python objects of optimizers, schedulers and the user (see ``_extra``).
+the Python objects of optimizers, schedulers and the user (see ``_object_area``).
+
+The parts are the objects that were passed to ``muster.Run``: models, optimizers, and other objects with a
+``state_dict``.
 """
 
 import math
@@ -17,13 +20,13 @@ from torch.optim import Optimizer
 
 from muster._buffers import Buffers
 from muster._export import describe_weights
-from muster._extra import Extra
 from muster._journal import Journal
 from muster._memory import is_on_device, map_file, num_values, release_freed_memory, split
+from muster._object_area import ObjectArea
 from muster._optimizers import UNFREEZE_ADVICE, OptimizerState, parameters_of, require_no_optimizer
 from muster._serialize import dumps, loads, require_serializable
 from muster._settings import InitialSettings, groups_of
-from muster._structure import FrozenParameters, Members, probe
+from muster._structure import FrozenParameters, ModuleMembers, probe
 from muster._weights import create_weight, discarding_changes
 
 Unfreezable: TypeAlias = nn.Module | Tensor
@@ -73,7 +76,7 @@ class State:
             torch.backends.cudnn.benchmark = False
         # The settings that determine which samples each step reads.
         self.order: dict[str, int] = {}
-        # The position in the data, and a function that describes it for the ledger. See `_phases`.
+        # The position in the data, and a function that describes it for the job's audit record. See `_phases`.
         self.position: dict[str, Any] = {}
         self.describe_order: Callable[[], bytes] = bytes
         # The user's own values.
@@ -88,7 +91,7 @@ class State:
         self.plan_layout()
 
     def _find_tensors(self, declared: dict[int, Tensor]) -> None:
-        """Sort the tensors of the parts by how they are stored. ``declared`` are the parameters of ``unfreeze``."""
+        """Classify the tensors of the parts by how they are stored. ``declared`` are the parameters of ``unfreeze``."""
         # A tensor shared between models is stored once, under its first name.
         unique: dict[int, tuple[str, Any]] = {}
         for name, tensor in self._named([[*part.named_parameters(), *part.named_buffers()] for part in self.modules]):
@@ -104,7 +107,7 @@ class State:
         self.submodules = self._named([[*module.named_modules()] for module in self.modules])
         buffers = [pair for key, pair in unique.items() if key not in named]
         self.buffers = Buffers(buffers, [module for _, module in self.submodules])
-        self._members = Members(self.submodules)
+        self._members = ModuleMembers(self.submodules)
         optimized = {id(parameter): parameter for part in self.optimizers for parameter in parameters_of(part)}
         self._undeclared = [parameter for key, parameter in optimized.items() if key not in stored]
         addable = [parameter for key, (_, parameter) in named.items() if key in declared and key not in optimized]
@@ -120,7 +123,9 @@ class State:
         self._was_trainable = [parameter.requires_grad for _, parameter in self.parameters]
         self._num_lambdas = self._count_lambdas()
         description = describe_weights([*self.parameters, *self.buffers.named], self.weights())
-        self._extra = Extra(len(self._serialize({})), description, 0 if self._journal else self._reserve_bytes)
+        self._object_area = ObjectArea(
+            len(self._serialize({})), description, 0 if self._journal else self._reserve_bytes
+        )
         model = [(name, tensor.shape, torch.float32) for name, tensor in [*self.parameters, *self.buffers.named]]
         slots = [
             (f"optimizer.{number}.{self._name_of(id(slot.parameter))}.{slot.key}", slot.shape, slot.dtype)
@@ -132,7 +137,7 @@ class State:
             *((name, list(shape)) for name, shape, _ in model),
             *((name, [num_values(shape, dtype)]) for name, shape, dtype in slots),
             *([("journal", [self._reserve_bytes // 4])] if self._journal else []),
-            ("rest", [self._extra.num_values]),
+            ("rest", [self._object_area.num_values]),
         ]
         self.num_model_tensors = len(model)
         self.num_elements = sum(math.prod(shape) for _, shape, _ in model)
@@ -145,8 +150,8 @@ class State:
     def attach(self, memory: Tensor, has_state: bool) -> None:
         """Move the state into ``memory``, or load it from there if ``has_state`` is true."""
         self._offset = memory.storage_offset()
-        start = self.length - self._extra.num_values
-        self._extra.attach(memory[start : self.length])
+        start = self.length - self._object_area.num_values
+        self._object_area.attach(memory[start : self.length])
         if self._journal:
             self._journal.attach(memory[start - self._reserve_bytes // 4 : start])
         views = iter(split(memory, self._layout))
@@ -159,7 +164,7 @@ class State:
         if has_state:
             self.load()
         else:
-            self._extra.reset()
+            self._object_area.reset()
             self.save()
         release_freed_memory()
 
@@ -173,13 +178,13 @@ class State:
             state.save()
         extra = self._serialize(exact_buffers)
         self.checksum = zlib.crc32(extra)
-        self._extra.write(extra + dumps((self.means, self.evaluation)), self.describe_order())
+        self._object_area.write(extra + dumps((self.means, self.evaluation)), self.describe_order())
 
     def load(self) -> None:
         """Load the state from the memory."""
         for weight in self._weights:
             weight.load()
-        saved, (self.means, self.evaluation) = self._extra.read()
+        saved, (self.means, self.evaluation) = self._object_area.read()
         self.buffers.load(self._buffer_views, saved["buffers"])
         order: dict[str, int] = saved["order"]
         for name, number in self.order.items():
@@ -196,19 +201,19 @@ class State:
             zip(self.parameters, self._was_trainable, strict=True)
         ):
             parameter.requires_grad_(was_trainable != (number in toggled))
-        # Keys that the program has gained since keep their initial values.
+        # Keys that were added to the program after this state was saved keep their initial values.
         for key in saved["deleted_keys"]:
             self.values.pop(key, None)
         new_values = {key: value for key, value in self.values.items() if key not in saved["values"]}
         self.values.clear()
         self.values.update({**saved["values"], **new_values})
-        self._extra.reset()
+        self._object_area.reset()
         self.save()
 
     def detach(self, memory_file: int) -> None:
         """Keep changes after the last step from affecting the saved state. Pages are copied when they are written.
 
-        The host does not change the tensors in the memory again, unless the loop is resumed, which reattaches them.
+        The rank does not change the tensors in the memory again, unless the loop is resumed, which reattaches them.
         """
         private = iter(split(map_file(memory_file, is_shared=False)[self._offset :], self._layout))
         for weight in self._weights:
@@ -296,7 +301,7 @@ class State:
         fields = {
             "groups": [groups_of(optimizer) for optimizer in self.optimizers],
             "added_groups": [state.added_groups() for state in self.optimizer_states],
-            "optimizer_state": [state.numbers for state in self.optimizer_states],
+            "optimizer_state": [state.scalars for state in self.optimizer_states],
             "others": [other.state_dict() for other in self.others],
             "has_state": b"".join(state.is_present for state in self.optimizer_states),
             "order": self.order,
@@ -329,8 +334,8 @@ class State:
         for state in self.optimizer_states:
             name = type(state.optimizer).__name__
             require_serializable(f"{name}.param_groups", groups_of(state.optimizer))
-            for index, numbers in state.numbers.items():
-                require_serializable(f"{name}.state[{self.parameters[index][0]}]", numbers)
+            for index, scalars in state.scalars.items():
+                require_serializable(f"{name}.state[{self.parameters[index][0]}]", scalars)
 
 
 def _parameters_in(unfreeze: Unfreezable | Iterable[Unfreezable]) -> dict[int, Tensor]:

@@ -1,6 +1,8 @@
-"""``Step``, the inner loop over the shards of one training step.
+"""``Step``, the inner loop over the micro-batches of one training step.
 
-A contribution is the gradient and metrics computed from one micro-batch.
+Each step's batch is split into fixed slices, called shards. The host (the Muster rank process, or an in-process
+substitute) assigns shards to this process and averages their gradients. A shard has one or more micro-batches. A
+contribution is the gradient and metrics computed from one micro-batch.
 """
 
 import math
@@ -13,23 +15,23 @@ from torch import Tensor
 
 from muster._data import BatchPosition
 from muster._gradients import Gradients
-from muster._monitor import Monitor, Warnings
-from muster._phases import Schedule
+from muster._monitor import LoopMonitor, Warnings
+from muster._phases import PhaseSchedule
 from muster._rank import COMPUTE, UPDATE, Host, Reply, ShardResult
 from muster._results import Results, add, concatenate, means, sums, to_transferable
 from muster._state import State
 
-# The limit on the values of `add` and `gather` for all shards of a step.
+# The maximum serialized size of the values of `add` and `gather` for all shards of a step.
 _MAX_EXCHANGED_BYTES = 32 << 20
 
 
 @dataclass(frozen=True)
-class Driver:
+class StepContext:
     """The parts of a run that a step uses."""
 
     state: State
     host: Host
-    schedule: Schedule
+    schedule: PhaseSchedule
     warnings: Warnings
     not_finite: str
     # Returns the number of completed steps.
@@ -47,27 +49,27 @@ class Step:
     After the iteration, gradients are the weighted mean over all shards, including those computed by other ranks.
     """
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
-        state, host = driver.state, driver.host
+    def __init__(self, context: StepContext) -> None:
+        self._context = context
+        state, host = context.state, context.host
         shapes = [shape for _, shape in state.tensors[: state.num_model_tensors]]
         sizes = [math.prod(shape) for shape in shapes]
         # Views that pass each shard's gradient and buffers to the host, and then receive the mean over all shards.
         chunks = host.memory[: state.num_elements].split_with_sizes(sizes)
         views = [chunk.view(shape) for chunk, shape in zip(chunks, shapes, strict=True)]
         num = len(state.parameters)
-        self._gradients = Gradients(state, host.memory[: sum(sizes[:num])], views[:num], driver.not_finite)
+        self._gradients = Gradients(state, host.memory[: sum(sizes[:num])], views[:num], context.not_finite)
         self._buffer_views = views[num:]
-        self._monitor = Monitor(state, driver.warnings, host.num_shards)
+        self._monitor = LoopMonitor(state, context.warnings, host.num_shards)
         self._batch_position, self._round_number = BatchPosition(0, 0, False, None), 0
-        self._phase = driver.schedule.phases[0]
-        # The arguments of `Schedule.record_step`, once all shards have been read.
+        self._phase = context.schedule.phases[0]
+        # The arguments of `PhaseSchedule.record_step`, once all shards have been read.
         self._progress: tuple[Any, int, bool, bool] = (None, 0, False, False)
         self._results: Results | None = None
         self._sums: dict[str, Any] = {}
         self._gathered: dict[str, Any] = {}
         self._reply = Reply(COMPUTE)
-        self._is_open = self._has_diverged = False
+        self._is_inner_loop_pending = self._has_diverged = False
 
     @property
     def epoch(self) -> int:
@@ -88,14 +90,14 @@ class Step:
     def ends_epoch(self) -> bool:
         """Whether this is the last step of an epoch. With a :class:`Stream`, read it after the inner loop."""
         if self._batch_position.ends_epoch is None:
-            self._require_closed("step.ends_epoch of a muster.Stream")
+            self._require_inner_loop_done("step.ends_epoch of a muster.Stream")
         return bool(self._batch_position.ends_epoch) and self._is_last_round()
 
     @property
     def batch_size(self) -> int:
         """The number of samples in this step. With a :class:`Stream`, read it after the inner loop."""
         if self._batch_position.batch_size is None:
-            self._require_closed("step.batch_size of this data")
+            self._require_inner_loop_done("step.batch_size of this data")
         return self._batch_position.batch_size or 0
 
     @property
@@ -106,29 +108,29 @@ class Step:
     @property
     def num_shards(self) -> int:
         """The number of shards that each batch is split into."""
-        return self._driver.host.num_shards
+        return self._context.host.num_shards
 
     @property
     def shard(self) -> int:
         """The shard of the current micro-batch."""
-        self._current("step.shard")
+        self._current_results("step.shard")
         return self._reply.shard
 
     @property
     def num_samples(self) -> int:
         """The number of samples in the current micro-batch."""
-        return self._current("step.num_samples").num_samples
+        return self._current_results("step.num_samples").num_samples
 
     @property
     def sums(self) -> dict[str, Any]:
         """The totals over the batch of the values passed to :meth:`add`. Identical on every rank."""
-        self._require_closed("step.sums")
+        self._require_inner_loop_done("step.sums")
         return self._sums
 
     @property
     def gathered(self) -> dict[str, Any]:
         """The values passed to :meth:`gather`, concatenated in batch order. Identical on every rank."""
-        self._require_closed("step.gathered")
+        self._require_inner_loop_done("step.gathered")
         return self._gathered
 
     def weigh(self, weight: float | Tensor) -> None:
@@ -137,50 +139,50 @@ class Step:
         Pass the number that the loss was divided by, such as the number of tokens that are not padding. The default is
         the number of samples. A micro-batch with weight 0 is left out, even if its loss is NaN.
         """
-        results, number = self._current("step.weigh"), float(weight)
+        results, number = self._current_results("step.weigh"), float(weight)
         if not 0 <= number < math.inf:
             raise ValueError(f"step.weigh needs a finite number that is not negative, got {number}")
         results.weight = number
 
     def add(self, **values: float | Tensor) -> None:
         """Add numbers or tensors of the current micro-batch to :attr:`sums`, such as the counts for an F1 score."""
-        totals = self._current("step.add").sums
+        totals = self._current_results("step.add").sums
         for name, value in values.items():
             copy = to_transferable(name, value, allow_list=False)
             totals[name] = add(name, totals[name], copy) if name in totals else copy
 
     def gather(self, **values: Any) -> None:
         """Append tensors, numbers or lists of the current micro-batch to :attr:`gathered`. No gradient flows back."""
-        results = self._current("step.gather")
+        results = self._current_results("step.gather")
         copies = {name: to_transferable(name, value, allow_list=True) for name, value in values.items()}
         results.gathered = concatenate([results.gathered, copies])
 
     def __iter__(self) -> Iterator[Any]:
-        if not self._is_open:
+        if not self._is_inner_loop_pending:
             raise RuntimeError(
                 "this step's micro-batches were already used, and a second loop over them is not possible; compute all"
                 " losses in one inner loop"
             )
         if self._gradients.are_parameters_modified():
-            self._driver.warnings.warn(
+            self._context.warnings.warn(
                 "early change",
                 "parameters were changed before the inner loop, which would be repeated if the step is interrupted;"
                 " change them after optimizer.step()",
             )
-        self._gradients.watch_leftovers()
+        self._gradients.watch_stale_gradients()
         while self._reply.action == COMPUTE:
-            self._reply = self._driver.request((yield from self._compute(self._reply.shard)))
+            self._reply = self._context.request((yield from self._compute(self._reply.shard)))
         assert self._reply.action == UPDATE, self._reply
         self._receive([Results.decode(payload) for payload in self._reply.payloads])
-        self._is_open = False
+        self._is_inner_loop_pending = False
 
     def _compute(self, shard: int) -> Generator[Any, None, ShardResult]:
         """Yield the micro-batches of a shard, and leave the sum of their gradients in the shared memory."""
-        driver, state = self._driver, self._driver.state
+        context, state = self._context, self._context.state
         before, versions = state.buffers.snapshot(), self._versions()
         data, all_results = self._phase.source.read(shard), []
         for number, (batch, num_samples) in enumerate(data.micro_batches):
-            driver.seed(shard, number)
+            context.seed(shard, number)
             self._results = results = Results(num_samples, checksum=state.checksum, num_samples=num_samples)
             self._monitor.begin_micro_batch(
                 num_samples, self._batch_position.batch_size or num_samples * self.num_shards
@@ -217,7 +219,7 @@ class Step:
 
     def _receive(self, shards: list[list[Results]]) -> None:
         """Combine the results of all shards."""
-        driver, state = self._driver, self._driver.state
+        context, state = self._context, self._context.state
         results = [result for shard in shards for result in shard]
         cursor, ends_epoch = self._phase.source.advance([shard[-1].report for shard in shards], self._batch_position)
         num_samples = sum(result.num_samples for result in results)
@@ -229,45 +231,45 @@ class Step:
                 " on every rank, not under `if run.is_first`, and only from shared values such as run.means"
             )
         self._monitor.receive(results)
-        self._gradients.receive(shards, self._unit_weight(), driver.step(), self._phase.source.rows)
+        self._gradients.receive(shards, self._unit_weight(), context.step(), self._phase.source.rows)
         self._batch_position = replace(self._batch_position, ends_epoch=ends_epoch, batch_size=num_samples)
         if self._gradients.skipped_name:
-            driver.warnings.warn(
-                "resting",
+            context.warnings.warn(
+                "no gradient",
                 f"{self._gradients.skipped_name} has no gradient in this step, so optimizers skip it, whereas a plain"
                 " loop would keep applying momentum and weight decay to the zeros that zero_grad() leaves; for the same"
                 " behavior in both, call zero_grad(set_to_none=True)",
             )
         if not self._gradients.skips_update():
             changed = {index for result in results for index in result.changed_buffers}
-            share = sum(bool(shard[0].num_samples) for shard in shards) / len(shards)
-            state.buffers.apply(changed, self._buffer_views, share)
+            fraction_with_samples = sum(bool(shard[0].num_samples) for shard in shards) / len(shards)
+            state.buffers.apply(changed, self._buffer_views, fraction_with_samples)
         state.means = means(results)
         self._sums, self._gathered = sums(results), concatenate(result.gathered for result in results)
         if any(result.stop for result in results):
-            driver.stop()
-        driver.seed(self.num_shards, 0)
+            context.stop()
+        context.seed(self.num_shards, 0)
 
     def _begin(self, reply: Reply) -> None:
-        self._reply, self._is_open = reply, True
+        self._reply, self._is_inner_loop_pending = reply, True
         self._gradients.begin_step()
         self._seek()
 
     def _seek(self) -> None:
         """Select the data of the step that follows the current state."""
-        self._phase, self._batch_position, self._round_number = self._driver.schedule.seek(self._driver.step())
+        self._phase, self._batch_position, self._round_number = self._context.schedule.seek(self._context.step())
 
     def _is_last_round(self) -> bool:
         return self._round_number + 1 == len(self._phase.rounds)
 
     def _versions(self) -> list[Any]:
-        return [self._gradients.num_optimizer_steps, *self._driver.state.versions()]
+        return [self._gradients.num_optimizer_steps, *self._context.state.versions()]
 
-    def _current(self, method: str) -> Results:
+    def _current_results(self, method: str) -> Results:
         if self._results is None:
             raise RuntimeError(f"{method} applies to the current micro-batch: call it in the inner loop")
         return self._results
 
-    def _require_closed(self, name: str) -> None:
-        if self._is_open:
+    def _require_inner_loop_done(self, name: str) -> None:
+        if self._is_inner_loop_pending:
             raise RuntimeError(f"{name} covers the whole batch: read it after the inner loop")

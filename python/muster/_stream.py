@@ -58,14 +58,14 @@ class Reader:
         # The epoch and digest of the first group that this process read from the start of an epoch.
         self._first_group: tuple[int, bytes | None] | None = None
         self._is_repeatable = False
-        self._open_stream, self._group_size, self._limit, self._keys = open_stream, group_size, limit, keys
+        self._open_stream, self._group_size, self._limit, self._seed_keys = open_stream, group_size, limit, keys
         self._stream: Any = None
         self._initial_state: bytes | None = None
         self._elements: Iterator[Any] = iter(())
         self._epoch, self._num_read = -1, 0
         # The last groups that were read, with the cursor before each, by number.
         self._groups: dict[int, tuple[Cursor, list[Any]]] = {}
-        self._trusts_state = True
+        self._is_state_dict_reliable = True
 
     def read(self, epoch: int, cursor: Cursor) -> tuple[list[Any], Cursor]:
         """Return the group at ``cursor``, which is empty at the end of the stream, and the cursor after it."""
@@ -73,7 +73,7 @@ class Reader:
         if digest == b"":
             return [], cursor
         is_read = epoch == self._epoch and count in self._groups
-        if not is_read and not (state is not None and self._trusts_state and self._resume(epoch, cursor)):
+        if not is_read and not (state is not None and self._is_state_dict_reliable and self._resume(epoch, cursor)):
             self._replay(epoch, count)
         (_, found, _), group = self._groups[count]
         if digest is not None and found != digest:
@@ -95,7 +95,7 @@ class Reader:
         count, digest, state = cursor
         self._open(epoch, state)
         self._num_read = count
-        if not self._trusts_state:
+        if not self._is_state_dict_reliable:
             self._epoch = -1
             return False
         self._read_group()
@@ -106,8 +106,8 @@ class Reader:
                 type(self._stream).__name__,
                 count,
             )
-            self._trusts_state, self._epoch = False, -1
-        return self._trusts_state
+            self._is_state_dict_reliable, self._epoch = False, -1
+        return self._is_state_dict_reliable
 
     def _replay(self, epoch: int, count: int) -> None:
         if epoch != self._epoch or count < self._num_read:
@@ -136,19 +136,21 @@ class Reader:
         self._is_repeatable = True
 
     def _open(self, epoch: int, state: bytes | None) -> None:
-        seed_for(self._keys[0], epoch)
+        seed_for(self._seed_keys[0], epoch)
         previous, self._stream = self._stream, self._open_stream()
         if self._stream is not previous:
             self._initial_state = self._state()
             # Hugging Face Datasets omits its shuffle buffer from the state, which one group may not reveal.
-            self._trusts_state &= not any("BufferShuffled" in type(part).__name__ for part in unwrap_all(self._stream))
+            self._is_state_dict_reliable &= not any(
+                "BufferShuffled" in type(part).__name__ for part in unwrap_all(self._stream)
+            )
         elif state is None:
             # An epoch must not depend on what this process happened to read before.
             state = self._initial_state
         set_epoch(self._stream, epoch)
         if state is not None:
             self._stream.load_state_dict(loads(state))
-        seed_for(*self._keys, epoch, -1)
+        seed_for(*self._seed_keys, epoch, -1)
         with self._context():
             self._elements, self._epoch, self._num_read, self._groups = iter(self._stream), epoch, 0, {}
 
@@ -176,7 +178,7 @@ class Reader:
         size = self._group_size
         if self._limit is not None:
             size = max(0, min(size, self._limit - self._num_read * size))
-        seed_for(*self._keys, self._epoch, self._num_read)
+        seed_for(*self._seed_keys, self._epoch, self._num_read)
         self._num_read += 1
         with single_threaded(), self._context():
             # A stream may reuse an element's memory for the next one.

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from muster._memory import as_integers
 
 
-class Members:
+class ModuleMembers:
     """The parameters, submodules and buffers of every module."""
 
     def __init__(self, modules: Sequence[tuple[str, nn.Module]]) -> None:
@@ -57,7 +57,7 @@ class FrozenParameters:
 
     def __init__(self, named: Sequence[tuple[str, Tensor]]) -> None:
         self._named = named
-        self._locate()
+        self._create_views()
         self._expected = [probe(parameter).clone() for _, parameter in named]
         self._expected_batches = self._read_batches()
 
@@ -73,11 +73,11 @@ class FrozenParameters:
                     f"{name} is frozen but has changed; frozen parameters are not saved, so a crash would lose the"
                     " change; leave requires_grad on, and do not pass it to an optimizer"
                 )
-        self._locate()
+        self._create_views()
         self._expected_batches = self._read_batches()
 
-    def _locate(self) -> None:
-        """Make views of the elements, in batches that one operation can read."""
+    def _create_views(self) -> None:
+        """Create views of the sampled elements, grouped by device and dtype so that one operation reads each group."""
         self._addresses = self._read_addresses()
         self._batches: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
         for _, parameter in self._named:
@@ -91,7 +91,7 @@ class FrozenParameters:
 
 
 def probe(tensor: Tensor) -> Tensor:
-    """Return a one-dimensional view of a tensor's last few elements."""
+    """Return a one-dimensional view of a tensor's last few elements, as a cheap way to detect changes."""
     values = tensor.detach()
     return values[(-1,) * (values.dim() - 1)][-4:] if values.dim() and values.numel() else values.reshape(-1)
 

@@ -1,7 +1,8 @@
-"""The parameters that a run stores.
+"""The parameters that a run saves in shared memory, which survives a crash of this process.
 
-The memory holds each as float32. A float32 parameter on the CPU lives there. For a bfloat16 or float16 parameter, the
-stored values are its master weights: optimizers update those, and the model computes with their rounded copy.
+Every parameter is stored as float32. A float32 parameter on the CPU uses the shared memory directly. For a bfloat16 or
+float16 parameter, the stored values are its master weights: optimizers update those, and the model computes with their
+rounded copy.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,18 +20,18 @@ _BLOCK_SIZE = 1 << 18
 
 
 class Weight:
-    """A float32 parameter and its place in the memory."""
+    """A float32 parameter and its storage in the shared memory."""
 
     def __init__(self, name: str, parameter: nn.Parameter) -> None:
         self.name, self.parameter = name, parameter
         self._is_on_device = is_on_device(parameter.device)
 
     def attach(self, view: Tensor) -> None:
-        """Use ``view`` as the parameter's place. Call :meth:`save` or :meth:`load` next."""
+        """Store the parameter in ``view``. Call :meth:`save` or :meth:`load` next."""
         self._view, self._address = view, view.data_ptr()
 
     def save(self) -> None:
-        """Copy the values to the memory, unless they are there."""
+        """Copy the values to the shared memory, unless they are already there."""
         self._check_shape()
         if self.parameter.data_ptr() != self._address:
             self._view.copy_(self.parameter.data)
@@ -38,19 +39,19 @@ class Weight:
                 self.parameter.data = self._view
 
     def load(self) -> None:
-        """Take the values from the memory."""
+        """Load the values from the shared memory."""
         if self._is_on_device:
             self.parameter.data.copy_(self._view)
         else:
             self.parameter.data = self._view
 
     def detach(self, private: Tensor) -> None:
-        """Use ``private``, a copy of the parameter's place, until the next :meth:`save` or :meth:`load`."""
+        """Use ``private``, a private copy of the stored values, until the next :meth:`save` or :meth:`load`."""
         if self.parameter.data_ptr() == self._address:
             self.parameter.data = private
 
-    def is_in_memory(self) -> bool:
-        """Return whether the model computes directly with the values in the memory."""
+    def is_in_shared_memory(self) -> bool:
+        """Return whether the model computes directly with the values in the shared memory."""
         return not self._is_on_device
 
     def _check_shape(self) -> None:
@@ -79,7 +80,7 @@ class HalfWeight(Weight):
             self._view.copy_(self._rounded)
             self.load()
             return
-        self._absorb_changes(self._master)
+        self._copy_changes_to_master(self._master)
         if self._master is not self._view:
             self._view.copy_(self._master)
             if not self._is_on_device:
@@ -93,21 +94,21 @@ class HalfWeight(Weight):
         if self._master is self._view:
             self._master = private
 
-    def is_in_memory(self) -> bool:
+    def is_in_shared_memory(self) -> bool:
         return False
 
     @contextmanager
     def as_master(self) -> Iterator[None]:
-        """Make the parameter and its gradient float32 for a while, and then round the result."""
+        """Temporarily replace the parameter and its gradient with float32 tensors, and then round the result."""
         parameter, master = self.parameter, self._master
         if parameter.dtype not in HALF_DTYPES:
             # Calls are nested, or the program has converted the model after its loop.
             yield
             return
-        if master is None or _kind(parameter) != _kind(self._rounded):
+        if master is None or _metadata(parameter) != _metadata(self._rounded):
             master = parameter.data.float()
         else:
-            self._absorb_changes(master)
+            self._copy_changes_to_master(master)
         rounded, parameter.data = parameter.data, master
         if parameter.grad is not None and parameter.grad.dtype != torch.float32:
             parameter.grad = parameter.grad.float()
@@ -118,7 +119,7 @@ class HalfWeight(Weight):
                 master.copy_(parameter.data)
             parameter.data = rounded.copy_(master)
 
-    def _absorb_changes(self, master: Tensor) -> None:
+    def _copy_changes_to_master(self, master: Tensor) -> None:
         """Copy the elements that the program has changed, for example by clamping, to the master weights.
 
         The values are compared, because version counters miss changes through ``.data``.
@@ -161,14 +162,14 @@ def discarding_changes(
 ) -> Iterator[None]:
     """Undo any change to the saved ``weights``, and raise an error if a ``frozen`` parameter is changed.
 
-    ``private`` is a copy-on-write mapping of the weights, so not even a crash leaves a change in the memory.
+    ``private`` is a copy-on-write mapping of the weights, so the shared memory is unchanged even after a crash.
     """
-    external = [weight for weight in weights if not weight.is_in_memory()]
+    external = [weight for weight in weights if not weight.is_in_shared_memory()]
     parameters = [*(weight.parameter for weight in external), *(parameter for _, parameter in frozen)]
     originals = [parameter.data for parameter in parameters]
     before = [_fingerprint(parameter) for parameter in parameters]
     for weight, copy in zip(weights, private, strict=True):
-        if weight.is_in_memory():
+        if weight.is_in_shared_memory():
             weight.detach(copy)
     try:
         yield
@@ -177,7 +178,7 @@ def discarding_changes(
             parameter.data = original
         changed = {id(tensor) for tensor, old in zip(parameters, before, strict=True) if _fingerprint(tensor) != old}
         for weight in weights:
-            if weight.is_in_memory() or id(weight.parameter) in changed:
+            if weight.is_in_shared_memory() or id(weight.parameter) in changed:
                 weight.load()
     if name := next((name for name, parameter in frozen if id(parameter) in changed), None):
         raise RuntimeError(
@@ -186,7 +187,7 @@ def discarding_changes(
         )
 
 
-def _kind(tensor: Tensor) -> tuple[torch.device, torch.dtype, torch.Size]:
+def _metadata(tensor: Tensor) -> tuple[torch.device, torch.dtype, torch.Size]:
     return tensor.device, tensor.dtype, tensor.shape
 
 

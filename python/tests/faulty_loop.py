@@ -22,12 +22,12 @@ def record(event, **fields):
         file.write(json.dumps({"event": event, **fields}) + "\n")
 
 
-def due(fault):
+def is_due(fault):
     return fault in FAULTS and run.step == 6
 
 
-def once(fault):
-    if not due(fault) or not run.is_first or os.path.exists(fault):
+def triggers_once(fault):
+    if not is_due(fault) or not run.is_first or os.path.exists(fault):
         return False
     os.mkdir(fault)
     return True
@@ -47,36 +47,36 @@ def main():
     for step in run.steps(data, 8, SETTINGS.get("epochs", 3)):
         # In PyTorch 1, this writes zeros to the previous step's gradients.
         optimizer.zero_grad(set_to_none=False)
-        if due("break-before") or (due("break-before-on-one") and run.is_first):
+        if is_due("break-before") or (is_due("break-before-on-one") and run.is_first):
             break
         for x, y in step:
-            if once("kill"):
+            if triggers_once("kill"):
                 os.kill(os.getpid(), signal.SIGKILL)
-            if due("kill-all") and not os.path.exists(marker := f"killed-{run.is_first}"):
+            if is_due("kill-all") and not os.path.exists(marker := f"killed-{run.is_first}"):
                 os.mkdir(marker)
                 os.kill(os.getpid(), signal.SIGKILL)
-            if once("raise"):
+            if triggers_once("raise"):
                 raise OSError("a sample is unreadable")
             loss = F.cross_entropy(model(x), y, weights)
-            (loss * math.nan if due("nan") else loss).backward()
+            (loss * math.nan if is_due("nan") else loss).backward()
             step.weigh(weights[y].sum())
             step.add(count=len(y))
             run.log(loss=loss)
         optimizer.step()
-        if due("raise-in-update"):
+        if is_due("raise-in-update"):
             raise KeyError("a logging mistake")
         schedule.step()
         run.state["count"] += step.sums["count"]
-        if run.is_first and due("diverge"):
+        if run.is_first and is_due("diverge"):
             run.state["count"] = 0
-        if once("kill-in-update"):
+        if triggers_once("kill-in-update"):
             os.kill(os.getpid(), signal.SIGKILL)
         if abs(run.step - 6) < run.state["best"]:
             run.state["best"] = abs(run.step - 6)
             run.export("best.safetensors")
-        if due("stop") or (due("stop-on-one") and not run.is_first):
+        if is_due("stop") or (is_due("stop-on-one") and not run.is_first):
             run.stop()
-        if due("break"):
+        if is_due("break"):
             break
 
 

@@ -35,8 +35,8 @@ class PlainStep(list):
         pass
 
 
-def standard(loss, weight=None, before=None):
-    """Return a loop with the given loss."""
+def standard_loop(loss, weight=None, before=None):
+    """Return an ordinary training loop with the given loss."""
 
     def loop(model, optimizer, steps):
         for number, step in enumerate(steps):
@@ -78,6 +78,7 @@ def compare(loop, make_model=two_layers, data=DATA, shards=4):
 
 
 def start(*others, model=None, **options):
+    """Return a new model, its optimizer and their run."""
     torch.manual_seed(0)
     model = model or two_layers()
     optimizer = optim.AdamW(model.parameters(), 0.01)

@@ -1,4 +1,8 @@
-"""Three phases on three kinds of data, with rounds and evaluations on request. KILLS names the steps to crash in."""
+"""A training program with three phases, each on a different kind of data source.
+
+The second phase takes two steps (rounds) per batch, and every epoch ends with an evaluation. KILLS lists the points and
+steps at which the program crashes.
+"""
 
 import hashlib
 import json
@@ -9,7 +13,7 @@ from pathlib import Path
 import muster
 import torch
 from loops import DATA, INPUTS, LABELS, classify
-from pipelines import flat
+from restart_simulation import flat_weights
 from test_streams import Resumable, Shuffled, per_shard
 from torch import nn
 from torch.utils.data import DataLoader
@@ -66,5 +70,5 @@ for phase in phases:
     if phase is not phases[-1]:
         model[2].bias.data += 0.1
 if run.is_first:
-    digest = hashlib.sha256(flat(model).numpy().tobytes()).hexdigest()
+    digest = hashlib.sha256(flat_weights(model).numpy().tobytes()).hexdigest()
     Path("result").write_text(json.dumps([digest, run.step, run.state["losses"]]))

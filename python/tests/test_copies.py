@@ -6,8 +6,8 @@ import unittest
 import muster
 import torch
 from loops import DATA, classify, start, train, two_layers
-from muster._trial import _ELEMENTWISE, find_slots
-from pipelines import flat
+from muster._optimizer_slots import _ELEMENTWISE, find_slots
+from restart_simulation import flat_weights
 from torch import nn, optim
 from torch.profiler import profile
 
@@ -32,7 +32,7 @@ class CopiesTest(unittest.TestCase):
 
         self.assertLess(largest_allocation(program), model.weight.numel())
 
-    def test_first_moments_are_created_in_the_memory(self):
+    def test_adam_state_is_created_in_shared_memory(self):
         model, optimizer, run = start()
 
         def check(_):
@@ -42,7 +42,7 @@ class CopiesTest(unittest.TestCase):
 
         train(model, optimizer, run, epochs=1, after=check)
 
-    def test_tiny_trial_finds_the_same_slots_as_a_full_one(self):
+    def test_optimizer_state_found_with_tiny_parameters_matches_full_size(self):
         parameters = [nn.Parameter(torch.ones(shape)) for shape in ((), (1,), (2,), (3, 4))]
         trained = {id(parameter) for parameter in parameters}
         for kind in _ELEMENTWISE:
@@ -87,7 +87,7 @@ class CopiesTest(unittest.TestCase):
                 for x, y in step:
                     classify(model, x.to(dtype), y).backward()
                 optimizer.step()
-            return flat(model)
+            return flat_weights(model)
 
         for dtype in (torch.float32, torch.bfloat16):
             self.assertTrue(torch.equal(weights(dtype, True), weights(dtype, False)), dtype)

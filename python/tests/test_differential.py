@@ -3,7 +3,7 @@
 Each loop must agree within rounding and print nothing, unless it has a feature that cannot agree. Then it must get
 that feature's warning or refusal. SEEDS selects other seeds, such as SEEDS=200:5000.
 
-A shard is one of the parts of a step's batch.
+A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
 
 import os
@@ -40,7 +40,8 @@ SCHEDULERS = [
     lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: min(1, step / 3)),
 ]
 
-# Each loss takes logits and padded labels, and comes with the number that it divides by if that is uneven.
+# Each loss takes logits and padded labels, and is paired with a function for its denominator if that varies between
+# micro-batches.
 LOSSES = {
     "mean": (lambda logits, y: F.cross_entropy(logits[:, 0], y[:, 0], label_smoothing=0.1), None),
     "sum per sample": (lambda logits, y: logits.square().sum() / len(y) / 10, None),
@@ -83,7 +84,7 @@ class Loop:
         self.batch_size = self.shards * choose([1, 2, 5])
         self.optimizer, self.scheduler = choose(OPTIMIZERS), choose(SCHEDULERS)
         self.loss = choose(["mean", "sum per sample", "tokens", "mask", "classes"] * 4 + [*LOSS_WARNINGS])
-        self.is_weighed, self.has_groups, self.is_clipped = (choose([True, True, True, False]) for _ in range(3))
+        self.calls_weigh, self.has_groups, self.is_clipped = (choose([True, True, True, False]) for _ in range(3))
         self.norm = choose(["none", "layer"] * 5 + ["batch"])
         self.buffer = choose(["constant"] * 6 + ["in place", "assigned"])
         self.freezing = choose(["never", "always", "from step 3", "in odd steps"])
@@ -120,7 +121,7 @@ class Loop:
                 model.first.requires_grad_(number < 3 if self.freezing == "from step 3" else number % 2 == 0)
             for x, y in step:
                 loss(model(x, number % 3 == 0), y).backward()
-                if weight and self.is_weighed:
+                if weight and self.calls_weigh:
                     step.weigh(weight(y))
             if self.is_clipped:
                 nn.utils.clip_grad_norm_(model.parameters(), 0.5)
@@ -139,7 +140,7 @@ class Loop:
         if self.shards > 1:
             if self.loss in LOSS_WARNINGS:
                 mismatch_warnings.add(LOSS_WARNINGS[self.loss])
-            if LOSSES[self.loss][1] and not self.is_weighed:
+            if LOSSES[self.loss][1] and not self.calls_weigh:
                 mismatch_warnings.add("step.weigh(n)")
             if self.norm == "batch":
                 mismatch_warnings.add("batch normalization")

@@ -26,9 +26,9 @@ def read(path: Path) -> dict[str, Tensor]:
     for name, entry in sorted(header.items(), key=lambda pair: pair[1]["data_offsets"]):
         kind = entry["dtype"].rstrip("0123456789")
         dtype = getattr(torch, entry["dtype"].replace(kind, names.get(kind, "bool")))
-        start, following = entry["data_offsets"]
+        start, next_end = entry["data_offsets"]
         assert start == end, "there is a gap before a tensor"
-        end = following
+        end = next_end
         flat = torch.frombuffer(bytearray(values[start:end]), dtype=dtype) if end > start else torch.empty(0)
         tensors[name] = flat.to(dtype).reshape(entry["shape"])
     assert end == len(values), "there are trailing bytes after the tensors"
@@ -70,7 +70,9 @@ class ExportTest(unittest.TestCase):
         models = nn.Sequential(nn.Linear(1, 1), nn.Sequential(nn.Linear(1, 2))), nn.Sequential(nn.Linear(1, 3))
         muster.Run(*models, torch.optim.SGD(models[0].parameters(), 0.1)).export(str(self.path))
         expected = {
-            f"{at}.{name}": tensor for at, model in enumerate(models) for name, tensor in model.state_dict().items()
+            f"{index}.{name}": tensor
+            for index, model in enumerate(models)
+            for name, tensor in model.state_dict().items()
         }
         self.assertEqual(len(expected), 6)
         self.assert_same(read(self.path), expected)

@@ -1,6 +1,6 @@
 """Tests of gradients that are moved to the shared memory during the backward pass.
 
-A shard is one of the parts of a step's batch.
+A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
 
 import copy
@@ -56,7 +56,7 @@ def gradients(model):
 
 
 class GradientAreaTest(unittest.TestCase):
-    def test_mean_is_bitwise_that_of_the_gradients_that_the_loop_leaves(self):
+    def test_mean_matches_the_final_gradients_of_each_shard_bitwise(self):
         for backward in (plain, two_passes, retained_without_copy, swapped, replaced_through_data, discarded):
             with self.subTest(backward.__name__):
                 model, data = build()

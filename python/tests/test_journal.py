@@ -22,7 +22,7 @@ class JournalTest(unittest.TestCase):
         self.assertEqual(appending.write(data), replacing.write(bytearray(b"abcd")))
         self.assertEqual(*(memory.numpy().tobytes() for memory in memories))
 
-    def test_new_process_continues_from_the_mark(self):
+    def test_restarted_process_continues_from_the_saved_position(self):
         memory = torch.zeros(4)
         first, data = attached(memory), bytearray(b"ab")
         mark = first.write(data)

@@ -1,6 +1,6 @@
 """Tests ``run.steps`` with a ``DataLoader``, against plain PyTorch and across restarts.
 
-A shard is one of the parts of a step's batch.
+A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
 
 import copy
@@ -12,7 +12,7 @@ import muster
 import torch
 import torch.nn.functional as F
 from loops import DATA, INPUTS, LABELS, captured_warnings, classify, start, two_layers
-from pipelines import flat, run_program
+from restart_simulation import flat_weights, run_program
 from torch import nn, optim
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import (
@@ -52,7 +52,7 @@ def train(loader, **options):
             step.gather(rows=rows)
         optimizer.step()
         run.state["steps"].append((step.epoch, step.index, step.ends_epoch, step.gathered["rows"].tolist()))
-    return flat(model).tolist(), run.state["steps"]
+    return flat_weights(model).tolist(), run.state["steps"]
 
 
 class LoaderTest(unittest.TestCase):
@@ -86,7 +86,7 @@ class LoaderTest(unittest.TestCase):
                     self.assertAlmostEqual(run.means["loss"], losses[run.step].item(), 5)
                     self.assertEqual(step.batch_size, 3 if step.ends_epoch else 8)
                 # Only the order of the float32 sums differs.
-                torch.testing.assert_close(flat(model), flat(plain), rtol=0, atol=1e-5)
+                torch.testing.assert_close(flat_weights(model), flat_weights(plain), rtol=0, atol=1e-5)
                 self.assertEqual((run.step, warnings), (6, []))
 
     def test_one_shard_is_bitwise_identical_to_a_plain_loop(self):
@@ -100,7 +100,7 @@ class LoaderTest(unittest.TestCase):
             plain_optimizer.zero_grad()
             classify(plain, *batch).backward()
             plain_optimizer.step()
-        self.assertTrue(torch.equal(flat(model), flat(plain)))
+        self.assertTrue(torch.equal(flat_weights(model), flat_weights(plain)))
 
     def test_each_epoch_reads_every_sample_once_in_a_new_order(self):
         _, steps = train(DataLoader(range(16), 6, shuffle=True), epochs=2)
@@ -109,7 +109,7 @@ class LoaderTest(unittest.TestCase):
         self.assertEqual([sorted(first), sorted(second)], [list(range(16))] * 2)
         self.assertNotEqual(first, second)
 
-    def test_limits(self):
+    def test_count_and_epoch_limits_set_the_number_of_steps(self):
         for options, num_steps in [
             ({"count": 7}, 7),
             ({"count": 7, "epochs": 1}, 3),
@@ -132,7 +132,7 @@ class LoaderTest(unittest.TestCase):
             def __iter__(self):
                 return iter(random.Random(self.epoch).sample(range(16), 16))
 
-        ledgers = set()
+        sample_digests = set()
         for name, options in {
             "shuffle": lambda: {"batch_size": 6, "shuffle": True, "drop_last": True},
             "generator": lambda: {"batch_size": 6, "shuffle": True, "generator": torch.Generator().manual_seed(1)},
@@ -147,8 +147,8 @@ class LoaderTest(unittest.TestCase):
                     lambda make=options: train(DataLoader(range(16), num_workers=1, **make()), count=7), range(8)
                 )
                 self.assertEqual(found, expected)
-                ledgers.add(tuple(expected[1]))
-        self.assertEqual(len(ledgers), 6)
+                sample_digests.add(tuple(expected[1]))
+        self.assertEqual(len(sample_digests), 6)
 
     def test_worker_init_fn_runs_in_each_worker(self):
         def initialize(_):
@@ -157,7 +157,7 @@ class LoaderTest(unittest.TestCase):
         _, steps = train(DataLoader([0] * 4, 4, num_workers=2, worker_init_fn=initialize), epochs=1)
         self.assertEqual(steps[0][3], [3] * 4)
 
-    def test_empty_shards_leave_running_means_alone(self):
+    def test_empty_shards_do_not_affect_running_means(self):
         model, optimizer, run = start(model=nn.Sequential(nn.BatchNorm1d(1, momentum=0.5), nn.Flatten()))
         with captured_warnings():
             for step in run.steps(DataLoader([torch.tensor([[1.0, 3.0]])], 4), epochs=1):
@@ -166,7 +166,7 @@ class LoaderTest(unittest.TestCase):
                 optimizer.step()
         self.assertEqual((model[0].running_mean.item(), model[0].num_batches_tracked.item()), (1, 1))
 
-    def test_short_last_batch_suits_batch_norm(self):
+    def test_short_last_batch_gives_batch_norm_at_least_two_samples(self):
         model, optimizer, run = start(model=nn.BatchNorm1d(4))
         sizes = []
         with captured_warnings():
@@ -202,7 +202,7 @@ class LoaderTest(unittest.TestCase):
         shapes = [batch.shape for step in run.steps(DataLoader(rows, 3), epochs=1, accumulate=2) for batch in step]
         self.assertEqual(shapes, [(3, 1), (3, 2)])
 
-    def test_ready_made_batches_are_weighted_by_their_size(self):
+    def test_prebatched_samples_are_weighted_by_their_size(self):
         @dataclass
         class Batch:
             values: torch.Tensor

@@ -1,6 +1,6 @@
 """Tests that common PyTorch training techniques match a plain loop bitwise, even after a crash during an update.
 
-A shard is one of the parts of a step's batch.
+A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from torch.utils.data import IterableDataset, TensorDataset
 DATA = TensorDataset(torch.arange(12) % 5, torch.linspace(-1, 1, 12))
 
 
-class Words(nn.Module):
+class WordModel(nn.Module):
     """An embedding and a linear layer, with constant buffers that float32 storage or averaging would round."""
 
     def __init__(self, is_sparse: bool = False, is_tied: bool = False) -> None:
@@ -73,7 +73,7 @@ class Job:
 
 
 def plain() -> Job:
-    model = Words()
+    model = WordModel()
     return Job(model, torch.optim.Adam(model.parameters(), 0.1))
 
 
@@ -82,7 +82,7 @@ def clipped() -> Job:
 
 
 def groups() -> Job:
-    model = Words()
+    model = WordModel()
     slow = {"params": list(model.table.parameters()), "lr": 0.01, "weight_decay": 0.1}
     rest = {"params": [*model.norm.parameters(), *model.layer.parameters()]}
     return Job(model, torch.optim.AdamW([slow, rest], 0.1))
@@ -96,18 +96,18 @@ def averaged() -> Job:
 
 
 def tied() -> Job:
-    model = Words(is_tied=True)
+    model = WordModel(is_tied=True)
     return Job(model, torch.optim.SGD(model.parameters(), 0.01, momentum=0.9))
 
 
 def frozen() -> Job:
-    model = Words()
+    model = WordModel()
     model.table.requires_grad_(False)
     return Job(model, torch.optim.Adam(model.parameters(), 0.1))
 
 
 def sparse() -> Job:
-    model = Words(is_sparse=True)
+    model = WordModel(is_sparse=True)
     return Job(model, torch.optim.SGD(model.parameters(), 0.01))
 
 
@@ -125,15 +125,15 @@ def compiled() -> Job:
     return job
 
 
-Kind = Callable[[], Job]
-KINDS: list[Kind] = [plain, clipped, groups, averaged, tied, frozen, sparse]
+JobFactory = Callable[[], Job]
+JOB_FACTORIES: list[JobFactory] = [plain, clipped, groups, averaged, tied, frozen, sparse]
 if hasattr(torch.amp, "GradScaler"):
-    KINDS.append(scaled)
+    JOB_FACTORIES.append(scaled)
 if hasattr(torch, "compile"):
-    KINDS.append(compiled)
+    JOB_FACTORIES.append(compiled)
 
 
-def make_job(kind: Kind) -> Job:
+def make_job(kind: JobFactory) -> Job:
     """Build a job with a fixed seed."""
     torch.manual_seed(2)
     return kind()
@@ -203,7 +203,9 @@ def train(
 
 
 class TrainingLoopTest(unittest.TestCase):
-    def assert_same(self, found: dict[str, Tensor], expected: dict[str, Tensor], kind: Kind, error: float = 0) -> None:
+    def assert_same(
+        self, found: dict[str, Tensor], expected: dict[str, Tensor], kind: JobFactory, error: float = 0
+    ) -> None:
         self.assertEqual(found.keys(), expected.keys())
         for name, tensor in expected.items():
             is_same = torch.allclose(found[name], tensor, 0, error) if error else torch.equal(found[name], tensor)
@@ -211,7 +213,7 @@ class TrainingLoopTest(unittest.TestCase):
 
     def test_one_shard_is_bitwise_identical_to_a_plain_loop(self) -> None:
         samples = Samples(DATA, 6, 0)
-        for kind in KINDS:
+        for kind in JOB_FACTORIES:
             job = make_job(kind)
             before = weights(job)
             for step in range(6):
@@ -227,19 +229,19 @@ class TrainingLoopTest(unittest.TestCase):
             self.assert_same(weights(job), expected, kind, error=1e-6 if kind is sparse else 0)
 
     def test_interrupted_update_is_redone_with_identical_results(self) -> None:
-        for kind in KINDS:
+        for kind in JOB_FACTORIES:
             job = make_job(kind)
             train(job, shards=3)
             expected = weights(job)
             for name in ("large", "exact", "thirds"):
-                self.assertTrue(torch.equal(expected[name], getattr(Words(), name)), (kind, name))
+                self.assertTrue(torch.equal(expected[name], getattr(WordModel(), name)), (kind, name))
             crashed = train(make_job(kind), shards=3, crash_at=3)
             job = make_job(kind)
             train(job, host=crashed)
             self.assert_same(weights(job), expected, kind)
 
     def test_state_received_during_a_step_replaces_the_current_state(self) -> None:
-        for kind in KINDS:
+        for kind in JOB_FACTORIES:
             job = make_job(kind)
             train(job, shards=3)
             expected = weights(job)
@@ -250,7 +252,7 @@ class TrainingLoopTest(unittest.TestCase):
 
     def test_tensors_copied_as_on_a_gpu_give_identical_results(self) -> None:
         self.addCleanup(torch.use_deterministic_algorithms, False)
-        for kind in KINDS:
+        for kind in JOB_FACTORIES:
             job = make_job(kind)
             train(job, shards=3)
             expected = weights(job)
@@ -271,8 +273,8 @@ class TrainingLoopTest(unittest.TestCase):
         before = host.memory.clone()
         for parameter in job.model.parameters():
             parameter.data.fill_(7)
-            for kept in job.optimizer.state[parameter].values():
-                kept.fill_(7)
+            for value in job.optimizer.state[parameter].values():
+                value.fill_(7)
         self.assertTrue(torch.equal(host.memory, before))
 
     def test_any_number_of_metrics_is_averaged(self) -> None:

@@ -1,4 +1,4 @@
-"""Tests phases, rounds and steps without a dataset."""
+"""Tests of phases (several ``run.steps`` loops), rounds (several steps per batch), and steps without a dataset."""
 
 import unittest
 
@@ -6,7 +6,7 @@ import muster
 import torch
 import torch.nn.functional as F
 from loops import DATA, INPUTS, LABELS, classify, start
-from pipelines import flat, run_program
+from restart_simulation import flat_weights, run_program
 from torch import nn, optim
 from torch.utils.data import DataLoader
 
@@ -38,7 +38,7 @@ def three_phases(events, break_at=None):
             model(torch.randn(2, 4)).square().mean().backward()
         optimizer.step()
         events.append("noise")
-    return flat(model).tolist(), optimizer.param_groups[0]["lr"], run.step
+    return flat_weights(model).tolist(), optimizer.param_groups[0]["lr"], run.step
 
 
 def gan_loss(name, generator, discriminator, real):
@@ -105,7 +105,7 @@ class PhaseTest(unittest.TestCase):
                     gan_loss(step.round, *models.values(), real).backward()
                 optimizers[step.round].step()
                 self.assertEqual((step.begins_epoch, step.ends_epoch), (run.step % 6 == 0, run.step % 6 == 5))
-            return flat(*models.values())
+            return flat_weights(*models.values())
 
         plain, plain_optimizers = create()
         for real in [*DataLoader(INPUTS, 6)] * 2:
@@ -114,7 +114,7 @@ class PhaseTest(unittest.TestCase):
                 gan_loss(name, *plain.values(), real).backward()
                 plain_optimizers[name].step()
         weights, _, warnings = run_program(program)
-        torch.testing.assert_close(weights, flat(*plain.values()), rtol=0, atol=1e-6)
+        torch.testing.assert_close(weights, flat_weights(*plain.values()), rtol=0, atol=1e-6)
         self.assertEqual(warnings, [])
         self.assertTrue(torch.equal(run_program(program, range(12))[0], weights))
 
@@ -132,10 +132,10 @@ class PhaseTest(unittest.TestCase):
                     run.state["rows"] = step.gathered["rows"]
                 else:
                     optimizer.step()
-            return flat(model).tolist()
+            return flat_weights(model).tolist()
 
         expected = run_program(program)
-        self.assertNotEqual(expected[0], flat(start()[0]).tolist())
+        self.assertNotEqual(expected[0], flat_weights(start()[0]).tolist())
         self.assertEqual(run_program(program, range(6)), expected)
 
     def test_first_rank_callback_runs_once_per_process_before_its_first_update(self):

@@ -1,6 +1,6 @@
-"""Tests that a loop under ``muster.Run`` computes what the plain loop computes, or says that it does not.
+"""Tests that a loop under ``muster.Run`` matches the same loop in plain PyTorch, or warns that it does not.
 
-A shard is one of the parts of a step's batch.
+A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
 
 import unittest
@@ -16,7 +16,7 @@ from loops import (
     captured_warnings,
     classify,
     compare,
-    standard,
+    standard_loop,
     start,
 )
 from torch import nn
@@ -58,7 +58,7 @@ class LossTest(unittest.TestCase):
         ]
         for number, loss in enumerate(losses):
             with self.subTest(number):
-                self.assert_matches(standard(loss))
+                self.assert_matches(standard_loop(loss))
 
     def test_uneven_losses_match_with_weights_and_warn_without(self):
         def masked(model, x, y):
@@ -78,9 +78,9 @@ class LossTest(unittest.TestCase):
         for number, (loss, weight, data) in enumerate(cases):
             with self.subTest(number):
                 # With one sample each, some shards have no tokens and a loss of NaN.
-                self.assert_matches(standard(loss, weight), data=data, shards=16)
-                self.assert_warns(r"mean over .* step\.weigh\(n\)", standard(loss), data=data, shards=2)
-                self.assert_warns("their weights are 3 and 3", standard(loss, lambda _: 3), data=data, shards=2)
+                self.assert_matches(standard_loop(loss, weight), data=data, shards=16)
+                self.assert_warns(r"mean over .* step\.weigh\(n\)", standard_loop(loss), data=data, shards=2)
+                self.assert_warns("their weights are 3 and 3", standard_loop(loss, lambda _: 3), data=data, shards=2)
 
     def test_losses_that_depend_on_the_shard_size_warn(self):
         cases = [
@@ -99,10 +99,10 @@ class LossTest(unittest.TestCase):
         ]
         for pattern, loss in cases:
             with self.subTest(pattern):
-                self.assert_warns(pattern, standard(loss))
-                self.assert_matches(standard(loss), shards=1)
+                self.assert_warns(pattern, standard_loop(loss))
+                self.assert_matches(standard_loop(loss), shards=1)
 
-        detached = standard(lambda m, x, y: F.cross_entropy(m(x) @ m(x + 1).detach().T, torch.arange(len(x))))
+        detached = standard_loop(lambda m, x, y: F.cross_entropy(m(x) @ m(x + 1).detach().T, torch.arange(len(x))))
         self.assert_warns("in-batch negatives", detached, shards=2)
 
     def test_clipping_or_changing_weights_in_the_inner_loop_warns(self):
@@ -122,19 +122,21 @@ class LossTest(unittest.TestCase):
         def make_model():
             return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 3))
 
-        self.assert_warns(r"normalization \(1\) .* of 4 instead of the batch of 16", standard(classify), make_model)
-        self.assert_matches(standard(classify), lambda: make_model().eval())
+        self.assert_warns(
+            r"normalization \(1\) .* of 4 instead of the batch of 16", standard_loop(classify), make_model
+        )
+        self.assert_matches(standard_loop(classify), lambda: make_model().eval())
 
-    def test_layer_that_is_frozen_or_unused_rests(self):
-        self.assert_matches(standard(classify, before=lambda model, number: model[0].requires_grad_(number < 2)))
+    def test_frozen_or_unused_layer_is_not_updated(self):
+        self.assert_matches(standard_loop(classify, before=lambda model, number: model[0].requires_grad_(number < 2)))
 
         def experts(model, x, y):
             outputs = [model[int(label == 2)](row) for row, label in zip(x, y, strict=True)]
             return F.cross_entropy(torch.stack(outputs), y)
 
-        self.assert_matches(standard(experts), lambda: nn.ModuleList(nn.Linear(4, 3) for _ in range(3)))
+        self.assert_matches(standard_loop(experts), lambda: nn.ModuleList(nn.Linear(4, 3) for _ in range(3)))
 
-    def test_resting_layer_warns_if_the_loop_fills_gradients_with_zeros(self):
+    def test_frozen_layer_warns_if_the_loop_fills_gradients_with_zeros(self):
         def loop(model, optimizer, steps):
             for number, step in enumerate(steps):
                 optimizer.zero_grad(set_to_none=False)

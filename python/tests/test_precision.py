@@ -1,6 +1,6 @@
 """Tests that bfloat16 and float16 parameters train like a plain loop with explicit float32 master weights.
 
-A shard is one of the parts of a step's batch.
+A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
 
 import copy
@@ -10,7 +10,7 @@ from unittest import mock
 import muster
 import torch
 from loops import DATA, INPUTS, LABELS
-from pipelines import flat, run_program
+from restart_simulation import flat_weights, run_program
 from torch import nn, optim
 from torch.utils.data import DataLoader
 
@@ -76,8 +76,8 @@ def muster_loop(dtype, make_optimizer, shards=1, crashes=()):
     return run_program(program, crashes)[0]
 
 
-def descend(num_steps, before=None, after=None, crashes=()):
-    """Subtract 2^-10, a quarter of the spacing of bfloat16 below 1, from two ones in each step."""
+def train_with_tiny_updates(num_steps, before=None, after=None, crashes=()):
+    """Train two parameters that start at 1. Each step subtracts 2^-10, a quarter of the bfloat16 spacing there."""
 
     def program():
         model = nn.ParameterList([nn.Parameter(torch.ones(2, dtype=torch.bfloat16))])
@@ -120,7 +120,7 @@ class PrecisionTest(unittest.TestCase):
             self.assert_same(muster_loop(torch.bfloat16, OPTIMIZERS[0], shards=4, crashes=[2]), expected)
 
     def test_updates_below_the_precision_accumulate_across_restarts(self):
-        self.assertEqual(descend(8, crashes=range(1, 8)), [1 - 2**-7] * 2)
+        self.assertEqual(train_with_tiny_updates(8, crashes=range(1, 8)), [1 - 2**-7] * 2)
 
     def test_changed_elements_replace_only_their_master_weights(self):
         def in_place(parameter, step):
@@ -132,18 +132,18 @@ class PrecisionTest(unittest.TestCase):
                 parameter.data = torch.cat([parameter.new_tensor([0.25]), parameter.data[1:]])
 
         for change in (in_place, reassigned):
-            self.assertEqual(descend(4, after=change, crashes=[2]), [0.25 - 2 * 2**-10, 1 - 2**-8])
-            self.assertEqual(descend(4, before=change, crashes=[2]), [0.25 - 3 * 2**-10, 1 - 2**-8])
+            self.assertEqual(train_with_tiny_updates(4, after=change, crashes=[2]), [0.25 - 2 * 2**-10, 1 - 2**-8])
+            self.assertEqual(train_with_tiny_updates(4, before=change, crashes=[2]), [0.25 - 3 * 2**-10, 1 - 2**-8])
 
     def test_optimizer_keeps_working_in_float32_after_the_loop(self):
         model, optimizer = muster_loop(torch.bfloat16, OPTIMIZERS[0])
-        saved, before = copy.deepcopy(optimizer.state_dict()), flat(model)
+        saved, before = copy.deepcopy(optimizer.state_dict()), flat_weights(model)
         optimizer.load_state_dict(copy.deepcopy(saved))
         torch.testing.assert_close(optimizer.state_dict()["state"], saved["state"], rtol=0, atol=0)
         model(INPUTS, LABELS).backward()
         optimizer.step()
         self.assertEqual(model.layers[1].weight.dtype, torch.bfloat16)
-        self.assertFalse(torch.equal(flat(model.layers), before[: len(flat(model.layers))]))
+        self.assertFalse(torch.equal(flat_weights(model.layers), before[: len(flat_weights(model.layers))]))
 
     def test_failed_update_leaves_the_dtype(self):
         model = Mixed(torch.bfloat16)

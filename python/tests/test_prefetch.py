@@ -1,6 +1,6 @@
 """Tests that prefetching returns the same samples as reading directly, and that readers exit with their parent.
 
-A shard is one of the parts of a step's batch.
+A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
 
 from __future__ import annotations
@@ -129,15 +129,15 @@ class PrefetchTest(unittest.TestCase):
 
     def test_readers_exit_however_the_program_exits(self) -> None:
         for how, exit_code in (("error", 1), ("exit", 3), ("kill", -signal.SIGKILL)):
-            reading, writing = os.pipe()
+            read_end, write_end = os.pipe()
             program = get_context("fork").Process(target=exit_during_read, args=(how,))
             program.start()
-            os.close(writing)
+            os.close(write_end)
             # The readers inherit the write end and never write to it, so EOF means that all have
             # exited.
-            self.assertTrue(select.select([reading], [], [], 60)[0], f"a reader outlived its program: {how}")
-            self.assertEqual(os.read(reading, 1), b"")
-            os.close(reading)
+            self.assertTrue(select.select([read_end], [], [], 60)[0], f"a reader outlived its program: {how}")
+            self.assertEqual(os.read(read_end, 1), b"")
+            os.close(read_end)
             program.join()
             self.assertEqual(program.exitcode, exit_code)
 

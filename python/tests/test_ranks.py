@@ -93,7 +93,7 @@ class RanksTest(unittest.TestCase):
             shutil.rmtree(self.folder / "state")
         self.assertEqual((len(files[0]), files[0]), (4, files[1]))
 
-    def test_without_a_copy_an_exception_in_an_update_saves_nothing(self):
+    def test_exception_in_an_update_saves_nothing_with_copy_state_never(self):
         first = self.run_job("raise-in-update", code=1, options=["--copy-state", "never"])
         self.assertIn("KeyError", first.named("finished")[0]["reason"])
         self.assertEqual(first.steps("checkpoint"), [])

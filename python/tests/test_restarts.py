@@ -13,7 +13,7 @@ from loops import (
     classify,
     compare,
     resuming,
-    standard,
+    standard_loop,
     start,
     train,
     two_layers,
@@ -40,7 +40,7 @@ class StateTest(unittest.TestCase):
         def update(layer, x):
             layer.center = 0.9 * layer.center + 0.1 * x.mean(0)
 
-        distance, warnings = compare(standard(classify), lambda: Centered(update))
+        distance, warnings = compare(standard_loop(classify), lambda: Centered(update))
         self.assertLess(distance, 1e-4)
         self.assertRegex(warnings[0], "buffer center, which is averaged over micro-batches.* step.add")
 

@@ -3,7 +3,7 @@
 SIGNAL_ROUNDS sets the number of times that the job is signaled, and SIGNAL_SEED the choice of signals and moments.
 HANG_PHASE sets where the program hangs: shard, update or evaluation.
 
-A shard is one of the parts of a step's batch.
+A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
 
 import json
@@ -76,7 +76,8 @@ def source_line(comment):
 class SignalTest(LauncherTest):
     def wait_for_moment(self, launcher, phase, rng):
         if phase == "start":
-            # The coordinator, and each rank's worker, process, keeper, interpreter and program.
+            # The coordinator, and five processes per rank: the worker, the rank, the program's supervisor, a preloaded
+            # interpreter and the program.
             count = rng.randint(2, 12)
             launcher.wait_until(lambda: len(launcher.processes()) >= count or launcher.read("end"))
             return
@@ -135,7 +136,7 @@ class SignalTest(LauncherTest):
         self.assertEqual(self.last_checkpoint(launcher), len(launcher.read("update").split()), launcher.read())
         self.assertNotIn("restarting", launcher.read())
 
-    def test_hang_is_reported_with_its_stack_and_may_end(self):
+    def test_hang_is_reported_with_its_stack_and_job_completes_afterwards(self):
         phase = os.environ.get("HANG_PHASE", "shard")
         activity = {"shard": "computing shard 0", "update": "updating the parameters", "evaluation": "evaluating"}[
             phase

@@ -1,4 +1,4 @@
-"""Tests that state round-trips, that any other type is rejected, and of runs without optimizers."""
+"""Tests of saving and loading the training state, of values that cannot be saved, and of runs without optimizers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import torch
 from loops import INPUTS, start, train
 from muster._serialize import dumps, loads
 from muster._state import State
-from pipelines import run_program
+from restart_simulation import run_program
 from torch import nn, optim
 
 
@@ -86,11 +86,16 @@ class StateTest(unittest.TestCase):
                 next(run.steps(count=1))
             self.assertIsNone(run._host)
 
-            kept = {"items": []}
-            model, optimizer, run = start(SimpleNamespace(state_dict=kept.copy, load_state_dict=kept.update))
+            contents = {"items": []}
+            model, optimizer, run = start(SimpleNamespace(state_dict=contents.copy, load_state_dict=contents.update))
             with self.assertRaisesRegex(TypeError, rf"SimpleNamespace.state_dict\(\)\['items'\]\[0\]{problem}"):
-                train(model, optimizer, run, after=lambda _, kept=kept, value=value: kept["items"].append(value))
-            self.assertEqual(run._state._extra.read()[0]["others"], [{"items": []}])
+                train(
+                    model,
+                    optimizer,
+                    run,
+                    after=lambda _, contents=contents, value=value: contents["items"].append(value),
+                )
+            self.assertEqual(run._state._object_area.read()[0]["others"], [{"items": []}])
 
     def test_k_means_needs_no_optimizer_or_model(self) -> None:
         def totals(points: torch.Tensor, centers: torch.Tensor) -> dict[str, torch.Tensor]:

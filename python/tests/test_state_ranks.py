@@ -29,17 +29,17 @@ class StateRanksTest(unittest.TestCase):
     def call(self, *command, faults="", code=0):
         variables = {"FAULTS": faults, "MUSTER_STATE": str(self.folder / "state"), "PYTHONPATH": str(LOOP.parents[1])}
         options = {"cwd": self.folder, "env": {**os.environ, **variables}, "capture_output": True, "text": True}
-        ended = subprocess.run(command, timeout=240, **options)
-        self.assertEqual(ended.returncode, code, ended.stdout + ended.stderr)
-        return ended
+        outcome = subprocess.run(command, timeout=240, **options)
+        self.assertEqual(outcome.returncode, code, outcome.stdout + outcome.stderr)
+        return outcome
 
     def on_ranks(self, program, ranks, faults, code=0):
         options = ["--json", "--name", "x", "--detect-ms", "10000", "--nproc", ranks, "--shards", "4", "--"]
-        ended = self.call(
+        outcome = self.call(
             Path(MUSTER).resolve(), "run", *options, sys.executable, LOOP, program, faults=faults, code=code
         )
         self.assertEqual([kill for kill in faults.split() if ":" in kill and not (self.folder / kill).exists()], [])
-        return [json.loads(line) for line in ended.stdout.splitlines()]
+        return [json.loads(line) for line in outcome.stdout.splitlines()]
 
     def digests(self):
         return set((self.folder / "digests").read_text().split())

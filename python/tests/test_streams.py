@@ -1,6 +1,6 @@
-"""Tests that streams resume at their committed cursor.
+"""Tests that streaming data resumes from the position that was saved with the last completed step.
 
-A shard is one of the parts of a step's batch.
+A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
 
 import itertools
@@ -10,7 +10,7 @@ import unittest
 import muster
 import torch
 from loops import INPUTS, LABELS, classify, start
-from pipelines import flat, run_program
+from restart_simulation import flat_weights, run_program
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 
@@ -50,7 +50,7 @@ class Resumable(Rows):
 
 
 class Buffered(Resumable):
-    """Its state leaves out the buffer."""
+    """A stream whose ``state_dict`` omits its read-ahead buffer."""
 
     def __iter__(self):
         rows = super().__iter__()
@@ -68,7 +68,7 @@ def train(data, **options):
             step.gather(rows=rows)
         optimizer.step()
         run.state["steps"].append((step.epoch, step.ends_epoch, step.gathered["rows"].tolist()))
-    return flat(model).tolist(), run.state["steps"]
+    return flat_weights(model).tolist(), run.state["steps"]
 
 
 def per_shard(kind):

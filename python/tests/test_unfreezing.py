@@ -5,7 +5,7 @@ import unittest
 import muster
 import torch
 from loops import DATA, INPUTS, LABELS, classify, two_layers
-from pipelines import flat, run_program
+from restart_simulation import flat_weights, run_program
 from torch import nn, optim
 from torch.utils.data import DataLoader
 
@@ -57,7 +57,7 @@ class UnfreezingTest(unittest.TestCase):
                 return model, optimizer
 
             (model, resumed), _, warnings = run_program(program, crashes=range(1, 7))
-            self.assertTrue(torch.equal(flat(model), flat(plain)), is_added)
+            self.assertTrue(torch.equal(flat_weights(model), flat_weights(plain)), is_added)
             self.assertEqual(resumed.state_dict()["param_groups"], optimizer.state_dict()["param_groups"])
             self.assertEqual(warnings, [])
 

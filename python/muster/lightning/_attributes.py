@@ -1,4 +1,9 @@
-"""The plain attributes of the module and the callbacks: the changes that a step makes, and their saved state."""
+"""Tracks the plain Python attributes of the ``LightningModule`` and the callbacks.
+
+Each rank runs ``training_step`` and ``validation_step`` on only some of the samples. This module records the items that
+those methods add to lists and dicts, so that every rank can replay them. It also saves the attributes that change
+during training, so that a restarted process can restore them.
+"""
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
@@ -24,7 +29,7 @@ from muster.lightning._packing import ListPacker, pack, unpack_list
 _MAX_ITEMS, _MAX_DEPTH = 64, 4
 
 # The contents of tensors are sampled from this many items at each end of a container, and from this many in all.
-_NUM_END_ITEMS, _MAX_PROBES = 8, 32
+_NUM_END_ITEMS, _MAX_SAMPLED_TENSORS = 8, 32
 
 _SCALARS = (type(None), bool, int, float, str, bytes)
 
@@ -93,7 +98,7 @@ class Attributes:
         # The run itself saves these, and restores them in place.
         self._model_ids = set(map(id, chain(module.modules(), module.parameters(), module.buffers())))
         self._baseline = self.snapshot()
-        self._probes = {slot: self._probe(value) for slot, value in self._slots()}
+        self._tensor_samples = {attribute: self._sample_tensors(value) for attribute, value in self._attributes()}
         self._saved: set[Path] = set()
         self._unsaved: set[Path] = set()
         self._packers: dict[Path, ListPacker] = defaultdict(ListPacker)
@@ -107,21 +112,25 @@ class Attributes:
 
     def can_grow(self) -> bool:
         """Return whether an attribute looks like a place to collect outputs, or a copy of the model."""
-        return any(isinstance(value, list | dict | nn.Module) for slot, value in self._slots() if slot[1] != "_hparams")
+        return any(
+            isinstance(value, list | dict | nn.Module)
+            for attribute, value in self._attributes()
+            if attribute[1] != "_hparams"
+        )
 
     def values(self) -> Iterator[tuple[str, Any]]:
         """Yield the name and value of each attribute, and of the items in it."""
-        for slot, value in self._slots():
-            yield _describe(slot), value
-            yield from ((_describe((*slot, key)), item) for key, item in _items(value))
+        for attribute, value in self._attributes():
+            yield _describe(attribute), value
+            yield from ((_describe((*attribute, key)), item) for key, item in _items(value))
 
     def snapshot(self) -> dict[Path, Snapshot]:
         """Return the current structure of all attributes."""
-        return {slot: Snapshot.of(value) for slot, value in self._slots()}
+        return {attribute: Snapshot.of(value) for attribute, value in self._attributes()}
 
     def additions(self, before: dict[Path, Snapshot], hook: str) -> list[Change]:
         """Return what a hook has added to lists and dicts. Raises an error for any other change."""
-        found = [change for slot, value in self._slots() for change in _changes(before, slot, value)]
+        found = [change for attribute, value in self._attributes() for change in _changes(before, attribute, value)]
         for kind, path, _ in found:
             if kind == "other":
                 raise _step_error(f"{hook} changed {_describe(path)}")
@@ -151,7 +160,7 @@ class Attributes:
         return packed
 
     def replay(self, micro_batches: Sequence[Sequence[Change]], merger: Merger) -> None:
-        """Make the additions of a batch's micro-batches."""
+        """Apply the additions of a batch's micro-batches."""
         appended: dict[Path, list[list[Any]]] = defaultdict(lambda: [[] for _ in micro_batches])
         for number, changes in enumerate(micro_batches):
             for kind, path, data in changes:
@@ -168,28 +177,28 @@ class Attributes:
     def state_dict(self) -> dict[str, Any]:
         """Return the attributes that have changed since training began."""
         values: dict[Path, bytes | list[bytes]] = {}
-        for slot, value in self._slots():
-            if slot not in self._saved and slot not in self._unsaved and self._has_changed(slot, value):
-                self._start_saving(slot, value)
-            if slot not in self._saved:
+        for attribute, value in self._attributes():
+            if attribute not in self._saved and attribute not in self._unsaved and self._has_changed(attribute, value):
+                self._start_saving(attribute, value)
+            if attribute not in self._saved:
                 continue
-            was_empty = slot not in self._baseline or not self._baseline[slot].size
+            was_empty = attribute not in self._baseline or not self._baseline[attribute].size
             if type(value) is list and was_empty:
-                values[slot] = self._packers[slot].pack(_describe(slot), value)
+                values[attribute] = self._packers[attribute].pack(_describe(attribute), value)
             else:
-                values[slot] = pack(_describe(slot), _saved_form(value))
+                values[attribute] = pack(_describe(attribute), _saved_form(value))
         return {"values": sorted(values.items()), "is_per_sample": sorted(self._is_per_sample.items())}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore attributes. Containers are filled in place, because other objects may refer to them."""
         # A resumed program may have dropped a callback.
         owners = {*self.owners, *self._submodule_lists}
-        values = {slot: data for slot, data in state["values"] if slot[0] in owners}
+        values = {attribute: data for attribute, data in state["values"] if attribute[0] in owners}
         self._is_per_sample = dict(state["is_per_sample"])
         self._saved = set(values)
-        for slot, data in values.items():
-            owner, value = self._owner(slot[0]), unpack_list(data) if isinstance(data, list) else loads(data)
-            current = _contents(vars(owner).get(slot[1]))
+        for attribute, data in values.items():
+            owner, value = self._owner(attribute[0]), unpack_list(data) if isinstance(data, list) else loads(data)
+            current = _contents(vars(owner).get(attribute[1]))
             if isinstance(current, list) and isinstance(value, list):
                 current[:] = value
             elif isinstance(current, dict) and isinstance(value, dict):
@@ -198,46 +207,51 @@ class Attributes:
             elif isinstance(current, nn.Module):
                 current.load_state_dict(value)
             elif isinstance(current, Tensor) and isinstance(value, Tensor):
-                vars(owner)[slot[1]] = value.to(current.device)
+                vars(owner)[attribute[1]] = value.to(current.device)
             else:
-                vars(owner)[slot[1]] = value
+                vars(owner)[attribute[1]] = value
 
-    def _has_changed(self, slot: Path, value: Any) -> bool:
-        return any(_changes(self._baseline, slot, value)) or self._probe(value) != self._probes[slot]
+    def _has_changed(self, attribute: Path, value: Any) -> bool:
+        return (
+            any(_changes(self._baseline, attribute, value))
+            or self._sample_tensors(value) != self._tensor_samples[attribute]
+        )
 
-    def _probe(self, value: Any) -> bytes:
+    def _sample_tensors(self, value: Any) -> bytes:
         """Return a few elements of the tensors in a value. A change through ``.data`` leaves no other trace."""
-        tensors = (each for each in _tensors(value) if id(each) not in self._model_ids)
-        readable = (each for each in tensors if each.layout is torch.strided and not each.is_meta)
-        return dumps([probe(each) for each in islice(readable, _MAX_PROBES)])
+        tensors = (tensor for tensor in _tensors(value) if id(tensor) not in self._model_ids)
+        readable = (tensor for tensor in tensors if tensor.layout is torch.strided and not tensor.is_meta)
+        return dumps([probe(tensor) for tensor in islice(readable, _MAX_SAMPLED_TENSORS)])
 
-    def _start_saving(self, slot: Path, value: Any) -> None:
-        belongs_to_model = [id(each) in self._model_ids for each in _tensors(value)]
+    def _start_saving(self, attribute: Path, value: Any) -> None:
+        belongs_to_model = [id(tensor) in self._model_ids for tensor in _tensors(value)]
         # Loading would replace references to the model's tensors with copies.
-        if self._is_in_own_state(slot) or (belongs_to_model and all(belongs_to_model)):
-            self._unsaved.add(slot)
-        elif isinstance(value, nn.Module) and (slot not in self._baseline or self._baseline[slot].value is not value):
-            self._warn_unsaved(slot, "it is a model that was created after on_train_start")
+        if self._is_in_own_state(attribute) or (belongs_to_model and all(belongs_to_model)):
+            self._unsaved.add(attribute)
+        elif isinstance(value, nn.Module) and (
+            attribute not in self._baseline or self._baseline[attribute].value is not value
+        ):
+            self._warn_unsaved(attribute, "it is a model that was created after on_train_start")
         elif any(belongs_to_model) and not isinstance(value, nn.Module):
-            self._warn_unsaved(slot, "it holds both the model's tensors and others")
-        elif is_rank_local_attribute(type(self._owner(slot[0])), slot[1]):
-            self._warn_unsaved(slot, "it seems to depend on the clock or the rank")
+            self._warn_unsaved(attribute, "it holds both the model's tensors and others")
+        elif is_rank_local_attribute(type(self._owner(attribute[0])), attribute[1]):
+            self._warn_unsaved(attribute, "it seems to depend on the clock or the rank")
         else:
             try:
-                pack(_describe(slot), _saved_form(value))
-                self._saved.add(slot)
+                pack(_describe(attribute), _saved_form(value))
+                self._saved.add(attribute)
             except TypeError:
-                self._warn_unsaved(slot, "it holds more than numbers, strings, tensors, lists and dicts")
+                self._warn_unsaved(attribute, "it holds more than numbers, strings, tensors, lists and dicts")
 
-    def _is_in_own_state(self, slot: Path) -> bool:
-        owner = self._owner(slot[0])
-        return not isinstance(owner, nn.Module) and references_name(owner.state_dict, slot[1])
+    def _is_in_own_state(self, attribute: Path) -> bool:
+        owner = self._owner(attribute[0])
+        return not isinstance(owner, nn.Module) and references_name(owner.state_dict, attribute[1])
 
-    def _warn_unsaved(self, slot: Path, reason: str) -> None:
-        self._unsaved.add(slot)
+    def _warn_unsaved(self, attribute: Path, reason: str) -> None:
+        self._unsaved.add(attribute)
         self._warn(
-            _describe(slot),
-            f"{_describe(slot)} is not saved, because {reason}; it starts over in a restarted process. If training"
+            _describe(attribute),
+            f"{_describe(attribute)} is not saved, because {reason}; it starts over in a restarted process. If training"
             " depends on it, return it from a callback's state_dict",
         )
 
@@ -266,7 +280,7 @@ class Attributes:
         self._is_per_sample.setdefault(name, True)
         return [item for items in lists for item in items]
 
-    def _slots(self) -> Iterator[tuple[Path, Any]]:
+    def _attributes(self) -> Iterator[tuple[Path, Any]]:
         for name, owner in self.owners.items():
             yield from (((name, key), value) for key, value in vars(owner).items() if key not in _MANAGED)
         for name, (part, keys) in self._submodule_lists.items():
@@ -286,11 +300,11 @@ class Attributes:
         return value
 
 
-def _changes(before: dict[Path, Snapshot], slot: Path, value: Any) -> Iterator[Change]:
-    return before[slot].changes(value, slot) if slot in before else iter([("other", slot, None)])
+def _changes(before: dict[Path, Snapshot], attribute: Path, value: Any) -> Iterator[Change]:
+    return before[attribute].changes(value, attribute) if attribute in before else iter([("other", attribute, None)])
 
 
-def _is_record(value: Any) -> bool:
+def _is_data_object(value: Any) -> bool:
     """Return whether a value is an object of the user's that holds only data, such as a running average."""
     if is_library(type(value)) or isinstance(value, nn.Module | Dataset) or not hasattr(value, "__dict__"):
         return False
@@ -298,7 +312,7 @@ def _is_record(value: Any) -> bool:
 
 
 def _contents(value: Any) -> Any:
-    return vars(value) if not isinstance(value, (*_SCALARS, list, dict)) and _is_record(value) else value
+    return vars(value) if not isinstance(value, (*_SCALARS, list, dict)) and _is_data_object(value) else value
 
 
 def _saved_form(value: Any) -> Any:

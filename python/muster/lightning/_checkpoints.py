@@ -1,4 +1,8 @@
-"""Lightning's checkpoint files. Every rank decides which files to write, one writes them, and none is lost."""
+"""Lightning's checkpoint files.
+
+Every rank records which files to write or delete, but only the first rank (rank 0) does so. If it fails, the rank that
+replaces it completes the pending operations, so no file is lost.
+"""
 
 import os
 from functools import partial
@@ -17,7 +21,7 @@ _FIELDS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_unt
 
 
 class Checkpoints:
-    """The file operations of a trainer. During training, those of the last step are part of the state."""
+    """The file operations of a trainer. During training, the last step's operations are part of the training state."""
 
     def __init__(self, trainer: Trainer, record: JobRecord) -> None:
         self._trainer, self._record = trainer, record
@@ -25,7 +29,8 @@ class Checkpoints:
         self.num_requested = 0
         # The number, kind, path and arguments of each operation that the first rank may not have carried out.
         self._pending: list[tuple[int, str, str, Any]] = []
-        # Looking at the disk instead would give ranks different answers, while the first one writes.
+        # The checkpoint files that exist. Checking the disk instead would give ranks different answers while the first
+        # rank is writing.
         self._existing: set[str] = set()
 
     def choose_folders(self) -> None:
@@ -79,13 +84,15 @@ class Checkpoints:
         if not self.is_training or not is_on_rank():
             self._pending = []
 
-    def forget(self, num_requested: int) -> None:
+    def discard_completed(self, num_requested: int) -> None:
         """Drop the operations up to a number, which the first rank is known to have carried out."""
         self._pending = [operation for operation in self._pending if operation[0] > num_requested]
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the operations that are due, and the private state of the callbacks."""
-        fields = [{key: vars(each)[key] for key in _FIELDS if key in vars(each)} for each in self._callbacks()]
+        """Return the pending operations, and the private state of the callbacks."""
+        fields = [
+            {key: vars(callback)[key] for key in _FIELDS if key in vars(callback)} for callback in self._callbacks()
+        ]
         return {"count": self.num_requested, "due": self._pending, "existing": sorted(self._existing), "fields": fields}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -123,7 +130,8 @@ class Checkpoints:
         else:
             weights_only, storage_options, position = arguments
             checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(weights_only)
-            # A successor writes the file when the step has ended, and its counters have moved on.
+            # A replacement first rank writes the file after the step has ended, when the trainer's counters have
+            # already advanced. Use the counters from the time of the request.
             checkpoint.update(position)
             checkpoint_io.save_checkpoint(checkpoint, partial_path, storage_options=storage_options)
         if partial_path != path:
@@ -136,10 +144,10 @@ class Checkpoints:
         found = []
         for callback in self._callbacks():
             folder = str(callback.dirpath)
-            system, depth = get_filesystem(folder), 1 + (callback.filename or "").count("/")
+            filesystem, depth = get_filesystem(folder), 1 + (callback.filename or "").count("/")
             # The file system lists absolute paths without a protocol.
-            prefix = system._strip_protocol(folder)
-            paths = system.find(folder, maxdepth=depth) if system.exists(folder) else []
+            prefix = filesystem._strip_protocol(folder)
+            paths = filesystem.find(folder, maxdepth=depth) if filesystem.exists(folder) else []
             names = (os.path.relpath(path, prefix) for path in paths if path.endswith(callback.FILE_EXTENSION))
             found += [os.path.join(folder, name) for name in names]
         return found

@@ -53,7 +53,7 @@ def uses_argument(hook: Any, position: int) -> bool:
 
 def is_rank_local(function: Any) -> bool:
     """Return whether a function, or a decorator around it, mentions a clock or the rank."""
-    return any(map(_is_rank_local_code, _codes(function)))
+    return any(map(_is_rank_local_code, _code_objects(function)))
 
 
 def is_caller_rank_local() -> bool:
@@ -73,7 +73,7 @@ def is_rank_local_attribute(owner: type, name: str) -> bool:
         for base in owner.__mro__
         if not is_library(base)
         for key, method in vars(base).items()
-        if key != "__init__" and any(name in _written_attributes(code) for code in _codes(method))
+        if key != "__init__" and any(name in _written_attributes(code) for code in _code_objects(method))
     ]
     return bool(_RANK_LOCAL_NAME.search(name) or (methods and all(map(is_rank_local, methods))))
 
@@ -84,27 +84,27 @@ def may_unfreeze(owner: Any) -> bool:
     return any(
         "requires_grad" in _written_attributes(code) or any(map(_UNFREEZING.search, code.co_names))
         for hook in hooks
-        for code in _codes(hook)
+        for code in _code_objects(hook)
     )
 
 
-def may_average(module: Any) -> bool:
+def may_update_moving_average(module: Any) -> bool:
     """Return whether a hook around the optimizer's step seems to update a moving average of the weights."""
     hooks = (getattr(module, name) for name in ("on_before_zero_grad", "optimizer_step", "on_train_batch_end"))
-    return any(any(map(_AVERAGING.search, code.co_names)) for hook in hooks for code in _codes(hook))
+    return any(any(map(_AVERAGING.search, code.co_names)) for hook in hooks for code in _code_objects(hook))
 
 
 def references_name(function: Any, name: str) -> bool:
     """Return whether a function refers to an attribute or global variable."""
-    return any(name in code.co_names for code in _codes(function))
+    return any(name in code.co_names for code in _code_objects(function))
 
 
 def reads_collection(function: Any, name: str) -> bool:
     """Return whether a function tests an attribute, iterates over it, or passes it to a function such as ``len``."""
-    return any(name in _read_collections(code) for code in _codes(function))
+    return any(name in _read_collections(code) for code in _code_objects(function))
 
 
-def _codes(function: Any) -> Iterator[CodeType]:
+def _code_objects(function: Any) -> Iterator[CodeType]:
     while inspect.isfunction(function) or inspect.ismethod(function):
         yield function.__code__
         function = getattr(function, "__wrapped__", None)

@@ -1,4 +1,8 @@
-"""Training data as Lightning sees it: a step has ``accumulate_grad_batches`` batches, and no micro-batch spans two."""
+"""The training data of a Lightning trainer, divided into micro-batches.
+
+A step has ``accumulate_grad_batches`` batches, and no micro-batch spans two of them. The micro-batches are distributed
+over a fixed number of shards, which are the units of work that Muster assigns to ranks.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -20,7 +24,8 @@ class Layout:
     """The division of a step's batches among shards."""
 
     batches_per_step: int
-    # The number of samples in a full batch, unless a batch sampler decides it. A ready-made batch counts as one sample.
+    # The number of samples in a full batch, unless a batch sampler decides it. It is 1 if the dataset yields whole
+    # batches.
     batch_size: int | None
     # The number of samples below which a micro-batch is not split further.
     min_size: int

@@ -13,48 +13,48 @@ from muster.lightning._attributes import Snapshot
 from muster.lightning._packing import pack
 
 # The number of a dataset, and the name of one of its attributes.
-Slot = tuple[int, str]
+AttributeKey = tuple[int, str]
 
 
 class DatasetSettings:
-    """The changes that hooks have made to datasets. Those that reading makes, such as caching, differ between ranks."""
+    """The changes that hooks make to datasets. Changes from reading, such as caching, are per rank and not saved."""
 
     def __init__(self, trainer: Trainer, warn: Callable[[str, str], None]) -> None:
         validation = trainer.fit_loop.epoch_loop.val_loop._combined_loader
         loaders = [trainer.train_dataloader, *(validation.flattened if validation is not None else ())]
-        datasets = (part for each in loaders if isinstance(each, DataLoader) for part in unwrap_all(each.dataset))
+        datasets = (part for loader in loaders if isinstance(loader, DataLoader) for part in unwrap_all(loader.dataset))
         self._datasets, self._warn = [part for part in datasets if hasattr(part, "__dict__")], warn
-        self._values: dict[Slot, bytes] = {}
+        self._values: dict[AttributeKey, bytes] = {}
 
     @contextmanager
     def watch(self) -> Iterator[None]:
         """Save the attributes that the enclosed hooks change."""
-        before = {slot: Snapshot.of(value) for slot, value in self._slots()}
+        before = {attribute: Snapshot.of(value) for attribute, value in self._attributes()}
         yield
-        for slot, value in self._slots():
-            if slot in before and not any(before[slot].changes(value)):
+        for attribute, value in self._attributes():
+            if attribute in before and not any(before[attribute].changes(value)):
                 continue
-            name = f"{type(self._datasets[slot[0]]).__name__}.{slot[1]}"
+            name = f"{type(self._datasets[attribute[0]]).__name__}.{attribute[1]}"
             try:
-                self._values[slot] = pack(name, value)
+                self._values[attribute] = pack(name, value)
             except TypeError:
-                self._values.pop(slot, None)
+                self._values.pop(attribute, None)
                 self._warn(
                     name,
                     f"a hook changed {name}, which cannot be saved, so a restarted process would read other samples;"
                     " set a number or a string on the dataset, and let it choose from that",
                 )
 
-    def state_dict(self) -> list[tuple[Slot, bytes]]:
+    def state_dict(self) -> list[tuple[AttributeKey, bytes]]:
         """Return the changed attributes."""
         return sorted(self._values.items())
 
-    def load_state_dict(self, state: list[tuple[Slot, bytes]]) -> None:
+    def load_state_dict(self, state: list[tuple[AttributeKey, bytes]]) -> None:
         """Reverse :meth:`state_dict`."""
-        self._values = {slot: data for slot, data in state if slot[0] < len(self._datasets)}
+        self._values = {attribute: data for attribute, data in state if attribute[0] < len(self._datasets)}
         for (number, key), data in self._values.items():
             vars(self._datasets[number])[key] = loads(data)
 
-    def _slots(self) -> Iterator[tuple[Slot, Any]]:
+    def _attributes(self) -> Iterator[tuple[AttributeKey, Any]]:
         for number, dataset in enumerate(self._datasets):
             yield from (((number, key), value) for key, value in vars(dataset).items())

@@ -1,7 +1,8 @@
 """The effects of ``training_step`` and ``validation_step`` on Python objects, which all ranks must share.
 
-One rank runs a step on some samples. Its logged values, metric updates and collected outputs are recorded and undone.
-Every rank then replays the records of all samples in order, so hooks outside the steps see a single process.
+Each rank calls these methods on only some of the samples. The logged values, metric updates and collected outputs are
+recorded and undone. Every rank then replays the records of all samples in order, so all other hooks see the same state
+as in single-process training.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -12,7 +13,7 @@ from lightning.pytorch import Trainer
 
 from muster.lightning._attributes import Attributes
 from muster.lightning._datasets import DatasetSettings
-from muster.lightning._logs import Entry, Logs, merge_entries
+from muster.lightning._logs import LogEntry, Logs, merge_entries
 from muster.lightning._merge import Merger
 from muster.lightning._metrics import Metrics
 
@@ -20,7 +21,7 @@ from muster.lightning._metrics import Metrics
 Record = dict[str, Any]
 
 
-class Effects:
+class StepEffects:
     """Records and replays the effects of steps."""
 
     def __init__(self, trainer: Trainer, warn: Callable[[str, str], None]) -> None:
@@ -48,7 +49,7 @@ class Effects:
         record["should_stop"], trainer.should_stop = trainer.should_stop, should_stop
         trainer._logger_connector._current_fx = last_hook
 
-    def replay(self, records: Sequence[Record], weights: Sequence[float], merger: Merger) -> list[Entry]:
+    def replay(self, records: Sequence[Record], weights: Sequence[float], merger: Merger) -> list[LogEntry]:
         """Apply the records of a batch's micro-batches. Returns the batch's logged values."""
         trainer = self._trainer
         entries = merge_entries([record["logs"] for record in records], weights, merger)

@@ -1,4 +1,8 @@
-"""``Trainer.fit`` as a ``Run``: its start, its epochs and its end."""
+"""Implements Lightning's ``Trainer.fit`` on top of ``muster.Run``: the setup, the epochs and the teardown.
+
+Every rank runs Lightning's hooks. Only the first rank (rank 0) writes logs and checkpoints, and that role moves to
+another process after a failure. A shard is a fixed slice of a step's samples.
+"""
 
 import logging
 import math
@@ -18,15 +22,15 @@ from muster._serialize import dumps, loads
 from muster._step import Step
 from muster._structure import probe
 from muster.lightning._checkpoints import Checkpoints
-from muster.lightning._code import may_average, may_unfreeze, references_name
+from muster.lightning._code import may_unfreeze, may_update_moving_average, references_name
 from muster.lightning._data import IndexedData, IterableData, Layout
-from muster.lightning._effects import Effects
+from muster.lightning._effects import StepEffects
 from muster.lightning._outputs import Outputs
 from muster.lightning._progress import Progress
 from muster.lightning._support import refuse
 from muster.lightning._training import TrainingStep
 from muster.lightning._validation import Validation
-from muster.lightning._warnings import omit_false_warnings, translate_advice
+from muster.lightning._warnings import suppress_inapplicable_warnings, translate_advice
 
 # The default space for outputs and metric states that grow during an epoch.
 _RESERVE_BYTES = 16 << 20
@@ -94,7 +98,7 @@ class Fit:
         self._loop.on_run_start()
         # The initial state must be the same on all ranks, so the first step checks that they agree on this.
         self._stops_at_start, trainer.should_stop = trainer.should_stop, False
-        self._effects = effects = Effects(trainer, lambda topic, message: self._run._warnings.warn(topic, message))
+        self._effects = effects = StepEffects(trainer, lambda topic, message: self._run._warnings.warn(topic, message))
         self._validation = None
         if trainer.enable_validation and not val_loop.skip:
             self._validation = Validation(trainer, effects, self._seed, self._validate_locally, self._end_step)
@@ -110,7 +114,7 @@ class Fit:
             seed=self._seed,
             shards=trainer._num_shards,
             reserve_bytes=reserve_bytes,
-            unfreeze=self._unfrozen_later(),
+            unfreeze=self._parameters_to_unfreeze(),
         )
         translate_advice(run._warnings)
         if self._validation:
@@ -119,10 +123,10 @@ class Fit:
         run.on_first(self._become_first)
         self._training = TrainingStep(trainer, run, self._data, effects)
 
-    def _unfrozen_later(self) -> list[torch.nn.Parameter]:
+    def _parameters_to_unfreeze(self) -> list[torch.nn.Parameter]:
         """Return the frozen parameters that may change. Declaring them all would waste memory on LoRA."""
         trainer = self._trainer
-        if may_average(trainer.lightning_module):
+        if may_update_moving_average(trainer.lightning_module):
             return [parameter for parameter in trainer.lightning_module.parameters() if not parameter.requires_grad]
         if not any(map(may_unfreeze, [trainer.lightning_module, *trainer.callbacks])):
             return []
@@ -130,12 +134,12 @@ class Fit:
         return [parameter for group in groups for parameter in group["params"] if not parameter.requires_grad]
 
     def _run_steps(self) -> None:
-        trainer, is_announced = self._trainer, False
+        trainer, has_printed_batch_size = self._trainer, False
         for step in self._remaining_steps():
-            self._follow_first_rank()
-            if not is_announced:
+            self._sync_first_rank_role()
+            if not has_printed_batch_size:
                 self._print_batch_size(step)
-                is_announced = True
+                has_printed_batch_size = True
             try:
                 self._step(step)
             except RuntimeError as error:
@@ -147,11 +151,11 @@ class Fit:
                 ) from error
             if trainer.received_sigterm:
                 raise SIGTERMException
-        self._follow_first_rank()
+        self._sync_first_rank_role()
 
     def _step(self, step: Step) -> None:
         num_requested = self._checkpoints.num_requested
-        weights = self._probe_weights(step)
+        weights = self._sample_weights(step)
         if self._run.step == 0:
             self._trainer.should_stop |= self._stops_at_start
         elif self._progress.has_stopped:
@@ -168,7 +172,7 @@ class Fit:
             self._end_epoch()
             return
         self._training.begin(step)
-        if weights != self._probe_weights(step):
+        if weights != self._sample_weights(step):
             self._run._warnings.warn(
                 "early change",
                 "a hook at the start of an epoch or a batch changed parameters, which would be repeated if the step is"
@@ -176,9 +180,9 @@ class Fit:
             )
         self._training.compute(step)
         self._require_agreement(step, "stops")
-        self._follow_first_rank()
+        self._sync_first_rank_role()
         # The first rank has taken part in this step, so it has written the files of the previous one.
-        self._checkpoints.forget(num_requested)
+        self._checkpoints.discard_completed(num_requested)
         if self._training.update(step) and self._validation:
             self._validation.begin()
             self._run.request_evaluation()
@@ -194,7 +198,7 @@ class Fit:
                 " or a file. Fix this and run the job again to resume"
             )
 
-    def _probe_weights(self, step: Step) -> bytes:
+    def _sample_weights(self, step: Step) -> bytes:
         """Return a few elements of each parameter early in an epoch, to reveal changes through ``.data``."""
         parameters = self._trainer.lightning_module.parameters() if step.index < 2 else ()
         return dumps([probe(parameter) for parameter in parameters])
@@ -243,17 +247,17 @@ class Fit:
         return bool(self._trainer.should_stop and self._loop._can_stop_early)
 
     def _become_first(self) -> None:
-        self._follow_first_rank()
+        self._sync_first_rank_role()
         self._checkpoints.flush()
 
-    def _follow_first_rank(self) -> None:
+    def _sync_first_rank_role(self) -> None:
         self._outputs.set_first(self._run.is_first, self._progress.is_in_epoch, self._progress.is_validating)
 
     def _print_batch_size(self, step: Step) -> None:
         """Print the global batch size, once the number of shards is known."""
         trainer, per_step = self._trainer, self._trainer.accumulate_grad_batches
         num_parts = self._data.layout.num_parts(step.num_shards)
-        omit_false_warnings(step, is_split=num_parts > 1)
+        suppress_inapplicable_warnings(step, is_split=num_parts > 1)
         size = trainer.train_dataloader.batch_size or self._data.sizes()[0]
         split_note = f"each batch is split into {num_parts} micro-batches" if num_parts > 1 else "batches stay whole"
         if per_step * num_parts < step.num_shards:

@@ -18,7 +18,7 @@ from muster.lightning._metrics import Metrics
 _OPTIONS = ("prog_bar", "logger", "on_step", "on_epoch", "add_dataloader_idx", "metric_attribute")
 
 
-class Entry(NamedTuple):
+class LogEntry(NamedTuple):
     """One call of ``self.log``."""
 
     hook: str
@@ -32,7 +32,7 @@ class Entry(NamedTuple):
 
 
 class Logs(_ResultCollection):
-    """A loop's logged values, which can divert the calls of a step."""
+    """A loop's logged values. During a step, calls of ``self.log`` are recorded instead of applied."""
 
     batch: Any
 
@@ -67,7 +67,7 @@ class Logs(_ResultCollection):
 
     @contextmanager
     def record(self) -> Iterator[list[tuple[Any, ...]]]:
-        """Collect the fields of an :class:`Entry` for each call, instead of logging it."""
+        """Collect the fields of a :class:`LogEntry` for each call, instead of logging it."""
         whole_batch = self.batch
         self._entries = []
         try:
@@ -75,7 +75,7 @@ class Logs(_ResultCollection):
         finally:
             self._entries, self.batch = None, whole_batch
 
-    def replay(self, module: LightningModule, entries: Sequence[Entry]) -> None:
+    def replay(self, module: LightningModule, entries: Sequence[LogEntry]) -> None:
         """Log the entries of a batch."""
         outer_hook, self._is_replaying = module._current_fx_name, True
         try:
@@ -116,20 +116,20 @@ class Logs(_ResultCollection):
 
 def merge_entries(
     micro_batches: Sequence[Sequence[tuple[Any, ...]]], weights: Sequence[float], merger: Merger
-) -> list[Entry]:
+) -> list[LogEntry]:
     """Return the calls for a whole batch, given those of its micro-batches and the weights of their losses."""
-    groups: dict[tuple[str, str, int], list[tuple[Entry, float]]] = defaultdict(list)
+    groups: dict[tuple[str, str, int], list[tuple[LogEntry, float]]] = defaultdict(list)
     for calls, weight in zip(micro_batches, weights, strict=True):
         for number, fields in enumerate(calls):
             repetition = sum(earlier[:2] == fields[:2] for earlier in calls[:number])
-            groups[fields[0], fields[1], repetition].append((Entry(*fields), weight))
+            groups[fields[0], fields[1], repetition].append((LogEntry(*fields), weight))
     merged = []
     for group in groups.values():
         entries, first = [entry for entry, _ in group], group[0][0]
         sizes = [entry.batch_size or 0 for entry in entries]
         if isinstance(first.value, Tensor) and len(group) > 1:
             values = [float(entry.value) for entry in entries]
-            # A stated size that never varies is usually the loader's, and says nothing about a micro-batch.
+            # An explicit `batch_size` that never varies is usually the loader's, not the size of the micro-batch.
             is_weighted_by_size = first.is_size_explicit and len(set(sizes)) > 1
             value = reduce(first, values, sizes if is_weighted_by_size else [weight for _, weight in group])
             merger.remember(values, value)
@@ -140,7 +140,7 @@ def merge_entries(
     return merged
 
 
-def reduce(entry: Entry, values: Sequence[float], weights: Sequence[float]) -> float:
+def reduce(entry: LogEntry, values: Sequence[float], weights: Sequence[float]) -> float:
     """Reduce values with an entry's ``reduce_fx``."""
     name = entry.options["reduce_fx"]
     if name == "mean":

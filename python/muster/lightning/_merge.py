@@ -1,4 +1,4 @@
-"""Reassembly of a batch's values from those of its micro-batches, wherever the result is certain."""
+"""Merges per-micro-batch values into the value for the whole batch, if the result is unambiguous."""
 
 import math
 import numbers
@@ -10,11 +10,11 @@ from torch import Tensor
 
 
 class UnmergeableError(ValueError):
-    """Values of micro-batches from which the value for the whole batch does not follow."""
+    """The value for the whole batch cannot be derived from the values of its micro-batches."""
 
 
 class Merger:
-    """Merges values of the micro-batches that have these numbers of samples."""
+    """Merges the values of one batch's micro-batches. ``sizes`` has the number of samples in each."""
 
     def __init__(self, sizes: Sequence[int], full_size: int | None = None) -> None:
         """``full_size`` is the loader's ``batch_size``."""

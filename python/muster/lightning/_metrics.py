@@ -16,7 +16,8 @@ from muster._serialize import loads
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import ListPacker, pack, unpack_list
 
-# Arguments with at most this many elements are always sent themselves, which allows an exact update from a loss.
+# Arguments with at most this many elements are always sent instead of the metric's state, so that a metric of the loss
+# is updated exactly.
 _SMALL_ARGUMENTS = 16
 
 _REDUCTIONS = {dim_zero_sum: torch.add, dim_zero_max: torch.maximum, dim_zero_min: torch.minimum}
@@ -77,7 +78,7 @@ class Metrics:
             parts = move_data_to_device(parts, metric.device)
             _apply(metric, parts)
             if name in with_values and group[0][1]:
-                with isolated([metric]):
+                with temporarily_reset([metric]):
                     _apply(metric, parts)
                     value = metric.compute()
                 metric._forward_cache = value
@@ -123,7 +124,7 @@ class Metrics:
             )
         metric, self._is_inside_metric = self.by_name[name], True
         try:
-            with isolated([metric]):
+            with temporarily_reset([metric]):
                 result = call(*args, **kwargs)
                 state = {key: getattr(metric, key) for key in metric._defaults}
         finally:
@@ -136,8 +137,8 @@ class Metrics:
 
 
 @contextmanager
-def isolated(roots: Iterable[Metric]) -> Iterator[None]:
-    """Give metrics an empty state for a while."""
+def temporarily_reset(roots: Iterable[Metric]) -> Iterator[None]:
+    """Temporarily give the metrics an empty state."""
     metrics = {id(part): part for root in roots for part in root.modules() if isinstance(part, Metric)}.values()
     saved = [dict(vars(metric)) for metric in metrics]
     for metric in metrics:

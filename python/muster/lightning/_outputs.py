@@ -1,4 +1,4 @@
-"""Loggers and the progress bar, which belong to the first rank and move to its successor."""
+"""Loggers and the progress bar. Only the first rank (rank 0) writes to them; if it fails, another rank takes over."""
 
 import csv
 import os

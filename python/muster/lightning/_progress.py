@@ -1,4 +1,7 @@
-"""The state of a Lightning trainer between two steps, as a part of a ``Run``."""
+"""The state of a Lightning trainer between two steps, which ``muster.Run`` saves along with the model.
+
+This state must be identical on all ranks. It omits rank-local values, which depend on the clock or the rank.
+"""
 
 import re
 from collections import defaultdict
@@ -12,7 +15,7 @@ from lightning.pytorch.utilities import move_data_to_device
 from muster._serialize import loads
 from muster.lightning._checkpoints import Checkpoints
 from muster.lightning._code import is_rank_local
-from muster.lightning._effects import Effects
+from muster.lightning._effects import StepEffects
 from muster.lightning._packing import pack
 from muster.lightning._validation import Validation
 
@@ -21,7 +24,7 @@ class Progress:
     """Everything besides the model, the optimizer and the schedulers that a restarted process needs to continue."""
 
     def __init__(
-        self, trainer: Trainer, effects: Effects, checkpoints: Checkpoints, validation: Validation | None
+        self, trainer: Trainer, effects: StepEffects, checkpoints: Checkpoints, validation: Validation | None
     ) -> None:
         self._trainer, self._effects, self._validation = trainer, effects, validation
         self._parts: dict[str, Any] = {
@@ -54,14 +57,14 @@ class Progress:
     def describe(self) -> str:
         """List the user's values in the state."""
         stateful = [f"{type(part).__name__}.state_dict()" for part in self._stateful.values() if part.state_dict()]
-        logged = [f"self.log({name!r})" for name in self._shared(self._trainer.callback_metrics)]
+        logged = [f"self.log({name!r})" for name in self._shared_metrics(self._trainer.callback_metrics)]
         return ", ".join(
             ["trainer.should_stop", "the learning rate", *self._effects.attributes.saved_names, *stateful, *logged]
         )
 
     def state_dict(self) -> dict[str, Any]:
         trainer, loop = self._trainer, self._epoch_loop
-        callback_metrics = self._shared(trainer.callback_metrics)
+        callback_metrics = self._shared_metrics(trainer.callback_metrics)
         stateful = ((key, part, part.state_dict()) for key, part in self._stateful.items())
         return {
             **{name: part.state_dict() for name, part in self._parts.items()},
@@ -81,8 +84,10 @@ class Progress:
             "logs": loop._results.state_dict(self._effects.rank_local_names - self._monitored),
             "callback_metrics": callback_metrics,
             "logged_metrics": sorted(name for name in trainer.logged_metrics if name in callback_metrics),
-            "progress_bar_metrics": self._shared(trainer.progress_bar_metrics),
-            "stateful": {key: pack(f"{type(part).__name__}.state_dict()", own) for key, part, own in stateful if own},
+            "progress_bar_metrics": self._shared_metrics(trainer.progress_bar_metrics),
+            "stateful": {
+                key: pack(f"{type(part).__name__}.state_dict()", state) for key, part, state in stateful if state
+            },
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -113,10 +118,10 @@ class Progress:
         trainer.should_stop, self.has_stopped = state["should_stop"], state.get("has_stopped", False)
         for part, is_training in zip(module.modules(), state["modes"], strict=False):
             part.training = is_training
-        begun, loop.val_loop._module_mode.mode, loop.val_loop._has_run, num_seen = state["validation"]
+        validation_state, loop.val_loop._module_mode.mode, loop.val_loop._has_run, num_seen = state["validation"]
         loop.val_loop._seen_batches_per_dataloader = defaultdict(int, num_seen)
         if self._validation:
-            self._validation.step, self._validation.modes = begun
+            self._validation.step, self._validation.modes = validation_state
         setattr(trainer, "validating" if self.is_validating else "training", True)
         loop._results.load_state_dict(state["logs"], module)
         connector._first_loop_iter = state["is_first_batch"]
@@ -135,7 +140,7 @@ class Progress:
             if is_rank_local(getattr(module, name)):
                 call._call_lightning_module_hook(trainer, name)
 
-    def _shared(self, metrics: dict[str, Any]) -> dict[str, Any]:
+    def _shared_metrics(self, metrics: dict[str, Any]) -> dict[str, Any]:
         """Return the logged values that are the same on all ranks."""
         omitted = self._effects.rank_local_names - self._monitored
         return {name: metrics[name] for name in sorted(metrics) if name.partition("/dataloader_idx_")[0] not in omitted}

@@ -22,12 +22,12 @@ _trainer_numbers = itertools.count()
 
 
 def is_on_rank() -> bool:
-    """Return whether this process is the program of a rank."""
+    """Return whether this process was started by a Muster rank."""
     return "MUSTER_PROGRAM" in os.environ
 
 
 class JobRecord:
-    """The choices of a run, and the actions that were carried out. Outside a rank, it remembers nothing."""
+    """The choices of a run, and its completed actions. Nothing is stored unless the process runs under Muster."""
 
     def __init__(self, root: str) -> None:
         # A program may have several trainers, such as one for testing, each with its own choices.
@@ -67,7 +67,8 @@ class JobRecord:
         self._folder.mkdir(parents=True, exist_ok=True)
         path, submission = self._folder / f"{self.job}.json", os.environ.get("MUSTER_SUBMISSION")
         with open(self._folder / f"{self.job}.lock", "w") as lock:
-            # This kind of lock ends with its process, even if that has forked, and works on NFS.
+            # A POSIX record lock is released when its process exits, even if the process has forked. It also works on
+            # NFS.
             fcntl.lockf(lock, fcntl.LOCK_EX)
             text = path.read_text() if path.exists() else "{}"
             try:

@@ -76,7 +76,7 @@ class Trainer(pl.Trainer):
         return super()._run(model, ckpt_path=ckpt_path, **kwargs)
 
     def _prepare(self) -> None:
-        """Replace Lightning's ``prepare_data``, its first action once the module has added its own callbacks."""
+        """Replace Lightning's ``prepare_data``, which is the first call after the module's callbacks are added."""
         if self.state.fn == TrainerFn.FITTING:
             check_fit(self)
             if not is_on_rank():
@@ -86,8 +86,8 @@ class Trainer(pl.Trainer):
         hooks = [call._call_lightning_datamodule_hook, call._call_lightning_module_hook]
         for owner, call_hook in zip([self.datamodule, self.lightning_module], hooks, strict=True):
             if owner is not None and is_overridden("prepare_data", owner):
-                place = socket.gethostname() if owner.prepare_data_per_node else "any machine"
-                key = f"prepare_data of {type(owner).__name__} on {place}"
+                machine = socket.gethostname() if owner.prepare_data_per_node else "any machine"
+                key = f"prepare_data of {type(owner).__name__} on {machine}"
                 self._record.run_once(key, partial(call_hook, self, "prepare_data"))
 
 
@@ -118,7 +118,7 @@ class _Strategy(SingleDeviceStrategy):
         return output
 
 
-class _IdleFetcher:
+class _NoOpFetcher:
     """A data fetcher that reads nothing. Lightning's would start loader workers, and consume a batch of a stream."""
 
     def setup(self, loader: CombinedLoader) -> None:
@@ -140,8 +140,8 @@ class _Loop(_FitLoop):
         self.epoch_loop = original.epoch_loop
 
     @property
-    def _data_fetcher(self) -> _IdleFetcher:
-        return _IdleFetcher()
+    def _data_fetcher(self) -> _NoOpFetcher:
+        return _NoOpFetcher()
 
     @_data_fetcher.setter
     def _data_fetcher(self, _: Any) -> None:

@@ -1,4 +1,8 @@
-"""One training step: Lightning's batch hooks and counters around the inner loop of a ``Run``."""
+"""One training step: runs Lightning's batch hooks and updates its counters around the loop over micro-batches.
+
+Each rank computes only some of the micro-batches. Their side effects, such as logged values, are recorded, and every
+rank then replays all records.
+"""
 
 from collections import OrderedDict
 from collections.abc import Mapping
@@ -15,9 +19,9 @@ from muster._serialize import dumps, loads
 from muster._step import Step
 from muster.lightning._attributes import Snapshot
 from muster.lightning._data import IndexedData, IterableData
-from muster.lightning._effects import Effects, Record
+from muster.lightning._effects import Record, StepEffects
 from muster.lightning._hooks import any_hook_uses, call_hooks, to_device
-from muster.lightning._logs import Entry
+from muster.lightning._logs import LogEntry
 from muster.lightning._merge import Merger, UnmergeableError, weighted_mean
 from muster.lightning._packing import pack
 from muster.lightning._support import refuse
@@ -29,10 +33,11 @@ DENOMINATOR = "loss_denominator"
 class TrainingStep:
     """One optimizer step over ``accumulate_grad_batches`` batches.
 
-    The first batch starts before the gradients are computed. All other hooks run afterwards, in Lightning's order.
+    The start hooks of the first batch run before the gradients are computed. All other hooks run afterwards, in
+    Lightning's order.
     """
 
-    def __init__(self, trainer: Trainer, run: Run, data: IndexedData | IterableData, effects: Effects) -> None:
+    def __init__(self, trainer: Trainer, run: Run, data: IndexedData | IterableData, effects: StepEffects) -> None:
         self._trainer, self._run, self._data, self._effects = trainer, run, data, effects
         self._loop = trainer.fit_loop.epoch_loop
         self._optimization = self._loop.automatic_optimization
@@ -169,7 +174,7 @@ class TrainingStep:
 
         self._optimization._optimizer_step(self._loop.batch_idx, closure)
 
-    def _report(self, entries: list[Entry], is_split: bool) -> None:
+    def _report(self, entries: list[LogEntry], is_split: bool) -> None:
         """Pass a batch's logged values to the job's events and dashboard."""
         for entry in entries:
             is_metric = isinstance(entry.value, str)

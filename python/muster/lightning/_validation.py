@@ -14,22 +14,22 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from muster._loader import Batches
 from muster._serialize import loads
-from muster.lightning._effects import Effects, Record
+from muster.lightning._effects import Record, StepEffects
 from muster.lightning._hooks import any_hook_uses, call_hooks, to_device
-from muster.lightning._logs import Entry, reduce
+from muster.lightning._logs import LogEntry, reduce
 from muster.lightning._merge import Merger
-from muster.lightning._metrics import isolated
+from muster.lightning._metrics import temporarily_reset
 from muster.lightning._packing import pack
 from muster.lightning._support import refuse
 
 
 class Validation:
-    """The evaluator of a run. A chunk is one batch, or all batches of a loader that cannot be indexed."""
+    """The run's evaluator. A chunk, the unit of work, is one batch, or a whole loader that cannot be indexed."""
 
     def __init__(
         self,
         trainer: Trainer,
-        effects: Effects,
+        effects: StepEffects,
         seed: int,
         compute_all: Callable[[], list[Any]],
         on_end: Callable[[], None],
@@ -105,12 +105,12 @@ class Validation:
         """Keep the records for :meth:`finish`, and return the values that ``validation_step`` logged."""
         self._require_started()
         self._records, self._records_step, metrics = values, self.step, self._effects.metrics
-        entries: dict[str, list[Entry]] = defaultdict(list)
-        with isolated(metrics.by_name.values()):
+        entries: dict[str, list[LogEntry]] = defaultdict(list)
+        with temporarily_reset(metrics.by_name.values()):
             for (loader, _), records in zip(self._chunks, values, strict=True):
                 for record in records:
                     metrics.replay([record["metrics"]], Merger([1]), set())
-                    for entry in (Entry(*fields) for fields in record["logs"]):
+                    for entry in (LogEntry(*fields) for fields in record["logs"]):
                         has_suffix = entry.options["add_dataloader_idx"] and len(self._loaders) > 1
                         if entry.options["on_epoch"]:
                             entries[entry.name + f"/dataloader_idx_{loader}" * has_suffix].append(entry)
@@ -122,7 +122,8 @@ class Validation:
         if self.modes is None:
             return
         if self._records_step != self.step:
-            # This process was restarted after `combine`, or is a standby, which receives only the metrics.
+            # This process was restarted after `combine`, or is a standby (a spare process that replicates the state),
+            # which receives only the metrics.
             self._records, self._records_step = self._compute_all(), self.step
         position_in_epoch, loop._logged_outputs, previous_loader = connector._first_loop_iter, [], 0
         with torch.no_grad():
@@ -164,7 +165,7 @@ class Validation:
         connector.update_eval_step_metrics(loop._seen_batches_per_dataloader[loader])
         loop._seen_batches_per_dataloader[loader] += 1
 
-    def _epoch_value(self, entries: list[Entry]) -> float | None:
+    def _epoch_value(self, entries: list[LogEntry]) -> float | None:
         first = entries[0]
         if isinstance(first.value, Tensor):
             return reduce(

@@ -1,4 +1,4 @@
-"""The warnings of a ``Run``, in Lightning's terms."""
+"""Adapts the warnings of ``muster.Run`` to Lightning, so that their advice names Lightning's hooks and options."""
 
 from torchmetrics import Metric, MetricCollection
 
@@ -29,7 +29,7 @@ def translate_advice(warnings: Warnings) -> None:
     warnings.topics.add("mode")
 
 
-def omit_false_warnings(step: Step, is_split: bool) -> None:
+def suppress_inapplicable_warnings(step: Step, is_split: bool) -> None:
     """Turn off the warnings about batches that stay whole, and about attributes that the trainer saves."""
     monitor = step._monitor
     if not is_split:

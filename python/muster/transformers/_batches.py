@@ -1,4 +1,7 @@
-"""The global batch, and its division into shards."""
+"""The global batch, and its division into shards: the fixed slices that Muster assigns to ranks.
+
+"Stock" refers to the unmodified ``transformers.Trainer``.
+"""
 
 import os
 from collections.abc import Mapping
@@ -18,7 +21,7 @@ _IGNORED_LABEL = -100
 
 @dataclass(frozen=True)
 class Batching:
-    """A step has ``num_batches`` batches of ``per_device`` samples. ``stock_size`` is its size in one stock process."""
+    """A step has ``num_batches`` batches of ``per_device`` samples. A stock trainer's step has ``stock_size``."""
 
     per_device: int
     num_batches: int
@@ -26,7 +29,7 @@ class Batching:
 
     @classmethod
     def choose(cls, args: Any, global_batch_size: int | None) -> "Batching":
-        """Use ``global_batch_size``, or else the environment variable, or else the size of one stock process."""
+        """Use ``global_batch_size``, or else the environment variable, or else the stock trainer's per-process size."""
         per_device = args.per_device_train_batch_size
         stock_size = per_device * args.gradient_accumulation_steps
         name, text = "global_batch_size", str(global_batch_size)

@@ -1,4 +1,8 @@
-"""Callbacks: trackers run only on the first rank, and all others on every rank, with their exportable state saved."""
+"""Dispatches events to a trainer's callbacks.
+
+Trackers (logging integrations, progress bars and printers) run only on the first rank, which is rank 0. All other
+callbacks run on every rank, and their exportable state is saved.
+"""
 
 import copy
 from collections import Counter, deque
@@ -24,7 +28,7 @@ _MAX_COMPARED_ITEMS = 16
 
 
 class Callbacks(CallbackHandler):
-    """A ``CallbackHandler`` for ranks that can restart, and can become the first at any step."""
+    """A ``CallbackHandler`` for ranks that can restart, and can become the first rank at any step."""
 
     def __init__(self, stock: CallbackHandler) -> None:
         self.__dict__.update(vars(stock))
@@ -37,7 +41,9 @@ class Callbacks(CallbackHandler):
         # A tracker's progress bar for evaluation would count only this rank's batches.
         is_open = not self._is_training or (self._are_trackers_open and event != "on_prediction_step")
         is_tracked = is_open and is_first()
-        selected = [one for one in self.callbacks if not self._is_muted and (is_tracked or not _is_tracker(one))]
+        selected = [
+            callback for callback in self.callbacks if not self._is_muted and (is_tracked or not _is_tracker(callback))
+        ]
         return self._call(selected, event, args, state, control, **kwargs)
 
     def begin(self, args: Any, state: Any, control: TrainerControl) -> TrainerControl:
@@ -51,12 +57,12 @@ class Callbacks(CallbackHandler):
         """Send ``on_train_begin`` to the callbacks that have not received it as the first rank."""
         if self._are_trackers_open:
             return
-        selected = [one for one in self.callbacks if _is_tracker(one) or not self._started_as_first_rank]
+        selected = [callback for callback in self.callbacks if _is_tracker(callback) or not self._started_as_first_rank]
         self._call(selected, "on_train_begin", args, state, TrainerControl())
         self._attributes = dict(self._unsaved_attributes())
         self._are_trackers_open = True
         # The previous first rank may have failed before it sent the latest entries.
-        trackers = [one for one in self.callbacks if _is_tracker(one)]
+        trackers = [callback for callback in self.callbacks if _is_tracker(callback)]
         for entry in [entry for entry in state.log_history if entry.get("step") == state.global_step]:
             logs = {name: value for name, value in entry.items() if name != "step"}
             self._call(trackers, "on_log", args, state, TrainerControl(), logs=logs)

@@ -1,4 +1,8 @@
-"""The ``checkpoint-N`` directories in ``output_dir``. They appear and disappear atomically, and none is skipped."""
+"""The ``checkpoint-N`` directories in ``output_dir``. They are created and deleted atomically.
+
+Only the first rank (rank 0) writes them. If it fails, the rank that replaces it completes the write. "Stock" refers to
+the unmodified ``transformers.Trainer``.
+"""
 
 import os
 import re
@@ -73,22 +77,22 @@ class Checkpoints:
         return path
 
     def load(self, path: str, steps_per_epoch: int | None) -> bool:
-        """Load the model, the optimizer and the trainer's state. Returns whether this submission wrote them."""
+        """Load the model, the optimizer and the trainer's state. Returns whether this launch of the job saved them."""
         trainer = self._trainer
         trainer._load_from_checkpoint(path)
         trainer._load_optimizer_and_scheduler(path)
         if trainer.accelerator.scaler is not None:
             trainer._load_scaler(path)
         loaded, file = TrainerState.load_from_json(os.path.join(path, _TRAINER_STATE_FILE)), Path(path, _PROGRESS_FILE)
-        supplement = loads(file.read_bytes()) if file.is_file() else {}
-        self._progress.resume(loaded, supplement)
-        if not supplement:
+        extra_state = loads(file.read_bytes()) if file.is_file() else {}
+        self._progress.resume(loaded, extra_state)
+        if not extra_state:
             trainer._load_callback_state()
         if steps_per_epoch is not None:
             self._progress.counters.position = divmod(loaded.global_step, steps_per_epoch)
-        elif not supplement:
+        elif not extra_state:
             self._progress.counters.position = int(loaded.epoch), round(loaded.epoch % 1 * loaded.max_steps)
-        return _SUBMISSION in os.environ and supplement.get("submission") == os.environ[_SUBMISSION]
+        return _SUBMISSION in os.environ and extra_state.get("submission") == os.environ[_SUBMISSION]
 
     def finish(self) -> None:
         """After training, load the best model if that is requested, and apply ``save_total_limit=1``."""
@@ -116,7 +120,9 @@ class Checkpoints:
     def _write(self) -> None:
         trainer, path = self._trainer, Path(self._path(self._trainer.state.global_step))
         # The stock code appends to the entry of a class that occurs twice, and fails for one that was added later.
-        exportable = [one for one in trainer.callback_handler.callbacks if isinstance(one, ExportableState)]
+        exportable = [
+            callback for callback in trainer.callback_handler.callbacks if isinstance(callback, ExportableState)
+        ]
         trainer.state.stateful_callbacks = TrainerState(
             stateful_callbacks=[*exportable, trainer.control]
         ).stateful_callbacks
@@ -129,8 +135,8 @@ class Checkpoints:
                 # The stock code has found the best checkpoint in the staging directory.
                 trainer.state.best_model_checkpoint = best
                 trainer.state.save_to_json(os.path.join(staging, path.name, _TRAINER_STATE_FILE))
-            supplement = {**self._progress.supplement(), "submission": os.environ.get(_SUBMISSION)}
-            Path(staging, path.name, _PROGRESS_FILE).write_bytes(dumps(supplement))
+            extra_state = {**self._progress.extra_state(), "submission": os.environ.get(_SUBMISSION)}
+            Path(staging, path.name, _PROGRESS_FILE).write_bytes(dumps(extra_state))
             if path.exists():
                 path.rename(Path(staging, "replaced"))
             Path(staging, path.name).rename(path)
@@ -150,7 +156,7 @@ class Checkpoints:
         return repr(saved["counters"]["total_loss"]) == repr(self._progress.counters.total_loss)
 
     def _wait_for(self, best: str) -> bool:
-        """Return whether the best checkpoint exists. The first rank may still be writing that of the last step."""
+        """Return whether the best checkpoint exists. The first rank may still be writing the latest one."""
         if best != self._path(self._trainer.state.global_step) or self._progress.counters.saved_step is None:
             return os.path.isdir(best)
         deadline = time.monotonic() + _WAIT_S

@@ -23,7 +23,8 @@ from muster.transformers._process import warn
 
 PREFIX = "eval_"
 
-# A quarter of what the ranks can exchange, because the estimate comes from one batch.
+# The limit on the estimated size of all outputs. It is a quarter of the size that ranks can exchange, because the
+# estimate comes from one batch.
 _MAX_ESTIMATED_BYTES = 64 << 20
 
 
@@ -35,7 +36,7 @@ class _ValidationSet:
 
 
 class TrainerEvaluator:
-    """An ``Evaluator`` with one chunk per batch. If batches cannot be divided, one rank runs ``trainer.evaluate``.
+    """An ``Evaluator`` that assigns each batch to one rank. If that is impossible, one rank evaluates them all.
 
     The names of its metrics lack the ``eval_`` prefix, so that the dashboard pairs them with the training metrics.
     """
@@ -50,7 +51,7 @@ class TrainerEvaluator:
             self._sets, self._chunks = [], []
             warn(f"each evaluation runs on a single rank, because {reason}")
         self.num_chunks = len(self._chunks) or 1
-        self.num_samples = sum(one.batches.num_samples for one in self._sets) or 1
+        self.num_samples = sum(validation_set.batches.num_samples for validation_set in self._sets) or 1
 
     def compute(self, chunk: int) -> Any:
         if not self._chunks:
@@ -63,9 +64,9 @@ class TrainerEvaluator:
         if not self._chunks:
             return values[0]
         metrics, outputs = {}, iter(values)
-        for one in self._sets:
-            found = self._metrics([next(outputs) for _ in range(len(one.batches))])
-            metrics.update({one.prefix + name: value for name, value in found.items()})
+        for validation_set in self._sets:
+            found = self._metrics([next(outputs) for _ in range(len(validation_set.batches))])
+            metrics.update({validation_set.prefix + name: value for name, value in found.items()})
         return metrics
 
     def _plan_chunks(self) -> str | None:
@@ -87,7 +88,9 @@ class TrainerEvaluator:
             return None
         trainer.model.eval()
         with torch.no_grad():
-            size = max(len(dumps(self._predict(one.batches, 0))) for one in self._sets) * len(self._chunks)
+            size = max(len(dumps(self._predict(validation_set.batches, 0))) for validation_set in self._sets) * len(
+                self._chunks
+            )
         trainer.model.train()
         if size > _MAX_ESTIMATED_BYTES:
             return (
@@ -159,11 +162,11 @@ class TrainerEvaluator:
         return {
             name.removeprefix(PREFIX): float(value)
             for name, value in metrics.items()
-            if isinstance(value, Real) and not _is_measurement(name)
+            if isinstance(value, Real) and not _is_resource_metric(name)
         }
 
 
-def _is_measurement(name: str) -> bool:
+def _is_resource_metric(name: str) -> bool:
     return is_timing(name) or "_mem_" in name
 
 

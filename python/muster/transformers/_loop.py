@@ -1,4 +1,8 @@
-"""The training loop, which runs a trainer's own methods and callbacks as the steps of a ``muster.Run``."""
+"""The training loop, which runs a trainer's own methods and callbacks as the steps of a ``muster.Run``.
+
+"Stock" refers to the unmodified ``transformers.Trainer``. A shard is a fixed slice of a step's batch. The first rank
+(rank 0) prints and writes files, and that role moves to another process after a failure.
+"""
 
 import os
 import sys
@@ -26,12 +30,12 @@ _CONSISTENCY_ADVICE = (
 
 
 class Loop:
-    """One call of ``trainer.train``. Events follow the stock order; those after an evaluation wait for it."""
+    """One call of ``trainer.train``. Callback events occur in the stock order, even around an evaluation."""
 
     def __init__(self, trainer: Any, setup: Setup, resume: Any, ignore_keys: list[str] | None) -> None:
         self._trainer, self._args, self._setup = trainer, trainer.args, setup
         self._resume, self._ignore_keys = resume, ignore_keys
-        # The work that this process has taken part in.
+        # The steps and samples since this process started.
         self._num_steps = self._num_samples = 0
         self._progress = Progress(trainer)
         self.checkpoints = Checkpoints(trainer, self._progress)
@@ -91,7 +95,7 @@ class Loop:
                 if not resume:
                     _update.backward(trainer, self._setup.model, run, step, batch, self._setup.batching)
                     if step.shard + 1 < step.num_shards and self._setup.batching.num_batches > 1:
-                        self._fire("on_substep_end")
+                        self._call_event("on_substep_end")
         except RuntimeError:
             if step._has_diverged:
                 raise RuntimeError(
@@ -111,8 +115,8 @@ class Loop:
         else:
             self._evaluate_on_start()
         if step.begins_epoch:
-            self._fire("on_epoch_begin")
-        self._fire("on_step_begin")
+            self._call_event("on_epoch_begin")
+        self._call_event("on_step_begin")
 
     def _apply(self, step: Step) -> None:
         """Update the model, and then log, evaluate and save."""
@@ -123,11 +127,11 @@ class Loop:
         if "loss" in self._run.means:
             self._run.means["loss"] *= scale
         norm = _update.clip_gradients(trainer, scale)
-        self._fire("on_pre_optimizer_step")
+        self._call_event("on_pre_optimizer_step")
         has_stepped = _update.step_optimizer(trainer)
-        self._fire("on_optimizer_step")
+        self._call_event("on_optimizer_step")
         counters.latest = {"grad_norm": norm, "learning_rate": trainer._get_learning_rate()}
-        if has_stepped and not _follows_metric(trainer.lr_scheduler):
+        if has_stepped and not _needs_metric(trainer.lr_scheduler):
             trainer.lr_scheduler.step()
         counters.add(self._run.means)
         if _trl.has_metrics(trainer):
@@ -139,7 +143,7 @@ class Loop:
         counters.position = (step.epoch + 1, 0) if step.ends_epoch else (step.epoch, step.index + 1)
         state.epoch = self._setup.epoch_at(step.epoch, step.index + 1, state.max_steps)
         counters.ends_epoch = step.ends_epoch
-        self._fire("on_step_end")
+        self._call_event("on_step_end")
         trainer.callback_handler.warn_about_unsaved_state()
         self._apply_control_flags(None)
 
@@ -158,12 +162,12 @@ class Loop:
                 self._record_evaluation(dict(metrics))
             if trainer.control.should_save:
                 self.checkpoints.save()
-                self._fire("on_save")
+                self._call_event("on_save")
             is_stopping = trainer.control.should_training_stop
             if counters.ends_epoch is None or not (counters.ends_epoch or is_stopping):
                 break
             counters.ends_epoch = None
-            self._fire("on_epoch_end")
+            self._call_event("on_epoch_end")
         if trainer.control.should_epoch_stop and counters.ends_epoch is not None:
             raise RuntimeError(
                 "a callback set control.should_epoch_stop in the middle of an epoch, which muster.transformers does not"
@@ -180,9 +184,9 @@ class Loop:
     def _record_evaluation(self, metrics: dict[str, float]) -> None:
         trainer = self._trainer
         trainer.log(metrics)
-        self._fire("on_evaluate", metrics)
+        self._call_event("on_evaluate", metrics)
         is_best = trainer._determine_best_metric(metrics=metrics, trial=None)
-        if _follows_metric(trainer.lr_scheduler):
+        if _needs_metric(trainer.lr_scheduler):
             trainer.lr_scheduler.step(metrics[PREFIX + self._args.metric_for_best_model.removeprefix(PREFIX)])
         if self._args.save_strategy == "best":
             trainer.control.should_save = is_best
@@ -192,11 +196,11 @@ class Loop:
     def _load_checkpoint(self, path: str) -> None:
         """Replace this step's update with a checkpoint. Every rank does so, even if its script found none."""
         trainer = self._trainer
-        is_own = self.checkpoints.load(path, self._setup.steps_per_epoch)
+        is_from_this_launch = self.checkpoints.load(path, self._setup.steps_per_epoch)
         self._run._skip_to(trainer.state.global_step, *self._progress.counters.position)
         if self._run.is_first:
             print(f"resuming from {path} at step {trainer.state.global_step}", file=sys.stderr, flush=True)
-        if is_own:
+        if is_from_this_launch:
             # All ranks were lost, and the script found this run's checkpoint. Finish the step that saved it.
             self._apply_control_flags(None)
         else:
@@ -237,7 +241,7 @@ class Loop:
         trainer.control = trainer.callback_handler.end(self._args, state, trainer.control)
         return TrainOutput(state.global_step, loss, metrics)
 
-    def _fire(self, event: str, *values: Any) -> None:
+    def _call_event(self, event: str, *values: Any) -> None:
         trainer = self._trainer
         trainer.control = getattr(trainer.callback_handler, event)(self._args, trainer.state, trainer.control, *values)
         if name := next((name for name, parameter in self._run._state._frozen if parameter.requires_grad), None):
@@ -247,5 +251,5 @@ class Loop:
             )
 
 
-def _follows_metric(scheduler: Any) -> bool:
+def _needs_metric(scheduler: Any) -> bool:
     return isinstance(scheduler, ReduceLROnPlateau) or type(scheduler).__name__ == "GreedyLR"

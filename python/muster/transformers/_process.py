@@ -1,4 +1,4 @@
-"""Makes the main process of Transformers and Accelerate follow Muster's first rank.
+"""Makes Transformers and Accelerate treat Muster's first rank (rank 0) as their main process.
 
 Both libraries see a single process without a process group, so every rank would otherwise act as the main one.
 """

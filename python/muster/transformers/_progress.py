@@ -55,7 +55,7 @@ class Counters:
 
 
 class Progress:
-    """A part of a ``Run`` that saves a trainer's ``state``, ``control`` and callbacks, and the loop's counters."""
+    """Saves a trainer's ``state``, ``control`` and callbacks, and the loop's counters, as part of a ``Run``."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._history = trainer, PackedHistory()
@@ -92,13 +92,13 @@ class Progress:
         self.load_state_dict(loads(saved))
         self.num_loads = num_loads
 
-    def resume(self, loaded: Any, supplement: dict[str, Any]) -> None:
-        """Continue from the ``TrainerState`` of a checkpoint, and from its :meth:`supplement` if it has one."""
-        self.load_state_dict({**self.state_dict(), **supplement, "history": (0, 0)})
+    def resume(self, loaded: Any, extra_state: dict[str, Any]) -> None:
+        """Continue from the ``TrainerState`` of a checkpoint, and from its :meth:`extra_state` if it has one."""
+        self.load_state_dict({**self.state_dict(), **extra_state, "history": (0, 0)})
         names = (*_STATE_FIELDS, "log_history", "stateful_callbacks")
         vars(self._trainer.state).update({name: getattr(loaded, name) for name in names})
         self.counters.saved_step = None
 
-    def supplement(self) -> dict[str, Any]:
+    def extra_state(self) -> dict[str, Any]:
         """Return the values that a stock checkpoint lacks, and that a run needs in order to resume exactly."""
         return {key: value for key, value in self.state_dict().items() if key not in ("state", "history")}

@@ -33,10 +33,11 @@ class _Divisor(torch.Tensor):
 
 
 def backward(trainer: Any, model: Any, run: Run, step: Step, batch: Any, batching: Batching) -> None:
-    """Compute and weigh the gradient of a micro-batch.
+    """Compute the gradient of a micro-batch, and set its weight in the step's mean.
 
     The stock trainer adds up the batches of a step. Each may be divided by the step's number of labels, by its number
-    of batches, or by neither. No signature tells which, so both divisors record their use for :func:`stock_scale`.
+    of batches, or by neither. The method signatures do not reveal which, so both divisors record their use for
+    :func:`stock_scale`.
     """
     (batch,), count = trainer.get_batch_samples(iter([batch]), 1, trainer.args.device)
     step.add(flos=float(trainer.floating_point_ops(batch)), input_tokens=_count_input_tokens(trainer, batch))
@@ -55,7 +56,8 @@ def backward(trainer: Any, model: Any, run: Run, step: Step, batch: Any, batchin
     run.log(loss=loss, **_trl.take_metrics(trainer, "train"))
     is_mean = num_items is None or not num_items.is_used
     if trainer.label_smoother is not None and not (is_mean and _is_causal(trainer.model)):
-        # Its sum over the vocabulary looks like one over samples. Transformers 4 miscounts a causal model's labels.
+        # Suppress false warnings: the label smoother's sum over the vocabulary looks like a sum over samples. They stay
+        # on for a causal model's mean loss, because Transformers 4 miscounts its labels.
         run._warnings.topics.update(("sum", "weights"))
     step.add(losses=1, means=int(is_mean), divided=int(num_batches.is_used))
     if is_mean and not batching.is_split(step.num_shards):

@@ -1,12 +1,12 @@
 """Runs training scripts in a plain process or on ranks, and kills them at seeded points.
 
 Importing a framework takes seconds, so one server imports it and forks for each start of a script. Muster starts a
-small client instead, which lives and dies with the forked process.
+small client instead, and if either the client or the forked process exits, so does the other.
 
 In a test:
 
     with ForkServer("torch", "transformers.trainer") as server:
-        ended = server.run(folder, ["script.py"], ranks=2, kills=plan(seed, {"forward": 20, "save": 15}))
+        outcome = server.run(folder, ["script.py"], ranks=2, kills=plan(seed, {"forward": 20, "save": 15}))
 
 In the script:
 
@@ -58,7 +58,7 @@ def plan(seed, last_steps, count=3):
 
 
 def kill_point(point, step, is_first=True):
-    """Carry out a planned kill of this process or its rank, if one is due. Each happens once in a run."""
+    """Perform a planned kill of this process or its rank, if one is due. Each happens once in a run."""
     for number, kill in enumerate(json.loads(os.environ.get("KILLS", "[]"))):
         if kill["point"] == point and step >= kill["step"] and (is_first or not kill["only_first"]):
             try:
@@ -72,7 +72,7 @@ def kill_point(point, step, is_first=True):
 
 
 @dataclass(frozen=True)
-class Ended:
+class RunResult:
     """The exit code and output of a run, and the number of kills that happened."""
 
     code: int
@@ -134,14 +134,14 @@ class ForkServer:
                 process.kill()
                 process.wait()
             log.seek(0)
-            return Ended(process.returncode, log.read(), len(os.listdir(markers)))
+            return RunResult(process.returncode, log.read(), len(os.listdir(markers)))
 
 
 def _start(address, arguments):
     """Ask the server to run a script with this process's streams and variables, and end as the script does."""
     variables = dict(os.environ)
     if "MUSTER_PROGRAM" in variables:
-        # The rank is the parent of the keeper, which started this process.
+        # This process's parent is a supervisor (the keeper), whose parent is the rank.
         variables["KILLS_RANK_PID"] = Path(f"/proc/{os.getppid()}/stat").read_text().rpartition(")")[2].split()[1]
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(address)
@@ -189,11 +189,11 @@ def _run_script(connection):
     # The client notices a kill only if no loader process keeps the connection open.
     os.register_at_fork(after_in_child=connection.close)
 
-    def end_with_client():
+    def exit_with_client():
         connection.recv(1)
         os.killpg(0, signal.SIGKILL)
 
-    threading.Thread(target=end_with_client, daemon=True).start()
+    threading.Thread(target=exit_with_client, daemon=True).start()
     code = 0
     try:
         runpy.run_path(sys.argv[0], run_name="__main__")

@@ -22,25 +22,25 @@ from torch.utils.data import DataLoader
 VARIATIONS = dict(argument.partition("=")[::2] for argument in sys.argv[1:])
 
 
-def point(name):
+def maybe_kill(name):
     kill_point(name, trainer.global_step, trainer.is_global_zero)
 
 
 class Model(Tagger):
     def training_step(self, batch, batch_idx):
         output = super().training_step(batch, batch_idx)
-        point("forward")
+        maybe_kill("forward")
         return output
 
     def validation_step(self, batch, batch_idx):
         super().validation_step(batch, batch_idx)
-        point("validation")
+        maybe_kill("validation")
 
     def on_train_batch_end(self, *_):
-        point("update")
+        maybe_kill("update")
 
     def on_validation_end(self):
-        point("validation end")
+        maybe_kill("validation end")
 
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters(), 0.05)
@@ -80,16 +80,20 @@ class MovingAverages(L.Callback):
 
     def on_train_start(self, _, module):
         self.weights = list(module.layers.parameters())
-        self.listed, self.model = [weight.detach().clone() for weight in self.weights], Tagger()
+        self.list_average, self.model = [weight.detach().clone() for weight in self.weights], Tagger()
 
     def on_train_batch_end(self, *_):
-        for weight, listed, copied in zip(self.weights, self.listed, self.model.parameters(), strict=True):
-            listed.data.lerp_(weight.data, 0.1)
-            copied.data.lerp_(weight.data, 0.2)
+        for weight, list_average, model_average in zip(
+            self.weights, self.list_average, self.model.parameters(), strict=True
+        ):
+            list_average.data.lerp_(weight.data, 0.1)
+            model_average.data.lerp_(weight.data, 0.2)
 
     def on_train_end(self, *_):
-        for weight, listed, copied in zip(self.weights, self.listed, self.model.parameters(), strict=True):
-            weight.data.copy_(listed + copied)
+        for weight, list_average, model_average in zip(
+            self.weights, self.list_average, self.model.parameters(), strict=True
+        ):
+            weight.data.copy_(list_average + model_average)
 
 
 class Curriculum:
@@ -124,7 +128,7 @@ class InterruptedIO(TorchCheckpointIO):
     def save_checkpoint(self, checkpoint, path, storage_options=None):
         Path(path).parent.mkdir(parents=True, exist_ok=True)
         Path(path).write_text("half a file")
-        point("save")
+        maybe_kill("save")
         super().save_checkpoint(checkpoint, path, storage_options)
 
 
@@ -138,8 +142,8 @@ class Timing(L.Callback):
         module.log("seconds", time.monotonic() - self.began)
 
 
-class StopAlone(L.Callback):
-    """Stops one rank. `stop_alone=HOOK:STEP:RANK` says where."""
+class StopOneRank(L.Callback):
+    """Stops only one rank, at the point given by `stop_alone=HOOK:STEP:RANK`."""
 
     def _stop(self, trainer, hook):
         if VARIATIONS.get("stop_alone") == f"{hook}:{trainer.global_step}:{int(not trainer.is_global_zero)}":
@@ -147,7 +151,7 @@ class StopAlone(L.Callback):
 
 
 for hook in ("train_start", "train_epoch_start", "train_batch_end", "validation_end", "train_epoch_end"):
-    setattr(StopAlone, f"on_{hook}", lambda self, trainer, *_, hook=hook: self._stop(trainer, hook))
+    setattr(StopOneRank, f"on_{hook}", lambda self, trainer, *_, hook=hook: self._stop(trainer, hook))
 
 
 def digest(state):
@@ -164,7 +168,7 @@ trainer = L.Trainer(
     min_epochs=int(VARIATIONS.get("min_epochs", 0)),
     gradient_clip_val=0.5,
     # Stops after the third epoch, at step 15.
-    callbacks=[best, periodic, EarlyStopping("val_loss", mode="max", patience=2), Timing(), StopAlone()],
+    callbacks=[best, periodic, EarlyStopping("val_loss", mode="max", patience=2), Timing(), StopOneRank()],
     logger=[CSVLogger("."), *([TensorBoardLogger(".", "board")] if "tensorboard" in VARIATIONS else [])],
     plugins=[InterruptedIO()],
     log_every_n_steps=1,
@@ -186,6 +190,6 @@ result = {
     "best": os.path.relpath(best.best_model_path),
     "test": trainer.test(dataloaders=validation_loader(), ckpt_path="best", verbose=False),
 }
-point("after fit")
+maybe_kill("after fit")
 if trainer.is_global_zero:
     Path("result.json").write_text(json.dumps(result))

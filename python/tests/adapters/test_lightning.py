@@ -189,7 +189,7 @@ class StockComparison(LightningTest):
 
         self.compare(Constant)
 
-    def test_ready_made_batches_stay_whole(self):
+    def test_prebatched_dataset_keeps_batches_whole(self):
         for per_step in (1, 2):
             self.compare(train=lambda: DataLoader(list(loader()), None), accumulate_grad_batches=per_step)
         self.assertRegex(self.messages[0], "1 of the dataset's own batches .* stay whole, so at most 1 of the ranks")
@@ -301,11 +301,11 @@ class Resuming(LightningTest):
 
         every_step = ModelCheckpoint(filename="{step}", every_n_train_steps=1, save_top_k=-1)
         every_epoch = ModelCheckpoint(filename="{epoch}", save_top_k=-1)
-        whole = train(callbacks=[every_step, every_epoch])
+        uninterrupted = train(callbacks=[every_step, every_epoch])
         for name in ("step=3", "step=5", "step=15", "epoch=1", "epoch=2"):
             with self.subTest(name):
                 resumed = train(ckpt_path=f"{every_step.dirpath}/{name}.ckpt")
-                torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), atol=0, rtol=0)
+                torch.testing.assert_close(resumed.model.state_dict(), uninterrupted.model.state_dict(), atol=0, rtol=0)
                 self.assertEqual((resumed.global_step, resumed.current_epoch), (15, 3))
 
     def test_either_trainer_resumes_the_checkpoint_of_the_other(self):

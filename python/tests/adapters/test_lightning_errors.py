@@ -25,7 +25,7 @@ def with_hook(name, action):
     return type("Changed", (Tagger,), {name: step if name in ("training_step", "validation_step") else hook})()
 
 
-class Refusals(LightningTest):
+class RejectionTest(LightningTest):
     def assert_refused_before_training(self, pattern, module=None, error=NotImplementedError, **options):
         module, folder = module or Tagger(), self.folder()
         with self.assertRaisesRegex(error, pattern):
@@ -33,7 +33,7 @@ class Refusals(LightningTest):
         torch.testing.assert_close(module.layers.state_dict(), Tagger().layers.state_dict(), atol=0, rtol=0)
         self.assertEqual(checkpoint_names(folder), [])
 
-    def test_unsupported_options_are_named_with_torchrun_mode(self):
+    def test_unsupported_options_are_rejected_and_suggest_torchrun_mode(self):
         minute = datetime.timedelta(minutes=1)
         for name, options in {
             "strategy='ddp'.*multiply accumulate_grad_batches": {"strategy": "ddp"},
@@ -130,7 +130,7 @@ class Refusals(LightningTest):
         module = with_hook("validation_step", lambda module, *_: module.validation_losses.append(range(3)))
         self.assert_refused_before_training("Changed.validation_losses.*cannot be saved", module, TypeError)
 
-    def test_outputs_beyond_the_reserve_name_the_option(self):
+    def test_outputs_that_exceed_reserve_bytes_are_rejected(self):
         def collect(module, batch, _):
             module.large.append(torch.zeros(len(batch[0]), 10_000))
 
@@ -140,7 +140,7 @@ class Refusals(LightningTest):
             self.fit(module, reserve_bytes=0)
 
 
-class Warnings(LightningTest):
+class WarningTest(LightningTest):
     def test_missing_denominator_is_reported_in_lightning_terms(self):
         class Plain(Tagger):
             def training_step(self, batch, batch_idx):

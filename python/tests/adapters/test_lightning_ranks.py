@@ -24,9 +24,9 @@ class Ranks(unittest.TestCase):
     @classmethod
     def train(cls, folder, *variations, ranks=0, options=("--shards", "4"), kills=()):
         (folder / "result.json").unlink(missing_ok=True)
-        ended = cls.server.run(folder, [SCRIPT, *variations], ranks, options, kills)
-        assert ended.code == 0, ended.output
-        return json.loads((folder / "result.json").read_text()), ended
+        outcome = cls.server.run(folder, [SCRIPT, *variations], ranks, options, kills)
+        assert outcome.code == 0, outcome.output
+        return json.loads((folder / "result.json").read_text()), outcome
 
     def folder(self, name=""):
         return self.root / f"{self.id()}{name}"
@@ -44,17 +44,17 @@ class Ranks(unittest.TestCase):
             for ranks in map(int, os.environ.get("KILL_RANKS", "1,2,3").split(",")):
                 with self.subTest(seed=seed, ranks=ranks):
                     folder, kills = self.folder(f"-{seed}-{ranks}"), plan(seed, POINTS)
-                    result, ended = self.train(folder, ranks=ranks, kills=kills)
-                    self.assertEqual(result, self.expected, ended.output)
-                    self.assertGreater(ended.num_kills, 0)
+                    result, outcome = self.train(folder, ranks=ranks, kills=kills)
+                    self.assertEqual(result, self.expected, outcome.output)
+                    self.assertGreater(outcome.num_kills, 0)
                     self.assertEqual(os.listdir(folder / "lightning_logs"), ["version_0"])
                     self.assertEqual(list(folder.rglob("*.partial")), [])
-                    print(f"seed {seed}, {ranks} ranks, {ended.num_kills} kills: {result['weights']}", flush=True)
+                    print(f"seed {seed}, {ranks} ranks, {outcome.num_kills} kills: {result['weights']}", flush=True)
 
-    def test_successor_continues_the_files_of_a_launch_without_shards(self):
+    def test_new_first_rank_appends_to_log_files_after_a_launch_without_shards(self):
         folder, kills = self.folder(), [self.kill("save", 6, whole_rank=True), self.kill("validation end", 10)]
-        result, ended = self.train(folder, "tensorboard", "workers=1", ranks=2, options=(), kills=kills)
-        self.assertEqual((result, ended.num_kills), (self.expected, 2), ended.output)
+        result, outcome = self.train(folder, "tensorboard", "workers=1", ranks=2, options=(), kills=kills)
+        self.assertEqual((result, outcome.num_kills), (self.expected, 2), outcome.output)
         self.assertEqual([os.listdir(folder / name) for name in ("lightning_logs", "board")], [["version_0"]] * 2)
         self.assertEqual((folder / "prepared").read_text(), "once\n")
         # Only the row of the step in which the first rank died may be missing.
@@ -62,9 +62,11 @@ class Ranks(unittest.TestCase):
 
     def test_moving_averages_hyperparameters_and_dataset_settings_survive_a_restart(self):
         expected, _ = self.train(self.folder("plain"), "averages=all", "epochs=2")
-        result, ended = self.train(self.folder(), "averages=all", "epochs=2", ranks=2, kills=[self.kill("forward", 7)])
-        self.assertEqual((result, ended.num_kills), (expected, 1), ended.output)
-        self.assertNotRegex(ended.output, r"MovingAverages\.\w+ is not saved")
+        result, outcome = self.train(
+            self.folder(), "averages=all", "epochs=2", ranks=2, kills=[self.kill("forward", 7)]
+        )
+        self.assertEqual((result, outcome.num_kills), (expected, 1), outcome.output)
+        self.assertNotRegex(outcome.output, r"MovingAverages\.\w+ is not saved")
         # The run continues without the callback whose attributes it has saved.
         self.assertEqual(self.train(self.folder(), "averages=module", "epochs=3", ranks=1)[0]["step"], 15)
 
@@ -81,8 +83,8 @@ class Ranks(unittest.TestCase):
         for ranks, kills in [(0, []), (2, [self.kill("forward", 12), self.kill("after fit", 0)])]:
             folder = self.folder(ranks)
             self.train(folder, "last", "epochs=1")
-            result, ended = self.train(folder, "last", ranks=ranks, kills=kills)
-            self.assertEqual(ended.num_kills, len(kills))
+            result, outcome = self.train(folder, "last", ranks=ranks, kills=kills)
+            self.assertEqual(outcome.num_kills, len(kills))
             results.append(result)
         self.assertEqual(*results)
 
@@ -94,7 +96,7 @@ class Ranks(unittest.TestCase):
 
     def test_run_that_has_stopped_early_continues_with_more_epochs(self):
         self.train(self.folder(), ranks=2)
-        # Early stopping has not forgotten its count, so it ends the next epoch.
+        # EarlyStopping keeps its wait count, so it stops the run after the next epoch.
         self.assertEqual(self.train(self.folder(), "epochs=10", ranks=2)[0]["step"], 20)
 
     def test_stop_on_one_rank_is_an_error_and_the_corrected_run_resumes(self):
@@ -112,10 +114,10 @@ class Ranks(unittest.TestCase):
         ]:
             with self.subTest(where, others=others):
                 folder, options = self.folder(f"{where}{others}"), ("--shards", "4", "--json")
-                ended = self.server.run(folder, [SCRIPT, f"stop_alone={where}", *others], 2, options)
+                outcome = self.server.run(folder, [SCRIPT, f"stop_alone={where}", *others], 2, options)
                 saved_steps = [saved_step] if saved_step else []
-                self.assertEqual((ended.code, ended.steps("checkpoint")), (1, saved_steps), ended.output)
-                self.assertIn(message, ended.events("finished")[0]["reason"])
+                self.assertEqual((outcome.code, outcome.steps("checkpoint")), (1, saved_steps), outcome.output)
+                self.assertIn(message, outcome.events("finished")[0]["reason"])
                 result, _ = self.train(folder, *others, ranks=2)
                 self.assertEqual(result["weights"], self.expected["weights"])
                 # A run without a checkpoint starts another log folder.

@@ -5,7 +5,7 @@ import shutil
 
 from transformers_case import TransformersTest, checkpoints
 
-# One batch of the same size as two of the script's, which the adapter splits.
+# A single batch per step, twice the script's default size. The adapter splits it into micro-batches.
 ONE_BATCH = {"per_device_train_batch_size": 8, "gradient_accumulation_steps": 1}
 BEST = {"load_best_model_at_end": True, "greater_is_better": True, "metric_for_best_model": "loss"}
 
@@ -13,11 +13,11 @@ BEST = {"load_best_model_at_end": True, "greater_is_better": True, "metric_for_b
 class StockTest(TransformersTest):
     def compare(self, stock_args=None, ignore=(), weight_tolerance=1e-4, **settings):
         """Check that the adapter's log and weights equal the stock trainer's, and return both results."""
-        found = self.train(**settings)
+        actual = self.train(**settings)
         args = {**settings.get("args", {}), **(stock_args or {})}
         stock = self.train(**{**settings, "stock": True, "args": args, "trainer": {}})
-        self.assertEqual([sorted(entry) for entry in found.history], [sorted(entry) for entry in stock.history])
-        for entry, expected in zip(found.history, stock.history, strict=True):
+        self.assertEqual([sorted(entry) for entry in actual.history], [sorted(entry) for entry in stock.history])
+        for entry, expected in zip(actual.history, stock.history, strict=True):
             # The stock count of operations includes padding, of which smaller micro-batches have less.
             for name in entry.keys() - {"total_flos", *ignore}:
                 # Transformers 4 rounds the loss to four decimals.
@@ -25,33 +25,35 @@ class StockTest(TransformersTest):
                     entry[name], expected[name], delta=1e-4 * max(1, abs(entry[name])), msg=f"{name} in {entry}"
                 )
         # Adam turns rounding errors in gradients near zero into steps, of up to 1 % of the learning rate here.
-        self.assertLess(max(abs(a - b) for a, b in zip(found.weights, stock.weights, strict=True)), weight_tolerance)
-        self.assertEqual(checkpoints(found.folder), checkpoints(stock.folder))
-        return found, stock
+        self.assertLess(max(abs(a - b) for a, b in zip(actual.weights, stock.weights, strict=True)), weight_tolerance)
+        self.assertEqual(checkpoints(actual.folder), checkpoints(stock.folder))
+        return actual, stock
 
     def test_language_model_matches_with_accumulation_and_unequal_lengths(self):
-        found, stock = self.compare(callbacks=["Events"], args={"include_num_input_tokens_seen": "non_padding"})
-        self.assertEqual(found.events, stock.events)
-        self.assertAlmostEqual(found.final["eval_loss"], stock.final["eval_loss"], 4)
-        self.assertNotIn("warning:", found.output)
-        files = [{str(path.relative_to(one.folder)) for path in one.folder.rglob("*")} for one in (found, stock)]
+        actual, stock = self.compare(callbacks=["Events"], args={"include_num_input_tokens_seen": "non_padding"})
+        self.assertEqual(actual.events, stock.events)
+        self.assertAlmostEqual(actual.final["eval_loss"], stock.final["eval_loss"], 4)
+        self.assertNotIn("warning:", actual.output)
+        files = [
+            {str(path.relative_to(result.folder)) for path in result.folder.rglob("*")} for result in (actual, stock)
+        ]
         self.assertEqual({name for name in files[0] if not name.endswith("muster_state.bin")}, files[1])
 
     def test_single_batch_is_split_into_shards(self):
-        found, _ = self.compare(args=ONE_BATCH)
-        self.assertIn("global batch size 8 for any number of ranks, in 4 shards", found.output)
+        actual, _ = self.compare(args=ONE_BATCH)
+        self.assertIn("global batch size 8 for any number of ranks, in 4 shards", actual.output)
 
     def test_global_batch_size_replaces_accumulation(self):
-        found, _ = self.compare(trainer={"global_batch_size": 12}, stock_args={"gradient_accumulation_steps": 3})
-        self.assertIn("global batch size 12 for any number of ranks, in 3 shards", found.output)
-        self.assert_identical(self.train(variables={"MUSTER_GLOBAL_BATCH_SIZE": "12"}), found)
+        actual, _ = self.compare(trainer={"global_batch_size": 12}, stock_args={"gradient_accumulation_steps": 3})
+        self.assertIn("global batch size 12 for any number of ranks, in 3 shards", actual.output)
+        self.assert_identical(self.train(variables={"MUSTER_GLOBAL_BATCH_SIZE": "12"}), actual)
 
     def test_large_shard_is_split_into_micro_batches(self):
         self.compare(trainer={"shards": 1})
 
     def test_lora_matches_and_loads_the_best_adapter(self):
-        found, stock = self.compare(model="lora", args={**BEST, "save_total_limit": 1})
-        self.assertEqual((found.best, checkpoints(found.folder)), (stock.best, [4]))
+        actual, stock = self.compare(model="lora", args={**BEST, "save_total_limit": 1})
+        self.assertEqual((actual.best, checkpoints(actual.folder)), (stock.best, [4]))
 
     def test_classifier_matches(self):
         for args in ({}, ONE_BATCH):
@@ -64,8 +66,8 @@ class StockTest(TransformersTest):
             {"args": {"gradient_accumulation_steps": 3}, "trainer": {"shards": 2}},
         ):
             with self.subTest(**settings):
-                found, _ = self.compare(model="t5", **settings)
-                self.assertNotIn("warning:", found.output)
+                actual, _ = self.compare(model="t5", **settings)
+                self.assertNotIn("warning:", actual.output)
 
     def test_class_weights_match_unless_a_warning_names_the_shards(self):
         weighted = {"model": "bert", "variations": ["class weights"]}
@@ -77,8 +79,8 @@ class StockTest(TransformersTest):
         self.compare(model="bert", variations=["stream", "class weights"], args={"max_steps": 8, "eval_strategy": "no"})
 
     def test_label_smoothing_matches(self):
-        found, _ = self.compare(model="bert", args={**ONE_BATCH, "label_smoothing_factor": 0.1})
-        self.assertNotIn("warning:", found.output)
+        actual, _ = self.compare(model="bert", args={**ONE_BATCH, "label_smoothing_factor": 0.1})
+        self.assertNotIn("warning:", actual.output)
 
     def test_callbacks_freeze_and_unfreeze_layers(self):
         # Adam's first step for a layer magnifies the rounding error of a gradient near zero.
@@ -86,31 +88,31 @@ class StockTest(TransformersTest):
         self.compare(callbacks=["Unfreezes"], variations=["frozen", "declared"])
 
     def test_second_call_of_train_matches(self):
-        found, _ = self.compare(variations=["twice"], args={"max_steps": 4})
-        self.assertNotIn("warning:", found.output)
+        actual, _ = self.compare(variations=["twice"], args={"max_steps": 4})
+        self.assertNotIn("warning:", actual.output)
 
     def test_sft_trainer_matches(self):
-        found, stock = self.compare(model="sft", args=ONE_BATCH, ignore=["mean_token_accuracy"])
-        self.assertNotIn("warning:", found.output)
-        for entry, expected in zip(found.history, stock.history, strict=True):
+        actual, stock = self.compare(model="sft", args=ONE_BATCH, ignore=["mean_token_accuracy"])
+        self.assertNotIn("warning:", actual.output)
+        for entry, expected in zip(actual.history, stock.history, strict=True):
             # The weight of a micro-batch includes the first token of each sequence, which is not predicted.
             self.assertAlmostEqual(entry.get("mean_token_accuracy"), expected.get("mean_token_accuracy"), delta=0.02)
 
     def test_epoch_strategies_and_early_stopping_match(self):
         by_epoch = {f"{name}_strategy": "epoch" for name in ("logging", "eval", "save")}
         args = {**by_epoch, **BEST, "num_train_epochs": 6, "save_total_limit": 2}
-        found, stock = self.compare(args=args, callbacks=["Events", "EarlyStopping"])
-        self.assertEqual((found.step, found.events, found.best), (28, stock.events, stock.best))
+        actual, stock = self.compare(args=args, callbacks=["Events", "EarlyStopping"])
+        self.assertEqual((actual.step, actual.events, actual.best), (28, stock.events, stock.best))
 
     def test_stop_in_the_middle_of_an_epoch_matches(self):
         args = {**BEST, "eval_steps": 1, "logging_strategy": "epoch"}
-        found, stock = self.compare(args=args, callbacks=["Events", "EarlyStopping"])
-        self.assertEqual((found.step, found.events), (4, stock.events))
+        actual, stock = self.compare(args=args, callbacks=["Events", "EarlyStopping"])
+        self.assertEqual((actual.step, actual.events), (4, stock.events))
 
     def test_plateau_scheduler_and_evaluation_on_start_match(self):
         plateau = {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"mode": "max", "patience": 0}}
-        found, _ = self.compare(args={**plateau, "eval_on_start": True})
-        self.assertLess(found.history[-3]["learning_rate"], 1e-2)
+        actual, _ = self.compare(args={**plateau, "eval_on_start": True})
+        self.assertLess(actual.history[-3]["learning_rate"], 1e-2)
 
     def test_other_optimizers_and_activation_checkpointing_match(self):
         args = {"gradient_checkpointing": True, "learning_rate": 1e-3, "max_steps": 4}
@@ -121,29 +123,29 @@ class StockTest(TransformersTest):
         self.compare(args={**args, "optim": "adafactor"}, weight_tolerance=8e-3)
 
     def test_stream_matches(self):
-        found, _ = self.compare(variations=["stream"], args={"max_steps": 6}, ignore=["eval_loss"])
-        self.assertIn("runs on a single rank, because the validation set is an IterableDataset", found.output)
+        actual, _ = self.compare(variations=["stream"], args={"max_steps": 6}, ignore=["eval_loss"])
+        self.assertIn("runs on a single rank, because the validation set is an IterableDataset", actual.output)
 
     def test_each_validation_set_has_its_metrics(self):
-        found = self.train(variations=["two validation sets"], args={"max_steps": 4})
+        actual = self.train(variations=["two validation sets"], args={"max_steps": 4})
         for name in ("eval_a_loss", "eval_b_loss", "eval_a_checksum", "eval_b_checksum"):
-            self.assertAlmostEqual(found.history[-2][name], found.final[name], 5)
+            self.assertAlmostEqual(actual.history[-2][name], actual.final[name], 5)
 
     def test_overridden_evaluate_is_used(self):
-        found = self.train(variations=["own evaluate"], args={"max_steps": 4})
-        self.assertEqual(found.history[-2], {**self.train(args={"max_steps": 4}).history[-2], "eval_own": 1.0})
+        actual = self.train(variations=["own evaluate"], args={"max_steps": 4})
+        self.assertEqual(actual.history[-2], {**self.train(args={"max_steps": 4}).history[-2], "eval_own": 1.0})
 
     def test_checkpoint_is_pushed_from_its_final_directory(self):
         output = self.train(variations=["pushes"], args={"max_steps": 4}).output
         self.assertEqual(re.findall("PUSH.*", output), ["PUSH out/checkpoint-4 True"])
 
     def test_scaler_skips_overflowing_updates(self):
-        found = self.train(variations=["scaler"], args={"lr_scheduler_type": "constant_with_warmup"})
-        rates = [entry["learning_rate"] for entry in found.history if "loss" in entry]
+        actual = self.train(variations=["scaler"], args={"lr_scheduler_type": "constant_with_warmup"})
+        rates = [entry["learning_rate"] for entry in actual.history if "loss" in entry]
         self.assertEqual(rates[:2], [0, 0])
-        self.assertLess(found.history[-3]["loss"], found.history[0]["loss"] - 0.1)
+        self.assertLess(actual.history[-3]["loss"], actual.history[0]["loss"] - 0.1)
 
-    def test_bf16_follows_float32(self):
+    def test_bf16_loss_is_close_to_float32(self):
         expected = self.train().final["eval_loss"]
         for settings in ({"args": {"bf16": True}}, {"variations": ["bf16 weights"]}):
             # bfloat16 has less than three decimal digits.
@@ -159,20 +161,20 @@ class ResumeTest(TransformersTest):
         stopping = {"callbacks": ["EarlyStopping"], "args": {"metric_for_best_model": "loss", "eval_steps": 3}}
         for settings in ({"args": {"logging_steps": 3}}, {"model": "lora"}, {"model": "sft"}, stream, stopping):
             with self.subTest(**settings):
-                whole = self.train(dropout=0.1, **settings)
-                self.assert_identical(self.resume(whole, 8, dropout=0.1, **settings), whole)
+                uninterrupted = self.train(dropout=0.1, **settings)
+                self.assert_identical(self.resume(uninterrupted, 8, dropout=0.1, **settings), uninterrupted)
 
     def test_checkpoints_are_interchangeable_with_the_stock_trainer(self):
-        found, stock = self.train(), self.train(stock=True)
+        actual, stock = self.train(), self.train(stock=True)
         # Transformers 4 does not restore its own sample order within a later epoch.
-        for resumed in (self.resume(stock, 8), self.resume(found, 4, stock=True)):
+        for resumed in (self.resume(stock, 8), self.resume(actual, 4, stock=True)):
             self.assertEqual(len(resumed.history), len(stock.history))
             self.assertLess(max(abs(a - b) for a, b in zip(resumed.weights, stock.weights, strict=True)), 1e-4)
 
-    def test_true_selects_the_last_checkpoint(self):
-        whole = self.train()
-        self.assert_identical(self.train(whole.folder, train={"resume_from_checkpoint": True}), whole)
-        shutil.rmtree(whole.folder / "out/checkpoint-14")
-        resumed = self.train(whole.folder, train={"resume_from_checkpoint": True})
+    def test_resume_from_checkpoint_true_selects_the_last_checkpoint(self):
+        uninterrupted = self.train()
+        self.assert_identical(self.train(uninterrupted.folder, train={"resume_from_checkpoint": True}), uninterrupted)
+        shutil.rmtree(uninterrupted.folder / "out/checkpoint-14")
+        resumed = self.train(uninterrupted.folder, train={"resume_from_checkpoint": True})
         self.assertIn("resuming from out/checkpoint-12 at step 12", resumed.output)
-        self.assert_identical(resumed, whole)
+        self.assert_identical(resumed, uninterrupted)

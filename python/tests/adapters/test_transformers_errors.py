@@ -50,9 +50,9 @@ class OptionsTest(TransformersTest):
     def test_long_history_keeps_its_latest_entries(self):
         entries = [{"step": step, "text": "x" * 100_000, "train_runtime": 1.0} for step in range(50)]
         with self.assertLogs("muster") as logs:
-            kept = _history.PackedHistory().unpack(_history.PackedHistory().pack(entries))
+            entries_kept = _history.PackedHistory().unpack(_history.PackedHistory().pack(entries))
         self.assertIn("log_history exceeds 4 MiB", logs.output[0])
-        self.assertEqual(kept, [{"step": step, "text": "x" * 100_000} for step in range(30, 50)])
+        self.assertEqual(entries_kept, [{"step": step, "text": "x" * 100_000} for step in range(30, 50)])
 
 
 class BadInputTest(TransformersTest):
@@ -79,8 +79,8 @@ class BadInputTest(TransformersTest):
 
     def test_torchrun_is_refused_with_advice(self):
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", SCRIPT, "{}"]
-        ended = subprocess.run(command, cwd=self.folder(), capture_output=True, text=True, timeout=TIMEOUT_S)
-        self.assertIn("`muster run` instead of torchrun", ended.stderr)
+        outcome = subprocess.run(command, cwd=self.folder(), capture_output=True, text=True, timeout=TIMEOUT_S)
+        self.assertIn("`muster run` instead of torchrun", outcome.stderr)
 
 
 @unittest.skipUnless(MUSTER, "MUSTER is not set")
@@ -105,14 +105,14 @@ class BadCallbackTest(TransformersTest):
         ]:
             with self.subTest(callback):
                 folder = self.folder()
-                ended = self.assert_fails(message, folder, callbacks=[callback], **ranks)
-                self.assertEqual(ended.steps("checkpoint"), [saved_step], ended.output)
+                outcome = self.assert_fails(message, folder, callbacks=[callback], **ranks)
+                self.assertEqual(outcome.steps("checkpoint"), [saved_step], outcome.output)
                 self.assert_identical(self.train(folder, callbacks=corrected, **ranks), self.train(callbacks=corrected))
 
     def test_stop_on_one_rank_saves_nothing_without_a_copy_of_the_state(self):
         folder, ranks = self.folder(), {"ranks": 2, "options": ["--shards", "2", "--json", "--copy-state", "never"]}
-        ended = self.assert_fails("only rank 0 of 2 stopped training", folder, callbacks=["StopsFirstRank"], **ranks)
-        self.assertEqual(ended.steps("checkpoint"), [], ended.output)
+        outcome = self.assert_fails("only rank 0 of 2 stopped training", folder, callbacks=["StopsFirstRank"], **ranks)
+        self.assertEqual(outcome.steps("checkpoint"), [], outcome.output)
         self.assert_identical(self.train(folder, **ranks), self.train())
 
     def test_callback_that_logs_on_one_rank(self):

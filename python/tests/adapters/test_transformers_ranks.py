@@ -1,4 +1,4 @@
-"""Runs `muster.transformers` on ranks that are killed."""
+"""Runs `muster.transformers` under `muster run` and kills ranks. The first rank (rank 0) writes the files."""
 
 import json
 import re
@@ -9,7 +9,7 @@ from kills import MUSTER, plan, seeds
 from transformers_case import TransformersTest, checkpoints
 
 # A run with dropout and everything that keeps state. It stops early, after 24 of 30 steps.
-FULL = {
+ALL_FEATURES = {
     "dropout": 0.1,
     "callbacks": ["Events", "EarlyStopping", "Tracker"],
     "variations": ["checks output_dir", "finds checkpoint"],
@@ -34,63 +34,66 @@ def kill(point, step, whole_rank=False):
 @unittest.skipUnless(MUSTER, "MUSTER is not set")
 class RanksTest(TransformersTest):
     def test_seeded_kills_give_one_hash_on_any_number_of_ranks(self):
-        expected = self.train(**FULL)
+        expected = self.train(**ALL_FEATURES)
         self.assertEqual((expected.step, checkpoints(expected.folder)), (24, [18, 24]))
         self.assertEqual(expected.best, "out/checkpoint-24")
         for seed in seeds(1):
             for ranks in (1, 2, 3):
                 with self.subTest(seed=seed, ranks=ranks):
                     kills = plan(seed * 3 + ranks, LAST_STEPS)
-                    found = self.train(ranks=ranks, options=["--shards", "3"], kills=kills, **FULL)
-                    self.assertEqual(found.num_kills, len(kills), found.output)
-                    self.assert_identical(found, expected)
-                    self.assertEqual(set(re.findall(r"WEIGHTS (\w+)", found.output)), {expected.digest})
-                    self.assertEqual(checkpoints(found.folder), [18, 24], found.output)
-                    self.assertEqual(found.best, expected.best)
-                    self.assertEqual(re.findall("warning:.*", found.output), [])
-                    self.assertEqual(list(found.folder.glob("out/_partial*")), [])
-                    logged = set((found.folder / "tracker").read_text().split()) - {"open"}
-                    self.assertEqual(logged, {str(step) for step in range(2, 25, 2)}, found.output)
+                    actual = self.train(ranks=ranks, options=["--shards", "3"], kills=kills, **ALL_FEATURES)
+                    self.assertEqual(actual.num_kills, len(kills), actual.output)
+                    self.assert_identical(actual, expected)
+                    self.assertEqual(set(re.findall(r"WEIGHTS (\w+)", actual.output)), {expected.digest})
+                    self.assertEqual(checkpoints(actual.folder), [18, 24], actual.output)
+                    self.assertEqual(actual.best, expected.best)
+                    self.assertEqual(re.findall("warning:.*", actual.output), [])
+                    self.assertEqual(list(actual.folder.glob("out/_partial*")), [])
+                    logged = set((actual.folder / "tracker").read_text().split()) - {"open"}
+                    self.assertEqual(logged, {str(step) for step in range(2, 25, 2)}, actual.output)
 
     def test_script_is_relaunched_and_only_one_rank_writes(self):
         settings = {"callbacks": ["Events", "Tracker"], "args": {"report_to": "tensorboard"}}
-        expected, found = self.train(**settings), self.train(ranks=2, **settings)
-        self.assertIn("starting it again with --shards 2", found.output)
-        self.assertIn("to match torchrun with 2 processes, set MUSTER_GLOBAL_BATCH_SIZE=16", found.output)
-        self.assert_identical(found, expected)
-        self.assertEqual(found.events, expected.events)
-        self.assertEqual(Counter(re.findall(r"process_index (\d)", found.output)), {"0": 1, "1": 1})
+        expected, actual = self.train(**settings), self.train(ranks=2, **settings)
+        self.assertIn("starting it again with --shards 2", actual.output)
+        self.assertIn("to match torchrun with 2 processes, set MUSTER_GLOBAL_BATCH_SIZE=16", actual.output)
+        self.assert_identical(actual, expected)
+        self.assertEqual(actual.events, expected.events)
+        self.assertEqual(Counter(re.findall(r"process_index (\d)", actual.output)), {"0": 1, "1": 1})
         for name in ("tracker", "preprocessed"):
-            self.assertEqual((found.folder / name).read_text(), (expected.folder / name).read_text())
+            self.assertEqual((actual.folder / name).read_text(), (expected.folder / name).read_text())
         # The stock callback opens a second file for the evaluation after training.
-        num_files = [len(list(one.folder.rglob("events.out.tfevents.*"))) for one in (found, expected)]
+        num_files = [len(list(result.folder.rglob("events.out.tfevents.*"))) for result in (actual, expected)]
         self.assertEqual(num_files[0], num_files[1])
 
     def test_metrics_reach_the_events_of_the_job(self):
-        found = self.train(ranks=2, options=["--shards", "2", "--json"], model="bert")
-        events = [json.loads(line) for line in found.output.splitlines() if line.startswith('{"')]
+        actual = self.train(ranks=2, options=["--shards", "2", "--json"], model="bert")
+        events = [json.loads(line) for line in actual.output.splitlines() if line.startswith('{"')]
         steps = [(event["loss"], event["learning_rate"]) for event in events if event["event"] == "step"]
-        self.assertEqual(steps, [(entry["loss"], entry["learning_rate"]) for entry in found.history if "loss" in entry])
+        self.assertEqual(
+            steps, [(entry["loss"], entry["learning_rate"]) for entry in actual.history if "loss" in entry]
+        )
         # Every job has this event at its last step, without metrics if the program did not evaluate.
         losses = [event["metrics"]["loss"] for event in events if event["event"] == "evaluated" and event["metrics"]]
-        self.assertEqual(losses, [entry["eval_loss"] for entry in found.history if "eval_loss" in entry])
+        self.assertEqual(losses, [entry["eval_loss"] for entry in actual.history if "eval_loss" in entry])
 
     def test_validation_batches_are_divided_among_the_ranks(self):
-        found = self.train(ranks=2, options=["--shards", "2"], variations=["counts batches"], args={"max_steps": 4})
+        actual = self.train(ranks=2, options=["--shards", "2"], variations=["counts batches"], args={"max_steps": 4})
         # There are five batches, and each rank measures the outputs of one before training.
-        counts = Counter(re.findall(r"VALIDATION BATCH on (\d)", found.output))
-        self.assertEqual(sorted(counts.values()), [3, 4], found.output)
+        counts = Counter(re.findall(r"VALIDATION BATCH on (\d)", actual.output))
+        self.assertEqual(sorted(counts.values()), [3, 4], actual.output)
 
     def test_no_checkpoint_is_lost_with_the_first_rank(self):
         expected = self.train()
         for ranks, kills in ((1, [kill("save", 4)]), (2, [kill("save", 4, True)]), (3, [kill("save", 14, True)])):
             with self.subTest(ranks=ranks):
-                found = self.train(ranks=ranks, options=["--shards", "3"], kills=kills, trainer={"shards": 3})
-                self.assertEqual((found.num_kills, checkpoints(found.folder)), (1, [4, 8, 12, 14]), found.output)
-                self.assertEqual(len(list(found.folder.glob("announced-*"))), 4)
+                actual = self.train(ranks=ranks, options=["--shards", "3"], kills=kills, trainer={"shards": 3})
+                self.assertEqual((actual.num_kills, checkpoints(actual.folder)), (1, [4, 8, 12, 14]), actual.output)
+                self.assertEqual(len(list(actual.folder.glob("announced-*"))), 4)
                 for step in (4, 14):
                     files = [
-                        {path.name for path in one.folder.glob(f"out/checkpoint-{step}/*")} for one in (found, expected)
+                        {path.name for path in result.folder.glob(f"out/checkpoint-{step}/*")}
+                        for result in (actual, expected)
                     ]
                     self.assertEqual(*files)
 
@@ -99,20 +102,20 @@ class RanksTest(TransformersTest):
         expected = self.train(**settings)
         for kills in ([kill("update", 6, True)], [kill("forward", 6, True)], [kill("update", 2), kill("update", 6)]):
             with self.subTest(kills):
-                found = self.train(ranks=2, options=["--shards", "2"], kills=kills, **settings)
-                self.assertEqual(found.num_kills, len(kills))
-                self.assert_identical(found, expected)
+                actual = self.train(ranks=2, options=["--shards", "2"], kills=kills, **settings)
+                self.assertEqual(actual.num_kills, len(kills))
+                self.assert_identical(actual, expected)
 
-    def test_code_after_training_survives_the_first_rank(self):
-        found = self.train(ranks=2, options=["--shards", "2"], kills=[kill("after", 1, True)])
-        self.assertEqual(found.num_kills, 1)
-        self.assert_identical(found, self.train())
-        self.assertTrue((found.folder / "out/model.safetensors").is_file())
+    def test_code_after_training_completes_if_the_first_rank_is_killed(self):
+        actual = self.train(ranks=2, options=["--shards", "2"], kills=[kill("after", 1, True)])
+        self.assertEqual(actual.num_kills, 1)
+        self.assert_identical(actual, self.train())
+        self.assertTrue((actual.folder / "out/model.safetensors").is_file())
 
     def test_restart_before_the_first_checkpoint_accepts_the_files_of_its_run(self):
         settings = {"variations": ["checks output_dir"], "args": {"report_to": "tensorboard"}}
-        found = self.train(ranks=1, options=["--shards", "2"], kills=[kill("forward", 2)], **settings)
-        self.assertEqual((found.num_kills, found.step), (1, 14))
+        actual = self.train(ranks=1, options=["--shards", "2"], kills=[kill("forward", 2)], **settings)
+        self.assertEqual((actual.num_kills, actual.step), (1, 14))
 
     def test_other_trainers_and_data_survive_kills(self):
         workers = {"args": {"dataloader_num_workers": 1, "eval_on_start": True, "neftune_noise_alpha": 5}}
@@ -121,27 +124,27 @@ class RanksTest(TransformersTest):
         kills = [kill("forward", 3), kill("evaluation", 4), kill("update", 9)]
         for settings in ({"model": "lora"}, {"model": "t5"}, {"model": "sft"}, workers, stream, scaler, bf16):
             with self.subTest(**settings):
-                found = self.train(ranks=2, options=["--shards", "2"], kills=kills, dropout=0.1, **settings)
-                self.assertGreaterEqual(found.num_kills, 2)
-                self.assert_identical(found, self.train(dropout=0.1, **settings))
+                actual = self.train(ranks=2, options=["--shards", "2"], kills=kills, dropout=0.1, **settings)
+                self.assertGreaterEqual(actual.num_kills, 2)
+                self.assert_identical(actual, self.train(dropout=0.1, **settings))
 
     def test_run_that_resumed_from_a_checkpoint_survives_kills(self):
         expected = self.train(dropout=0.1)
         train = {"resume_from_checkpoint": str(expected.folder / "out/checkpoint-4")}
         kills = [kill("forward", 6), kill("update", 9, True)]
-        found = self.train(ranks=2, options=["--shards", "2"], kills=kills, dropout=0.1, train=train)
-        self.assertEqual(found.num_kills, 2)
-        self.assert_identical(found, expected)
+        actual = self.train(ranks=2, options=["--shards", "2"], kills=kills, dropout=0.1, train=train)
+        self.assertEqual(actual.num_kills, 2)
+        self.assert_identical(actual, expected)
 
     def test_checkpoint_found_after_losing_all_ranks_keeps_its_early_stop(self):
-        found = self.train(ranks=1, options=["--shards", "3"], kills=[kill("on_save", 24, True)], **FULL)
-        self.assertIn("resuming from out/checkpoint-24", found.output)
-        expected = self.train(**FULL)
-        self.assert_identical(found, expected)
-        self.assertEqual(found.events, expected.events)
+        actual = self.train(ranks=1, options=["--shards", "3"], kills=[kill("on_save", 24, True)], **ALL_FEATURES)
+        self.assertIn("resuming from out/checkpoint-24", actual.output)
+        expected = self.train(**ALL_FEATURES)
+        self.assert_identical(actual, expected)
+        self.assertEqual(actual.events, expected.events)
 
     def test_completed_job_continues_with_more_epochs(self):
         constant, folder = {"lr_scheduler_type": "constant", "eval_strategy": "no"}, self.folder()
         self.train(folder, ranks=2, options=["--shards", "2"], args={**constant, "num_train_epochs": 1})
-        found = self.train(folder, ranks=1, options=["--shards", "2"], args=constant)
-        self.assert_identical(found, self.train(args=constant))
+        actual = self.train(folder, ranks=1, options=["--shards", "2"], args=constant)
+        self.assert_identical(actual, self.train(args=constant))

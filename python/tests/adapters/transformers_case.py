@@ -18,9 +18,9 @@ TIMINGS = ("_runtime", "_per_second", "_time")
 @functools.cache
 def server():
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
-    started = ForkServer("transformers_preload")
-    atexit.register(started.close)
-    return started
+    fork_server = ForkServer("transformers_preload")
+    atexit.register(fork_server.close)
+    return fork_server
 
 
 def without_timings(history):
@@ -38,7 +38,7 @@ class TransformersTest(unittest.TestCase):
         return Path(folder.name)
 
     def start(self, folder, ranks=0, options=(), kills=(), variables=None, variations=(), **settings):
-        """Run the script, and return how it ended."""
+        """Run the script, and return its exit code and output."""
         arguments = [SCRIPT, json.dumps({**settings, "with": variations})]
         return server().run(folder, arguments, ranks, options, kills, **(variables or {}))
 
@@ -46,18 +46,18 @@ class TransformersTest(unittest.TestCase):
         """Run the script, which must succeed, and return its results."""
         folder = folder or self.folder()
         (folder / "result.json").unlink(missing_ok=True)
-        ended = self.start(folder, **settings)
-        self.assertEqual(ended.code, 0, ended.output)
-        result = SimpleNamespace(**json.loads((folder / "result.json").read_text()), **vars(ended), folder=folder)
+        outcome = self.start(folder, **settings)
+        self.assertEqual(outcome.code, 0, outcome.output)
+        result = SimpleNamespace(**json.loads((folder / "result.json").read_text()), **vars(outcome), folder=folder)
         result.history = without_timings(result.history)
         return result
 
     def assert_fails(self, message, folder=None, **settings):
-        ended = self.start(folder or self.folder(), **settings)
-        self.assertNotEqual(ended.code, 0, ended.output)
-        self.assertIn(message, ended.output)
-        return ended
+        outcome = self.start(folder or self.folder(), **settings)
+        self.assertNotEqual(outcome.code, 0, outcome.output)
+        self.assertIn(message, outcome.output)
+        return outcome
 
-    def assert_identical(self, found, expected):
-        self.assertEqual(found.history, expected.history, found.output)
-        self.assertEqual(found.digest, expected.digest, found.output)
+    def assert_identical(self, actual, expected):
+        self.assertEqual(actual.history, expected.history, actual.output)
+        self.assertEqual(actual.digest, expected.digest, actual.output)

@@ -1,11 +1,12 @@
-"""The format of the last tensor of a state, which holds Python objects instead of numbers.
+"""The binary format of the area that stores Python objects. It is the last tensor of the training state.
 
     version 3: as version 2, but the fields may have a position in the data, and sample counts may replace the order
     version 2: 0: u32, length: u32, 20 bytes that belong to the rank, two pickles (fields, metrics), free space,
                a JSON description of the state_dict, its length: u32, b"weights\\x01", the sample order
     version 1: length: u32, one pickle, free space, the sample order
 
-The rank reads the last two parts to export weights and to verify the ledger, without running the program.
+Muster reads the JSON description to export weights without running the program. It reads the sample order to verify the
+ledger, which is the job's audit record.
 """
 
 import io
@@ -28,7 +29,7 @@ _GROWTH_FACTOR = 4
 Metrics = tuple[dict[str, float], dict[str, float]]
 
 
-class Extra:
+class ObjectArea:
     """The area for Python objects. Its size is fixed when it is created."""
 
     def __init__(self, initial_size: int, weights: dict[str, Any], reserve_bytes: int) -> None:

@@ -1,4 +1,7 @@
-"""Finds the tensors in an optimizer's state. Most optimizers create them lazily, so this steps a copy."""
+"""Finds the tensors (slots) in an optimizer's state.
+
+Most optimizers create their state lazily, so this module runs one trial step on a copy of the optimizer.
+"""
 
 import copy
 from collections.abc import Collection, Sequence
@@ -7,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn, optim
 
-# These treat every element alike, so tiny parameters reveal the state of large ones.
+# These optimizers are elementwise, so the trial step can use tiny stand-ins for the real parameters.
 _ELEMENTWISE = (
     optim.Adadelta,
     optim.Adagrad,
@@ -34,7 +37,7 @@ class Slot(NamedTuple):
 
 
 def find_slots(optimizer: optim.Optimizer, trained: Collection[int], added: Sequence[Tensor] = ()) -> list[Slot]:
-    """Return the slots of the parameters whose ``id`` is in ``trained``, if ``added`` were another parameter group."""
+    """Return the slots of the parameters whose ``id`` is in ``trained``. ``added`` is treated as an extra group."""
     is_tiny = type(optimizer) in _ELEMENTWISE
     parameters = [*(parameter for group in optimizer.param_groups for parameter in group["params"]), *added]
     # The objects that replace others in the copy, by the `id` of the original.
@@ -67,7 +70,7 @@ def find_slots(optimizer: optim.Optimizer, trained: Collection[int], added: Sequ
 
 
 def _create_proxy(parameter: Tensor, is_trained: bool, is_tiny: bool) -> Tensor:
-    """Return a parameter for the trial. One that is trained is float32, like master weights, and has a gradient."""
+    """Return a parameter for the trial. A trainable one is float32, like master weights, and has a gradient."""
     shape = (2,) if is_tiny and parameter.dim() else parameter.shape
     if not is_trained:
         # Pages that are never written take no memory.

@@ -12,7 +12,7 @@ class Crash(BaseException):
 
 
 class RestartingHost(InProcessHost):
-    """A host whose program crashes once after each of the steps in ``crashes``."""
+    """An in-process substitute for a Muster rank. Its program crashes once after each step in ``crashes``."""
 
     def __init__(self, hello, num_shards, num_elements, length, crashes):
         super().__init__(num_shards, hello["total_steps"], num_elements, length, hello["evaluation"])
@@ -30,7 +30,7 @@ class RestartingHost(InProcessHost):
 
 
 def run_program(program, crashes=(), restarted=None):
-    """Run ``program`` until it returns, and return its result, the digests of its shards, and its warnings.
+    """Run ``program`` until it returns, and return its result, the digests of the samples it read, and its warnings.
 
     After a crash, ``restarted`` is run instead, if it is given.
     """
@@ -49,5 +49,5 @@ def run_program(program, crashes=(), restarted=None):
                 program = restarted or program
 
 
-def flat(*modules):
+def flat_weights(*modules):
     return torch.cat([value.flatten().float() for module in modules for value in module.state_dict().values()])
