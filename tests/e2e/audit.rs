@@ -2,14 +2,15 @@
 //! faulty rank is identified and excluded. The results are always bitwise identical to those of a
 //! fault-free run without audits.
 //!
-//! A job's history is an id that increases at each rollback or resubmission.
+//! A world is a job's process group, and each new one emits a `generation` event. A job's history
+//! is an id that increases at each rollback or resubmission.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
 use muster_tests::{
-    Failpoints, Finished, Sandbox, Signal, TrainCommand, baseline_hashes, list_processes,
+    Failpoints, Sandbox, Signal, TrainCommand, TrainOutcome, baseline_hashes, list_processes,
 };
 use serde_json::Value;
 
@@ -41,18 +42,19 @@ fn faulty_job<'a>(sandbox: &'a Sandbox, num_workers: u32, fault_kind: &str) -> T
 }
 
 /// Checks that a run matches one without audits or failures, and ran every step exactly once.
-fn assert_matches_baseline(sandbox: &Sandbox, finished: &Finished, label: &str) {
-    finished.assert_completed(sandbox, label);
+fn assert_matches_baseline(sandbox: &Sandbox, outcome: &TrainOutcome, label: &str) {
+    outcome.assert_completed(sandbox, label);
     let hashes = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
-    assert_eq!(finished.hashes(), hashes, "{label}");
-    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
+    assert_eq!(outcome.hashes(), hashes, "{label}");
+    assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
 }
 
-/// Checks that only the faulty worker is distrusted, and that the others continue without it.
-fn assert_excluded(finished: &Finished, num_workers: u32, label: &str) {
-    let is_distrust = |event: &Value| event["event"] == "distrusted";
-    let events = &finished.events;
-    let index = events.iter().position(is_distrust);
+/// Checks that only the faulty worker is flagged (in a `distrusted` event), and that the others
+/// continue without it.
+fn assert_excluded(outcome: &TrainOutcome, num_workers: u32, label: &str) {
+    let is_flag_event = |event: &Value| event["event"] == "distrusted";
+    let events = &outcome.events;
+    let index = events.iter().position(is_flag_event);
     let index = index.unwrap_or_else(|| panic!("{label}: no worker is distrusted: {events:#?}"));
     assert_eq!(events[index]["worker"], FAULTY_WORKER, "{label}");
     let reason = events[index]["reason"].as_str().unwrap();
@@ -60,7 +62,7 @@ fn assert_excluded(finished: &Finished, num_workers: u32, label: &str) {
     assert!(reason.contains(expected), "{label}: {reason}");
     let later_events = &events[index + 1..];
     assert!(
-        !later_events.iter().any(is_distrust),
+        !later_events.iter().any(is_flag_event),
         "{label}: {later_events:#?}"
     );
     let events_of_kind = |kind| {
@@ -91,23 +93,23 @@ fn assert_excluded(finished: &Finished, num_workers: u32, label: &str) {
 }
 
 #[test]
-fn audits_keep_results_and_accuse_no_rank_even_after_kills() {
+fn audits_do_not_change_results_or_flag_healthy_ranks_despite_kills() {
     for (num_workers, interval) in [(1, 1), (2, 1), (3, 7)] {
         let sandbox = Sandbox::new(BINARY);
         let audited = job(&sandbox, num_workers).set(&format!("train.audit_every={interval}"));
-        let finished = audited.start().finish();
+        let outcome = audited.start().finish();
         let label = format!("{num_workers} workers, audit every {interval} steps");
-        assert_matches_baseline(&sandbox, &finished, &label);
-        assert_eq!(finished.events_of_kind("distrusted").count(), 0, "{label}");
+        assert_matches_baseline(&sandbox, &outcome, &label);
+        assert_eq!(outcome.events_of_kind("distrusted").count(), 0, "{label}");
     }
     for (rank, step) in [(0, 7), (2, 64)] {
         let label = format!("rank {rank} is killed at step {step}");
         let sandbox = Sandbox::new(BINARY);
         let train = job(&sandbox, 3).set("train.audit_every=1");
-        let finished = train.start_and_kill(rank, step).finish();
-        assert_matches_baseline(&sandbox, &finished, &label);
-        assert!(finished.events_of_kind("lost").count() > 0, "{label}");
-        assert_eq!(finished.events_of_kind("distrusted").count(), 0, "{label}");
+        let outcome = train.start_and_kill(rank, step).finish();
+        assert_matches_baseline(&sandbox, &outcome, &label);
+        assert!(outcome.events_of_kind("lost").count() > 0, "{label}");
+        assert_eq!(outcome.events_of_kind("distrusted").count(), 0, "{label}");
     }
 }
 
@@ -117,39 +119,39 @@ fn faulty_rank_among_three_is_identified_and_excluded() {
         let sandbox = Sandbox::new(BINARY);
         let train =
             faulty_job(&sandbox, 3, fault_kind).set(&format!("workers.redundancy={redundancy}"));
-        let finished = train.start().finish();
+        let outcome = train.start().finish();
         let label = format!("{fault_kind}, {redundancy}");
-        assert_matches_baseline(&sandbox, &finished, &label);
-        assert_excluded(&finished, 3, &label);
+        assert_matches_baseline(&sandbox, &outcome, &label);
+        assert_excluded(&outcome, 3, &label);
     }
 }
 
 #[test]
 fn restarted_coordinator_still_excludes_faulty_worker() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    let hold = failpoints.hold(|point| point.generation == 2 && point.name == "reduce");
+    let pause = failpoints.pause_when(|point| point.generation == 2 && point.name == "reduce");
     let train = faulty_job(&sandbox, 3, "lasting")
         .use_failpoints(&failpoints)
         .start();
-    let held = hold.wait("a world without the faulty worker", TIMEOUT);
+    let paused_rank = pause.wait("a world without the faulty worker", TIMEOUT);
     train.wait_for(|event| event["event"] == "distrusted", TIMEOUT);
     let processes = list_processes(&sandbox);
     let coordinator = processes
         .iter()
         .find(|(_, line)| line.contains("muster coordinator"));
     sandbox.kill(coordinator.unwrap().0, Signal::KILL);
-    drop(held);
-    let finished = train.finish();
-    assert_matches_baseline(&sandbox, &finished, "a coordinator is killed");
-    assert_excluded(&finished, 3, "a coordinator is killed");
+    drop(paused_rank);
+    let outcome = train.finish();
+    assert_matches_baseline(&sandbox, &outcome, "a coordinator is killed");
+    assert_excluded(&outcome, 3, "a coordinator is killed");
 }
 
 #[test]
 fn faulty_rank_among_two_is_excluded_if_it_contradicts_itself() {
     let sandbox = Sandbox::new(BINARY);
-    let finished = faulty_job(&sandbox, 2, "once").start().finish();
-    assert_matches_baseline(&sandbox, &finished, "two workers");
-    assert_excluded(&finished, 2, "two workers");
+    let outcome = faulty_job(&sandbox, 2, "once").start().finish();
+    assert_matches_baseline(&sandbox, &outcome, "two workers");
+    assert_excluded(&outcome, 2, "two workers");
 }
 
 #[test]
@@ -164,18 +166,18 @@ fn job_fails_if_faulty_rank_cannot_be_identified() {
             "{num_workers}:20:{}",
             ["once", "lasting"][num_workers as usize - 1]
         );
-        let finished = train.env("MUSTER_TEST_FLAW", &fault).start().finish();
-        let (events, stderr) = (&finished.events, &finished.stderr);
-        assert_eq!(finished.status.code(), Some(1), "{events:#?}\n{stderr}");
-        assert_eq!(finished.state(), "failed");
+        let outcome = train.env("MUSTER_TEST_FLAW", &fault).start().finish();
+        let (events, stderr) = (&outcome.events, &outcome.stderr);
+        assert_eq!(outcome.status.code(), Some(1), "{events:#?}\n{stderr}");
+        assert_eq!(outcome.state(), "failed");
         assert_eq!(list_processes(&sandbox), [], "no processes remain");
-        let reason = finished.final_event()["reason"].as_str().unwrap();
+        let reason = outcome.final_event()["reason"].as_str().unwrap();
         for name in names {
             assert!(reason.contains(name), "{reason}");
         }
         assert!(reason.contains("was not applied"), "{reason}");
-        assert_eq!(finished.events_of_kind("distrusted").count(), 0);
-        let num_steps = finished.events_of_kind("step").count() as u64;
+        assert_eq!(outcome.events_of_kind("distrusted").count(), 0);
+        let num_steps = outcome.events_of_kind("step").count() as u64;
         assert!((20..STEPS).contains(&num_steps), "{num_steps}");
     }
 }

@@ -122,17 +122,17 @@ fn member_started_with_wrong_identity_is_rejected() {
     group.kill(1);
     let data = group.data(1);
     let before = read_files(&data);
-    let identity = |id: &str, peers: &str| {
+    let start_with_identity = |id: &str, peers: &str| {
         let mut command = group.cluster.sandbox.muster();
         command.args(["coordinator", "--listen", group.address(1), "--data"]);
         command.arg(&data).args(["--id", id, "--peers", peers]);
         command.output().unwrap()
     };
     let peers = [1, 2, 3].map(|id| format!("{id}={}", group.address(id)));
-    let output = identity("2", &peers.join(","));
+    let output = start_with_identity("2", &peers.join(","));
     assert_fails_with(&output, 2, &["--id 2", "belongs to member 1", "omit --id"]);
     let others = [&peers[0], "2=127.0.0.1:1", &peers[2]].join(",");
-    let output = identity("1", &others);
+    let output = start_with_identity("1", &others);
     assert_fails_with(
         &output,
         2,

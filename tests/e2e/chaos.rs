@@ -8,7 +8,7 @@
 //! CHAOS_SEEDS=0..200 cargo test --workspace --test e2e chaos::many_seeds -- --ignored --nocapture
 //! ```
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number.
+//! A world is a job's process group. Its generation number increases whenever the ranks change.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -19,8 +19,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, Failpoints, Finished, HeldRank, Sandbox, Signal, Train, TrainCommand, baseline_hashes,
-    eventually, list_processes,
+    Cluster, Failpoints, PausedRank, Sandbox, Signal, TrainCommand, TrainOutcome, TrainProcess,
+    baseline_hashes, eventually, list_processes,
 };
 use serde_json::Value;
 
@@ -175,7 +175,7 @@ fn steps_setting() -> String {
 }
 
 /// Waits for a step's event, or for the job's first event if `step` is 0.
-fn wait_for_step(train: &Train<'_>, step: u64) {
+fn wait_for_step(train: &TrainProcess<'_>, step: u64) {
     let is_match = |event: &Value| match step {
         0 => true,
         step => event["event"] == "step" && event["step"].as_u64() >= Some(step),
@@ -184,7 +184,7 @@ fn wait_for_step(train: &Train<'_>, step: u64) {
 }
 
 /// Kills the selected process, if one of its kind exists, and returns a description of it.
-fn execute_kill(sandbox: &Sandbox, train: &Train<'_>, kill: Kill) -> String {
+fn execute_kill(sandbox: &Sandbox, train: &TrainProcess<'_>, kill: Kill) -> String {
     wait_for_step(train, kill.step);
     // This sleep is the random delay, not a wait for a condition.
     std::thread::sleep(Duration::from_micros(kill.after_us));
@@ -212,7 +212,12 @@ fn coordinator_address(sandbox: &Sandbox) -> String {
 
 /// Runs `muster chaos`, and keeps the job paused until the command has found it. The command must
 /// perform all `num` actions unless the job finishes first. Returns one event per action.
-fn run_chaos(sandbox: &Sandbox, held: HeldRank, arguments: &[String], num: u64) -> Vec<Value> {
+fn run_chaos(
+    sandbox: &Sandbox,
+    paused_rank: PausedRank,
+    arguments: &[String],
+    num: u64,
+) -> Vec<Value> {
     let mut command = sandbox.muster();
     command.args([
         "chaos",
@@ -229,7 +234,7 @@ fn run_chaos(sandbox: &Sandbox, held: HeldRank, arguments: &[String], num: u64) 
     // The command prints its plan as the first line, once it has found the job.
     let (mut reader, mut stderr) = (BufReader::new(child.stderr.take().unwrap()), String::new());
     reader.read_line(&mut stderr).unwrap();
-    drop(held);
+    drop(paused_rank);
     reader.read_to_string(&mut stderr).unwrap();
     let output = child.wait_with_output().unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
@@ -274,7 +279,7 @@ fn is_stopped(pid: u32) -> bool {
     status.is_ok_and(|status| status.contains("State:\tT"))
 }
 
-fn run_seed(seed: u64) -> (Vec<String>, Finished) {
+fn run_seed(seed: u64) -> (Vec<String>, TrainOutcome) {
     let plan = Plan::from_seed(seed);
     let sandbox = Sandbox::new(BINARY);
     let job = job(&sandbox, plan.num_workers, plan.redundancy);
@@ -294,7 +299,7 @@ fn run_seed(seed: u64) -> (Vec<String>, Finished) {
             arguments,
         } => {
             let failpoints = Failpoints::new();
-            let hold = failpoints.hold_at(0, *step);
+            let pause = failpoints.pause_at(0, *step);
             // Pauses last longer than `DETECT_TIMEOUT`, so the ranks notice them.
             let has_pauses = arguments.iter().any(|argument| argument == "--pause");
             let job = if has_pauses {
@@ -303,24 +308,24 @@ fn run_seed(seed: u64) -> (Vec<String>, Finished) {
                 job
             };
             let train = job.use_failpoints(&failpoints).start();
-            let held = hold.wait("the selected step", TIMEOUT);
-            let actions = run_chaos(&sandbox, held, arguments, *num);
+            let paused_rank = pause.wait("the selected step", TIMEOUT);
+            let actions = run_chaos(&sandbox, paused_rank, arguments, *num);
             (train, actions.iter().map(Value::to_string).collect())
         }
     };
-    let finished = train.finish();
+    let outcome = train.finish();
     let context = || {
-        let Finished { events, stderr, .. } = &finished;
+        let TrainOutcome { events, stderr, .. } = &outcome;
         format!("{plan:#?}\n{killed:#?}\n{events:#?}\n{stderr}")
     };
-    assert_eq!(finished.status.code(), Some(0), "{}", context());
+    assert_eq!(outcome.status.code(), Some(0), "{}", context());
     let expected = baseline_hashes(BINARY, JOB_FILE, &[&steps_setting()]);
-    assert_eq!(finished.hashes(), expected, "{}", context());
+    assert_eq!(outcome.hashes(), expected, "{}", context());
     assert_eq!(list_processes(&sandbox), [], "no processes remain");
     // Each rollback starts a new history. Every history must report consecutive steps, once each,
     // and the last history must reach the final step.
     let mut histories: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-    for event in finished.events_of_kind("step") {
+    for event in outcome.events_of_kind("step") {
         let number = |key: &str| event[key].as_u64().unwrap();
         let steps = histories.entry(number("history")).or_default();
         steps.push(number("step"));
@@ -338,7 +343,7 @@ fn run_seed(seed: u64) -> (Vec<String>, Finished) {
         .next_back()
         .and_then(|steps| steps.last());
     assert_eq!(last, Some(&STEPS), "{}", context());
-    (killed, finished)
+    (killed, outcome)
 }
 
 /// Returns a message with the command that reproduces a failed seed.
@@ -350,7 +355,7 @@ fn reproduction_hint(seed: u64) -> String {
 }
 
 #[test]
-fn ten_seeds_match_an_undisturbed_run() {
+fn ten_seeds_match_a_fault_free_run() {
     let mut num_killed = [0; 2];
     for seed in 0..10 {
         match catch_unwind(|| run_seed(seed)) {
@@ -382,7 +387,7 @@ fn partitioned_worker_is_excluded_and_rejoins() {
         let is_match = job["world_size"] == 2 && job["step"].as_u64() > Some(20);
         is_match.then(|| generation_of(&job))
     });
-    // With this seed the cut lasts 2.7 s, more than twice `detect_ms`.
+    // With this seed the partition lasts 2.7 s, more than twice `detect_ms`.
     let chaos_args = [
         "--partition",
         "--kill-every",
@@ -440,9 +445,9 @@ fn one_seed() {
     let Ok(seed) = std::env::var("CHAOS_SEED") else {
         return;
     };
-    let (killed, finished) = run_seed(seed.parse().unwrap());
+    let (killed, outcome) = run_seed(seed.parse().unwrap());
     println!("{killed:#?}");
-    for event in &finished.events {
+    for event in &outcome.events {
         println!("{event}");
     }
 }
@@ -457,9 +462,9 @@ fn many_seeds() {
     let (mut num_runs, mut num_kills, mut num_worlds) = (0, 0, 0);
     for seed in from.parse::<u64>().unwrap()..to.parse().unwrap() {
         match catch_unwind(AssertUnwindSafe(|| run_seed(seed))) {
-            Ok((killed, finished)) => {
+            Ok((killed, outcome)) => {
                 num_kills += killed.len();
-                num_worlds += finished.events_of_kind("generation").count();
+                num_worlds += outcome.events_of_kind("generation").count();
             }
             Err(_) => {
                 eprintln!("{}", reproduction_hint(seed));

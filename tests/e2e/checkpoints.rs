@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, Failpoints, Finished, Point, Sandbox, Signal, Train, TrainCommand, baseline_hashes,
-    eventually, list_processes,
+    Cluster, Failpoints, Point, Sandbox, Signal, TrainCommand, TrainOutcome, TrainProcess,
+    baseline_hashes, eventually, list_processes,
 };
 use serde_json::Value;
 
@@ -38,19 +38,19 @@ fn steps_setting() -> String {
     format!("train.steps={STEPS}")
 }
 
-fn assert_completed(finished: &Finished) {
-    let context = || format!("{:#?}\n{}", finished.events, finished.stderr);
-    assert_eq!(finished.status.code(), Some(0), "{}", context());
+fn assert_completed(outcome: &TrainOutcome) {
+    let context = || format!("{:#?}\n{}", outcome.events, outcome.stderr);
+    assert_eq!(outcome.status.code(), Some(0), "{}", context());
     let hashes = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
-    assert_eq!(finished.hashes(), hashes, "{}", context());
+    assert_eq!(outcome.hashes(), hashes, "{}", context());
 }
 
 /// Checks that the job failed with a reason that contains all of `fragments`.
-fn assert_failed(finished: &Finished, fragments: &[&str]) {
-    let context = || format!("{:#?}\n{}", finished.events, finished.stderr);
-    assert_eq!(finished.status.code(), Some(1), "{}", context());
-    assert_eq!(finished.state(), "failed", "{}", context());
-    let reason = finished.final_event()["reason"].as_str().unwrap();
+fn assert_failed(outcome: &TrainOutcome, fragments: &[&str]) {
+    let context = || format!("{:#?}\n{}", outcome.events, outcome.stderr);
+    assert_eq!(outcome.status.code(), Some(1), "{}", context());
+    assert_eq!(outcome.state(), "failed", "{}", context());
+    let reason = outcome.final_event()["reason"].as_str().unwrap();
     for fragment in fragments {
         assert!(reason.contains(fragment), "no {fragment:?} in {reason:?}");
     }
@@ -58,8 +58,8 @@ fn assert_failed(finished: &Finished, fragments: &[&str]) {
 
 /// Returns the starting step of each world (process group) of the job. A busy machine may add
 /// worlds, because moving shards away from a straggler starts a new one.
-fn world_start_steps(finished: &Finished) -> Vec<u64> {
-    let worlds = finished.events_of_kind("generation");
+fn world_start_steps(outcome: &TrainOutcome) -> Vec<u64> {
+    let worlds = outcome.events_of_kind("generation");
     worlds
         .filter_map(|event| event["from_step"].as_u64())
         .collect()
@@ -68,9 +68,9 @@ fn world_start_steps(finished: &Finished) -> Vec<u64> {
 /// Interrupts the job after its second checkpoint, and returns the step at which it stopped.
 fn run_and_interrupt(sandbox: &Sandbox, num_retained: u32) -> u64 {
     let train = job(sandbox, num_retained).start_and_interrupt(2 * CHECKPOINT_INTERVAL + 5);
-    let finished = train.finish();
-    assert_eq!(finished.state(), "interrupted", "{}", finished.stderr);
-    finished.final_event()["step"].as_u64().unwrap()
+    let outcome = train.finish();
+    assert_eq!(outcome.state(), "interrupted", "{}", outcome.stderr);
+    outcome.final_event()["step"].as_u64().unwrap()
 }
 
 /// Returns the job's only checkpoint directory.
@@ -105,17 +105,17 @@ fn inaccessible_checkpoint_fails_job_with_one_message_and_is_kept() {
     let (file, backup) = (newest_params_file(&folder), sandbox.path().join("aside"));
     let name = format!("step-{step:08}-");
     let assert_fails_with = |cause: &str| {
-        let finished = job(&sandbox, 3).start().finish();
-        assert_failed(&finished, &[&name, cause, "is still valid", "--fresh"]);
-        let reason = finished.final_event()["reason"].as_str().unwrap();
+        let outcome = job(&sandbox, 3).start().finish();
+        assert_failed(&outcome, &[&name, cause, "is still valid", "--fresh"]);
+        let reason = outcome.final_event()["reason"].as_str().unwrap();
         assert_eq!(reason.matches("is still valid").count(), 1, "{reason}");
         assert_eq!(
-            world_start_steps(&finished),
+            world_start_steps(&outcome),
             [step],
             "no older checkpoint is tried"
         );
-        assert_eq!(finished.events_of_kind("damaged").count(), 0);
-        assert_eq!(finished.final_event()["step"].as_u64(), Some(step));
+        assert_eq!(outcome.events_of_kind("damaged").count(), 0);
+        assert_eq!(outcome.final_event()["step"].as_u64(), Some(step));
         assert_eq!(list_processes(&sandbox), [], "no processes remain");
     };
     // The directory is missing, as if its file system were not mounted.
@@ -129,13 +129,13 @@ fn inaccessible_checkpoint_fails_job_with_one_message_and_is_kept() {
     fs::remove_file(&file).unwrap();
     fs::rename(&backup, &file).unwrap();
 
-    let finished = job(&sandbox, 3).start().finish();
+    let outcome = job(&sandbox, 3).start().finish();
     assert_eq!(
-        world_start_steps(&finished)[0],
+        world_start_steps(&outcome)[0],
         step,
         "the job resumes where it stopped"
     );
-    assert_completed(&finished);
+    assert_completed(&outcome);
 }
 
 #[test]
@@ -148,14 +148,14 @@ fn job_with_only_a_corrupt_checkpoint_fails_instead_of_restarting() {
     flip_bit(&file);
     let expected = format!("the job's only checkpoint (step {step}) is damaged");
     for _ in 0..2 {
-        let finished = job(&sandbox, 1).start().finish();
-        assert_failed(&finished, &[&expected, name, "--fresh"]);
-        assert_eq!(world_start_steps(&finished), [step]);
+        let outcome = job(&sandbox, 1).start().finish();
+        assert_failed(&outcome, &[&expected, name, "--fresh"]);
+        assert_eq!(world_start_steps(&outcome), [step]);
     }
     fs::write(&file, original).unwrap();
-    let finished = job(&sandbox, 1).start().finish();
-    assert_eq!(world_start_steps(&finished)[0], step);
-    assert_completed(&finished);
+    let outcome = job(&sandbox, 1).start().finish();
+    assert_eq!(world_start_steps(&outcome)[0], step);
+    assert_completed(&outcome);
 }
 
 /// A checkpoint directory that a test can break and repair at any time.
@@ -196,7 +196,7 @@ impl Disk {
 }
 
 /// Waits for the first event of this kind after `step`.
-fn wait_for_event(train: &Train<'_>, kind: &str, step: u64) -> Value {
+fn wait_for_event(train: &TrainProcess<'_>, kind: &str, step: u64) -> Value {
     let is_match = |event: &Value| event["event"] == kind && event["step"].as_u64() > Some(step);
     train.wait_for(is_match, TIMEOUT)
 }
@@ -205,19 +205,19 @@ fn wait_for_event(train: &Train<'_>, kind: &str, step: u64) -> Value {
 fn checkpoint_write_failure_is_reported_and_next_checkpoint_is_tried() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
     let disk = Disk::new(&sandbox);
-    let hold = failpoints
-        .hold(|point| point.name == "write params" && point.step == 2 * CHECKPOINT_INTERVAL);
-    let fourth_checkpoint =
-        failpoints.hold(|point| point.name == "snapshot" && point.step == 4 * CHECKPOINT_INTERVAL);
+    let pause = failpoints
+        .pause_when(|point| point.name == "write params" && point.step == 2 * CHECKPOINT_INTERVAL);
+    let fourth_checkpoint = failpoints
+        .pause_when(|point| point.name == "snapshot" && point.step == 4 * CHECKPOINT_INTERVAL);
     let train = job(&sandbox, 3)
         .set(&disk.setting())
         .use_failpoints(&failpoints);
     let train = train.start();
-    let held = hold.wait("the second checkpoint", TIMEOUT);
+    let paused_rank = pause.wait("the second checkpoint", TIMEOUT);
     // Wait until the first checkpoint's files are written and its steps are recorded.
     wait_for_event(&train, "checkpoint", 0);
     disk.fail();
-    drop(held);
+    drop(paused_rank);
     let event = wait_for_event(&train, "unwritten", CHECKPOINT_INTERVAL);
     let reason = event["reason"].as_str().unwrap();
     assert!(
@@ -229,14 +229,14 @@ fn checkpoint_write_failure_is_reported_and_next_checkpoint_is_tried() {
         "{event}"
     );
     wait_for_event(&train, "unwritten", 2 * CHECKPOINT_INTERVAL);
-    let held = fourth_checkpoint.wait("the fourth checkpoint", TIMEOUT);
+    let paused_rank = fourth_checkpoint.wait("the fourth checkpoint", TIMEOUT);
     disk.repair();
-    drop(held);
-    let finished = train.finish();
-    assert_completed(&finished);
-    assert_eq!(finished.histories().len(), 1, "no step was run again");
+    drop(paused_rank);
+    let outcome = train.finish();
+    assert_completed(&outcome);
+    assert_eq!(outcome.histories().len(), 1, "no step was run again");
     let steps = |kind: &'static str| {
-        let steps = finished.events_of_kind(kind);
+        let steps = outcome.events_of_kind(kind);
         steps
             .filter_map(|event| event["step"].as_u64())
             .collect::<Vec<_>>()
@@ -261,7 +261,7 @@ fn stopped_job_resumes_from_previous_checkpoint_if_final_write_fails() {
     let sandbox = Sandbox::new(BINARY);
     let disk = Disk::new(&sandbox);
     let job = || job(&sandbox, 3).set(&disk.setting());
-    let train = job().start_and_hold(0, CHECKPOINT_INTERVAL + 5, |train, _| {
+    let train = job().start_and_pause(0, CHECKPOINT_INTERVAL + 5, |train, _| {
         wait_for_event(train, "checkpoint", 0);
         disk.fail();
     });
@@ -273,19 +273,19 @@ fn stopped_job_resumes_from_previous_checkpoint_if_final_write_fails() {
     );
     // The job has run all its steps, and waits for the disk until it is interrupted.
     train.interrupt();
-    let finished = train.finish();
+    let outcome = train.finish();
     let expected = format!("the final checkpoint, of step {STEPS}");
     assert_failed(
-        &finished,
+        &outcome,
         &[&expected, "Not a directory", "run the job again"],
     );
-    let stopped_at = finished.final_event()["step"].as_u64();
+    let stopped_at = outcome.final_event()["step"].as_u64();
     assert_eq!(stopped_at, Some(CHECKPOINT_INTERVAL));
 
     disk.repair();
-    let finished = job().start().finish();
-    assert_eq!(world_start_steps(&finished).first().copied(), stopped_at);
-    assert_completed(&finished);
+    let outcome = job().start().finish();
+    assert_eq!(world_start_steps(&outcome).first().copied(), stopped_at);
+    assert_completed(&outcome);
     assert_eq!(list_processes(&sandbox), [], "no processes remain");
 }
 
@@ -300,11 +300,11 @@ fn stopped_run_exits_if_disk_fails_permanently() {
         disk.fail();
         train.interrupt();
     });
-    let finished = train.finish();
+    let outcome = train.finish();
     let fragments = ["the final checkpoint, of step", "Not a directory"];
-    assert_failed(&finished, &fragments);
+    assert_failed(&outcome, &fragments);
     assert_eq!(
-        finished.final_event()["step"].as_u64(),
+        outcome.final_event()["step"].as_u64(),
         Some(CHECKPOINT_INTERVAL)
     );
 }
@@ -321,13 +321,13 @@ fn stopped_run_loses_no_step_if_disk_fails_briefly() {
     });
     wait_for_event(&train, "unwritten", CHECKPOINT_INTERVAL);
     disk.repair();
-    let finished = train.finish();
-    assert_eq!(finished.state(), "interrupted", "{}", finished.stderr);
-    let step = finished.final_event()["step"].as_u64();
+    let outcome = train.finish();
+    assert_eq!(outcome.state(), "interrupted", "{}", outcome.stderr);
+    let step = outcome.final_event()["step"].as_u64();
     assert!(step >= Some(CHECKPOINT_INTERVAL + 5), "{step:?}");
-    let finished = job().start().finish();
-    assert_eq!(world_start_steps(&finished).first().copied(), step);
-    assert_completed(&finished);
+    let outcome = job().start().finish();
+    assert_eq!(world_start_steps(&outcome).first().copied(), step);
+    assert_completed(&outcome);
 }
 
 /// Simulates a disk that is full when the run finishes its last step.
@@ -336,13 +336,13 @@ fn finished_run_keeps_state_until_final_checkpoint_is_written() {
     let sandbox = Sandbox::new(BINARY);
     let disk = Disk::new(&sandbox);
     let job = job(&sandbox, 3).set(&disk.setting());
-    let train = job.start_and_hold(0, STEPS - 3, |_, _| disk.fail());
+    let train = job.start_and_pause(0, STEPS - 3, |_, _| disk.fail());
     wait_for_event(&train, "unwritten", STEPS - 1);
     disk.repair();
-    let finished = train.finish();
-    assert_completed(&finished);
-    assert_eq!(finished.histories().len(), 1, "no step was run again");
-    let last = finished.events_of_kind("checkpoint").last();
+    let outcome = train.finish();
+    assert_completed(&outcome);
+    assert_eq!(outcome.histories().len(), 1, "no step was run again");
+    let last = outcome.events_of_kind("checkpoint").last();
     assert_eq!(last.and_then(|last| last["step"].as_u64()), Some(STEPS));
 }
 
@@ -364,8 +364,8 @@ fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
     let long_timeout = ["--detect-ms", "10000"];
     let mut cluster = Cluster::with(BINARY, &long_timeout);
     let failpoints = Failpoints::new();
-    // Hold the job after the third checkpoint, which retires the first one.
-    let hold = failpoints.hold_at(0, 10);
+    // Pause the job after the third checkpoint, which retires the first one.
+    let pause = failpoints.pause_at(0, 10);
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 2);
     let folder = cluster.sandbox.path().join("kept");
@@ -385,7 +385,7 @@ fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
             .last()
             .and_then(|checkpoint| checkpoint["step"].as_u64())
     };
-    let held = hold.wait("three checkpoints", TIMEOUT);
+    let paused_rank = pause.wait("three checkpoints", TIMEOUT);
     eventually(
         TIMEOUT,
         "all three to be committed, and the first deleted",
@@ -396,12 +396,13 @@ fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
         },
     );
     cluster.kill_coordinator();
-    let outage_step = held.point.step;
-    drop(held);
+    let outage_step = paused_rank.point.step;
+    drop(paused_rank);
     failpoints.wait_for("a hundred steps", TIMEOUT, |point| {
         point.step > outage_step + 100
     });
-    // `NUM_RETAINED` committed checkpoints, plus at most `KEEP + 1` that await the coordinator.
+    // `NUM_RETAINED` committed checkpoints, plus at most `NUM_RETAINED + 1` that await the
+    // coordinator.
     let steps = checkpoint_steps_on_disk(&folder);
     assert!(steps.len() <= 2 * NUM_RETAINED + 1, "{steps:?}");
 
@@ -421,22 +422,23 @@ fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
     assert_eq!(job["state"], "cancelled", "{job:#}");
 }
 
-/// The test blocks rank 0 while it writes a file, so the rank cannot write its next snapshot.
+/// The test blocks rank 0 while it writes a file, so the rank cannot write its next snapshot. When
+/// another rank fails, rank 0 must still leave the old world (process group) at once.
 #[test]
 fn rank_blocked_on_disk_leaves_closed_world_immediately() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    let hold =
-        failpoints.hold(|point| point.name == "write params" && point.step == CHECKPOINT_INTERVAL);
+    let pause = failpoints
+        .pause_when(|point| point.name == "write params" && point.step == CHECKPOINT_INTERVAL);
     let train = job_with_workers(&sandbox, 3, 3)
         .use_failpoints(&failpoints)
         .start();
-    let held = hold.wait("the first checkpoint", TIMEOUT);
+    let paused_rank = pause.wait("the first checkpoint", TIMEOUT);
     let matches_point = |rank: u64, point_name: &'static str| {
         move |point: &Point| {
             (point.rank, point.step) == (rank, 2 * CHECKPOINT_INTERVAL) && point.name == point_name
         }
     };
-    assert_eq!(held.point.rank, 0);
+    assert_eq!(paused_rank.point.rank, 0);
     failpoints.wait_for("the snapshot", TIMEOUT, matches_point(0, "snapshot"));
     failpoints.wait_for("the next step", TIMEOUT, matches_point(2, "reduce"));
     let victim = failpoints
@@ -444,12 +446,13 @@ fn rank_blocked_on_disk_leaves_closed_world_immediately() {
         .into_iter()
         .find(matches_point(2, "reduce"));
     train.kill(victim.unwrap().pid, Signal::KILL);
-    let has_left_world =
-        |point: &Point| (point.process, point.name.as_str()) == (held.point.process, "closed");
+    let has_left_world = |point: &Point| {
+        (point.process, point.name.as_str()) == (paused_rank.point.process, "closed")
+    };
     failpoints.wait_for("the rank to leave its world", TIMEOUT, has_left_world);
-    drop(held);
-    let finished = train.finish();
-    assert_completed(&finished);
-    assert_eq!(finished.histories().len(), 1);
-    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
+    drop(paused_rank);
+    let outcome = train.finish();
+    assert_completed(&outcome);
+    assert_eq!(outcome.histories().len(), 1);
+    assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>());
 }

@@ -1,5 +1,7 @@
 //! A manually started coordinator and workers, as on a real cluster: job submission, status
 //! commands, invalid connections and clean shutdown.
+//!
+//! The `worlds` in a job's status are its successive process groups.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -252,13 +254,13 @@ fn garbage_connections_do_not_disturb_the_cluster() {
     let failpoints = Failpoints::new();
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 2);
-    // Hold the job until the garbage has been sent to the worker's rank port.
-    let hold = failpoints.hold_at(0, 5);
+    // Pause the job until the garbage has been sent to the worker's rank port.
+    let pause = failpoints.pause_at(0, 5);
     submit(
         &cluster,
         &["--set", "workers.min=2", "--set", "workers.max=2"],
     );
-    let held = hold.wait("some steps", TIMEOUT);
+    let paused_rank = pause.wait("some steps", TIMEOUT);
     // Find the address on which the worker listens for its ranks.
     let rank_address = eventually(TIMEOUT, "a rank", || {
         let ranks: Vec<u32> = list_processes(&cluster.sandbox)
@@ -283,7 +285,7 @@ fn garbage_connections_do_not_disturb_the_cluster() {
             .unwrap();
     }
     cluster.wait_for_refusals("a", "rejected a connection to the rank listener", 5);
-    drop(held);
+    drop(paused_rank);
     assert!(
         cluster
             .run_ok(&["wait", "digits-mlp"])

@@ -11,7 +11,7 @@ use std::time::Duration;
 use muster_tests::{Failpoints, Sandbox, Signal};
 use serde_json::Value;
 
-use crate::up::Up;
+use crate::up::LocalCluster;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -65,12 +65,12 @@ fn dashboard_shows_job_curves_and_rank_failure() {
     let (name, value) = failpoints.env_var();
     let mut muster = sandbox.muster();
     muster.env(name, value);
-    let up = Up::start_with_command(muster, &sandbox, &[]);
+    let up = LocalCluster::start_with_command(muster, &sandbox, &[]);
     let url = up.ready["dashboard"].as_str().unwrap().to_owned();
     assert!(http_get(&url, "/").contains("<title>Muster</title>"));
     assert!(http_get(&url, "/api/jobs/digits").starts_with("HTTP/1.1 404"));
 
-    let hold = failpoints.hold_at(0, 30);
+    let pause = failpoints.pause_at(0, 30);
     let _ = up.run_ok(&[
         "submit",
         "small.toml",
@@ -79,7 +79,7 @@ fn dashboard_shows_job_curves_and_rank_failure() {
         "--set",
         "train.steps=60",
     ]);
-    let held = hold.wait("some steps", TIMEOUT);
+    let paused_rank = pause.wait("some steps", TIMEOUT);
     let mut updates = request(&url, "127.0.0.1", "/api/updates?job=digits");
     let last = next_event(&mut updates, "curves", |update| {
         let last = update["curves"]["loss"]["points"].as_array()?.last()?;
@@ -88,7 +88,7 @@ fn dashboard_shows_job_curves_and_rank_failure() {
     assert!(last <= 30, "{last}");
     let pid = next_event(&mut updates, "job", |job| job["ranks"][1]["pid"].as_u64());
     sandbox.kill(u32::try_from(pid).unwrap(), Signal::KILL);
-    drop(held);
+    drop(paused_rank);
     let reason = next_event(&mut updates, "curves", |update| {
         let mut marks = update["marks"].as_array()?.iter();
         let lost = marks.find(|mark| mark["kind"] == "lost")?;

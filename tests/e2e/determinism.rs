@@ -4,10 +4,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use muster_tests::{Finished, Sandbox};
+use muster_tests::{Sandbox, TrainOutcome};
 
 /// Runs a job to completion with these settings, and `threads` threads per worker.
-fn run(job: &str, workers: u32, threads: u32, settings: &[&str]) -> Finished {
+fn run(job: &str, workers: u32, threads: u32, settings: &[&str]) -> TrainOutcome {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     run_in(&sandbox, job, workers, threads, settings)
 }
@@ -18,15 +18,15 @@ fn run_in(
     workers: u32,
     threads: u32,
     overrides: &[&str],
-) -> Finished {
+) -> TrainOutcome {
     let train = sandbox.train(job).workers(workers);
     let train = train.arg("--threads").arg(&threads.to_string());
     let train = overrides
         .iter()
         .fold(train, |train, setting| train.set(setting));
-    let finished = train.start().finish();
-    finished.assert_completed(sandbox, &format!("{workers} workers of {threads} threads"));
-    finished
+    let outcome = train.start().finish();
+    outcome.assert_completed(sandbox, &format!("{workers} workers of {threads} threads"));
+    outcome
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn cnn_results_are_identical_for_any_workers_and_threads() {
         let label = format!("{workers} workers of {threads} threads");
         let other = run("job.toml", workers, threads, &settings);
         assert_eq!(other.hashes(), baseline.hashes(), "{label}");
-        let losses = |run: &Finished| {
+        let losses = |run: &TrainOutcome| {
             run.events_of_kind("step")
                 .map(|step| step["loss"].clone())
                 .collect::<Vec<_>>()

@@ -1,7 +1,7 @@
-//! Ranks that keep their vectors in device memory: identical results for any world size, rank
-//! failures, and the `fast` reduction order. The devices are this machine's CPUs through CubeCL, so
-//! everything except NCCL and the GPU driver runs as on a GPU. The tests take minutes, because
-//! every process compiles and tunes its kernels. They require the `cube-cpu` feature:
+//! Ranks that keep their parameters and gradients in device memory: identical results for any world
+//! size, rank failures, and the `fast` reduction order. The devices are this machine's CPUs through
+//! CubeCL, so everything except NCCL and the GPU driver runs as on a GPU. The tests take minutes,
+//! because every process compiles and tunes its kernels. They require the `cube-cpu` feature:
 //!
 //! ```sh
 //! cargo test -p muster --features cube-cpu --test e2e devices::
@@ -12,7 +12,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use muster_tests::{Finished, Sandbox, Signal, Train, TrainCommand};
+use muster_tests::{Sandbox, Signal, TrainCommand, TrainOutcome, TrainProcess};
 
 const STEPS: u64 = 40;
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -41,15 +41,16 @@ fn job(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
         )
 }
 
-fn finish(sandbox: &Sandbox, train: Train<'_>, label: &str) -> Finished {
-    let finished = train.finish_within(TIMEOUT);
-    finished.assert_completed(sandbox, label);
+fn finish(sandbox: &Sandbox, train: TrainProcess<'_>, label: &str) -> TrainOutcome {
+    let outcome = train.finish_within(TIMEOUT);
+    outcome.assert_completed(sandbox, label);
     let expected_steps: Vec<u64> = (1..=STEPS).collect();
-    assert_eq!(finished.steps(), expected_steps, "{label}: no step is lost");
-    finished
+    assert_eq!(outcome.steps(), expected_steps, "{label}: no step is lost");
+    outcome
 }
 
-/// Counts the log lines in which a rank reports connected devices (once per rank and world).
+/// Counts the log lines in which a rank reports connected devices (once per rank and process
+/// group).
 fn count_device_connections(folder: &Path) -> usize {
     let mut count = 0;
     for entry in std::fs::read_dir(folder).unwrap() {
@@ -97,7 +98,7 @@ fn fast_reduction_trains_and_loses_no_step() {
     let fast = finish(&sandbox, train, "one of three killed");
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let canonical = finish(&sandbox, job(&sandbox, 1).start(), "one rank");
-    let loss = |finished: &Finished| finished.final_event()["metrics"]["loss"].as_f64().unwrap();
+    let loss = |outcome: &TrainOutcome| outcome.final_event()["metrics"]["loss"].as_f64().unwrap();
     let (fast, canonical) = (loss(&fast), loss(&canonical));
     assert!(
         (fast - canonical).abs() < 1e-3 * canonical,

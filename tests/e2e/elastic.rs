@@ -1,5 +1,5 @@
 //! `muster scale` and `muster drain` on a running job. Ranks join and leave at step boundaries,
-//! without a rollback.
+//! without a rollback (which would increase the job's `history` number).
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

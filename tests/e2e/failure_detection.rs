@@ -1,12 +1,15 @@
 //! Failure detection under SIGSTOP: a machine that freezes and resumes, a hung rank, and a paused
 //! leader.
+//!
+//! A world is a job's process group. Its generation number increases whenever the ranks change. A
+//! job's `history` number increases at each rollback.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::{Duration, Instant, SystemTime};
 
 use muster_tests::{
-    Cluster, Failpoints, HeldRank, Signal, baseline_hashes, eventually, list_processes,
+    Cluster, Failpoints, PausedRank, Signal, baseline_hashes, eventually, list_processes,
 };
 use serde_json::Value;
 
@@ -23,10 +26,10 @@ const DETECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// which is twice `DETECT_TIMEOUT`.
 const LEADER_PAUSE: Duration = Duration::from_secs(9);
 
-/// The step after which a job waits for the test to pause a process. A second hold, at
-/// `FINAL_HOLD_STEP`, can keep the job from finishing before the test is done.
+/// The step after which a failpoint pauses the job, so that the test can freeze a process. A second
+/// pause, at `FINAL_PAUSE_STEP`, can keep the job from finishing before the test is done.
 const FAULT_STEP: u64 = 30;
-const FINAL_HOLD_STEP: u64 = 350;
+const FINAL_PAUSE_STEP: u64 = 350;
 
 fn steps_setting() -> String {
     format!("train.steps={STEPS}")
@@ -39,8 +42,8 @@ struct Fixture<const N: usize> {
     daemons: [u32; N],
     /// Once this is dropped, ranks stop checking failpoints and run at full speed.
     failpoints: Failpoints,
-    /// Rank 0, held after step [`FAULT_STEP`].
-    held: HeldRank,
+    /// Rank 0, paused after step [`FAULT_STEP`].
+    paused_rank: PausedRank,
 }
 
 /// Starts a job on workers with these names.
@@ -57,10 +60,10 @@ fn start_job_with_min<const N: usize>(min: &str, names: [&str; N]) -> Fixture<N>
     cluster.use_failpoints(&failpoints);
     let daemons = names.map(|name| cluster.start_worker_as(name, name, &["--threads", "1"]));
     cluster.wait_for_workers(N);
-    let hold = failpoints.hold_at(0, FAULT_STEP);
+    let pause = failpoints.pause_at(0, FAULT_STEP);
     let max = format!("workers.max={N}");
     cluster.submit("small.toml", &[&steps_setting(), &max, min]);
-    let held = hold.wait("some steps", TIMEOUT);
+    let paused_rank = pause.wait("some steps", TIMEOUT);
     eventually(TIMEOUT, "some steps on all workers", || {
         let job = show_job(&cluster);
         (job["step"] == FAULT_STEP && job["world_size"] == N).then_some(())
@@ -69,7 +72,7 @@ fn start_job_with_min<const N: usize>(min: &str, names: [&str; N]) -> Fixture<N>
         cluster,
         daemons,
         failpoints,
-        held,
+        paused_rank,
     }
 }
 
@@ -134,19 +137,19 @@ fn last_heartbeat_s(cluster: &Cluster, worker: &str) -> f64 {
 fn frozen_machine_is_excluded_and_rejoins_when_resumed() {
     let fixture = start_job(["a", "b", "c"]);
     let (cluster, failpoints, [_, b, _]) = (fixture.cluster, fixture.failpoints, fixture.daemons);
-    let paused = [b, rank_pid(&cluster, "b")];
+    let frozen_pids = [b, rank_pid(&cluster, "b")];
     let stop_time = Instant::now();
-    for pid in paused {
+    for pid in frozen_pids {
         cluster.sandbox.kill(pid, Signal::STOP);
     }
     let heartbeat_s = last_heartbeat_s(&cluster, "b");
-    let without_b = failpoints.hold(|point| {
+    let without_b = failpoints.pause_when(|point| {
         (point.generation, point.rank) == (2, 0)
             && point.step > FAULT_STEP
             && point.name == "reduce"
     });
-    drop(fixture.held);
-    let mut held = Some(without_b.wait("a step without worker b", TIMEOUT));
+    drop(fixture.paused_rank);
+    let mut paused_rank = Some(without_b.wait("a step without worker b", TIMEOUT));
     eventually(TIMEOUT, "steps without worker b", || {
         let job = show_job(&cluster);
         (job["world_size"] == 2 && job["step"].as_u64() > Some(FAULT_STEP)).then_some(())
@@ -155,14 +158,14 @@ fn frozen_machine_is_excluded_and_rejoins_when_resumed() {
         "{:?} from the stop to a step without worker b",
         stop_time.elapsed()
     );
-    for pid in paused {
+    for pid in frozen_pids {
         // The daemon may kill its rank as soon as it learns of the new world.
         cluster.sandbox.kill_if_alive(pid, Signal::CONT);
     }
     let is_completed = |job: &Value| job["state"] == "completed";
     failpoints.step_until("worker b to rejoin", TIMEOUT, || {
-        // From here on `step_until` holds the job at each step.
-        drop(held.take());
+        // From here on `step_until` pauses the job at each step.
+        drop(paused_rank.take());
         let job = show_job(&cluster);
         assert!(!is_completed(&job), "worker b rejoined too late: {job:#}");
         (job["world_size"] == 3).then_some(())
@@ -199,14 +202,14 @@ fn long_paused_leader_declares_no_rank_lost() {
     let coordinator = cluster.coordinator();
     let pause_start_s = now_s();
     cluster.sandbox.kill(coordinator, Signal::STOP);
-    // Hold the job so that it cannot finish before the leader resumes.
-    let final_hold = failpoints.hold_at(0, FINAL_HOLD_STEP);
-    drop(fixture.held);
+    // Pause the job so that it cannot finish before the leader resumes.
+    let final_pause = failpoints.pause_at(0, FINAL_PAUSE_STEP);
+    drop(fixture.paused_rank);
     // This sleep is the leader's pause, not a wait for a condition.
     std::thread::sleep(LEADER_PAUSE);
     cluster.sandbox.kill(coordinator, Signal::CONT);
     let pause_end_s = now_s();
-    drop(final_hold);
+    drop(final_pause);
     drop(failpoints);
     assert_finishes_cleanly(&cluster);
     assert_eq!(job_events(&cluster, "lost").len(), 0, "no rank is lost");
@@ -228,7 +231,7 @@ fn hung_rank_is_killed_and_replaced() {
     let cluster = fixture.cluster;
     let frozen_pid = rank_pid(&cluster, "b");
     cluster.sandbox.kill(frozen_pid, Signal::STOP);
-    drop((fixture.held, fixture.failpoints));
+    drop((fixture.paused_rank, fixture.failpoints));
     let lost = eventually(TIMEOUT, "the loss", || {
         job_events(&cluster, "lost").first().cloned()
     });
@@ -253,8 +256,8 @@ fn leader_paused_while_waiting_for_a_rank_readmits_it() {
         let (cluster, [_, b, _]) = (fixture.cluster, fixture.daemons);
         let (coordinator, rank) = (cluster.coordinator(), rank_pid(&cluster, "b"));
         cluster.sandbox.kill(rank, Signal::STOP);
-        drop((fixture.held, fixture.failpoints));
-        eventually(TIMEOUT, "a closed world", || {
+        drop((fixture.paused_rank, fixture.failpoints));
+        eventually(TIMEOUT, "the job to wait for the frozen rank", || {
             let job = show_job(&cluster);
             assert_eq!(job["generation"], 1, "{job:#}");
             let reason = job["reason"].as_str().unwrap();
@@ -265,11 +268,11 @@ fn leader_paused_while_waiting_for_a_rank_readmits_it() {
             cluster.sandbox.kill(pid, Signal::STOP);
         }
         std::thread::sleep(LEADER_PAUSE);
-        let mut paused = [rank, b, coordinator];
+        let mut frozen_pids = [rank, b, coordinator];
         if !machine_first {
-            paused.reverse();
+            frozen_pids.reverse();
         }
-        for pid in paused {
+        for pid in frozen_pids {
             cluster.sandbox.kill(pid, Signal::CONT);
         }
         assert_finishes_cleanly(&cluster);

@@ -45,13 +45,13 @@ fn train_and_hash(job: &str, name: &str, bytes: &[u8], overrides: &[&str]) -> [S
         .train("own.toml")
         .workers(1)
         .set(&format!("data.source={name}"));
-    let finished = overrides
+    let outcome = overrides
         .iter()
         .fold(train, |train, setting| train.set(setting))
         .start()
         .finish();
-    assert!(finished.status.success(), "{name}: {}", finished.stderr);
-    finished.hashes()
+    assert!(outcome.status.success(), "{name}: {}", outcome.stderr);
+    outcome.hashes()
 }
 
 fn gzipped(text: &[u8]) -> Vec<u8> {

@@ -22,7 +22,7 @@ fn start_and_crash(sandbox: &Sandbox) {
     drop(
         job(sandbox)
             .arg("--fresh")
-            .start_and_hold(0, 30, |train, _| {
+            .start_and_pause(0, 30, |train, _| {
                 train.wait_for(|event| event["event"] == "checkpoint", TIMEOUT);
                 sandbox.kill_all();
             }),
@@ -36,9 +36,9 @@ fn crashed_run_starts_over_with_same_or_different_settings() {
         start_and_crash(&sandbox);
         let rerun = job(&sandbox).arg("--fresh");
         let rerun = settings.iter().fold(rerun, |job, setting| job.set(setting));
-        let finished = rerun.start().finish();
-        finished.assert_completed(&sandbox, &format!("{settings:?}"));
-        assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
+        let outcome = rerun.start().finish();
+        outcome.assert_completed(&sandbox, &format!("{settings:?}"));
+        assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>());
         // The replaced run and its checkpoints are deleted.
         let folder = sandbox.state_dir().join("train/digits");
         assert!(!folder.join("replaced").exists());
@@ -55,9 +55,9 @@ fn fresh_start_ignores_unreadable_log() {
     std::fs::write(log.join("watermark"), "no watermark").unwrap();
     let failed_run = job(&sandbox).start().finish();
     assert_ne!(failed_run.status.code(), Some(0), "the log is damaged");
-    let finished = job(&sandbox).arg("--fresh").start().finish();
-    finished.assert_completed(&sandbox, "started over");
-    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
+    let outcome = job(&sandbox).arg("--fresh").start().finish();
+    outcome.assert_completed(&sandbox, "started over");
+    assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>());
 }
 
 #[test]

@@ -65,12 +65,12 @@ fn every_rank_second_is_accounted_for_after_a_failure() {
     let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_muster"));
     let failpoints = Failpoints::new();
     cluster.use_failpoints(&failpoints);
-    let hold = failpoints.hold_at(1, 100);
+    let pause = failpoints.pause_at(1, 100);
     let settings = ["workers.min=1", "workers.max=2", "train.epochs=60"];
     // Submit first, so that the job spends some time queued.
     cluster.submit("small.toml", &settings);
     cluster.start_worker("a", 2);
-    cluster.sandbox.kill_held(hold.wait("steps", TIMEOUT));
+    cluster.sandbox.kill_paused(pause.wait("steps", TIMEOUT));
     // Ranks stop checking failpoints from here on, and run at full speed.
     drop(failpoints);
     let running_job = show_job(&cluster);

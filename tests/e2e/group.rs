@@ -1,7 +1,7 @@
 //! A manually started group of three coordinators: leadership, membership changes, backups, and the
 //! output of waiting commands during a failover.
 //!
-//! The ledger is a job's record of which ranks ran which steps.
+//! The ledger is a job's audit record, and its worlds are its successive process groups.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -18,10 +18,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const JOB: &str = "digits-mlp";
 const STEPS: u64 = 300;
 
-/// The step after which the leader is killed. `FINAL_HOLD_STEP` holds the job until the test is
+/// The step after which the leader is killed. `FINAL_PAUSE_STEP` pauses the job until the test is
 /// done.
 const KILL_STEP: u64 = 60;
-const FINAL_HOLD_STEP: u64 = 250;
+const FINAL_PAUSE_STEP: u64 = 250;
 
 fn group() -> Group {
     Group::new(env!("CARGO_BIN_EXE_muster"), 3)
@@ -156,7 +156,7 @@ fn member_is_replaced_while_a_job_runs() {
     let (mut group, failpoints) = (group(), Failpoints::new());
     group.cluster.use_failpoints(&failpoints);
     group.cluster.start_worker("a", 1);
-    let final_hold = failpoints.hold_at(0, FINAL_HOLD_STEP);
+    let final_pause = failpoints.pause_at(0, FINAL_PAUSE_STEP);
     let overrides = [&steps_setting()[..], "workers.max=1"];
     group.cluster.submit("mlp.toml", &overrides);
     let leader = group.leader();
@@ -192,7 +192,7 @@ fn member_is_replaced_while_a_job_runs() {
 
     // The new member's vote is needed for a majority of two out of three.
     group.kill(leader);
-    drop(final_hold);
+    drop(final_pause);
     assert!(group.cluster.run_ok(&["wait", JOB]).contains("completed"));
     let job = group.cluster.json(&["show", JOB, "--json"]);
     assert_eq!(job["worlds"].as_array().unwrap().len(), 1, "{job:#}");
@@ -321,13 +321,13 @@ impl Drop for LineReader {
 }
 
 #[test]
-fn job_followers_miss_nothing_during_failover() {
+fn log_followers_miss_nothing_during_failover() {
     let (mut group, failpoints) = (group(), Failpoints::new());
     group.cluster.use_failpoints(&failpoints);
     group.cluster.start_worker("a", 1);
-    // Hold the job where the leader is killed, and again near the end until the test is done.
-    let [at_kill, final_hold] =
-        [KILL_STEP, FINAL_HOLD_STEP].map(|step| failpoints.hold_at(0, step));
+    // Pause the job where the leader is killed, and again near the end until the test is done.
+    let [at_kill, final_pause] =
+        [KILL_STEP, FINAL_PAUSE_STEP].map(|step| failpoints.pause_at(0, step));
     // Avoid checkpoints during the failover: a rank logs a line when a commit is delayed.
     let overrides = [
         &steps_setting()[..],
@@ -374,7 +374,7 @@ fn job_followers_miss_nothing_during_failover() {
     logs.read(after.len());
     let job = group.cluster.json(&["show", JOB, "--json"]);
     assert_eq!(job["state"], "running", "the leader was killed mid-job");
-    drop(final_hold);
+    drop(final_pause);
     assert_eq!(wait.read_to_end(), [format!("job {JOB}: completed")]);
 
     let text = group.cluster.run_ok(&["logs", JOB, "--events"]);

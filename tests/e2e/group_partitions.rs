@@ -1,14 +1,15 @@
 //! Network partitions within a coordinator group, using network namespaces: an isolated leader, and
 //! a worker that can reach only a former leader.
 //!
-//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step.
+//! A world is a job's process group, and its generation is its sequence number. A shard is a fixed
+//! slice of the global batch.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::{Duration, Instant};
 
 use muster_tests::{
-    Failpoint, Failpoints, Group, HeldRank, Machine, Network, baseline_hashes, eventually,
+    Failpoint, Failpoints, Group, Machine, Network, PausedRank, baseline_hashes, eventually,
     parse_hashes,
 };
 use serde_json::Value;
@@ -18,15 +19,15 @@ const JOB: &str = "digits";
 const STEPS: u64 = 300;
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The step after which a member is partitioned. `FINAL_HOLD_STEP` holds the job until the test is
-/// done.
+/// The step after which a member is partitioned. `FINAL_PAUSE_STEP` pauses the job until the test
+/// is done.
 const PARTITION_STEP: u64 = 40;
-const FINAL_HOLD_STEP: u64 = 250;
+const FINAL_PAUSE_STEP: u64 = 250;
 
 /// The coordinators' `detect_ms`, longer than most process stalls on a busy machine.
 const DETECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One shard per rank, so that no shard moves while a rank is held.
+/// One shard per rank, so that no shard moves while a rank is paused.
 const SHARDS_SETTING: &str = "train.logical_shards=2";
 
 fn steps_setting() -> String {
@@ -56,11 +57,11 @@ impl Fixture {
         Self { group, failpoints }
     }
 
-    /// Submits a two-rank job, and waits until it is held after step [`PARTITION_STEP`]. Returns
-    /// the held rank and the failpoint after step [`FINAL_HOLD_STEP`].
-    fn submit(&self) -> (HeldRank, Failpoint<'_>) {
-        let [cut, final_hold] =
-            [PARTITION_STEP, FINAL_HOLD_STEP].map(|step| self.failpoints.hold_at(0, step));
+    /// Submits a two-rank job, and waits until it is paused after step [`PARTITION_STEP`]. Returns
+    /// the paused rank and the failpoint after step [`FINAL_PAUSE_STEP`].
+    fn submit(&self) -> (PausedRank, Failpoint<'_>) {
+        let [cut, final_pause] =
+            [PARTITION_STEP, FINAL_PAUSE_STEP].map(|step| self.failpoints.pause_at(0, step));
         let overrides = [
             &steps_setting()[..],
             SHARDS_SETTING,
@@ -68,7 +69,7 @@ impl Fixture {
             "workers.max=2",
         ];
         self.group.cluster.submit("small.toml", &overrides);
-        (cut.wait("a running job", TIMEOUT), final_hold)
+        (cut.wait("a running job", TIMEOUT), final_pause)
     }
 
     fn show(&self) -> Value {
@@ -76,7 +77,12 @@ impl Fixture {
     }
 
     /// Checks that a partitioned former leader causes no election when it reconnects.
-    fn assert_rejoins_quietly(&self, old_leader: u64, cut: impl Fn(), reconnect: impl Fn()) {
+    fn assert_rejoins_without_election(
+        &self,
+        old_leader: u64,
+        cut: impl Fn(),
+        reconnect: impl Fn(),
+    ) {
         let mut is_cut = true;
         let (leader, ()) = self.group.with_stable_leader(|_| {
             if !std::mem::take(&mut is_cut) {
@@ -156,13 +162,13 @@ fn isolated_leader_rejects_consistent_reads_while_majority_continues() {
         return;
     };
     let fixture = Fixture::new(network);
-    let (held, final_hold) = fixture.submit();
+    let (paused_rank, final_pause) = fixture.submit();
     let old_leader = fixture.group.leader();
     let cluster = &fixture.group.cluster;
     let machine = fixture.group.machine(old_leader);
     cluster.network().cut(machine);
     let cut = Instant::now();
-    drop(held);
+    drop(paused_rank);
     let _ = fixture.group.leader_other_than(old_leader);
     println!("{:?} from the cut to another leader", cut.elapsed());
     eventually(TIMEOUT, "the new leader to record steps", || {
@@ -201,8 +207,9 @@ fn isolated_leader_rejects_consistent_reads_while_majority_continues() {
     fixture.wait_for_step_down(old_leader);
 
     let cut = || cluster.network().cut(machine);
-    fixture.assert_rejoins_quietly(old_leader, cut, || cluster.network().reconnect(machine));
-    drop(final_hold);
+    fixture
+        .assert_rejoins_without_election(old_leader, cut, || cluster.network().reconnect(machine));
+    drop(final_pause);
     assert_eq!(fixture.stale_jobs(old_leader).len(), 2);
     // Only the leader reports why a queued job waits, so the views differ until this job is
     // cancelled.
@@ -217,7 +224,7 @@ fn worker_reaching_only_former_leader_keeps_its_ranks_in_the_world() {
         return;
     };
     let fixture = Fixture::new(network);
-    let (held, final_hold) = fixture.submit();
+    let (paused_rank, final_pause) = fixture.submit();
     let old_leader = fixture.group.leader();
     let network = fixture.group.cluster.network();
     let others = fixture
@@ -244,7 +251,7 @@ fn worker_reaching_only_former_leader_keeps_its_ranks_in_the_world() {
     };
     cut();
     let cut_time = Instant::now();
-    drop(held);
+    drop(paused_rank);
     let _ = fixture.group.leader_other_than(old_leader);
     // Wait longer than the failure timeout, to show that silence alone does not evict ranks.
     eventually(TIMEOUT, "steps while one worker is partitioned", || {
@@ -268,7 +275,7 @@ fn worker_reaching_only_former_leader_keeps_its_ranks_in_the_world() {
     let job = fixture.show();
     assert_eq!(job["generation"], 1, "no second world is created");
     assert_eq!(job["state"], "running", "{job:#}");
-    fixture.assert_rejoins_quietly(old_leader, cut, reconnect);
-    drop(final_hold);
+    fixture.assert_rejoins_without_election(old_leader, cut, reconnect);
+    drop(final_pause);
     fixture.finish();
 }

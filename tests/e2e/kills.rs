@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use muster_tests::{
-    Failpoints, Finished, Sandbox, Signal, TrainCommand, baseline_hashes, eventually,
+    Failpoints, Sandbox, Signal, TrainCommand, TrainOutcome, baseline_hashes, eventually,
     list_processes,
 };
 use serde_json::Value;
@@ -41,21 +41,21 @@ fn find_pid(sandbox: &Sandbox, text: &str) -> u32 {
     })
 }
 
-fn assert_matches_baseline(sandbox: &Sandbox, finished: &Finished, label: &str) {
-    finished.assert_completed(sandbox, label);
+fn assert_matches_baseline(sandbox: &Sandbox, outcome: &TrainOutcome, label: &str) {
+    outcome.assert_completed(sandbox, label);
     let hashes = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
-    assert_eq!(finished.hashes(), hashes, "{label}");
-    assert_eq!(finished.steps().into_iter().max(), Some(STEPS), "{label}");
+    assert_eq!(outcome.hashes(), hashes, "{label}");
+    assert_eq!(outcome.steps().into_iter().max(), Some(STEPS), "{label}");
 }
 
 /// Checks that every step was applied and reported once, without a rollback. The predicate
 /// `num_worlds` checks how many worlds (process groups) the job formed.
-fn assert_no_step_lost(finished: &Finished, num_worlds: impl Fn(usize) -> bool, label: &str) {
-    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
-    assert_eq!(finished.final_event()["steps_run"], STEPS, "{label}");
-    let worlds: Vec<_> = finished.events_of_kind("generation").collect();
+fn assert_no_step_lost(outcome: &TrainOutcome, num_worlds: impl Fn(usize) -> bool, label: &str) {
+    assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
+    assert_eq!(outcome.final_event()["steps_run"], STEPS, "{label}");
+    let worlds: Vec<_> = outcome.events_of_kind("generation").collect();
     assert!(num_worlds(worlds.len()), "{label}: {worlds:#?}");
-    assert_eq!(finished.histories().len(), 1, "{label}: {worlds:#?}");
+    assert_eq!(outcome.histories().len(), 1, "{label}: {worlds:#?}");
 }
 
 #[test]
@@ -63,10 +63,10 @@ fn killed_rank_loses_no_step_and_keeps_results() {
     for (rank, step) in [(0, 37), (1, 88)] {
         let label = format!("rank {rank} at step {step}");
         let sandbox = Sandbox::new(BINARY);
-        let finished = job(&sandbox, 2).start_and_kill(rank, step).finish();
-        assert_matches_baseline(&sandbox, &finished, &label);
-        assert_no_step_lost(&finished, |num| num > 1, &label);
-        let lost: Vec<_> = finished.events_of_kind("lost").collect();
+        let outcome = job(&sandbox, 2).start_and_kill(rank, step).finish();
+        assert_matches_baseline(&sandbox, &outcome, &label);
+        assert_no_step_lost(&outcome, |num| num > 1, &label);
+        let lost: Vec<_> = outcome.events_of_kind("lost").collect();
         assert_eq!(lost.len(), 1, "{lost:#?}");
         assert_eq!(
             (&lost[0]["rank"], &lost[0]["reason"]),
@@ -80,65 +80,66 @@ fn killed_rank_loses_no_step_and_keeps_results() {
 #[test]
 fn killing_two_of_four_ranks_loses_no_step_and_keeps_results() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    let holds = [0, 2].map(|rank| failpoints.hold_at(rank, 61));
+    let pauses = [0, 2].map(|rank| failpoints.pause_at(rank, 61));
     let train = job(&sandbox, 4).use_failpoints(&failpoints).start();
-    let held = holds.map(|hold| hold.wait("the step", TIMEOUT));
-    for held_rank in held {
-        sandbox.kill_held(held_rank);
+    let paused_ranks = pauses.map(|pause| pause.wait("the step", TIMEOUT));
+    for paused_rank in paused_ranks {
+        sandbox.kill_paused(paused_rank);
     }
-    let finished = train.finish();
-    assert_matches_baseline(&sandbox, &finished, "two ranks");
-    assert_no_step_lost(&finished, |num| num > 1, "two ranks");
+    let outcome = train.finish();
+    assert_matches_baseline(&sandbox, &outcome, "two ranks");
+    assert_no_step_lost(&outcome, |num| num > 1, "two ranks");
 }
 
-/// Ten ranks form two groups, and rank 5 forwards the frames of the second one. Its segments of the
-/// optimizer state move between ranks that have no other reason to be linked.
+/// With ten ranks, the all-reduce uses two groups, and rank 5 forwards the messages of the second
+/// group. After it is killed, its segments (slices) of the optimizer state are transferred between
+/// ranks that are not otherwise connected.
 #[test]
-fn killed_inner_rank_of_a_large_world_loses_no_step_and_keeps_results() {
+fn killed_forwarding_rank_of_a_large_job_loses_no_step_and_keeps_results() {
     let sandbox = Sandbox::new(BINARY);
     let (steps, shards) = (steps_setting(), "train.logical_shards=16");
     let train = job(&sandbox, 10).set(shards).set("workers.max=10");
     let train = train.set("workers.redundancy=\"shadow\"");
-    let finished = train.start_and_kill(5, 37).finish();
-    finished.assert_completed(&sandbox, "ten ranks");
+    let outcome = train.start_and_kill(5, 37).finish();
+    outcome.assert_completed(&sandbox, "ten ranks");
     let hashes = baseline_hashes(BINARY, "small.toml", &[&steps, shards]);
-    assert_eq!(finished.hashes(), hashes);
-    assert_no_step_lost(&finished, |num| num > 1, "ten ranks");
+    assert_eq!(outcome.hashes(), hashes);
+    assert_no_step_lost(&outcome, |num| num > 1, "ten ranks");
 }
 
 #[test]
 fn ranks_continue_with_identical_results_when_their_worker_is_killed() {
     for (worker, step) in [("--name worker-0", 52), ("--name worker-1", 97)] {
         let sandbox = Sandbox::new(BINARY);
-        let train = job(&sandbox, 2).start_and_hold(0, step, |_, _| {
+        let train = job(&sandbox, 2).start_and_pause(0, step, |_, _| {
             sandbox.kill(find_pid(&sandbox, worker), Signal::KILL);
         });
-        let finished = train.finish();
+        let outcome = train.finish();
         let label = format!("{worker} at step {step}");
-        assert_matches_baseline(&sandbox, &finished, &label);
-        assert_no_step_lost(&finished, |num| num == 1, &label);
+        assert_matches_baseline(&sandbox, &outcome, &label);
+        assert_no_step_lost(&outcome, |num| num == 1, &label);
     }
 }
 
 #[test]
 fn killed_coordinator_does_not_interrupt_training() {
     let sandbox = Sandbox::new(BINARY);
-    let train = job(&sandbox, 2).start_and_hold(1, 66, |_, _| {
+    let train = job(&sandbox, 2).start_and_pause(1, 66, |_, _| {
         sandbox.kill(find_pid(&sandbox, "muster coordinator"), Signal::KILL);
     });
-    let finished = train.finish();
-    assert_matches_baseline(&sandbox, &finished, "the coordinator");
-    assert_no_step_lost(&finished, |num| num == 1, "the coordinator");
+    let outcome = train.finish();
+    assert_matches_baseline(&sandbox, &outcome, "the coordinator");
+    assert_no_step_lost(&outcome, |num| num == 1, "the coordinator");
 }
 
 #[test]
 fn coordinator_killed_at_startup_is_restarted() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    // Hold the job so that it cannot complete before the kill.
-    let hold = failpoints.hold_at(0, 1);
+    // Pause the job so that it cannot complete before the kill.
+    let pause = failpoints.pause_at(0, 1);
     let train = job(&sandbox, 2).use_failpoints(&failpoints).start();
     sandbox.kill(find_pid(&sandbox, "muster coordinator"), Signal::KILL);
-    drop(hold);
+    drop(pause);
     assert_matches_baseline(&sandbox, &train.finish(), "the coordinator at startup");
 }
 
@@ -148,7 +149,7 @@ fn killed_process_tree_resumes_with_identical_results() {
     for step in [11, 83] {
         let sandbox = Sandbox::new(BINARY);
         let committed = step / CHECKPOINT_INTERVAL * CHECKPOINT_INTERVAL;
-        drop(job(&sandbox, 2).start_and_hold(0, step, |train, _| {
+        drop(job(&sandbox, 2).start_and_pause(0, step, |train, _| {
             // The checkpoint is written and committed in the background, so it may arrive late.
             let is_match =
                 |event: &Value| event["event"] == "checkpoint" && event["step"] == committed;
@@ -157,10 +158,10 @@ fn killed_process_tree_resumes_with_identical_results() {
             }
             sandbox.kill_all();
         }));
-        let finished = job(&sandbox, 2).start().finish();
-        assert_matches_baseline(&sandbox, &finished, &format!("the tree at step {step}"));
+        let outcome = job(&sandbox, 2).start().finish();
+        assert_matches_baseline(&sandbox, &outcome, &format!("the tree at step {step}"));
         // The job resumed from the committed checkpoint instead of starting over.
-        let from_step = finished
+        let from_step = outcome
             .events_of_kind("generation")
             .next()
             .and_then(|event| event["from_step"].as_u64());
@@ -171,7 +172,7 @@ fn killed_process_tree_resumes_with_identical_results() {
 #[test]
 fn killing_root_process_terminates_its_tree() {
     let sandbox = Sandbox::new(BINARY);
-    let _train = job(&sandbox, 2).start_and_hold(0, 20, |train, _| {
+    let _train = job(&sandbox, 2).start_and_pause(0, 20, |train, _| {
         let processes = list_processes(&sandbox);
         let expected = "a root, a coordinator, two workers, two ranks";
         assert!(processes.len() >= 6, "{expected}: {processes:#?}");

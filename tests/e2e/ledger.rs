@@ -1,8 +1,8 @@
 //! Tests of `muster ledger --verify`, which checks a run's audit record. It accepts a run that had
 //! failures, and identifies tampered files.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. The ledger is a
-//! job's record of which ranks ran which steps.
+//! That record, the ledger, lists which ranks ran which steps. A job's generation is a number that
+//! increases whenever its set of ranks changes.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -35,9 +35,11 @@ fn submit_job(epochs: &str, failpoints: Option<&Failpoints>) -> Cluster {
 /// Runs a job to completion, killing one of its ranks along the way.
 fn run_with_rank_failure() -> Cluster {
     let failpoints = Failpoints::new();
-    let hold = failpoints.hold_at(1, 20);
+    let pause = failpoints.pause_at(1, 20);
     let cluster = submit_job("train.epochs=4", Some(&failpoints));
-    cluster.sandbox.kill_held(hold.wait("some steps", TIMEOUT));
+    cluster
+        .sandbox
+        .kill_paused(pause.wait("some steps", TIMEOUT));
     assert!(cluster.run_ok(&["wait", JOB]).contains("completed"));
     cluster
 }

@@ -473,12 +473,12 @@ fn checker_detects_stale_reads_from_partitioned_leader() {
     }
 }
 
-/// Runs the seeds in `LINEARIZABLE_SEEDS=from..to`, with `LINEARIZABLE_BLOWS` faults each.
+/// Runs the seeds in `LINEARIZABLE_SEEDS=from..to`, with `LINEARIZABLE_FAULTS` faults each.
 #[test]
 #[ignore = "takes several minutes"]
 fn many_seeds() {
     let range = std::env::var("LINEARIZABLE_SEEDS").unwrap_or_else(|_| "10..40".to_owned());
-    let num_faults = std::env::var("LINEARIZABLE_BLOWS").unwrap_or_else(|_| "20".to_owned());
+    let num_faults = std::env::var("LINEARIZABLE_FAULTS").unwrap_or_else(|_| "20".to_owned());
     let (from, to) = range.split_once("..").unwrap();
     let mut totals = (0, 0);
     for seed in from.parse().unwrap()..to.parse::<u64>().unwrap() {

@@ -9,7 +9,7 @@ mod tables;
 
 use std::fs;
 
-use muster_tests::{Cluster, Finished, Sandbox, TrainCommand};
+use muster_tests::{Cluster, Sandbox, TrainCommand, TrainOutcome};
 use serde_json::Value;
 
 /// Returns a sandbox with `trees.csv`, in which every seventh label is wrong, and the job file that
@@ -89,10 +89,10 @@ fn job<'a>(sandbox: &'a Sandbox, file: &str, num_workers: u32, settings: &str) -
 }
 
 #[track_caller]
-fn train(sandbox: &Sandbox, file: &str, num_workers: u32, settings: &str) -> Finished {
-    let finished = job(sandbox, file, num_workers, settings).start().finish();
-    finished.assert_completed(sandbox, settings);
-    finished
+fn train(sandbox: &Sandbox, file: &str, num_workers: u32, settings: &str) -> TrainOutcome {
+    let outcome = job(sandbox, file, num_workers, settings).start().finish();
+    outcome.assert_completed(sandbox, settings);
+    outcome
 }
 
 /// Returns the bytes of a model's tensors whose names start with `prefix`.
@@ -117,7 +117,7 @@ fn tensors(sandbox: &Sandbox, model: &str, prefix: &str) -> Vec<u8> {
 fn init_train_and_predict_agree_with_evaluation() {
     let sandbox = trees_sandbox();
     assert_rejected(&sandbox, "init trees.csv", "trees.toml already exists");
-    let finished = train(&sandbox, "trees.toml", 2, "");
+    let outcome = train(&sandbox, "trees.toml", 2, "");
     write(
         &sandbox,
         "new.csv",
@@ -147,7 +147,7 @@ fn init_train_and_predict_agree_with_evaluation() {
     for metric in ["loss", "accuracy"] {
         assert_eq!(
             validation[0][metric],
-            finished.final_event()["metrics"][format!("best_{metric}")]
+            outcome.final_event()["metrics"][format!("best_{metric}")]
         );
     }
     assert_eq!(
@@ -177,7 +177,7 @@ fn init_train_and_predict_agree_with_evaluation() {
 }
 
 #[test]
-fn two_key_job_prints_and_records_its_defaults() {
+fn minimal_job_file_prints_and_records_its_defaults() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let row = |row: usize| format!("{}{}\n", format!("{},", row % 5).repeat(16), row % 2);
     write(&sandbox, "dots.csv", (0..40).map(row).collect::<String>());
@@ -279,7 +279,7 @@ fn language_model_generates_text_beyond_its_context() {
     write(&sandbox, "song.txt", "abacad.".repeat(300));
     run_ok(&sandbox, "init song.txt");
     let small_model = "model.layers=1 model.width=32 model.context=8 optimizer.learning_rate=0.01";
-    let finished = train(
+    let outcome = train(
         &sandbox,
         "song.toml",
         1,
@@ -298,7 +298,7 @@ fn language_model_generates_text_beyond_its_context() {
     assert!(samples[0] == samples[1] && samples[0] != samples[2]);
     assert_eq!(
         run_json(&sandbox, "evaluate song")[0]["loss"],
-        finished.final_event()["metrics"]["best_loss"]
+        outcome.final_event()["metrics"]["best_loss"]
     );
     assert_eq!(
         run_json(&sandbox, "evaluate song song.txt")[0]["samples"],

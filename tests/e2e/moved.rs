@@ -1,7 +1,7 @@
 //! Resuming after directories have moved: a renamed project or state directory, and a new machine
 //! that has only the checkpoints.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is a job's process group. Each new one emits a `generation` event with its first step.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use muster_tests::{Finished, Sandbox, TrainCommand, baseline_hashes};
+use muster_tests::{Sandbox, TrainCommand, TrainOutcome, baseline_hashes};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
@@ -43,20 +43,20 @@ fn job<'a>(sandbox: &'a Sandbox, project_name: &str, state: &str) -> TrainComman
 }
 
 /// Checks that a run started at step `from_step`, and that its results match a fault-free run.
-fn assert_resumed_from(finished: &Finished, from_step: u64, label: &str) {
-    let (events, stderr) = (&finished.events, &finished.stderr);
+fn assert_resumed_from(outcome: &TrainOutcome, from_step: u64, label: &str) {
+    let (events, stderr) = (&outcome.events, &outcome.stderr);
     assert_eq!(
-        finished.status.code(),
+        outcome.status.code(),
         Some(0),
         "{label}\n{events:#?}\n{stderr}"
     );
-    let worlds: Vec<_> = finished
+    let worlds: Vec<_> = outcome
         .events_of_kind("generation")
         .filter_map(|world| world["from_step"].as_u64())
         .collect();
     assert_eq!(worlds.first(), Some(&from_step), "{label}: {worlds:?}");
     let hashes = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
-    assert_eq!(finished.hashes(), hashes, "{label}");
+    assert_eq!(outcome.hashes(), hashes, "{label}");
 }
 
 #[test]
@@ -66,9 +66,9 @@ fn run_resumes_after_project_state_or_machine_changes() {
         fs::rename(sandbox.path().join(from), sandbox.path().join(to)).unwrap();
     };
     let run_until = |train: TrainCommand<'_>, step: u64| {
-        let finished = train.start_and_interrupt(step).finish();
-        assert_eq!(finished.state(), "interrupted", "{}", finished.stderr);
-        finished.final_event()["step"].as_u64().unwrap()
+        let outcome = train.start_and_interrupt(step).finish();
+        assert_eq!(outcome.state(), "interrupted", "{}", outcome.stderr);
+        outcome.final_event()["step"].as_u64().unwrap()
     };
     create_project(&sandbox, "a");
     let first = run_until(job(&sandbox, "a", "one"), 30);
@@ -78,11 +78,11 @@ fn run_resumes_after_project_state_or_machine_changes() {
     let third = run_until(job(&sandbox, "b", "two"), second + 10);
     rename("b", "c");
     // The new machine does not have the old state directory.
-    let finished = job(&sandbox, "c", "three").start().finish();
-    assert_resumed_from(&finished, third, "a new machine");
+    let outcome = job(&sandbox, "c", "three").start().finish();
+    assert_resumed_from(&outcome, third, "a new machine");
     // The run writes its own checkpoint immediately, because the other machine may delete the one
     // that it resumed from.
-    let mut written = finished.events_of_kind("checkpoint");
+    let mut written = outcome.events_of_kind("checkpoint");
     let first_checkpoint = written.find(|event| event["history"] != 0).unwrap();
     assert_eq!(first_checkpoint["step"], third + 1);
     let fresh = job(&sandbox, "c", "four").arg("--fresh").start().finish();
@@ -106,7 +106,7 @@ fn crashed_run_resumes_immediately_with_other_folders() {
         let checkpoint_step = step / CHECKPOINT_INTERVAL * CHECKPOINT_INTERVAL;
         let is_match =
             |event: &Value| event["event"] == "checkpoint" && event["step"] == checkpoint_step;
-        drop(train.start_and_hold(0, step, |train, _| {
+        drop(train.start_and_pause(0, step, |train, _| {
             train.wait_for(is_match, TIMEOUT);
             sandbox.kill_all();
         }));
@@ -135,12 +135,12 @@ fn job_named_after_its_folder_resumes_after_rename() {
     let text = fs::read_to_string(&file).unwrap();
     let lines_without_name = text.lines().filter(|line| !line.starts_with("name"));
     fs::write(&file, lines_without_name.collect::<Vec<_>>().join("\n")).unwrap();
-    let finished = job(&sandbox, "a", "one").start_and_interrupt(30).finish();
-    let step = finished.final_event()["step"].as_u64().unwrap();
+    let outcome = job(&sandbox, "a", "one").start_and_interrupt(30).finish();
+    let step = outcome.final_event()["step"].as_u64().unwrap();
     fs::rename(sandbox.path().join("a"), sandbox.path().join("b")).unwrap();
-    let finished = job(&sandbox, "b", "one").start().finish();
-    assert_eq!(finished.final_event()["job"], "b");
-    assert_resumed_from(&finished, step, "another name");
+    let outcome = job(&sandbox, "b", "one").start().finish();
+    assert_eq!(outcome.final_event()["job"], "b");
+    assert_resumed_from(&outcome, step, "another name");
 }
 
 /// Checkpoints in the state directory move with it.
@@ -153,8 +153,8 @@ fn run_with_checkpoints_in_state_folder_resumes_after_rename() {
         train.arg("--state").arg(&state.display().to_string())
     };
     let (old, new) = (sandbox.path().join("old"), sandbox.path().join("new"));
-    let finished = job_with_state(&old).start_and_interrupt(30).finish();
-    let step = finished.final_event()["step"].as_u64().unwrap();
+    let outcome = job_with_state(&old).start_and_interrupt(30).finish();
+    let step = outcome.final_event()["step"].as_u64().unwrap();
     fs::rename(&old, &new).unwrap();
     assert_resumed_from(
         &job_with_state(&new).start().finish(),

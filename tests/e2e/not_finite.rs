@@ -6,7 +6,7 @@
 
 use std::fs;
 
-use muster_tests::{Finished, Sandbox, TrainCommand, list_processes};
+use muster_tests::{Sandbox, TrainCommand, TrainOutcome, list_processes};
 use serde_json::Value;
 
 /// 192 of the 240 rows are training rows, which gives 6 steps per epoch.
@@ -49,8 +49,8 @@ fn job_with_skipping(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
 }
 
 /// Returns each skipped step with its reason.
-fn skipped_steps(finished: &Finished) -> Vec<(u64, String)> {
-    let skipped_steps = finished.events_of_kind("step").filter_map(|step| {
+fn skipped_steps(outcome: &TrainOutcome) -> Vec<(u64, String)> {
+    let skipped_steps = outcome.events_of_kind("step").filter_map(|step| {
         let reason = step["skipped"].as_str()?;
         Some((step["step"].as_u64()?, reason.to_owned()))
     });
@@ -62,18 +62,18 @@ fn non_finite_gradient_fails_job_and_reports_step_shard_and_samples() {
     let mut reasons = Vec::new();
     for num_workers in [1, 3] {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-        let finished = job(&sandbox, num_workers, 60).start().finish();
-        let (events, stderr) = (&finished.events, &finished.stderr);
-        assert_eq!(finished.status.code(), Some(1), "{events:#?}\n{stderr}");
-        assert_eq!(finished.state(), "failed");
+        let outcome = job(&sandbox, num_workers, 60).start().finish();
+        let (events, stderr) = (&outcome.events, &outcome.stderr);
+        assert_eq!(outcome.status.code(), Some(1), "{events:#?}\n{stderr}");
+        assert_eq!(outcome.state(), "failed");
         assert_eq!(list_processes(&sandbox), [], "no processes remain");
-        assert_eq!(skipped_steps(&finished), []);
-        let num_steps = finished.events_of_kind("step").count() as u64;
+        assert_eq!(skipped_steps(&outcome), []);
+        let num_steps = outcome.events_of_kind("step").count() as u64;
         assert!(
             num_steps < STEPS_PER_EPOCH,
             "the bad row is in the first epoch"
         );
-        let reason = finished.final_event()["reason"].as_str().unwrap();
+        let reason = outcome.final_event()["reason"].as_str().unwrap();
         let (_, reason) = reason.split_once(": ").unwrap();
         let expected_prefix = format!(
             "step {} was not applied: the gradient of shard ",
@@ -112,11 +112,11 @@ fn skipping_gives_identical_results_for_any_workers_and_kills() {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
         let train = job_with_skipping(&sandbox, num_workers);
         let train = train.set(&format!("workers.redundancy={redundancy}"));
-        let finished = train.start().finish();
+        let outcome = train.start().finish();
         let label = format!("{num_workers} workers, {redundancy}");
-        finished.assert_completed(&sandbox, &label);
-        assert_eq!(finished.hashes(), baseline.hashes(), "{label}");
-        assert_eq!(skipped_steps(&finished), bad_steps, "{label}");
+        outcome.assert_completed(&sandbox, &label);
+        assert_eq!(outcome.hashes(), baseline.hashes(), "{label}");
+        assert_eq!(skipped_steps(&outcome), bad_steps, "{label}");
     }
 
     // At the kill, the bad step has been computed but not yet reported to the coordinator.
@@ -125,20 +125,20 @@ fn skipping_gives_identical_results_for_any_workers_and_kills() {
         let label = format!("rank {rank} is killed before step {bad_step}, {redundancy}");
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
         let train = job_with_skipping(&sandbox, 2).set(&format!("workers.redundancy={redundancy}"));
-        let finished = train.start_and_kill(rank, bad_step - 1).finish();
-        finished.assert_completed(&sandbox, &label);
-        assert_eq!(finished.hashes(), baseline.hashes(), "{label}");
-        assert_eq!(skipped_steps(&finished), bad_steps, "{label}");
-        assert_eq!(finished.final_event()["steps_skipped"], num_bad, "{label}");
-        assert!(finished.events_of_kind("lost").count() > 0, "{label}");
+        let outcome = train.start_and_kill(rank, bad_step - 1).finish();
+        outcome.assert_completed(&sandbox, &label);
+        assert_eq!(outcome.hashes(), baseline.hashes(), "{label}");
+        assert_eq!(skipped_steps(&outcome), bad_steps, "{label}");
+        assert_eq!(outcome.final_event()["steps_skipped"], num_bad, "{label}");
+        assert!(outcome.events_of_kind("lost").count() > 0, "{label}");
     }
 }
 
 #[test]
 fn failed_job_resumes_with_the_suggested_setting() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    let finished = job(&sandbox, 1, 60).start().finish();
-    assert_eq!(finished.state(), "failed");
+    let outcome = job(&sandbox, 1, 60).start().finish();
+    assert_eq!(outcome.state(), "failed");
     let rerun = job(&sandbox, 1, 60).set("train.not_finite=stop").start();
     assert_eq!(
         rerun.finish().state(),
@@ -146,16 +146,16 @@ fn failed_job_resumes_with_the_suggested_setting() {
         "setting the default changes nothing"
     );
     // No learning rate fixes such a row, so the message does not suggest one.
-    let reason = finished.final_event()["reason"].as_str().unwrap();
+    let reason = outcome.final_event()["reason"].as_str().unwrap();
     let hint = format!("Row {BAD_ROW} contains the value ");
     for fragments in [hint.as_str(), "train.not_finite = \"skip\"", "--fresh"] {
         assert!(reason.contains(fragments), "no {fragments:?} in {reason}");
     }
     assert!(!reason.contains("learning_rate"), "{reason}");
     let resumed = job(&sandbox, 1, 60).set("train.not_finite=skip");
-    let finished = resumed.start().finish();
-    finished.assert_completed(&sandbox, "the resumed run");
-    assert_eq!(skipped_steps(&finished).len(), 10);
+    let outcome = resumed.start().finish();
+    outcome.assert_completed(&sandbox, "the resumed run");
+    assert_eq!(skipped_steps(&outcome).len(), 10);
 }
 
 /// With this learning rate, the parameters diverge before the first checkpoint.

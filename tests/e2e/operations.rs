@@ -1,7 +1,7 @@
 //! Day-to-day operation of a manually started cluster: worker names, addresses, access by other
 //! users, file limits, logs and job lists.
 //!
-//! An incarnation is one lifetime of a worker daemon.
+//! A worker's incarnation number changes at each start of its daemon.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -184,9 +184,9 @@ fn job_logs_contain_events_and_rank_output() {
     let mut cluster = tolerant_cluster();
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 1);
-    let hold = failpoints.hold_at(0, 20);
+    let pause = failpoints.pause_at(0, 20);
     cluster.submit("mlp.toml", &["train.steps=40"]);
-    let held = hold.wait("the rank to finish step 20", TIMEOUT);
+    let paused_rank = pause.wait("the rank to finish step 20", TIMEOUT);
     // Ranks print little, so append a line to the rank's log to simulate output.
     let log = cluster.first_process_log("a");
     let log = std::fs::OpenOptions::new().append(true).open(log);
@@ -195,7 +195,7 @@ fn job_logs_contain_events_and_rank_output() {
         let output_text = combined_output(&cluster.run(&["logs", "digits-mlp", "--rank", "0"]));
         output_text.contains(RANK_OUTPUT).then_some(())
     });
-    drop(held);
+    drop(paused_rank);
     assert!(
         cluster
             .run_ok(&["wait", "digits-mlp"])
@@ -242,8 +242,8 @@ fn ps_without_address_lists_local_runs() {
     assert_eq!(running.finish().state(), "interrupted");
 
     // Finished runs are listed even though no coordinator is running.
-    let finished = train("train.steps=40").arg("--fresh").start().finish();
-    assert_eq!(finished.state(), "completed");
+    let outcome = train("train.steps=40").arg("--fresh").start().finish();
+    assert_eq!(outcome.state(), "completed");
     let line = job_line(&ps());
     assert!(
         line.contains("completed") && line.contains("40/40"),

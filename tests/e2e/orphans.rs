@@ -86,18 +86,18 @@ fn restarted_daemon_adopts_its_ranks_without_loss() {
     let failpoints = Failpoints::new();
     let mut cluster = cluster(&failpoints);
     let daemons = ["a", "b"].map(|name| start_daemon(&mut cluster, name, LONG_ORPHAN_MS));
-    let hold = failpoints.hold_at(0, 20);
+    let pause = failpoints.pause_at(0, 20);
     submit(&cluster, "workers.min=2");
-    let mut held = hold.wait("some steps", TIMEOUT);
+    let mut paused_rank = pause.wait("some steps", TIMEOUT);
     wait_for_step(&cluster, 20);
     let processes = ranks(&cluster);
     assert_eq!(processes.len(), 2);
     // One of the two workers runs rank 0, whose step records are buffered while its daemon is down.
     for (name, daemon, step) in [("a", daemons[0], 100), ("b", daemons[1], 180)] {
         kill_daemon(&mut cluster, daemon);
-        let hold = failpoints.hold_at(0, step);
-        drop(held);
-        held = hold.wait("steps without the daemon", TIMEOUT);
+        let pause = failpoints.pause_at(0, step);
+        drop(paused_rank);
+        paused_rank = pause.wait("steps without the daemon", TIMEOUT);
         // Printing while the daemon is down must not crash a rank.
         assert_eq!(ranks(&cluster), processes, "without daemon {name}");
         start_daemon(&mut cluster, name, LONG_ORPHAN_MS);
@@ -108,7 +108,7 @@ fn restarted_daemon_adopts_its_ranks_without_loss() {
         wait_for_step(&cluster, step);
         assert_eq!(ranks(&cluster), processes, "the same processes");
     }
-    drop(held);
+    drop(paused_rank);
     drop(failpoints);
     assert_matches_baseline(&cluster);
     assert_eq!(cluster.events_of_kind(JOB, "generation").len(), 1);
@@ -131,14 +131,14 @@ fn restarted_daemon_detects_rank_killed_during_outage() {
     let failpoints = Failpoints::new();
     let mut cluster = cluster(&failpoints);
     let [daemon, _] = ["a", "b"].map(|name| start_daemon(&mut cluster, name, LONG_ORPHAN_MS));
-    let hold = failpoints.hold_at(0, 20);
+    let pause = failpoints.pause_at(0, 20);
     submit(&cluster, "workers.min=2");
-    let held = hold.wait("some steps", TIMEOUT);
+    let paused_rank = pause.wait("some steps", TIMEOUT);
     wait_for_step(&cluster, 20);
     let rank = rank_pid(&cluster, "a");
     kill_daemon(&mut cluster, daemon);
     cluster.sandbox.kill(rank, Signal::KILL);
-    drop(held);
+    drop(paused_rank);
     start_daemon(&mut cluster, "a", LONG_ORPHAN_MS);
     assert_matches_baseline(&cluster);
     assert!(cluster.events_of_kind(JOB, "generation").len() >= 2);
@@ -150,19 +150,19 @@ fn orphaned_ranks_time_out_and_job_continues_without_them() {
     let failpoints = Failpoints::new();
     let mut cluster = cluster(&failpoints);
     let [daemon, _] = ["a", "b"].map(|name| start_daemon(&mut cluster, name, "300"));
-    // Rank 1 exists only while the job has two ranks. Holding it keeps the job running until the
+    // Rank 1 exists only while the job has two ranks. Pausing it keeps the job running until the
     // orphaned rank exits.
-    let hold =
-        failpoints.hold(|point| point.rank == 1 && point.step >= 20 && point.name == "reduce");
+    let pause = failpoints
+        .pause_when(|point| point.rank == 1 && point.step >= 20 && point.name == "reduce");
     submit(&cluster, "workers.min=1");
-    let held = hold.wait("some steps with two ranks", TIMEOUT);
+    let paused_rank = pause.wait("some steps with two ranks", TIMEOUT);
     wait_for_step(&cluster, 20);
     let rank = rank_pid(&cluster, "a");
     kill_daemon(&mut cluster, daemon);
     eventually(TIMEOUT, "the orphan to exit", || {
         (!ranks(&cluster).contains(&rank)).then_some(())
     });
-    drop(held);
+    drop(paused_rank);
     assert_matches_baseline(&cluster);
     let last = cluster.events_of_kind(JOB, "generation").pop().unwrap();
     assert_eq!(last["world_size"], 1, "{last:#}");

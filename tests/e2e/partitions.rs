@@ -2,8 +2,8 @@
 //! tests cover a world that temporarily loses its coordinator, ranks that cannot reach each other,
 //! and a world that reconnects after it has been replaced.
 //!
-//! A generation is the number of a world. A shard is one micro-batch of a training step. The ledger
-//! is a job's record of which ranks ran which steps.
+//! A generation is a world's sequence number. A shard is a fixed slice of the global batch. The
+//! ledger is a job's record of which ranks ran which steps.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -22,10 +22,10 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 /// The partitioned coordinator's `detect_ms`, longer than most process stalls on a busy machine.
 const DETECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The step after which the network is partitioned. `FINAL_HOLD_STEP` holds the job until the test
-/// is done.
+/// The step after which the network is partitioned. `FINAL_PAUSE_STEP` pauses the job until the
+/// test is done.
 const PARTITION_STEP: u64 = 40;
-const FINAL_HOLD_STEP: u64 = 250;
+const FINAL_PAUSE_STEP: u64 = 250;
 
 fn steps_setting() -> String {
     format!("train.steps={STEPS}")
@@ -149,16 +149,16 @@ fn ranks_continue_while_partitioned_from_coordinator_and_report_later() {
     };
     let detect_ms = DETECT_TIMEOUT.as_millis().to_string();
     let mut fixture = Fixture::new(network, &["a", "b"], &["--detect-ms", &detect_ms]);
-    // One shard per rank, so that no shard moves while a rank is held.
+    // One shard per rank, so that no shard moves while a rank is paused.
     fixture.settings = vec!["train.logical_shards=2", "workers.max=2"];
-    let [held, final_hold] =
-        [PARTITION_STEP, FINAL_HOLD_STEP].map(|step| fixture.failpoints.hold_at(0, step));
+    let [pause, final_pause] =
+        [PARTITION_STEP, FINAL_PAUSE_STEP].map(|step| fixture.failpoints.pause_at(0, step));
     fixture.submit(2, 2);
-    let held = held.wait("a running job", TIMEOUT);
+    let paused_rank = pause.wait("a running job", TIMEOUT);
     let coordinator = fixture.cluster.machine("coordinator");
     fixture.cluster.network().cut(coordinator);
     let (cut_time, step_at_cut) = (Instant::now(), fixture.num_applied_steps(1));
-    drop(held);
+    drop(paused_rank);
     // Wait longer than the failure timeout, to show that silence alone does not evict ranks.
     eventually(TIMEOUT, "steps without a coordinator", || {
         (fixture.num_applied_steps(1) >= step_at_cut + 50
@@ -168,7 +168,7 @@ fn ranks_continue_while_partitioned_from_coordinator_and_report_later() {
     let steps_during_cut = fixture.num_applied_steps(1) - step_at_cut;
     println!("{steps_during_cut} steps in {:?}", cut_time.elapsed());
     fixture.cluster.network().reconnect(coordinator);
-    drop(final_hold);
+    drop(final_pause);
     fixture.finish();
     assert_eq!(fixture.events_of_kind("generation").len(), 1, "one world");
     assert_eq!(fixture.events_of_kind("lost").len(), 0);
@@ -182,18 +182,18 @@ fn survivors_after_cuts(network: Network, cuts: &[(&str, &str)]) -> BTreeSet<Str
     fixture.cluster.wait_for_workers(3);
     // All ranks must be at the same step, because a rank that is ahead of all others is never
     // excluded. Only a three-rank world has a rank 2.
-    let held = fixture
-        .failpoints
-        .hold(|point| point.rank == 2 && point.step >= PARTITION_STEP && point.name == "reduce");
+    let pause = fixture.failpoints.pause_when(|point| {
+        point.rank == 2 && point.step >= PARTITION_STEP && point.name == "reduce"
+    });
     fixture.submit(1, 3);
-    let held = held.wait("a world of three", TIMEOUT);
-    let held_point = held.point.clone();
+    let paused_rank = pause.wait("a world of three", TIMEOUT);
+    let pause_point = paused_rank.point.clone();
     for rank in 0..3 {
         fixture
             .failpoints
             .wait_for("all ranks to reach the same step", TIMEOUT, |point| {
                 let is_same_step =
-                    (point.generation, point.step) == (held_point.generation, held_point.step);
+                    (point.generation, point.step) == (pause_point.generation, pause_point.step);
                 is_same_step && point.rank == rank && point.name == "reduce"
             });
     }
@@ -204,12 +204,12 @@ fn survivors_after_cuts(network: Network, cuts: &[(&str, &str)]) -> BTreeSet<Str
         );
         fixture.cluster.network().cut_between(source, other);
     }
-    let (cut_time, mut held) = (Instant::now(), Some(held));
+    let (cut_time, mut paused_rank) = (Instant::now(), Some(paused_rank));
     let label = "steps without one of the ranks";
     let job = fixture.failpoints.step_until(label, TIMEOUT, || {
-        drop(held.take());
+        drop(paused_rank.take());
         let job = fixture.show();
-        (job["world_size"] == 2 && job["step"].as_u64() > Some(held_point.step)).then_some(job)
+        (job["world_size"] == 2 && job["step"].as_u64() > Some(pause_point.step)).then_some(job)
     });
     println!(
         "{:?} from the cut to a step with two ranks",
@@ -256,15 +256,15 @@ fn checkpoint_from_abandoned_world_is_rejected() {
     let fixture = Fixture::new(network, &["a", "b", "c"], &["--fallback-after-ms", "2000"]);
     fixture.cluster.wait_for_workers(3);
     let _ = fixture.cluster.run_ok(&["drain", "c"]);
-    let writer = fixture
-        .failpoints
-        .hold(|point| (point.process, point.step) == (1, 200) && point.name == "write params");
+    let writer = fixture.failpoints.pause_when(|point| {
+        (point.process, point.step) == (1, 200) && point.name == "write params"
+    });
     let next = fixture
         .failpoints
-        .hold(|point| point.process > 2 && point.step == 120 && point.name == "reduce");
+        .pause_when(|point| point.process > 2 && point.step == 120 && point.name == "reduce");
     let rank = fixture
         .failpoints
-        .hold(|point| point.step == 60 && point.name == "reduce");
+        .pause_when(|point| point.step == 60 && point.name == "reduce");
     fixture.submit(1, 2);
     let rank = rank.wait("a step after the first checkpoint", TIMEOUT);
     let first = eventually(TIMEOUT, "a checkpoint", || fixture.newest_checkpoint());

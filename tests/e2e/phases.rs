@@ -5,7 +5,7 @@
 //! Every survivor must apply every step exactly once. A shard (a fixed slice of the batch) may be
 //! recomputed only if its gradient was lost. The results must match a fault-free run.
 //!
-//! A generation is the number of a world.
+//! A generation is a world's sequence number, starting at 1.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -18,7 +18,9 @@ mod segments;
 
 use std::time::Duration;
 
-use muster_tests::{Failpoints, Finished, Point, Sandbox, Train, TrainCommand, baseline_hashes};
+use muster_tests::{
+    Failpoints, Point, Sandbox, TrainCommand, TrainOutcome, TrainProcess, baseline_hashes,
+};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
@@ -58,8 +60,8 @@ fn in_first_world(rank: u64, point_name: &'static str) -> impl Fn(&Point) -> boo
 }
 
 /// Returns each world's history (an id that increases at each rollback) and starting step.
-fn worlds(finished: &Finished) -> Vec<(u64, u64)> {
-    let worlds = finished.events_of_kind("generation");
+fn worlds(outcome: &TrainOutcome) -> Vec<(u64, u64)> {
+    let worlds = outcome.events_of_kind("generation");
     let number = |world: &Value, key: &str| world[key].as_u64().unwrap();
     worlds
         .map(|world| (number(world, "history"), number(world, "from_step")))
@@ -67,23 +69,23 @@ fn worlds(finished: &Finished) -> Vec<(u64, u64)> {
 }
 
 /// Waits until the first checkpoint is committed.
-fn wait_for_checkpoint(train: &Train<'_>) {
+fn wait_for_checkpoint(train: &TrainProcess<'_>) {
     let is_match =
         |event: &Value| event["event"] == "checkpoint" && event["step"] == CHECKPOINT_INTERVAL;
     train.wait_for(is_match, TIMEOUT);
 }
 
-fn assert_matches_baseline(sandbox: &Sandbox, finished: &Finished, label: &str) {
-    finished.assert_completed(sandbox, label);
+fn assert_matches_baseline(sandbox: &Sandbox, outcome: &TrainOutcome, label: &str) {
+    outcome.assert_completed(sandbox, label);
     let hashes = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
-    assert_eq!(finished.hashes(), hashes, "{label}: {:#?}", finished.events);
+    assert_eq!(outcome.hashes(), hashes, "{label}: {:#?}", outcome.events);
 }
 
 /// Checks that every step was reported exactly once, and that there was no rollback.
-fn assert_no_step_lost(finished: &Finished, num_lost: usize, label: &str) {
-    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
-    assert_eq!(finished.final_event()["steps_run"], STEPS, "{label}");
-    let histories = finished
+fn assert_no_step_lost(outcome: &TrainOutcome, num_lost: usize, label: &str) {
+    assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
+    assert_eq!(outcome.final_event()["steps_run"], STEPS, "{label}");
+    let histories = outcome
         .events_of_kind("generation")
         .map(|world| &world["history"]);
     let histories: Vec<&Value> = histories.collect();
@@ -92,9 +94,9 @@ fn assert_no_step_lost(finished: &Finished, num_lost: usize, label: &str) {
         histories.iter().all(|history| *history == histories[0]),
         "{label}"
     );
-    let lost: Vec<&Value> = finished.events_of_kind("lost").collect();
+    let lost: Vec<&Value> = outcome.events_of_kind("lost").collect();
     assert_eq!(lost.len(), num_lost, "{label}: {lost:#?}");
-    let steps = finished
+    let steps = outcome
         .events_of_kind("checkpoint")
         .map(|event| event["step"].as_u64());
     let last = steps.max().flatten();
@@ -167,40 +169,40 @@ fn assert_shards_computed_once(failpoints: &Failpoints, killed: &[&Point], label
 /// recomputed shards in step [`FAULT_STEP`].
 fn assert_recovered(
     sandbox: &Sandbox,
-    finished: &Finished,
+    outcome: &TrainOutcome,
     failpoints: &Failpoints,
     killed: &[&Point],
     label: &str,
 ) -> u64 {
-    assert_matches_baseline(sandbox, finished, label);
-    assert_no_step_lost(finished, killed.len(), label);
+    assert_matches_baseline(sandbox, outcome, label);
+    assert_no_step_lost(outcome, killed.len(), label);
     assert_no_duplicate_updates(failpoints, label);
     assert_shards_computed_once(failpoints, killed, label)
 }
 
-/// Pauses rank 2 of a four-rank job at a failpoint, calls `while_held`, and kills the rank. Returns
-/// the number of recomputed shards in that step.
-fn kill_at(point_name: &'static str, while_held: impl Fn(&Failpoints)) -> u64 {
-    kill_with_redundancy("full", point_name, while_held)
+/// Pauses rank 2 of a four-rank job at a failpoint, calls `while_paused`, and kills the rank.
+/// Returns the number of recomputed shards in that step.
+fn kill_at(point_name: &'static str, while_paused: impl Fn(&Failpoints)) -> u64 {
+    kill_with_redundancy("full", point_name, while_paused)
 }
 
 fn kill_with_redundancy(
     redundancy: &str,
     point_name: &'static str,
-    while_held: impl Fn(&Failpoints),
+    while_paused: impl Fn(&Failpoints),
 ) -> u64 {
     let (sandbox, failpoints) = sandbox_and_failpoints();
-    let hold = failpoints.hold(in_first_world(2, point_name));
+    let pause = failpoints.pause_when(in_first_world(2, point_name));
     let redundancy = format!("workers.redundancy={redundancy}");
     let train = job(&sandbox, 4)
         .set(&redundancy)
         .use_failpoints(&failpoints);
     let train = train.start();
-    let held = hold.wait(point_name, TIMEOUT);
-    while_held(&failpoints);
-    let killed = sandbox.kill_held(held);
-    let finished = train.finish();
-    assert_recovered(&sandbox, &finished, &failpoints, &[&killed], point_name)
+    let paused_rank = pause.wait(point_name, TIMEOUT);
+    while_paused(&failpoints);
+    let killed = sandbox.kill_paused(paused_rank);
+    let outcome = train.finish();
+    assert_recovered(&sandbox, &outcome, &failpoints, &[&killed], point_name)
 }
 
 fn wait_for_point(rank: u64, point_name: &'static str) -> impl Fn(&Failpoints) {
@@ -264,12 +266,13 @@ fn rank_killed_while_checkpointing_loses_no_step_or_checkpoint() {
         (1, "written optimizer"),
     ] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let hold = failpoints.hold(move |point| point.rank == rank && point.name == point_name);
+        let pause =
+            failpoints.pause_when(move |point| point.rank == rank && point.name == point_name);
         let train = job(&sandbox, 4).use_failpoints(&failpoints).start();
-        let held = hold.wait(point_name, TIMEOUT);
-        assert_eq!(held.point.step, CHECKPOINT_INTERVAL);
-        let killed = sandbox.kill_held(held);
-        let finished = train.finish();
-        assert_recovered(&sandbox, &finished, &failpoints, &[&killed], point_name);
+        let paused_rank = pause.wait(point_name, TIMEOUT);
+        assert_eq!(paused_rank.point.step, CHECKPOINT_INTERVAL);
+        let killed = sandbox.kill_paused(paused_rank);
+        let outcome = train.finish();
+        assert_recovered(&sandbox, &outcome, &failpoints, &[&killed], point_name);
     }
 }

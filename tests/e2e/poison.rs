@@ -1,8 +1,8 @@
 //! Ranks that crash repeatedly at the same step. The job fails, and reports the step, the shards,
 //! their samples and the last rank's output.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
-//! micro-batch of a training step.
+//! The generation is a number that increases whenever a job's set of ranks changes. A shard is a
+//! fixed slice of the global batch.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -19,23 +19,23 @@ fn repeated_crashes_at_one_step_fail_job_and_report_samples() {
         Sandbox::new(env!("CARGO_BIN_EXE_muster")),
         Failpoints::new(),
     );
-    let mut hold = failpoints.hold(is_match);
+    let mut pause = failpoints.pause_when(is_match);
     let train = sandbox.train("job.toml").workers(1).set("train.steps=100");
     let train = train.use_failpoints(&failpoints).start();
     for generation in 1..=5 {
-        let held = hold.wait("the second step", TIMEOUT);
-        assert_eq!(held.point.generation, generation);
+        let paused_rank = pause.wait("the second step", TIMEOUT);
+        assert_eq!(paused_rank.point.generation, generation);
         // A step's event shows that the coordinator knows that the step was applied.
         let is_first = |event: &serde_json::Value| {
             event["event"] == "step" && event["generation"] == generation
         };
         assert_eq!(train.wait_for(is_first, TIMEOUT)["step"], 1);
-        hold = failpoints.hold(is_match);
-        sandbox.kill_held(held);
+        pause = failpoints.pause_when(is_match);
+        sandbox.kill_paused(paused_rank);
     }
-    let finished = train.finish();
-    assert_eq!(finished.state(), "failed");
-    let reason = finished.final_event()["reason"].as_str().unwrap();
+    let outcome = train.finish();
+    assert_eq!(outcome.state(), "failed");
+    let reason = outcome.final_event()["reason"].as_str().unwrap();
     for fragment in [
         "5 consecutive attempts lost a rank that was assigned shard 0..8 of step 1",
         "(shard 0 starts with rows ",
@@ -63,10 +63,10 @@ fn shard_that_crashes_every_rank_is_reported_with_its_samples() {
     );
     let train = sandbox.train("job.toml").workers(3).arg("--threads");
     let train = train.arg("1").use_failpoints(&failpoints).start();
-    let mut hold = failpoints.hold(is_match);
+    let mut pause = failpoints.pause_when(is_match);
     let mut victims = Vec::new();
     for _ in 0..5 {
-        let held = hold.wait("the rank that computes the shard", TIMEOUT);
+        let paused_rank = pause.wait("the rank that computes the shard", TIMEOUT);
         if victims.is_empty() {
             // Wait until the other ranks finish their shards, because unfinished ones would also be
             // redistributed.
@@ -76,13 +76,13 @@ fn shard_that_crashes_every_rank_is_reported_with_its_samples() {
                 });
             }
         }
-        hold = failpoints.hold(is_match);
-        train.kill(held.point.pid, Signal::KILL);
-        victims.push(held.point.clone());
+        pause = failpoints.pause_when(is_match);
+        train.kill(paused_rank.point.pid, Signal::KILL);
+        victims.push(paused_rank.point.clone());
     }
-    let finished = train.finish();
-    assert_eq!(finished.state(), "failed", "{victims:#?}");
-    let reason = finished.final_event()["reason"].as_str().unwrap();
+    let outcome = train.finish();
+    assert_eq!(outcome.state(), "failed", "{victims:#?}");
+    let reason = outcome.final_event()["reason"].as_str().unwrap();
     for fragment in [
         "5 consecutive attempts lost a rank that was assigned shard 5 of step 5 (shard 5 starts with rows ",
         "last log lines: ",

@@ -3,15 +3,16 @@
 //! results. Sharded state is split into 32 segments. A shadow is a redundant copy of a segment on a
 //! second rank.
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number.
+//! A world is a job's process group. Its generation number increases whenever the ranks change. A
+//! job's history number increases at each rollback.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, Failpoints, Finished, Sandbox, Signal, Train, TrainCommand, baseline_hashes,
-    eventually,
+    Cluster, Failpoints, Sandbox, Signal, TrainCommand, TrainOutcome, TrainProcess,
+    baseline_hashes, eventually,
 };
 use serde_json::Value;
 
@@ -33,14 +34,14 @@ fn steps_setting() -> String {
 }
 
 /// Checks that a run's results match those of a single rank that holds all the state.
-fn assert_matches_baseline(sandbox: &Sandbox, finished: &Finished, label: &str) {
-    finished.assert_completed(sandbox, label);
+fn assert_matches_baseline(sandbox: &Sandbox, outcome: &TrainOutcome, label: &str) {
+    outcome.assert_completed(sandbox, label);
     let hashes = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
-    assert_eq!(finished.hashes(), hashes, "{label}");
+    assert_eq!(outcome.hashes(), hashes, "{label}");
 }
 
 /// Waits until a checkpoint is committed, so that the job can roll back to it.
-fn wait_for_checkpoint(train: &Train<'_>) {
+fn wait_for_checkpoint(train: &TrainProcess<'_>) {
     train.wait_for(|event| event["event"] == "checkpoint", TIMEOUT);
 }
 
@@ -86,17 +87,17 @@ fn checkpoint_of_any_partition_loads_into_any_other() {
     partitioned_job("shadow", "whole", 4)
         .start_and_interrupt(95)
         .finish();
-    let finished = partitioned_job("shadow", "segments", 2).start().finish();
-    assert_matches_baseline(&sandbox, &finished, "six partitions");
-    let world = finished.events_of_kind("generation").next().unwrap();
+    let outcome = partitioned_job("shadow", "segments", 2).start().finish();
+    assert_matches_baseline(&sandbox, &outcome, "six partitions");
+    let world = outcome.events_of_kind("generation").next().unwrap();
     assert!(world["from_step"].as_u64() >= Some(95), "{world}");
 }
 
-fn assert_no_step_lost(finished: &Finished, label: &str) {
-    let events = &finished.events;
-    assert_eq!(finished.histories().len(), 1, "{label}: {events:#?}");
-    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
-    assert_eq!(finished.final_event()["steps_run"], STEPS, "{label}");
+fn assert_no_step_lost(outcome: &TrainOutcome, label: &str) {
+    let events = &outcome.events;
+    assert_eq!(outcome.histories().len(), 1, "{label}: {events:#?}");
+    assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
+    assert_eq!(outcome.final_event()["steps_run"], STEPS, "{label}");
 }
 
 #[test]
@@ -104,28 +105,28 @@ fn with_shadows_killed_rank_loses_no_step() {
     for (rank, step) in [(0, 30), (2, 71)] {
         let sandbox = Sandbox::new(BINARY);
         let train = job(&sandbox, "shadow", 3).start_and_kill(rank, step);
-        let finished = train.finish();
+        let outcome = train.finish();
         let label = format!("rank {rank} at step {step}");
-        assert_matches_baseline(&sandbox, &finished, &label);
-        assert_no_step_lost(&finished, &label);
+        assert_matches_baseline(&sandbox, &outcome, &label);
+        assert_no_step_lost(&outcome, &label);
     }
 }
 
 /// Kills two of four ranks in the first world. Both are stopped before either is killed, so that
 /// neither can report the other's failure.
-fn kill_two_ranks(sandbox: &Sandbox, ranks: [u64; 2], step: u64) -> Finished {
+fn kill_two_ranks(sandbox: &Sandbox, ranks: [u64; 2], step: u64) -> TrainOutcome {
     let failpoints = Failpoints::new();
-    let holds = ranks.map(|rank| failpoints.hold_at(rank, step));
+    let pauses = ranks.map(|rank| failpoints.pause_at(rank, step));
     let train = job(sandbox, "shadow", 4)
         .use_failpoints(&failpoints)
         .start();
-    let held = holds.map(|hold| hold.wait("the step", TIMEOUT));
+    let paused_ranks = pauses.map(|pause| pause.wait("the step", TIMEOUT));
     wait_for_checkpoint(&train);
-    for held_rank in &held {
-        train.kill(held_rank.point.pid, Signal::STOP);
+    for paused_rank in &paused_ranks {
+        train.kill(paused_rank.point.pid, Signal::STOP);
     }
-    for held_rank in held {
-        sandbox.kill_held(held_rank);
+    for paused_rank in paused_ranks {
+        sandbox.kill_paused(paused_rank);
     }
     train.finish()
 }
@@ -136,22 +137,22 @@ fn kill_two_ranks(sandbox: &Sandbox, ranks: [u64; 2], step: u64) -> Finished {
 fn with_shadows_double_failure_loses_no_step_if_each_segment_survives() {
     for (ranks, step) in [([0, 2], 30), ([2, 1], 98)] {
         let sandbox = Sandbox::new(BINARY);
-        let finished = kill_two_ranks(&sandbox, ranks, step);
+        let outcome = kill_two_ranks(&sandbox, ranks, step);
         let label = format!("ranks {ranks:?} at step {step}");
-        assert_matches_baseline(&sandbox, &finished, &label);
-        assert_no_step_lost(&finished, &label);
-        assert_eq!(finished.events_of_kind("lost").count(), 2, "{label}");
+        assert_matches_baseline(&sandbox, &outcome, &label);
+        assert_no_step_lost(&outcome, &label);
+        assert_eq!(outcome.events_of_kind("lost").count(), 2, "{label}");
     }
 }
 
 #[test]
 fn with_shadows_double_failure_rolls_back_if_a_segment_is_lost() {
     let sandbox = Sandbox::new(BINARY);
-    let finished = kill_two_ranks(&sandbox, [0, 1], 40);
-    assert_matches_baseline(&sandbox, &finished, "ranks 0 and 1");
-    let events = &finished.events;
-    assert_eq!(finished.histories(), [1, 2], "{events:#?}");
-    let mut worlds = finished.events_of_kind("generation");
+    let outcome = kill_two_ranks(&sandbox, [0, 1], 40);
+    assert_matches_baseline(&sandbox, &outcome, "ranks 0 and 1");
+    let events = &outcome.events;
+    assert_eq!(outcome.histories(), [1, 2], "{events:#?}");
+    let mut worlds = outcome.events_of_kind("generation");
     let rollback = worlds.find(|world| world["history"] == 2).unwrap();
     assert_eq!(rollback["from_step"], 25, "{events:#?}");
     let reason = rollback["reason"].as_str().unwrap();
@@ -163,39 +164,39 @@ fn with_shadows_double_failure_rolls_back_if_a_segment_is_lost() {
 #[test]
 fn with_shadows_last_surviving_rank_has_all_state() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    let holds = [failpoints.hold_at(2, 20), failpoints.hold_at(1, 40)];
+    let pauses = [failpoints.pause_at(2, 20), failpoints.pause_at(1, 40)];
     let train = job(&sandbox, "shadow", 3)
         .use_failpoints(&failpoints)
         .start();
-    for (hold, step) in holds.into_iter().zip([20, 40]) {
-        let held = hold.wait("the last rank", TIMEOUT);
-        let generation = held.point.generation;
+    for (pause, step) in pauses.into_iter().zip([20, 40]) {
+        let paused_rank = pause.wait("the last rank", TIMEOUT);
+        let generation = paused_rank.point.generation;
         // By this step, the eventual survivor has received all its segments for this world.
         failpoints.wait_for("the first rank", TIMEOUT, |point| {
             (point.generation, point.rank, point.step) == (generation, 0, step)
                 && point.name == "reduce"
         });
-        sandbox.kill_held(held);
+        sandbox.kill_paused(paused_rank);
     }
-    let finished = train.finish();
+    let outcome = train.finish();
     let label = "one rank after another";
-    assert_matches_baseline(&sandbox, &finished, label);
-    assert_no_step_lost(&finished, label);
-    assert_eq!(finished.events_of_kind("lost").count(), 2, "{label}");
+    assert_matches_baseline(&sandbox, &outcome, label);
+    assert_no_step_lost(&outcome, label);
+    assert_eq!(outcome.events_of_kind("lost").count(), 2, "{label}");
 }
 
 #[test]
 fn without_redundancy_failure_rolls_back_with_identical_results() {
     let sandbox = Sandbox::new(BINARY);
-    let train = job(&sandbox, "none", 2).start_and_hold(0, 40, |train, rank| {
+    let train = job(&sandbox, "none", 2).start_and_pause(0, 40, |train, rank| {
         wait_for_checkpoint(train);
         train.kill(rank.pid, Signal::KILL);
     });
-    let finished = train.finish();
-    assert_matches_baseline(&sandbox, &finished, "rank 0 at step 40");
-    let events = &finished.events;
-    assert_eq!(finished.histories().len(), 2, "{events:#?}");
-    let mut worlds = finished.events_of_kind("generation");
+    let outcome = train.finish();
+    assert_matches_baseline(&sandbox, &outcome, "rank 0 at step 40");
+    let events = &outcome.events;
+    assert_eq!(outcome.histories().len(), 2, "{events:#?}");
+    let mut worlds = outcome.events_of_kind("generation");
     let has_reason = |world: &Value| {
         let reason = world["reason"].as_str().unwrap_or_default();
         reason.contains("of the optimizer state was lost; falling back to step 25")
@@ -208,14 +209,14 @@ fn without_redundancy_failure_rolls_back_with_identical_results() {
 fn redundancy_can_change_on_resume() {
     for (first, second) in [("none", "full"), ("full", "shadow")] {
         let sandbox = Sandbox::new(BINARY);
-        drop(job(&sandbox, first, 2).start_and_hold(0, 60, |train, _| {
+        drop(job(&sandbox, first, 2).start_and_pause(0, 60, |train, _| {
             let is_match = |event: &Value| event["event"] == "checkpoint" && event["step"] == 50;
             train.wait_for(is_match, TIMEOUT);
             sandbox.kill_all();
         }));
-        let finished = job(&sandbox, second, 2).start().finish();
-        assert_matches_baseline(&sandbox, &finished, &format!("{first}, then {second}"));
-        let mut worlds = finished.events_of_kind("generation");
+        let outcome = job(&sandbox, second, 2).start().finish();
+        assert_matches_baseline(&sandbox, &outcome, &format!("{first}, then {second}"));
+        let mut worlds = outcome.events_of_kind("generation");
         let from_step = worlds.next().and_then(|event| event["from_step"].as_u64());
         assert_eq!(from_step, Some(50), "{first}, then {second}");
     }

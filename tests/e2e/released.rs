@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use flate2::read::GzDecoder;
-use muster_tests::{Finished, Sandbox};
+use muster_tests::{Sandbox, TrainOutcome};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
@@ -162,8 +162,8 @@ impl Drop for UnpackedRecording {
 }
 
 /// Checks that the run has events of this kind, with every recorded field.
-fn assert_has_fields(finished: &Finished, kind: &str, fields: &Value) {
-    let events: Vec<&Value> = finished.events_of_kind(kind).collect();
+fn assert_has_fields(outcome: &TrainOutcome, kind: &str, fields: &Value) {
+    let events: Vec<&Value> = outcome.events_of_kind(kind).collect();
     for field in strings(fields) {
         let has_field = events.iter().any(|event| event.get(field).is_some());
         assert!(has_field, "no {field} in {kind}: {events:#?}");

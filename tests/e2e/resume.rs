@@ -1,6 +1,7 @@
 //! Rerunning a job after it was interrupted, changed or finished, or its checkpoint was corrupted.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is a job's process group. Each new one emits a `generation` event with its first step. A
+//! job's `history` number increases at each rollback.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -9,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, Failpoints, Finished, Sandbox, Signal, TrainCommand, eventually, list_processes,
+    Cluster, Failpoints, Sandbox, Signal, TrainCommand, TrainOutcome, eventually, list_processes,
 };
 use serde_json::Value;
 
@@ -35,7 +36,7 @@ fn expected_hashes() -> [String; 3] {
 }
 
 /// Runs the job, and interrupts it at `step` once the preceding checkpoint is committed.
-fn run_and_interrupt(sandbox: &Sandbox, workers: u32, step: u64) -> Finished {
+fn run_and_interrupt(sandbox: &Sandbox, workers: u32, step: u64) -> TrainOutcome {
     let train = job(sandbox).workers(workers);
     let train = train.start_and_stop(step, |train| {
         if step >= 50 {
@@ -43,21 +44,21 @@ fn run_and_interrupt(sandbox: &Sandbox, workers: u32, step: u64) -> Finished {
         }
         train.interrupt();
     });
-    let finished = train.finish();
+    let outcome = train.finish();
     assert_eq!(
-        finished.status.code(),
+        outcome.status.code(),
         Some(130),
         "{:#?}\n{}",
-        finished.events,
-        finished.stderr
+        outcome.events,
+        outcome.stderr
     );
-    assert_eq!(finished.state(), "interrupted");
+    assert_eq!(outcome.state(), "interrupted");
     assert_eq!(list_processes(sandbox), [], "no processes remain");
-    finished
+    outcome
 }
 
-fn first_world_step(finished: &Finished) -> u64 {
-    finished
+fn first_world_step(outcome: &TrainOutcome) -> u64 {
+    outcome
         .events_of_kind("generation")
         .next()
         .and_then(|event| event["from_step"].as_u64())
@@ -125,19 +126,19 @@ fn interrupted_job_checkpoints_and_resumes_with_other_workers() {
 #[test]
 fn second_stop_request_exits_without_losing_committed_steps() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    let hold = failpoints.hold_at(0, 30);
+    let pause = failpoints.pause_at(0, 30);
     let train = job(&sandbox).workers(2).use_failpoints(&failpoints).start();
-    let held = hold.wait("a step after the first checkpoint", TIMEOUT);
+    let paused_rank = pause.wait("a step after the first checkpoint", TIMEOUT);
     train.wait_for(is_checkpoint_from(25), TIMEOUT);
-    // While a rank is held, the job can neither stop at a step boundary nor complete.
+    // While a rank is paused, the job can neither stop at a step boundary nor complete.
     train.kill(train.pid(), Signal::HUP);
     failpoints.wait_for("rank 0 to receive the stop request", TIMEOUT, |point| {
         point.rank == 0 && point.name == "stop requested"
     });
     train.interrupt();
-    let finished = train.finish();
-    drop(held);
-    assert_eq!(finished.status.code(), Some(130), "{}", finished.stderr);
+    let outcome = train.finish();
+    drop(paused_rank);
+    assert_eq!(outcome.status.code(), Some(130), "{}", outcome.stderr);
     eventually(TIMEOUT, "all processes to exit", || {
         list_processes(&sandbox).is_empty().then_some(())
     });
@@ -157,7 +158,7 @@ fn cluster_job_resumes_with_fewer_workers_after_all_processes_are_killed() {
         cluster.start_worker(name, 1);
     }
     cluster.wait_for_workers(3);
-    let hold = failpoints.hold_at(0, 60);
+    let pause = failpoints.pause_at(0, 60);
     let overrides = [
         &steps_setting()[..],
         CHECKPOINT_SETTING,
@@ -165,13 +166,13 @@ fn cluster_job_resumes_with_fewer_workers_after_all_processes_are_killed() {
         "workers.max=3",
     ];
     cluster.submit("small.toml", &overrides);
-    let held = hold.wait("a step after two checkpoints", TIMEOUT);
+    let paused_rank = pause.wait("a step after two checkpoints", TIMEOUT);
     eventually(TIMEOUT, "the second checkpoint", || {
         let committed = cluster.events_of_kind(JOB, "checkpoint");
         committed.iter().any(is_checkpoint_from(50)).then_some(())
     });
     cluster.sandbox.kill_all();
-    drop(held);
+    drop(paused_rank);
     cluster.start_coordinator();
     for name in ["a", "b"] {
         cluster.start_worker(name, 1);
@@ -191,7 +192,7 @@ fn cluster_job_resumes_with_fewer_workers_after_all_processes_are_killed() {
 fn killed_run_resumes_with_fewer_workers() {
     let sandbox = Sandbox::new(BINARY);
     let train = job(&sandbox).workers(3);
-    drop(train.start_and_hold(0, 60, |train, _| {
+    drop(train.start_and_pause(0, 60, |train, _| {
         train.wait_for(is_checkpoint_from(50), TIMEOUT);
         sandbox.kill_all();
     }));
@@ -245,15 +246,15 @@ fn corrupt_checkpoint_is_reported_and_previous_one_is_used() {
             .rfind(|path| path.display().to_string().contains("params"));
         let newest = newest.unwrap();
         corrupt(&newest);
-        let finished = job(&sandbox).workers(2).start().finish();
+        let outcome = job(&sandbox).workers(2).start().finish();
         assert_eq!(
-            finished.status.code(),
+            outcome.status.code(),
             Some(0),
             "{label}\n{:#?}\n{}",
-            finished.events,
-            finished.stderr
+            outcome.events,
+            outcome.stderr
         );
-        let damaged: Vec<_> = finished.events_of_kind("damaged").collect();
+        let damaged: Vec<_> = outcome.events_of_kind("damaged").collect();
         assert_eq!(damaged.len(), 1, "{label}: {damaged:#?}");
         assert_eq!(damaged[0]["step"].as_u64(), Some(step), "{label}");
         let reason = damaged[0]["reason"].as_str().unwrap();
@@ -261,12 +262,12 @@ fn corrupt_checkpoint_is_reported_and_previous_one_is_used() {
             reason.contains(newest.file_name().unwrap().to_str().unwrap()),
             "{label}: {reason}"
         );
-        let worlds: Vec<_> = finished
+        let worlds: Vec<_> = outcome
             .events_of_kind("generation")
             .filter_map(|event| event["from_step"].as_u64())
             .collect();
         assert!(worlds[1] < step && worlds[1] > 0, "{label}: {worlds:?}");
-        assert_eq!(finished.hashes(), expected, "{label}");
+        assert_eq!(outcome.hashes(), expected, "{label}");
     }
 }
 
@@ -275,10 +276,10 @@ fn old_checkpoints_are_deleted() {
     let sandbox = Sandbox::new(BINARY);
     let job = sandbox.train("small.toml").workers(2);
     let job = job.set("train.steps=400").set("checkpoint.every_steps=50");
-    let finished = job.set("checkpoint.keep=2").start().finish();
+    let outcome = job.set("checkpoint.keep=2").start().finish();
     // Eight checkpoints are due. Some are skipped if the coordinator responds slowly: at most
     // `keep + 1` may await a commit, and the final one is never skipped.
-    let num_checkpoints = finished.events_of_kind("checkpoint").count();
+    let num_checkpoints = outcome.events_of_kind("checkpoint").count();
     assert!((4..=8).contains(&num_checkpoints), "{num_checkpoints}");
     let names: Vec<_> = checkpoint_files(&sandbox);
     assert_eq!(names.len(), 4, "{names:#?}");
@@ -287,7 +288,7 @@ fn old_checkpoints_are_deleted() {
 #[test]
 fn concurrent_run_of_the_same_job_is_rejected() {
     let sandbox = Sandbox::new(BINARY);
-    let first = job(&sandbox).workers(1).start_and_hold(0, 1, |_, _| {
+    let first = job(&sandbox).workers(1).start_and_pause(0, 1, |_, _| {
         let mut second = sandbox.muster();
         let second = second.args(["train", "small.toml"]).output().unwrap();
         let stderr = String::from_utf8_lossy(&second.stderr);

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use muster_tests::{Cluster, Finished, Sandbox, eventually};
+use muster_tests::{Cluster, Sandbox, TrainOutcome, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the starting step of a run's first world (process group), and the reason it was formed.
-fn first_world(finished: &Finished) -> (u64, String) {
-    let world = finished.events_of_kind("generation").next().unwrap();
+fn first_world(outcome: &TrainOutcome) -> (u64, String) {
+    let world = outcome.events_of_kind("generation").next().unwrap();
     let reason = world["reason"].as_str().unwrap().to_owned();
     (world["from_step"].as_u64().unwrap(), reason)
 }
@@ -31,16 +31,16 @@ fn finished_run_extends_with_new_settings_identically_on_any_workers() {
         for setting in settings {
             train = train.set(setting);
         }
-        let finished = train.start().finish();
-        finished.assert_completed(sandbox, &format!("{settings:?}"));
-        finished
+        let outcome = train.start().finish();
+        outcome.assert_completed(sandbox, &format!("{settings:?}"));
+        outcome
     };
     let mut hashes = Vec::new();
     for (workers_before, workers_after) in [(2, 1), (1, 3)] {
         let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
         run(&sandbox, workers_before, &initial_settings);
-        let finished = run(&sandbox, workers_after, &changed_settings);
-        let (step, reason) = first_world(&finished);
+        let outcome = run(&sandbox, workers_after, &changed_settings);
+        let (step, reason) = first_world(&outcome);
         assert_eq!(step, 40, "no step is run again");
         for change in [
             "train.steps was 40 and is 70 now",
@@ -50,12 +50,12 @@ fn finished_run_extends_with_new_settings_identically_on_any_workers() {
         ] {
             assert!(reason.contains(change), "no {change:?} in {reason:?}");
         }
-        let mut rates = finished
+        let mut rates = outcome
             .events_of_kind("step")
             .map(|step| &step["learning_rate"]);
         assert!(rates.all(|rate| *rate == 0.0005));
-        assert_eq!(finished.final_event()["step"], 70);
-        hashes.push(finished.hashes());
+        assert_eq!(outcome.final_event()["step"], 70);
+        hashes.push(outcome.hashes());
         // These steps have already run, so the new learning rate has no effect.
         let rerun = run(
             &sandbox,

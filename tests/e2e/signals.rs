@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, Failpoints, Finished, Sandbox, Signal, TrainCommand, baseline_hashes, eventually,
+    Cluster, Failpoints, Sandbox, Signal, TrainCommand, TrainOutcome, baseline_hashes, eventually,
     list_processes,
 };
 use serde_json::Value;
@@ -38,21 +38,21 @@ fn job_from_file<'a>(sandbox: &'a Sandbox, file: &str, steps: u64) -> TrainComma
 
 /// Checks that a run was interrupted after checkpointing its last step, and returns that step.
 #[track_caller]
-fn assert_interrupted(sandbox: &Sandbox, finished: &Finished, label: &str) -> u64 {
-    let Finished { events, stderr, .. } = finished;
-    let code = finished.status.code();
+fn assert_interrupted(sandbox: &Sandbox, outcome: &TrainOutcome, label: &str) -> u64 {
+    let TrainOutcome { events, stderr, .. } = outcome;
+    let code = outcome.status.code();
     assert_eq!(
         code, INTERRUPTED_EXIT_CODE,
         "{label}\n{events:#?}\n{stderr}"
     );
-    assert_eq!(finished.state(), "interrupted", "{label}");
-    let step = finished.final_event()["step"].as_u64().unwrap();
-    let reported = finished.steps().last().copied();
+    assert_eq!(outcome.state(), "interrupted", "{label}");
+    let step = outcome.final_event()["step"].as_u64().unwrap();
+    let reported = outcome.steps().last().copied();
     assert!(
         reported.is_none_or(|reported| reported == step),
         "{label}: {reported:?}, {step}"
     );
-    let checkpoint = finished.events_of_kind("checkpoint").last();
+    let checkpoint = outcome.events_of_kind("checkpoint").last();
     let checkpoint = checkpoint.and_then(|event| event["step"].as_u64());
     // If this run made no progress, the previous run's checkpoint is still current.
     let is_present = checkpoint == Some(step) || reported.is_none();
@@ -81,9 +81,9 @@ fn terminate_all_repeatedly(num_stops: u64) {
         let train = job_from_file(&sandbox, JOB_FILE, steps).start();
         train.wait_for_events(num_events, TIMEOUT);
         sandbox.signal_all(Signal::TERM);
-        let finished = train.finish();
-        let step = assert_interrupted(&sandbox, &finished, &label);
-        reported.extend(finished.steps());
+        let outcome = train.finish();
+        let step = assert_interrupted(&sandbox, &outcome, &label);
+        reported.extend(outcome.steps());
         let expected_steps: Vec<u64> = (1..=step).collect();
         assert_eq!(reported, expected_steps, "{label}: each step once");
         println!("{label}: at step {step}");
@@ -144,13 +144,13 @@ fn run_started_with_sighup_ignored_continues() {
     const STEPS: u64 = 60;
     let sandbox = Sandbox::new(BINARY);
     let train = job(&sandbox, STEPS).ignore_signal("HUP");
-    let train = train.start_and_hold(0, 20, |_, _| sandbox.signal_all(Signal::HUP));
-    let finished = train.finish();
-    finished.assert_completed(&sandbox, "with SIGHUP ignored");
-    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
+    let train = train.start_and_pause(0, 20, |_, _| sandbox.signal_all(Signal::HUP));
+    let outcome = train.finish();
+    outcome.assert_completed(&sandbox, "with SIGHUP ignored");
+    assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>());
 }
 
-/// Returns the steps and worlds of a cluster job, from its events.
+/// Returns the steps and worlds (successive process groups) of a cluster job, from its events.
 fn steps_and_worlds(cluster: &Cluster, job: &str) -> (Vec<u64>, Vec<Value>) {
     let events = cluster.events(job);
     let steps = events.iter().filter(|event| event["event"] == "step");
@@ -174,18 +174,18 @@ fn terminate_daemons(with_coordinator: bool) {
     cluster.start_worker("a", 1);
     cluster.start_worker("b", 1);
     cluster.wait_for_workers(2);
-    let hold = failpoints.hold_at(0, 40);
+    let pause = failpoints.pause_at(0, 40);
     let steps = format!("train.steps={STEPS}");
     let settings = [&steps[..], NO_CHECKPOINTS, "workers.min=2", "workers.max=2"];
     cluster.submit("small.toml", &settings);
-    let held = hold.wait("rank 0 to finish step 40", TIMEOUT);
+    let paused_rank = pause.wait("rank 0 to finish step 40", TIMEOUT);
     let surviving_pid = (!with_coordinator).then(|| cluster.coordinator());
     for (pid, _) in list_processes(&cluster.sandbox) {
         if surviving_pid != Some(pid) {
             cluster.sandbox.kill_if_alive(pid, Signal::TERM);
         }
     }
-    drop(held);
+    drop(paused_rank);
     eventually(TIMEOUT, "the daemons to exit", || {
         let processes = list_processes(&cluster.sandbox);
         let mut remaining = processes.iter().map(|(pid, _)| *pid);
@@ -224,15 +224,15 @@ fn terminated_worker_hands_over_its_work() {
     let worker = cluster.start_worker("a", 1);
     cluster.start_worker("b", 1);
     cluster.wait_for_workers(2);
-    let hold = failpoints.hold_at(0, 20);
+    let pause = failpoints.pause_at(0, 20);
     let steps = format!("train.steps={STEPS}");
     cluster.submit("small.toml", &[&steps, "workers.min=1", "workers.max=2"]);
-    let mut held = Some(hold.wait("some steps", TIMEOUT));
+    let mut paused_rank = Some(pause.wait("some steps", TIMEOUT));
     cluster.sandbox.kill(worker, Signal::TERM);
     // A rank leaves after one second of steps. Keep the job running until then.
     failpoints.step_until("the worker to exit", TIMEOUT, || {
-        // From here on `step_until` holds the job at each step.
-        drop(held.take());
+        // From here on `step_until` pauses the job at each step.
+        drop(paused_rank.take());
         let processes = list_processes(&cluster.sandbox);
         let is_present = processes.iter().any(|(pid, _)| *pid == worker);
         (!is_present).then_some(())
@@ -240,6 +240,7 @@ fn terminated_worker_hands_over_its_work() {
     assert!(cluster.run_ok(&["wait", "digits"]).contains("completed"));
     let (steps, worlds) = steps_and_worlds(&cluster, "digits");
     assert_eq!(steps, (1..=STEPS).collect::<Vec<_>>(), "{worlds:#?}");
+    // A rollback would start a new history.
     let is_first = |world: &Value| world["history"] == worlds[0]["history"];
     assert!(worlds.iter().all(is_first), "{worlds:#?}");
     let last = worlds.last().unwrap();

@@ -1,6 +1,7 @@
 //! Pipeline parallelism and the partition planner. `phases/partitioned.rs` covers rank failures.
 //!
-//! A segment is one of 32 fixed slices of the training state.
+//! A partition is the layout of a model across ranks: whole (replicated), segments (sharded into 32
+//! fixed slices) or pipeline stages. A job's `history` number increases at each rollback.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -8,8 +9,8 @@ use std::fs;
 use std::time::Duration;
 
 use muster_tests::{
-    Cluster, ControlGroup, Finished, Sandbox, Signal, TrainCommand, baseline_hashes, eventually,
-    parse_hashes,
+    Cluster, ControlGroup, Sandbox, Signal, TrainCommand, TrainOutcome, baseline_hashes,
+    eventually, parse_hashes,
 };
 use serde_json::Value;
 
@@ -18,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const JOB: &str = "digits";
 const GPT_JOB: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/gpt2/job.toml");
 
-fn train(sandbox: &Sandbox, job: &str, num_ranks: u32, settings: &str) -> Finished {
+fn train(sandbox: &Sandbox, job: &str, num_ranks: u32, settings: &str) -> TrainOutcome {
     let train = sandbox.train(job).workers(num_ranks).arg("--fresh");
     settings
         .split_whitespace()
@@ -62,7 +63,7 @@ fn gpt_results_are_identical_for_any_partition() {
             unpartitioned.final_event()["metrics"],
             "{name}"
         );
-        let curves = |run: &Finished| -> Vec<_> {
+        let curves = |run: &TrainOutcome| -> Vec<_> {
             run.events_of_kind("step")
                 .map(|step| [step["loss"].clone(), step["grad_norm"].clone()])
                 .collect()
@@ -78,10 +79,10 @@ fn nan_gradient_is_reported_the_same_with_and_without_stages() {
         let settings = format!(
             "optimizer.learning_rate=1e6 model.hidden=[16,16] workers.partition={partition}"
         );
-        let finished = train(&sandbox, "small.toml", 2, &settings);
-        assert_eq!(finished.state(), "failed");
+        let outcome = train(&sandbox, "small.toml", 2, &settings);
+        assert_eq!(outcome.state(), "failed");
         // Either rank may report first, so strip the prefix that names it.
-        finished.final_event()["reason"]
+        outcome.final_event()["reason"]
             .as_str()
             .unwrap()
             .split_once(": ")

@@ -46,15 +46,15 @@ fn assert_matches_baseline(cluster: &Cluster, failpoints: Failpoints) {
     drop(failpoints);
     let expected = baseline_hashes(BINARY, "small.toml", &[STEPS_SETTING]);
     assert_eq!(cluster.hashes(JOB), expected);
-    assert_eq!(show_job(cluster)["history"], 1);
+    assert_eq!(show_job(cluster)["history"], 1, "no rollback");
 }
 
 /// Returns the job's status if a standby is replicating the state and can reach every rank.
 fn job_if_standby_ready(cluster: &Cluster) -> Option<Value> {
     let job = show_job(cluster);
     let mut standbys = job["standbys"].as_array().unwrap().iter();
-    let is_following = |standby: &Value| standby["state"] == "follows" && standby["reason"] == "";
-    standbys.any(is_following).then_some(job)
+    let is_replicating = |standby: &Value| standby["state"] == "follows" && standby["reason"] == "";
+    standbys.any(is_replicating).then_some(job)
 }
 
 fn worker_names(job: &Value) -> Vec<&str> {
@@ -66,10 +66,10 @@ fn worker_names(job: &Value) -> Vec<&str> {
 fn spare_replaces_failed_rank_in_one_new_world() {
     let failpoints = Failpoints::new();
     let cluster = start_job(&["a", "b", "c"], 2, 1, &failpoints);
-    let job = failpoints.step_until("a standby that follows", TIMEOUT, || {
+    let job = failpoints.step_until("a standby that replicates the state", TIMEOUT, || {
         let job = job_if_standby_ready(&cluster)?;
         assert!(cluster.run_ok(&["show", JOB]).contains("follows"));
-        // The failpoint holds the job at a step during the kill.
+        // The failpoint pauses the job at a step during the kill.
         let pid = job["ranks"][0]["pid"].as_u64().unwrap();
         let pid = u32::try_from(pid).unwrap();
         cluster.sandbox.kill(pid, Signal::KILL);
@@ -102,13 +102,13 @@ fn spare_replaces_failed_rank_in_one_new_world() {
 #[test]
 fn worker_joins_mid_epoch_at_a_step_boundary() {
     let failpoints = Failpoints::new();
-    let hold = failpoints.hold_at(0, 30);
+    let pause = failpoints.pause_at(0, 30);
     let mut cluster = start_job(&["a"], 3, 0, &failpoints);
-    let mut held = Some(hold.wait("some steps", TIMEOUT));
+    let mut paused_rank = Some(pause.wait("some steps", TIMEOUT));
     cluster.start_worker("b", 2);
     let job = failpoints.step_until("three ranks", TIMEOUT, || {
-        // From here on `step_until` holds the job at each step.
-        drop(held.take());
+        // From here on `step_until` pauses the job at each step.
+        drop(paused_rank.take());
         let job = show_job(&cluster);
         (job["world_size"] == 3).then_some(job)
     });

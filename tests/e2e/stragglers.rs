@@ -1,7 +1,7 @@
 //! Straggler handling: a slow rank is reported and gets fewer shards, and the results stay bitwise
 //! identical.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch, and the unit of work that ranks are assigned.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use muster_tests::{Cluster, Failpoints, HeldRank, baseline_hashes, eventually};
+use muster_tests::{Cluster, Failpoints, PausedRank, baseline_hashes, eventually};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
@@ -51,25 +51,25 @@ fn num_shards(job: &Value, worker: &str) -> u64 {
 /// threads of the process keep running, so its peers do not time out.
 fn slow_down(
     failpoints: &Failpoints,
-    job: HeldRank,
+    paused_rank: PausedRank,
     pid: &Arc<AtomicU64>,
     should_stop: &AtomicBool,
 ) {
     let next = || {
         let pid = Arc::clone(pid);
-        failpoints.hold(move |point| {
+        failpoints.pause_when(move |point| {
             let is_slow_rank = u64::from(point.pid) == pid.load(Ordering::SeqCst);
             is_slow_rank && point.name.starts_with("compute ")
         })
     };
-    let mut hold = next();
-    drop(job);
+    let mut pause = next();
+    drop(paused_rank);
     while !should_stop.load(Ordering::SeqCst) {
-        let held = hold.wait("a shard of the slow rank", TIMEOUT);
+        let paused_rank = pause.wait("a shard of the slow rank", TIMEOUT);
         // This sleep is the injected slowdown, not a wait for a condition.
         std::thread::sleep(SHARD_DELAY);
-        hold = next();
-        drop(held);
+        pause = next();
+        drop(paused_rank);
     }
 }
 
@@ -82,10 +82,10 @@ fn run_with_straggler() -> (bool, [String; 3]) {
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 1);
     cluster.start_worker("b", 1);
-    let held = failpoints.hold_at(0, 40);
+    let pause = failpoints.pause_at(0, 40);
     let settings = ["workers.min=2", "workers.max=2", STEPS_SETTING];
     cluster.submit("small.toml", &settings);
-    let held = held.wait("steps of two ranks", TIMEOUT);
+    let paused_rank = pause.wait("steps of two ranks", TIMEOUT);
     let job = show_job(&cluster);
     let is_first_world = job["worlds"].as_array().unwrap().len() == 1;
     if is_first_world {
@@ -105,7 +105,7 @@ fn run_with_straggler() -> (bool, [String; 3]) {
 
     let should_stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| slow_down(&failpoints, held, &pid, &should_stop));
+        scope.spawn(|| slow_down(&failpoints, paused_rank, &pid, &should_stop));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             let job = eventually(TIMEOUT, "fewer shards for the slow rank", || {
                 let job = poll();

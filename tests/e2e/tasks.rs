@@ -1,7 +1,7 @@
 //! Multi-node runs, launched by Slurm or over SSH. Under Slurm every task runs the same command,
 //! and environment variables identify it. Local processes stand in for the machines.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is a job's process group. Each new one emits a `generation` event.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -45,32 +45,32 @@ fn slurm_tasks_form_one_run_that_survives_a_task_failure() {
     for (name, value) in slurm_env(0, 3) {
         first = first.env(name, &value);
     }
-    let hold = failpoints.hold_at(0, 30);
+    let pause = failpoints.pause_at(0, 30);
     let train = first.use_failpoints(&failpoints).start();
     let (name, value) = failpoints.env_var();
     let mut others = [1, 2].map(|number| {
         let mut command = task(&sandbox, number, 3, STEPS_SETTING);
         command.env(name, &value).spawn().unwrap()
     });
-    let held = hold.wait("a step on all machines", TIMEOUT);
+    let paused_rank = pause.wait("a step on all machines", TIMEOUT);
     let world = train.wait_for(|event| event["event"] == "generation", TIMEOUT);
     assert_eq!(world["world_size"], 3, "{world}");
     sandbox.kill(others[0].id(), Signal::KILL);
-    drop(held);
-    let finished = train.finish();
+    drop(paused_rank);
+    let outcome = train.finish();
     assert!(!others[0].wait().unwrap().success());
     assert!(others[1].wait().unwrap().success());
-    finished.assert_completed(&sandbox, "three tasks");
-    assert_eq!(finished.histories(), [1], "no step was lost");
+    outcome.assert_completed(&sandbox, "three tasks");
+    assert_eq!(outcome.histories(), [1], "no step was lost");
     assert_eq!(
-        finished.hashes(),
+        outcome.hashes(),
         baseline_hashes(BINARY, "small.toml", &[STEPS_SETTING])
     );
 }
 
 #[test]
-fn task_without_the_state_directory_stores_its_checkpoint_files_on_the_first() {
-    let test = "task_without_the_state_directory_stores_its_checkpoint_files_on_the_first";
+fn task_without_the_state_directory_stores_checkpoints_on_the_first_node() {
+    let test = "task_without_the_state_directory_stores_checkpoints_on_the_first_node";
     let Some(_namespaces) = Network::enter(test) else {
         return;
     };
@@ -89,20 +89,20 @@ fn task_without_the_state_directory_stores_its_checkpoint_files_on_the_first() {
         let output = second.envs(slurm_env(1, 2)).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let world = train.wait_for(|event| event["event"] == "generation", TIMEOUT);
-        let finished = train.finish();
-        finished.assert_completed(&sandbox, steps);
-        (world, finished)
+        let outcome = train.finish();
+        outcome.assert_completed(&sandbox, steps);
+        (world, outcome)
     };
     run("train.steps=60");
-    let (world, finished) = run(STEPS_SETTING);
+    let (world, outcome) = run(STEPS_SETTING);
     assert!(
         world["world_size"] == 2 && world["from_step"] == 60,
         "{world}"
     );
     let reference = Sandbox::new(BINARY);
-    let [_, alone] = ["train.steps=60", STEPS_SETTING]
+    let [_, single_node] = ["train.steps=60", STEPS_SETTING]
         .map(|steps| reference.train("small.toml").set(steps).start().finish());
-    assert_eq!(finished.hashes(), alone.hashes());
+    assert_eq!(outcome.hashes(), single_node.hashes());
 }
 
 #[test]

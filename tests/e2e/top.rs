@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use muster_tests::{Sandbox, eventually};
 
-use crate::up::Up;
+use crate::up::LocalCluster;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,7 +48,7 @@ fn top_shows_cluster_and_job() {
         return;
     }
     let sandbox = Sandbox::new(BINARY);
-    let up = Up::start_with_command(sandbox.muster(), &sandbox, &[]);
+    let up = LocalCluster::start_with_command(sandbox.muster(), &sandbox, &[]);
     let _ = up.run_ok(&["submit", "small.toml"]);
     let _ = up.run_ok(&["wait", "digits"]);
     let terminal = Terminal(format!("muster-{}", std::process::id()));

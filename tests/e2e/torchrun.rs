@@ -1,7 +1,7 @@
 //! `muster run` with the command lines of torchrun. The scripts only print their environment;
 //! `python/tests/test_launcher.py` has those that use PyTorch.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is a job's process group.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -129,7 +129,7 @@ fn single_node_command_lines_of_tutorials_run() {
 }
 
 #[test]
-fn streams_go_to_the_files_of_each_local_rank() {
+fn output_is_redirected_to_a_file_per_local_rank() {
     let sandbox = sandbox_with("a.sh", "echo out $1; echo err $1 >&2");
     let line = "--nproc-per-node 3 --log-dir logs --rdzv-id x/y -r 0:3,1:1 -t 1:2 --no-python sh a.sh ${local_rank}";
     let (lines, _) = finish(start(&mut launcher(&sandbox, line)), 0);
@@ -169,7 +169,7 @@ fn streams_go_to_the_files_of_each_local_rank() {
 }
 
 #[test]
-fn variables_have_the_values_that_torchrun_gives() {
+fn environment_variables_match_torchrun() {
     let script = "echo ${OMP_NUM_THREADS:-unset} $TORCH_NCCL_ASYNC_ERROR_HANDLING $ROLE_NAME $TORCHELASTIC_RUN_ID";
     let sandbox = sandbox_with("a.sh", script);
     let mut command = launcher(&sandbox, "--role r --rdzv_id 7 sh a.sh");

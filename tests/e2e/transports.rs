@@ -1,5 +1,6 @@
 //! Shared memory and TCP transports, with and without overlapping the all-reduce with the backward
-//! pass. Results are bitwise identical, even if a rank is killed between two frames.
+//! pass. Results are bitwise identical, even if a rank is killed between two messages (frames) of
+//! an all-reduce.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -28,8 +29,9 @@ fn every_transport_gives_identical_results_despite_rank_failure() {
     ] {
         let label = format!("shared memory {shared_memory:?}, overlap {overlap:?}");
         let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-        let hold = failpoints
-            .hold(|point| (point.rank, point.step) == (1, 3) && point.name.starts_with("sent 3 "));
+        let pause = failpoints.pause_when(|point| {
+            (point.rank, point.step) == (1, 3) && point.name.starts_with("sent 3 ")
+        });
         let train = SETTINGS
             .iter()
             .fold(sandbox.train("mlp.toml").workers(3), |train, setting| {
@@ -42,9 +44,10 @@ fn every_transport_gives_identical_results_despite_rank_failure() {
             .env("MUSTER_STREAMS", "3")
             .use_failpoints(&failpoints)
             .start();
-        let held = hold.wait("a third frame", Duration::from_secs(60));
+        let paused_rank = pause.wait("a third frame", Duration::from_secs(60));
 
-        let maps = std::fs::read_to_string(format!("/proc/{}/maps", held.point.pid)).unwrap();
+        let maps =
+            std::fs::read_to_string(format!("/proc/{}/maps", paused_rank.point.pid)).unwrap();
         assert_eq!(
             maps.matches("memfd:muster-link").count(),
             if shared_memory == "off" { 0 } else { 2 },
@@ -57,10 +60,10 @@ fn every_transport_gives_identical_results_despite_rank_failure() {
             .any(|point| (point.rank, point.step, &*point.name) == (1, 3, "reduce"));
         assert_eq!(has_computed, !is_overlapped, "{label}");
 
-        sandbox.kill(held.point.pid, Signal::KILL);
-        let finished = train.finish();
-        assert_eq!(finished.hashes(), expected, "{label}");
-        assert_eq!(finished.events_of_kind("step").count(), 8, "{label}");
+        sandbox.kill(paused_rank.point.pid, Signal::KILL);
+        let outcome = train.finish();
+        assert_eq!(outcome.hashes(), expected, "{label}");
+        assert_eq!(outcome.events_of_kind("step").count(), 8, "{label}");
     }
 }
 
@@ -68,15 +71,15 @@ fn every_transport_gives_identical_results_despite_rank_failure() {
 fn invalid_transport_variable_is_reported() {
     for name in ["MUSTER_SHARED_MEMORY", "MUSTER_OVERLAP", "MUSTER_STREAMS"] {
         let sandbox = Sandbox::new(BINARY);
-        let finished = sandbox
+        let outcome = sandbox
             .train("mlp.toml")
             .workers(2)
             .env(name, "of")
             .start()
             .finish();
-        let output_text = format!("{:?} {}", finished.events, finished.stderr);
+        let output_text = format!("{:?} {}", outcome.events, outcome.stderr);
         assert!(
-            !finished.status.success()
+            !outcome.status.success()
                 && output_text.contains(name)
                 && output_text.contains("set it to"),
             "{output_text}"

@@ -1,7 +1,7 @@
 //! Several local coordinators in one process tree: `muster train --coordinators 3` with repeated
 //! leader failures, and the persistent, restartable cluster of `muster up`.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is a job's process group. Each new one emits a `generation` event.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -40,11 +40,11 @@ fn coordinator_addresses(sandbox: &Sandbox) -> String {
 #[test]
 fn repeated_leader_kills_keep_one_world_and_identical_results() {
     let (sandbox, failpoints) = (Sandbox::new(BINARY), Failpoints::new());
-    let hold = failpoints.hold_at(0, 10);
+    let pause = failpoints.pause_at(0, 10);
     let train = sandbox.train("small.toml").workers(2).set(&steps_setting());
     let train = train.arg("--coordinators").arg("3");
     let train = train.use_failpoints(&failpoints).start();
-    let mut held = hold.wait("some steps", TIMEOUT);
+    let mut paused_rank = pause.wait("some steps", TIMEOUT);
     let addresses = coordinator_addresses(&sandbox);
     assert_eq!(addresses.split(',').count(), 3, "{addresses}");
     let mut killed = Vec::new();
@@ -57,33 +57,33 @@ fn repeated_leader_kills_keep_one_world_and_identical_results() {
         killed.push(id);
         train.kill(u32::try_from(pid).unwrap(), Signal::KILL);
         let step = number * STEPS / 5;
-        let hold = failpoints.hold_at(0, step);
-        drop(held);
-        held = hold.wait("steps after the kill", TIMEOUT);
+        let pause = failpoints.pause_at(0, step);
+        drop(paused_rank);
+        paused_rank = pause.wait("steps after the kill", TIMEOUT);
         // The new leader records these steps.
         train.wait_for_step(step, TIMEOUT);
     }
-    drop(held);
-    let finished = train.finish();
-    assert_eq!(finished.status.code(), Some(0), "{}", finished.stderr);
-    assert_eq!(finished.state(), "completed");
-    let worlds: Vec<&Value> = finished.events_of_kind("generation").collect();
+    drop(paused_rank);
+    let outcome = train.finish();
+    assert_eq!(outcome.status.code(), Some(0), "{}", outcome.stderr);
+    assert_eq!(outcome.state(), "completed");
+    let worlds: Vec<&Value> = outcome.events_of_kind("generation").collect();
     assert_eq!(worlds.len(), 1, "killed {killed:?}: {worlds:#?}");
-    assert_eq!(finished.steps(), (1..=STEPS).collect::<Vec<_>>());
+    assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>());
     let expected = baseline_hashes(BINARY, "small.toml", &[&steps_setting()]);
-    assert_eq!(finished.hashes(), expected, "killed {killed:?}");
+    assert_eq!(outcome.hashes(), expected, "killed {killed:?}");
     assert_eq!(list_processes(&sandbox), [], "no processes remain");
 }
 
 /// A running `muster up --json`.
-pub(crate) struct Up<'a> {
+pub(crate) struct LocalCluster<'a> {
     sandbox: &'a Sandbox,
     child: Child,
     pub(crate) ready: Value,
     pub(crate) addresses: String,
 }
 
-impl<'a> Up<'a> {
+impl<'a> LocalCluster<'a> {
     fn start(sandbox: &'a Sandbox, arguments: &[&str]) -> Self {
         Self::start_with_command(sandbox.muster(), sandbox, arguments)
     }
@@ -161,7 +161,7 @@ impl<'a> Up<'a> {
     }
 }
 
-impl Drop for Up<'_> {
+impl Drop for LocalCluster<'_> {
     fn drop(&mut self) {
         // The process may have exited already. Its children exit with it.
         let _ = self.child.kill();
@@ -175,7 +175,7 @@ fn local_cluster_reports_its_processes_and_restarts_with_its_jobs_on_new_ports()
     let (name, value) = failpoints.env_var();
     let mut muster = sandbox.muster();
     muster.env(name, value);
-    let up = Up::start_with_command(muster, &sandbox, &["--coordinators", "3"]);
+    let up = LocalCluster::start_with_command(muster, &sandbox, &["--coordinators", "3"]);
     let ready = &up.ready;
     assert_eq!(ready["event"], "ready", "{ready:#}");
     let is_process = |entry: &Value| {
@@ -206,9 +206,9 @@ fn local_cluster_reports_its_processes_and_restarts_with_its_jobs_on_new_ports()
         "--set",
         "workers.max=2",
     ];
-    let hold = failpoints.hold_at(0, 60);
+    let pause = failpoints.pause_at(0, 60);
     let _ = up.run_ok(&[&["submit", "small.toml"], &long_job[..]].concat());
-    let mut held = Some(hold.wait("a step after the first checkpoint", TIMEOUT));
+    let mut paused_rank = Some(pause.wait("a step after the first checkpoint", TIMEOUT));
     eventually(TIMEOUT, "a checkpoint", || {
         let job = up.show("digits");
         (!job["checkpoints"].as_array()?.is_empty()).then_some(())
@@ -216,15 +216,15 @@ fn local_cluster_reports_its_processes_and_restarts_with_its_jobs_on_new_ports()
     let old_addresses = up.addresses.clone();
     up.interrupt_with(|poll_exit| {
         failpoints.step_until("the command to exit", TIMEOUT, || {
-            // From here on `step_until` holds the job at each step, so that it cannot finish before
-            // the cluster stops.
-            drop(held.take());
+            // From here on `step_until` pauses the job at each step, so that it cannot finish
+            // before the cluster stops.
+            drop(paused_rank.take());
             poll_exit()
         })
     });
 
     // Without `--coordinators`, the previous number is used.
-    let up = Up::start(&sandbox, &[]);
+    let up = LocalCluster::start(&sandbox, &[]);
     assert_eq!(up.ready["coordinators"].as_array().unwrap().len(), 3);
     let old_list: Vec<&str> = old_addresses.split(',').collect();
     let is_new = |address: &str| !old_list.contains(&address);
@@ -258,7 +258,7 @@ fn local_cluster_reports_its_processes_and_restarts_with_its_jobs_on_new_ports()
 #[test]
 fn second_instance_and_changed_coordinator_count_are_rejected() {
     let sandbox = Sandbox::new(BINARY);
-    let up = Up::start(&sandbox, &["--coordinators", "3"]);
+    let up = LocalCluster::start(&sandbox, &["--coordinators", "3"]);
     let rejection_message = |arguments: &[&str]| {
         let output = sandbox.muster().arg("up").args(arguments).output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();

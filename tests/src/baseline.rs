@@ -10,7 +10,7 @@ use crate::sandbox::{Sandbox, job_files};
 
 /// The cache directory, next to the binary. Stale entries are small, and `cargo clean` removes
 /// them.
-const CACHE_DIR: &str = "undisturbed";
+const CACHE_DIR: &str = "baselines";
 
 /// Returns the final hashes of the parameters, optimizer state and samples for a fault-free run of
 /// a sandbox job with these `key=value` settings. Omit settings that do not affect the results, so
@@ -37,9 +37,9 @@ pub fn baseline_hashes(binary: &str, job: &str, settings: &[&str]) -> [String; 3
     let train = settings
         .iter()
         .fold(train, |train, setting| train.set(setting));
-    let finished = train.start().finish();
-    finished.assert_completed(&sandbox, "an undisturbed run");
-    let hashes = finished.hashes();
+    let outcome = train.start().finish();
+    outcome.assert_completed(&sandbox, "a fault-free run");
+    let hashes = outcome.hashes();
     // The rename makes the write atomic.
     let temp_file = file.with_extension("new");
     fs::write(&temp_file, hashes.join("\n")).expect("write a baseline");

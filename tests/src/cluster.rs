@@ -17,8 +17,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::failpoints::Failpoints;
-use crate::finished::parse_hashes;
 use crate::network::{Machine, Network};
+use crate::outcome::parse_hashes;
 use crate::sandbox::Sandbox;
 use crate::wait::eventually;
 

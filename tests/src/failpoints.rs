@@ -36,7 +36,7 @@ struct Inner {
     /// The failpoints that have not triggered yet, with their ids.
     armed: Vec<(u64, Condition)>,
     num_failpoints: u64,
-    held: Vec<(u64, HeldRank)>,
+    paused_ranks: Vec<(u64, PausedRank)>,
     reached: Vec<Point>,
 }
 
@@ -54,24 +54,24 @@ pub struct Failpoints {
 
 /// A paused thread of a rank. Dropping this resumes the thread, if its process is still alive.
 #[derive(Debug)]
-pub struct HeldRank {
+pub struct PausedRank {
     /// The point at which the thread is paused.
     pub point: Point,
-    _release: Release,
+    _resume_guard: ResumeGuard,
 }
 
 /// Resumes the thread at the other end of the connection when dropped.
 #[derive(Debug)]
-struct Release(Arc<TcpStream>);
+struct ResumeGuard(Arc<TcpStream>);
 
-impl Drop for Release {
+impl Drop for ResumeGuard {
     fn drop(&mut self) {
         // The process may have been killed already.
         let _ = (&*self.0).write_all(b"\n");
     }
 }
 
-/// An armed failpoint, which holds the first matching rank. Dropping it disarms it.
+/// An armed failpoint, which pauses the first matching rank. Dropping it disarms it.
 pub struct Failpoint<'a> {
     failpoints: &'a Failpoints,
     id: u64,
@@ -94,8 +94,8 @@ impl Shared {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a point, and holds the rank if an armed failpoint matches. Otherwise releases it.
-    fn on_point_reached(&self, point: Point, release: Release) {
+    /// Records a point, and pauses the rank if an armed failpoint matches. Otherwise releases it.
+    fn on_point_reached(&self, point: Point, release: ResumeGuard) {
         let mut inner = self.lock();
         inner.reached.push(point.clone());
         if let Some(index) = inner
@@ -104,11 +104,11 @@ impl Shared {
             .position(|(_, predicate)| predicate(&point))
         {
             let (id, _) = inner.armed.remove(index);
-            let held = HeldRank {
+            let paused_rank = PausedRank {
                 point,
-                _release: release,
+                _resume_guard: release,
             };
-            inner.held.push((id, held));
+            inner.paused_ranks.push((id, paused_rank));
         }
         drop(inner);
         self.changed.notify_all();
@@ -151,7 +151,7 @@ fn serve_connection(shared: &Weak<Shared>, stream: TcpStream) {
         let (Some(point), Some(shared)) = (point, shared.upgrade()) else {
             return;
         };
-        shared.on_point_reached(point, Release(Arc::clone(&stream)));
+        shared.on_point_reached(point, ResumeGuard(Arc::clone(&stream)));
     }
 }
 
@@ -169,7 +169,8 @@ fn parse_point(line: &str) -> Option<Point> {
 }
 
 impl Failpoints {
-    /// Listens on a loopback port. Ranks pass all points until [`hold`](Self::hold) is called.
+    /// Listens on a loopback port. Ranks pass all points until [`pause_when`](Self::pause_when) is
+    /// called.
     ///
     /// # Panics
     /// Panics if no port is free.
@@ -207,9 +208,9 @@ impl Failpoints {
         ("MUSTER_RANK_HALT", self.address.to_string())
     }
 
-    /// Arms a failpoint that holds the next thread to reach a point that `predicate` accepts.
+    /// Arms a failpoint that pauses the next thread to reach a point that `predicate` accepts.
     #[must_use]
-    pub fn hold(&self, predicate: impl Fn(&Point) -> bool + Send + 'static) -> Failpoint<'_> {
+    pub fn pause_when(&self, predicate: impl Fn(&Point) -> bool + Send + 'static) -> Failpoint<'_> {
         let mut inner = self.shared.lock();
         inner.num_failpoints += 1;
         let id = inner.num_failpoints;
@@ -221,8 +222,10 @@ impl Failpoints {
     /// Pauses the first process with this rank once it has applied `step` steps and computed its
     /// gradients for the next step. The job cannot advance while the process is paused.
     #[must_use]
-    pub fn hold_at(&self, rank: u64, step: u64) -> Failpoint<'_> {
-        self.hold(move |point| (point.rank, point.step) == (rank, step) && point.name == "reduce")
+    pub fn pause_at(&self, rank: u64, step: u64) -> Failpoint<'_> {
+        self.pause_when(move |point| {
+            (point.rank, point.step) == (rank, step) && point.name == "reduce"
+        })
     }
 
     /// Calls `poll` until it returns `Some`. The job advances one step between calls, however long
@@ -237,17 +240,17 @@ impl Failpoints {
         timeout: Duration,
         mut poll: impl FnMut() -> Option<T>,
     ) -> T {
-        let next = || self.hold(|point| point.rank == 0 && point.name == "reduce");
-        let (mut hold, mut held) = (next(), None);
+        let next = || self.pause_when(|point| point.rank == 0 && point.name == "reduce");
+        let (mut pause, mut paused_rank) = (next(), None);
         eventually(timeout, description, || {
             // No rank reaches a step while a new world is forming.
-            if let Some(rank) = hold.try_take() {
-                held = Some(rank);
+            if let Some(rank) = pause.try_take() {
+                paused_rank = Some(rank);
             }
             let found = poll();
-            if found.is_none() && held.is_some() {
-                hold = next();
-                held = None;
+            if found.is_none() && paused_rank.is_some() {
+                pause = next();
+                paused_rank = None;
             }
             found
         })
@@ -286,28 +289,34 @@ impl Drop for Failpoint<'_> {
     fn drop(&mut self) {
         let mut inner = self.failpoints.shared.lock();
         inner.armed.retain(|(id, _)| *id != self.id);
-        inner.held.retain(|(id, _)| *id != self.id);
+        inner.paused_ranks.retain(|(id, _)| *id != self.id);
     }
 }
 
 impl Failpoint<'_> {
-    /// Returns the held rank, if one has arrived.
-    fn try_take(&self) -> Option<HeldRank> {
+    /// Returns the paused rank, if one has arrived.
+    fn try_take(&self) -> Option<PausedRank> {
         let mut inner = self.failpoints.shared.lock();
-        let index = inner.held.iter().position(|(id, _)| *id == self.id)?;
-        Some(inner.held.remove(index).1)
+        let index = inner
+            .paused_ranks
+            .iter()
+            .position(|(id, _)| *id == self.id)?;
+        Some(inner.paused_ranks.remove(index).1)
     }
 
-    /// Waits until a rank is held.
+    /// Waits until a rank is paused.
     ///
     /// # Panics
     /// Panics if no rank arrives before the timeout. The message includes `description`.
     #[must_use]
     #[track_caller]
-    pub fn wait(self, description: &str, timeout: Duration) -> HeldRank {
+    pub fn wait(self, description: &str, timeout: Duration) -> PausedRank {
         self.failpoints.shared.wait(description, timeout, |inner| {
-            let index = inner.held.iter().position(|(id, _)| *id == self.id)?;
-            Some(inner.held.remove(index).1)
+            let index = inner
+                .paused_ranks
+                .iter()
+                .position(|(id, _)| *id == self.id)?;
+            Some(inner.paused_ranks.remove(index).1)
         })
     }
 }

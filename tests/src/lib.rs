@@ -2,7 +2,7 @@
 //! and output, and depends on no Muster crate, so tests see what a user sees.
 //!
 //! 1. [`Sandbox`]: a temporary directory with job files and state, and the processes that use it.
-//! 2. [`Train`]: a running `muster train --json` and its output so far.
+//! 2. [`TrainProcess`]: a running `muster train --json` and its output so far.
 //! 3. [`Cluster`]: a coordinator and workers that are started as separate commands.
 //! 4. [`Group`]: several coordinators that form one group.
 //! 5. [`Failpoints`]: pauses ranks at known points.
@@ -17,10 +17,10 @@ mod baseline;
 mod cluster;
 mod control_group;
 mod failpoints;
-mod finished;
 mod group;
-mod linear;
+mod linearizability;
 mod network;
+mod outcome;
 mod sandbox;
 mod train;
 mod wait;
@@ -28,12 +28,12 @@ mod wait;
 pub use baseline::baseline_hashes;
 pub use cluster::{Cluster, Machines};
 pub use control_group::ControlGroup;
-pub use failpoints::{Failpoint, Failpoints, HeldRank, Point};
-pub use finished::{Finished, parse_hashes};
+pub use failpoints::{Failpoint, Failpoints, PausedRank, Point};
 pub use group::{Group, find_leader, group_status};
-pub use linear::{Model, Operation, linearizable};
+pub use linearizability::{Model, Operation, linearizable};
 pub use network::{Machine, Network};
+pub use outcome::{TrainOutcome, parse_hashes};
 pub use rustix::process::Signal;
 pub use sandbox::{Sandbox, list_processes};
-pub use train::{Train, TrainCommand};
+pub use train::{TrainCommand, TrainProcess};
 pub use wait::eventually;

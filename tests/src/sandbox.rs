@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::failpoints::{HeldRank, Point};
+use crate::failpoints::{PausedRank, Point};
 use crate::train::TrainCommand;
 use crate::wait::eventually;
 
@@ -95,15 +95,15 @@ impl Sandbox {
         let _ = send_signal(pid, signal);
     }
 
-    /// Kills a held rank before releasing it, and returns the point at which it was held.
+    /// Kills a paused rank without resuming it first, and returns the point at which it was paused.
     ///
     /// # Panics
     /// Panics if the process is not in this sandbox.
     #[track_caller]
-    pub fn kill_held(&self, held: HeldRank) -> Point {
-        self.kill(held.point.pid, Signal::KILL);
-        let point = held.point.clone();
-        drop(held);
+    pub fn kill_paused(&self, paused_rank: PausedRank) -> Point {
+        self.kill(paused_rank.point.pid, Signal::KILL);
+        let point = paused_rank.point.clone();
+        drop(paused_rank);
         point
     }
 

@@ -11,15 +11,15 @@ use serde_json::Value;
 
 use crate::Signal;
 use crate::failpoints::{Failpoints, Point};
-use crate::finished::Finished;
+use crate::outcome::TrainOutcome;
 use crate::sandbox::{Sandbox, list_processes};
 use crate::wait::eventually;
 
-/// The timeout of [`Train::finish`].
+/// The timeout of [`TrainProcess::finish`].
 const FINISH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The timeout for a rank to reach the point at which a test holds it.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for a rank to reach the point at which a test pauses it.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The default failure detection timeout. A machine that is busy with other tests can stall a
 /// process for a second, which must not count as a failure.
@@ -107,67 +107,71 @@ impl<'a> TrainCommand<'a> {
     }
 
     /// Starts the program, and pauses `rank` once it has applied `step` steps and computed its
-    /// gradients for the next step. Then calls `while_held`. Waiting for an event would be
+    /// gradients for the next step. Then calls `while_paused`. Waiting for an event would be
     /// imprecise, because events can lag many steps.
     ///
     /// # Panics
     /// Panics if the program cannot be started, or the rank does not get there within a minute.
     #[must_use]
     #[track_caller]
-    pub fn start_and_hold(
+    pub fn start_and_pause(
         self,
         rank: u64,
         step: u64,
-        while_held: impl FnOnce(&Train<'a>, &Point),
-    ) -> Train<'a> {
+        while_paused: impl FnOnce(&TrainProcess<'a>, &Point),
+    ) -> TrainProcess<'a> {
         let failpoints = Failpoints::new();
-        let hold = failpoints.hold_at(rank, step);
+        let pause = failpoints.pause_at(rank, step);
         let train = self.use_failpoints(&failpoints).start();
-        let held = hold.wait(&format!("rank {rank} to finish step {step}"), HOLD_TIMEOUT);
-        while_held(&train, &held.point);
+        let paused_rank = pause.wait(&format!("rank {rank} to finish step {step}"), PAUSE_TIMEOUT);
+        while_paused(&train, &paused_rank.point);
         train
     }
 
     /// Starts the program, and kills `rank` with SIGKILL after `step` steps.
     ///
     /// # Panics
-    /// As for [`start_and_hold`](Self::start_and_hold).
+    /// As for [`start_and_pause`](Self::start_and_pause).
     #[must_use]
     #[track_caller]
-    pub fn start_and_kill(self, rank: u64, step: u64) -> Train<'a> {
-        self.start_and_hold(rank, step, |train, rank| train.kill(rank.pid, Signal::KILL))
+    pub fn start_and_kill(self, rank: u64, step: u64) -> TrainProcess<'a> {
+        self.start_and_pause(rank, step, |train, rank| train.kill(rank.pid, Signal::KILL))
     }
 
-    /// Starts the program, and sends Ctrl-C after `step` steps. Rank 0 is held until it receives
+    /// Starts the program, and sends Ctrl-C after `step` steps. Rank 0 is paused until it receives
     /// the stop request.
     ///
     /// # Panics
-    /// As for [`start_and_hold`](Self::start_and_hold).
+    /// As for [`start_and_pause`](Self::start_and_pause).
     #[must_use]
     #[track_caller]
-    pub fn start_and_interrupt(self, step: u64) -> Train<'a> {
-        self.start_and_stop(step, Train::interrupt)
+    pub fn start_and_interrupt(self, step: u64) -> TrainProcess<'a> {
+        self.start_and_stop(step, TrainProcess::interrupt)
     }
 
     /// Like [`start_and_interrupt`](Self::start_and_interrupt), with a custom way to request the
     /// stop.
     ///
     /// # Panics
-    /// As for [`start_and_hold`](Self::start_and_hold).
+    /// As for [`start_and_pause`](Self::start_and_pause).
     #[must_use]
     #[track_caller]
-    pub fn start_and_stop(self, step: u64, request_stop: impl FnOnce(&Train<'a>)) -> Train<'a> {
+    pub fn start_and_stop(
+        self,
+        step: u64,
+        request_stop: impl FnOnce(&TrainProcess<'a>),
+    ) -> TrainProcess<'a> {
         let failpoints = Failpoints::new();
-        let hold = failpoints.hold_at(0, step);
+        let pause = failpoints.pause_at(0, step);
         let train = self.use_failpoints(&failpoints).start();
-        let held = hold.wait(&format!("rank 0 to finish step {step}"), HOLD_TIMEOUT);
+        let paused_rank = pause.wait(&format!("rank 0 to finish step {step}"), PAUSE_TIMEOUT);
         request_stop(&train);
         failpoints.wait_for(
             "rank 0 to receive the stop request",
-            HOLD_TIMEOUT,
+            PAUSE_TIMEOUT,
             |point| point.rank == 0 && point.name == "stop requested",
         );
-        drop(held);
+        drop(paused_rank);
         train
     }
 
@@ -176,7 +180,7 @@ impl<'a> TrainCommand<'a> {
     /// # Panics
     /// Panics if the program cannot be started.
     #[must_use]
-    pub fn start(mut self) -> Train<'a> {
+    pub fn start(mut self) -> TrainProcess<'a> {
         use std::os::unix::process::CommandExt;
         let detect_ms = self.detect.as_millis().to_string();
         self.command.args(["--detect-ms", &detect_ms]);
@@ -201,7 +205,7 @@ impl<'a> TrainCommand<'a> {
         // keep a pipe open.
         thread::spawn(move || stdout_sink.read_events(stdout));
         thread::spawn(move || stderr_sink.read_stderr(stderr));
-        Train {
+        TrainProcess {
             sandbox: self.sandbox,
             child,
             output,
@@ -263,16 +267,16 @@ impl Output {
 }
 
 /// A running `muster train --json`. Dropping it kills every process of its sandbox, unless
-/// [`finish`](Train::finish) saw it exit.
+/// [`finish`](TrainProcess::finish) saw it exit.
 #[derive(Debug)]
-pub struct Train<'a> {
+pub struct TrainProcess<'a> {
     sandbox: &'a Sandbox,
     child: Child,
     output: Arc<Output>,
     is_finished: bool,
 }
 
-impl Train<'_> {
+impl TrainProcess<'_> {
     /// Returns the id of the root process.
     #[must_use]
     pub fn pid(&self) -> u32 {
@@ -387,16 +391,16 @@ impl Train<'_> {
     /// # Panics
     /// Panics on timeout, or if an output line is not valid JSON.
     #[track_caller]
-    pub fn finish(self) -> Finished {
+    pub fn finish(self) -> TrainOutcome {
         self.finish_within(FINISH_TIMEOUT)
     }
 
-    /// Like [`finish`](Train::finish), with a custom timeout.
+    /// Like [`finish`](TrainProcess::finish), with a custom timeout.
     ///
     /// # Panics
     /// Panics on timeout, or if an output line is not valid JSON.
     #[track_caller]
-    pub fn finish_within(mut self, timeout: Duration) -> Finished {
+    pub fn finish_within(mut self, timeout: Duration) -> TrainOutcome {
         let start = Instant::now();
         let status = loop {
             match self.child.try_wait().expect("wait for the program") {
@@ -428,7 +432,7 @@ impl Train<'_> {
             captured.malformed,
             format_output(&captured)
         );
-        Finished {
+        TrainOutcome {
             status,
             events: captured.events.clone(),
             stderr: captured.stderr.clone(),
@@ -436,7 +440,7 @@ impl Train<'_> {
     }
 }
 
-impl Drop for Train<'_> {
+impl Drop for TrainProcess<'_> {
     fn drop(&mut self) {
         if !self.is_finished {
             self.sandbox.kill_all();

@@ -27,7 +27,7 @@ fn events_stderr_and_exit_status_are_captured() {
     let sandbox = sandbox(
         r#"printf '{"args":"%s"}\n' "$*"
         printf '{"state":"%s","folder":"%s"}\n' "$MUSTER_STATE" "$PWD"
-        echo 'a word for people' >&2
+        echo 'a diagnostic' >&2
         exit 3"#,
     );
     let train = sandbox
@@ -41,14 +41,14 @@ fn events_stderr_and_exit_status_are_captured() {
         event["folder"],
         json!(sandbox.path().canonicalize().unwrap())
     );
-    let finished = train.finish();
-    assert_eq!(finished.status.code(), Some(3));
+    let outcome = train.finish();
+    assert_eq!(outcome.status.code(), Some(3));
     assert_eq!(
-        finished.events[0],
+        outcome.events[0],
         json!({"args": "job.toml --json --workers 2 --set train.steps=5 --detect-ms 10000"})
     );
-    assert_eq!(finished.events.len(), 2);
-    assert_eq!(finished.stderr, "a word for people\n");
+    assert_eq!(outcome.events.len(), 2);
+    assert_eq!(outcome.stderr, "a diagnostic\n");
 }
 
 #[test]
@@ -106,10 +106,10 @@ fn interrupt_reaches_the_root_process() {
     let train = sandbox.train("job.toml").start();
     train.wait_for(|event| event["event"] == "ready", TIMEOUT);
     train.interrupt();
-    let finished = train.finish();
-    assert_eq!(finished.status.code(), Some(130));
+    let outcome = train.finish();
+    assert_eq!(outcome.status.code(), Some(130));
     assert_eq!(
-        finished.events.last(),
+        outcome.events.last(),
         Some(&json!({"event": "interrupted"}))
     );
 }
@@ -132,10 +132,10 @@ fn failed_wait_includes_all_output() {
 
 #[test]
 fn non_json_line_fails_the_run() {
-    let sandbox = sandbox("echo 'hello, people'");
+    let sandbox = sandbox("echo 'not JSON at all'");
     let train = sandbox.train("job.toml").start();
     let text = panic_message(|| drop(train.finish()));
-    assert!(text.contains("hello, people"), "{text}");
+    assert!(text.contains("not JSON at all"), "{text}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::path::Path;
 use cargo_metadata::{Dependency, DependencyKind, MetadataCommand, Package};
 
 /// The crates without IO. Even their tests must not use the isolated dependencies.
-const PURE: [&str; 5] = [
+const IO_FREE_CRATES: [&str; 5] = [
     "cluster",
     "consensus",
     "coordinator-core",
@@ -31,7 +31,7 @@ fn table(text: &str, first: &str) -> BTreeMap<String, BTreeSet<String>> {
     let cells = |row: &str| -> (String, BTreeSet<String>) {
         let mut cells = row.trim_matches('|').split('|').map(str::trim);
         let (name, list) = (cells.next().unwrap(), cells.next().unwrap());
-        let list = list.split(", ").filter(|one| *one != "none");
+        let list = list.split(", ").filter(|item| *item != "none");
         (name.to_owned(), list.map(str::to_owned).collect())
     };
     rows.map(cells).collect()
@@ -53,7 +53,7 @@ fn packages() -> Vec<Package> {
 }
 
 /// Returns the name of a workspace crate in the table, or `None` for a third-party crate.
-fn short(package: &str) -> Option<&str> {
+fn short_name(package: &str) -> Option<&str> {
     if package == "muster" {
         Some("cli")
     } else {
@@ -69,24 +69,28 @@ fn is_linked(dependency: &Dependency) -> bool {
 fn workspace_imports_match_the_table() {
     let allowed = table(&architecture(), "crate");
     let packages = packages();
-    let ours: BTreeMap<String, BTreeSet<String>> = packages
+    let imports_by_crate: BTreeMap<String, BTreeSet<String>> = packages
         .iter()
         .map(|package| {
-            let dependencies = package.dependencies.iter().filter(|one| is_linked(one));
-            let ours = dependencies
-                .filter_map(|one| short(&one.name))
+            let dependencies = package
+                .dependencies
+                .iter()
+                .filter(|dependency| is_linked(dependency));
+            let imports = dependencies
+                .filter_map(|dependency| short_name(&dependency.name))
                 .map(str::to_owned);
             (
-                short(&package.name)
+                short_name(&package.name)
                     .expect("our packages are named muster-*")
                     .to_owned(),
-                ours.collect(),
+                imports.collect(),
             )
         })
         .collect();
-    let (rows, crates): (Vec<_>, Vec<_>) = (allowed.keys().collect(), ours.keys().collect());
+    let (rows, crates): (Vec<_>, Vec<_>) =
+        (allowed.keys().collect(), imports_by_crate.keys().collect());
     assert_eq!(rows, crates, "the table has a row for each crate");
-    for (name, imports) in &ours {
+    for (name, imports) in &imports_by_crate {
         let forbidden: Vec<_> = imports.difference(&allowed[name]).collect();
         assert!(
             forbidden.is_empty(),
@@ -113,15 +117,18 @@ fn isolated_dependencies_are_imported_only_where_allowed() {
     );
     let mut importers: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for package in packages() {
-        let name = short(&package.name)
+        let name = short_name(&package.name)
             .expect("our packages are named muster-*")
             .to_owned();
         for dependency in &package.dependencies {
-            let Some((guarded, _)) = isolated.get_key_value(&dependency.name) else {
+            let Some((isolated_name, _)) = isolated.get_key_value(&dependency.name) else {
                 continue;
             };
-            if is_linked(dependency) || PURE.contains(&name.as_str()) {
-                importers.entry(guarded).or_default().insert(name.clone());
+            if is_linked(dependency) || IO_FREE_CRATES.contains(&name.as_str()) {
+                importers
+                    .entry(isolated_name)
+                    .or_default()
+                    .insert(name.clone());
             }
         }
     }

@@ -8,9 +8,9 @@ use muster_tests::{Failpoints, Sandbox, eventually};
 use serde_json::Value;
 
 use super::{BINARY, TIMEOUT, http_get};
-use crate::up::Up;
+use crate::up::LocalCluster;
 
-fn deployed(name: &str) -> String {
+fn read_deploy_file(name: &str) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     fs::read_to_string(folder.join(name)).unwrap()
 }
@@ -32,7 +32,7 @@ impl Prometheus {
     /// Starts scraping `target` in two ways: as in `prometheus.yml`, and with Prometheus's default
     /// settings, whose series get the label `scrape="default"`.
     fn start(folder: &Path, target: &str) -> Self {
-        let config = deployed("prometheus.yml");
+        let config = read_deploy_file("prometheus.yml");
         assert!(config.contains("127.0.0.1:4680"));
         let config = config
             .replace("127.0.0.1:4680", target)
@@ -40,7 +40,7 @@ impl Prometheus {
         let default = format!("{{ targets: ['{target}'], labels: {{ scrape: default }} }}");
         let config = format!("{config}  - {{ job_name: other, static_configs: [{default}] }}\n");
         fs::write(folder.join("prometheus.yml"), config).unwrap();
-        fs::write(folder.join("alerts.yml"), deployed("alerts.yml")).unwrap();
+        fs::write(folder.join("alerts.yml"), read_deploy_file("alerts.yml")).unwrap();
         let log = folder.join("prometheus.log");
         let mut command = Command::new("prometheus");
         command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb"]);
@@ -76,7 +76,7 @@ impl Prometheus {
 }
 
 #[test]
-fn alerts_and_grafana_name_the_job_after_a_real_scrape() {
+fn alerts_and_grafana_panels_use_the_job_label_of_a_real_scrape() {
     if Command::new("prometheus")
         .arg("--version")
         .output()
@@ -89,19 +89,19 @@ fn alerts_and_grafana_name_the_job_after_a_real_scrape() {
     let (name, value) = failpoints.env_var();
     let mut muster = sandbox.muster();
     muster.env(name, value);
-    let up = Up::start_with_command(muster, &sandbox, &[]);
+    let up = LocalCluster::start_with_command(muster, &sandbox, &[]);
     let url = up.ready["dashboard"].as_str().unwrap();
     let prometheus = Prometheus::start(sandbox.path(), url.strip_prefix("http://").unwrap());
-    let hold = failpoints.hold_at(0, 30);
+    let pause = failpoints.pause_at(0, 30);
     let _ = up.run_ok(&["submit", "small.toml", "--set", "train.steps=60"]);
-    let held = hold.wait("some steps", TIMEOUT);
+    let paused_rank = pause.wait("some steps", TIMEOUT);
 
-    let shipped = &prometheus.labels(r#"muster_job_steps{scrape=""}"#, 1)[0];
-    assert_eq!(shipped["job"], "digits");
-    assert_eq!(shipped.get("exported_job"), None);
+    let with_deploy_config = &prometheus.labels(r#"muster_job_steps{scrape=""}"#, 1)[0];
+    assert_eq!(with_deploy_config["job"], "digits");
+    assert_eq!(with_deploy_config.get("exported_job"), None);
 
     let default = &prometheus.labels(r#"muster_job_steps{scrape="default"}"#, 1)[0];
-    let alerts = deployed("alerts.yml");
+    let alerts = read_deploy_file("alerts.yml");
     let (_, job_alerts) = alerts.split_once("MusterJobMakesNoSteps").unwrap();
     let labels = job_alerts.split("$labels.").skip(1);
     let values: Vec<&Value> = labels
@@ -109,7 +109,7 @@ fn alerts_and_grafana_name_the_job_after_a_real_scrape() {
         .collect();
     assert_eq!(values, ["digits"; 4]);
 
-    let grafana: Value = serde_json::from_str(&deployed("grafana.json")).unwrap();
+    let grafana: Value = serde_json::from_str(&read_deploy_file("grafana.json")).unwrap();
     let variable = grafana["templating"]["list"][1]["query"].as_str().unwrap();
     let label = variable
         .strip_prefix("label_values(muster_job_steps, ")
@@ -134,6 +134,6 @@ fn alerts_and_grafana_name_the_job_after_a_real_scrape() {
         num_job_panels += 1;
     }
     assert_eq!(num_job_panels, 4);
-    drop(held);
+    drop(paused_rank);
     up.interrupt();
 }

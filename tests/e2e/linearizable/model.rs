@@ -6,8 +6,10 @@ use muster_tests::{Model, Operation, linearizable};
 /// The state of a job on a cluster without workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Job {
+    /// A counter that increases each time the job is resubmitted after it ended.
     pub(crate) history: u64,
     pub(crate) is_queued: bool,
+    /// The job's `workers.max`.
     pub(crate) max: u32,
 }
 

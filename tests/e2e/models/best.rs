@@ -51,12 +51,12 @@ fn best_parameters_and_early_stop_are_unaffected_by_failures() {
         run_with(layout)
             .start_and_interrupt(step - 1 + number as u64)
             .finish();
-        let finished = run_with(&layouts[(number + 1) % 3])
+        let outcome = run_with(&layouts[(number + 1) % 3])
             .start_and_kill(0, step + STEPS_PER_EPOCH)
             .finish();
-        finished.assert_completed(&sandbox, layout);
+        outcome.assert_completed(&sandbox, layout);
         assert_eq!(
-            (finished.hashes(), &finished.final_event()["metrics"]),
+            (outcome.hashes(), &outcome.final_event()["metrics"]),
             (baseline.hashes(), &baseline.final_event()["metrics"]),
             "{layout}"
         );

@@ -19,14 +19,14 @@ fn job_starts_from_job_or_file_and_frozen_layers_are_unchanged() {
         "more.toml",
         "model.from = 'trees'\ndata.source = 'trees.csv'\ntrain.steps = 5\n",
     );
-    let full_result = train(&sandbox, "more.toml", 1, "name=a model.freeze=fc1");
+    let unpartitioned = train(&sandbox, "more.toml", 1, "name=a model.freeze=fc1");
     let pipelined = train(
         &sandbox,
         "more.toml",
         3,
         "name=b model.freeze=fc1 model.from=theirs.safetensors workers.partition=stages",
     );
-    assert_eq!(full_result.hashes(), pipelined.hashes());
+    assert_eq!(unpartitioned.hashes(), pipelined.hashes());
     assert!(run_json(&sandbox, "evaluate a")[0]["accuracy"].as_f64() > Some(0.75));
     assert!(tensors(&sandbox, "a", "fc2") != tensors(&sandbox, "trees", "fc2"));
     for kind in ["adam", "adamw", "lion", "rmsprop", "sgd"] {

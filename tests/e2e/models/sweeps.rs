@@ -26,8 +26,8 @@ fn killed_and_interrupted_sweep_resumes_to_the_same_results() {
     let sandbox = trees_sandbox();
     for (signal, num_before) in [(Signal::KILL, 8), (Signal::INT, 0)] {
         let failpoints = Failpoints::new();
-        let holds: Vec<_> = (0..=num_before)
-            .map(|_| failpoints.hold(|point| point.step == 23 && point.name == "reduce"))
+        let pauses: Vec<_> = (0..=num_before)
+            .map(|_| failpoints.pause_when(|point| point.step == 23 && point.name == "reduce"))
             .collect();
         let mut command = sandbox.muster();
         command
@@ -35,18 +35,18 @@ fn killed_and_interrupted_sweep_resumes_to_the_same_results() {
             .envs([failpoints.env_var()])
             .stdout(Stdio::null());
         let mut sweep = command.spawn().unwrap();
-        let mut held = None;
-        for hold in holds {
-            drop(held.take());
-            held = Some(hold.wait("a run in progress", TIMEOUT));
+        let mut paused_rank = None;
+        for pause in pauses {
+            drop(paused_rank.take());
+            paused_rank = Some(pause.wait("a run in progress", TIMEOUT));
         }
         sandbox.kill(sweep.id(), signal);
         if signal == Signal::INT {
-            let pid = held.as_ref().unwrap().point.pid;
+            let pid = paused_rank.as_ref().unwrap().point.pid;
             failpoints.wait_for("the rank to receive the stop request", TIMEOUT, |point| {
                 point.pid == pid && point.name == "stop requested"
             });
-            drop(held.take());
+            drop(paused_rank.take());
         }
         assert_eq!(
             sweep.wait().unwrap().code(),

@@ -1,4 +1,5 @@
-//! Tables from `muster init` to predictions: spellings, guesses, dropped rows and parser versions.
+//! Tests of CSV data, from `muster init` to `muster predict`: class names, label detection, rows
+//! with missing values, and jobs that use an older parser version.
 
 use std::process::Command;
 
@@ -54,7 +55,7 @@ fn job_of_release_2_resumes_and_predicts_with_its_own_classes() {
 }
 
 #[test]
-fn predictions_have_the_rows_and_spellings_of_the_input() {
+fn predictions_preserve_input_rows_and_class_names() {
     let classes = ["01", "001", "=1+1"];
     let sandbox = sandbox_with_table("2019,2020,label", |row| {
         format!(
@@ -91,7 +92,7 @@ fn predictions_have_the_rows_and_spellings_of_the_input() {
 }
 
 #[test]
-fn guesses_and_dropped_rows_are_reported_by_every_command() {
+fn guessed_label_and_dropped_rows_are_reported_by_every_command() {
     let sandbox = sandbox_with_table("letter,note,edges", |row| {
         format!(
             "{},note {row},{}",

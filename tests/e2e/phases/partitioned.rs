@@ -4,7 +4,7 @@
 //! A failure restarts the step unless all ranks have reported that their gradient sums are
 //! complete. After that point, each rank can finish the step independently.
 
-use muster_tests::{Finished, Point};
+use muster_tests::{Point, TrainOutcome};
 
 use super::{
     TIMEOUT, assert_matches_baseline, assert_no_duplicate_updates, assert_no_step_lost,
@@ -22,24 +22,24 @@ fn kill_at(
     rank: u64,
     point_name: &'static str,
     second_victim: Option<(u64, &'static str)>,
-) -> Finished {
+) -> TrainOutcome {
     let (sandbox, failpoints) = sandbox_and_failpoints();
-    let hold = failpoints.hold(in_first_world(rank, point_name));
+    let pause = failpoints.pause_when(in_first_world(rank, point_name));
     let next = second_victim.map(|(rank, point_name)| {
-        failpoints.hold(move |point: &Point| {
+        failpoints.pause_when(move |point: &Point| {
             (point.generation, point.rank) == (2, rank) && point.name.starts_with(point_name)
         })
     });
     let train = job(&sandbox, 4).set(partition);
     let train = train.use_failpoints(&failpoints).start();
-    sandbox.kill_held(hold.wait(point_name, TIMEOUT));
+    sandbox.kill_paused(pause.wait(point_name, TIMEOUT));
     if let Some(next) = next {
-        sandbox.kill_held(next.wait("the second victim", TIMEOUT));
+        sandbox.kill_paused(next.wait("the second victim", TIMEOUT));
     }
-    let finished = train.finish();
-    assert_matches_baseline(&sandbox, &finished, point_name);
+    let outcome = train.finish();
+    assert_matches_baseline(&sandbox, &outcome, point_name);
     assert_no_duplicate_updates(&failpoints, point_name);
-    finished
+    outcome
 }
 
 #[test]

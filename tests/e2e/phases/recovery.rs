@@ -2,10 +2,10 @@
 //! The victim is a surviving rank, the sender or receiver of the state, or the coordinator. Also
 //! covers failures that leave no rank with the state.
 //!
-//! A generation is the number of a world.
+//! A generation is a world's sequence number, starting at 1.
 
 use muster_tests::{
-    Failpoints, Finished, Point, Sandbox, Signal, Train, eventually, list_processes,
+    Failpoints, Point, Sandbox, Signal, TrainOutcome, TrainProcess, eventually, list_processes,
 };
 
 use super::{
@@ -23,13 +23,13 @@ fn during_recovery(point_name: &'static str) -> impl Fn(&Point) -> bool + Send +
     move |point| point.generation == 2 && point.name.starts_with(point_name)
 }
 
-fn start<'a>(sandbox: &'a Sandbox, failpoints: &Failpoints, num_workers: u32) -> Train<'a> {
+fn start<'a>(sandbox: &'a Sandbox, failpoints: &Failpoints, num_workers: u32) -> TrainProcess<'a> {
     job(sandbox, num_workers).use_failpoints(failpoints).start()
 }
 
 /// Starts a job that needs two ranks. A replacement process therefore joins as soon as it is ready,
 /// and receives the state in its first world.
-fn start_with_two<'a>(sandbox: &'a Sandbox, failpoints: &Failpoints) -> Train<'a> {
+fn start_with_two<'a>(sandbox: &'a Sandbox, failpoints: &Failpoints) -> TrainProcess<'a> {
     let job = job(sandbox, 2).set("workers.min=2");
     job.use_failpoints(failpoints).start()
 }
@@ -72,16 +72,16 @@ fn second_failure_during_recovery_loses_nothing() {
     ] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
         let (first_victim, second_victim) = (
-            failpoints.hold(in_first_world(2, "compute")),
-            failpoints.hold(during_recovery(point_name)),
+            failpoints.pause_when(in_first_world(2, "compute")),
+            failpoints.pause_when(during_recovery(point_name)),
         );
         let train = start(&sandbox, &failpoints, 4);
-        let first_victim = sandbox.kill_held(first_victim.wait("the first victim", TIMEOUT));
-        let second_victim = sandbox.kill_held(second_victim.wait("the second victim", TIMEOUT));
-        let finished = train.finish();
+        let first_victim = sandbox.kill_paused(first_victim.wait("the first victim", TIMEOUT));
+        let second_victim = sandbox.kill_paused(second_victim.wait("the second victim", TIMEOUT));
+        let outcome = train.finish();
         assert_recovered(
             &sandbox,
-            &finished,
+            &outcome,
             &failpoints,
             &[&first_victim, &second_victim],
             point_name,
@@ -98,61 +98,60 @@ fn rank_killed_while_forwarding_reduced_vector_loses_nothing() {
         [("sent 8 ", &[3, 0][..], 0, 0), ("sent 7 ", &[3][..], 2, 4)]
     {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let first_victim = failpoints.hold(in_first_world(2, point_name));
-        let sender = failpoints.hold(in_second_world(new_rank, "after rendezvous"));
+        let first_victim = failpoints.pause_when(in_first_world(2, point_name));
+        let sender = failpoints.pause_when(in_second_world(new_rank, "after rendezvous"));
         let train = start(&sandbox, &failpoints, 4);
         let first_victim = first_victim.wait("the first victim", TIMEOUT);
         for rank in updated_ranks {
             failpoints.wait_for("the update", TIMEOUT, in_first_world(*rank, "updated"));
         }
-        let first_victim = sandbox.kill_held(first_victim);
-        let sender = sandbox.kill_held(sender.wait("the sender", TIMEOUT));
-        let finished = train.finish();
+        let first_victim = sandbox.kill_paused(first_victim);
+        let sender = sandbox.kill_paused(sender.wait("the sender", TIMEOUT));
+        let outcome = train.finish();
         let killed = [&first_victim, &sender];
-        let num_recomputed =
-            assert_recovered(&sandbox, &finished, &failpoints, &killed, point_name);
+        let num_recomputed = assert_recovered(&sandbox, &outcome, &failpoints, &killed, point_name);
         assert_eq!(num_recomputed, expected_recomputed, "{point_name}");
     }
 }
 
 /// Kills one of two ranks and waits for its replacement to join. Then pauses both ranks after their
 /// rendezvous, during the state transfer, and kills one of them.
-fn kill_during_state_transfer(kill_receiver: bool) -> Finished {
+fn kill_during_state_transfer(kill_receiver: bool) -> TrainOutcome {
     let (sandbox, failpoints) = sandbox_and_failpoints();
-    let first_victim = failpoints.hold(in_first_world(1, "compute"));
+    let first_victim = failpoints.pause_when(in_first_world(1, "compute"));
     let (sender, receiver) = (
-        failpoints.hold(in_second_world(0, "after rendezvous")),
-        failpoints.hold(in_second_world(1, "after rendezvous")),
+        failpoints.pause_when(in_second_world(0, "after rendezvous")),
+        failpoints.pause_when(in_second_world(1, "after rendezvous")),
     );
     let train = start_with_two(&sandbox, &failpoints);
     let first_victim = first_victim.wait("the first victim", TIMEOUT);
     // Each of the two ranks writes part of the first checkpoint.
     wait_for_checkpoint(&train);
-    let first_victim = sandbox.kill_held(first_victim);
+    let first_victim = sandbox.kill_paused(first_victim);
     let (sender, receiver) = (
         sender.wait("the sender", TIMEOUT),
         receiver.wait("the receiver", TIMEOUT),
     );
     assert_eq!((sender.point.process, receiver.point.process), (1, 3));
-    let (second_victim, held) = if kill_receiver {
-        (sandbox.kill_held(receiver), sender)
+    let (second_victim, paused_rank) = if kill_receiver {
+        (sandbox.kill_paused(receiver), sender)
     } else {
-        (sandbox.kill_held(sender), receiver)
+        (sandbox.kill_paused(sender), receiver)
     };
-    drop(held);
-    let finished = train.finish();
+    drop(paused_rank);
+    let outcome = train.finish();
     if kill_receiver {
         assert_recovered(
             &sandbox,
-            &finished,
+            &outcome,
             &failpoints,
             &[&first_victim, &second_victim],
             "the receiver",
         );
     } else {
-        assert_matches_baseline(&sandbox, &finished, "the sender");
+        assert_matches_baseline(&sandbox, &outcome, "the sender");
     }
-    finished
+    outcome
 }
 
 #[test]
@@ -162,14 +161,14 @@ fn new_rank_killed_while_receiving_state_loses_nothing() {
 
 #[test]
 fn killing_last_state_holder_rolls_back_and_reports_why() {
-    let finished = kill_during_state_transfer(false);
-    let worlds = worlds(&finished);
+    let outcome = kill_during_state_transfer(false);
+    let worlds = worlds(&outcome);
     assert_eq!(
         worlds[..3],
         [(1, 0), (1, FAULT_STEP), (2, CHECKPOINT_INTERVAL)],
         "{worlds:?}"
     );
-    let rollback = finished.events_of_kind("generation").nth(2).unwrap();
+    let rollback = outcome.events_of_kind("generation").nth(2).unwrap();
     let reason = rollback["reason"].as_str().unwrap();
     let (cause, fallback) = (
         "failed (signal 9",
@@ -184,10 +183,10 @@ fn killing_last_state_holder_rolls_back_and_reports_why() {
 #[test]
 fn job_resumes_from_last_checkpoint_after_all_ranks_are_killed() {
     let (sandbox, failpoints) = sandbox_and_failpoints();
-    let hold =
-        failpoints.hold(|point| point.step == CHECKPOINT_INTERVAL + 4 && point.name == "reduce");
+    let pause = failpoints
+        .pause_when(|point| point.step == CHECKPOINT_INTERVAL + 4 && point.name == "reduce");
     let train = start(&sandbox, &failpoints, 4);
-    let held = hold.wait("the step", TIMEOUT);
+    let paused_rank = pause.wait("the step", TIMEOUT);
     wait_for_checkpoint(&train);
     // Stop all ranks before killing any, so that none can report another's failure.
     for signal in [Signal::STOP, Signal::KILL] {
@@ -195,41 +194,41 @@ fn job_resumes_from_last_checkpoint_after_all_ranks_are_killed() {
             sandbox.kill(last_point(&failpoints, rank).pid, signal);
         }
     }
-    drop(held);
-    let finished = train.finish();
-    assert_matches_baseline(&sandbox, &finished, "all ranks");
-    let worlds = worlds(&finished);
+    drop(paused_rank);
+    let outcome = train.finish();
+    assert_matches_baseline(&sandbox, &outcome, "all ranks");
+    let worlds = worlds(&outcome);
     assert_eq!(
         worlds[..2],
         [(1, 0), (2, CHECKPOINT_INTERVAL)],
         "{worlds:?}"
     );
-    assert_eq!(finished.events_of_kind("lost").count(), 4);
+    assert_eq!(outcome.events_of_kind("lost").count(), 4);
 }
 
 /// One rank is mid-update and reports its state only afterwards, so no new world can start yet. The
 /// coordinator is killed in this window. The rank resumes either before or after the coordinator
 /// restarts.
 #[test]
-fn coordinator_killed_between_revoke_and_next_world_loses_nothing() {
+fn coordinator_killed_between_two_worlds_loses_nothing() {
     for restart_first in [false, true] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let hold = failpoints.hold(in_first_world(3, "update"));
+        let pause = failpoints.pause_when(in_first_world(3, "update"));
         let train = start(&sandbox, &failpoints, 4);
-        let held = hold.wait("the update", TIMEOUT);
+        let paused_rank = pause.wait("the update", TIMEOUT);
         let first_victim = last_point(&failpoints, 2);
         sandbox.kill(first_victim.pid, Signal::KILL);
-        failpoints.wait_for("the revoke", TIMEOUT, |point| {
+        failpoints.wait_for("the request to leave the world", TIMEOUT, |point| {
             point.rank == 3 && point.name == "close requested"
         });
         kill_coordinator(&sandbox);
         if restart_first {
             let _ = coordinator_pid(&sandbox);
         }
-        drop(held);
-        let finished = train.finish();
-        let label = "between the revoke and the next world";
-        assert_recovered(&sandbox, &finished, &failpoints, &[&first_victim], label);
+        drop(paused_rank);
+        let outcome = train.finish();
+        let label = "between two worlds";
+        assert_recovered(&sandbox, &outcome, &failpoints, &[&first_victim], label);
     }
 }
 
@@ -244,18 +243,18 @@ fn coordinator_killed_during_recovery_loses_nothing() {
     ] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
         let (first_victim, second_victim) = (
-            failpoints.hold(in_first_world(2, "compute")),
-            failpoints.hold(during_recovery(point_name)),
+            failpoints.pause_when(in_first_world(2, "compute")),
+            failpoints.pause_when(during_recovery(point_name)),
         );
         let train = start(&sandbox, &failpoints, 4);
-        let first_victim = sandbox.kill_held(first_victim.wait("the first victim", TIMEOUT));
-        let held = second_victim.wait("the recovery", TIMEOUT);
+        let first_victim = sandbox.kill_paused(first_victim.wait("the first victim", TIMEOUT));
+        let paused_rank = second_victim.wait("the recovery", TIMEOUT);
         kill_coordinator(&sandbox);
-        drop(held);
-        let finished = train.finish();
+        drop(paused_rank);
+        let outcome = train.finish();
         assert_recovered(
             &sandbox,
-            &finished,
+            &outcome,
             &failpoints,
             &[&first_victim],
             point_name,
@@ -269,25 +268,26 @@ fn daemon_killed_while_starting_a_rank_loses_nothing() {
     for is_replacement in [false, true] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
         let process = if is_replacement { 3 } else { 2 };
-        let startup_hold =
-            failpoints.hold(move |point| point.process == process && point.name == "begin");
-        let first_victim = is_replacement.then(|| failpoints.hold(in_first_world(1, "compute")));
+        let startup_pause =
+            failpoints.pause_when(move |point| point.process == process && point.name == "begin");
+        let first_victim =
+            is_replacement.then(|| failpoints.pause_when(in_first_world(1, "compute")));
         let train = start_with_two(&sandbox, &failpoints);
         if let Some(first_victim) = first_victim {
-            sandbox.kill_held(first_victim.wait("the first victim", TIMEOUT));
+            sandbox.kill_paused(first_victim.wait("the first victim", TIMEOUT));
         }
-        let held = startup_hold.wait("the new rank", TIMEOUT);
-        let daemon = parent_pid(held.point.pid);
+        let paused_rank = startup_pause.wait("the new rank", TIMEOUT);
+        let daemon = parent_pid(paused_rank.point.pid);
         sandbox.kill(daemon, Signal::KILL);
         eventually(TIMEOUT, "the daemon to exit", || {
-            (parent_pid(held.point.pid) != daemon).then_some(())
+            (parent_pid(paused_rank.point.pid) != daemon).then_some(())
         });
-        drop(held);
-        let finished = train.finish();
-        assert_matches_baseline(&sandbox, &finished, "a daemon");
-        let steps = finished.events_of_kind("step").count() as u64;
+        drop(paused_rank);
+        let outcome = train.finish();
+        assert_matches_baseline(&sandbox, &outcome, "a daemon");
+        let steps = outcome.events_of_kind("step").count() as u64;
         assert_eq!(
-            (steps, &finished.final_event()["steps_run"]),
+            (steps, &outcome.final_event()["steps_run"]),
             (STEPS, &STEPS.into())
         );
     }

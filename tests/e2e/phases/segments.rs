@@ -3,7 +3,7 @@
 //! a step, between an update and the exchange of new parameters, and while segments are
 //! redistributed.
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number.
+//! A world is a job's process group. Its generation number increases whenever the ranks change.
 
 use muster_tests::Point;
 
@@ -43,7 +43,7 @@ fn with_shadows_rank_killed_while_sending_parameters_loses_nothing() {
         let (sandbox, failpoints) = sandbox_and_failpoints();
         // The update is already applied, so this point is in the next step, before its first
         // reduction.
-        let hold = failpoints.hold({
+        let pause = failpoints.pause_when({
             let point_name = point_name.clone();
             move |point| {
                 (point.generation, point.rank, point.step) == (1, 2, FAULT_STEP + 1)
@@ -52,9 +52,9 @@ fn with_shadows_rank_killed_while_sending_parameters_loses_nothing() {
         });
         let train = job(&sandbox, 4).set("workers.redundancy=shadow");
         let train = train.use_failpoints(&failpoints).start();
-        let killed = sandbox.kill_held(hold.wait(&point_name, TIMEOUT));
-        let finished = train.finish();
-        assert_recovered(&sandbox, &finished, &failpoints, &[&killed], &point_name);
+        let killed = sandbox.kill_paused(pause.wait(&point_name, TIMEOUT));
+        let outcome = train.finish();
+        assert_recovered(&sandbox, &outcome, &failpoints, &[&killed], &point_name);
     }
 }
 
@@ -63,11 +63,11 @@ fn with_shadows_rank_killed_while_sending_parameters_loses_nothing() {
 /// others. A second rank is killed just before the transfer. Nothing is lost if all of its segments
 /// have another copy. Otherwise the job rolls back and reports why.
 #[test]
-fn with_shadows_second_failure_during_move_rolls_back_only_if_last_copy_is_lost() {
+fn with_shadows_second_failure_during_transfer_rolls_back_only_if_last_copy_is_lost() {
     for (rank, is_last_holder) in [(0, false), (1, false), (2, true)] {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let first_victim = failpoints.hold(in_first_world(2, "compute"));
-        let move_hold = failpoints.hold(move |point: &Point| {
+        let first_victim = failpoints.pause_when(in_first_world(2, "compute"));
+        let transfer_pause = failpoints.pause_when(move |point: &Point| {
             (point.generation, point.rank) == (2, rank) && point.name == "move"
         });
         let train = job(&sandbox, 4).set("workers.redundancy=shadow");
@@ -75,27 +75,27 @@ fn with_shadows_second_failure_during_move_rolls_back_only_if_last_copy_is_lost(
         let first_victim = first_victim.wait("the first victim", TIMEOUT);
         wait_for_checkpoint(&train);
         let killed = [
-            sandbox.kill_held(first_victim),
-            sandbox.kill_held(move_hold.wait("a move", TIMEOUT)),
+            sandbox.kill_paused(first_victim),
+            sandbox.kill_paused(transfer_pause.wait("a segment transfer", TIMEOUT)),
         ];
-        let finished = train.finish();
+        let outcome = train.finish();
         let label = format!("rank {rank} while segments move");
         if is_last_holder {
-            assert_matches_baseline(&sandbox, &finished, &label);
-            let worlds = worlds(&finished);
+            assert_matches_baseline(&sandbox, &outcome, &label);
+            let worlds = worlds(&outcome);
             assert_eq!(
                 worlds[..3],
                 [(1, 0), (1, FAULT_STEP), (2, CHECKPOINT_INTERVAL)],
                 "{worlds:?}"
             );
-            let rollback = finished.events_of_kind("generation").nth(2).unwrap();
+            let rollback = outcome.events_of_kind("generation").nth(2).unwrap();
             let reason = rollback["reason"].as_str().unwrap();
             let lost = "segment 1 of the optimizer state was lost; falling back to step 8";
             assert!(reason.contains(lost), "{reason}");
-            assert_eq!(finished.histories(), [1, 2], "{label}");
+            assert_eq!(outcome.histories(), [1, 2], "{label}");
         } else {
             let killed: Vec<&Point> = killed.iter().collect();
-            assert_recovered(&sandbox, &finished, &failpoints, &killed, &label);
+            assert_recovered(&sandbox, &outcome, &failpoints, &killed, &label);
         }
     }
 }
@@ -106,31 +106,31 @@ fn with_shadows_second_failure_during_move_rolls_back_only_if_last_copy_is_lost(
 fn with_shadows_failure_while_new_rank_receives_segments_loses_nothing() {
     for rank in 0..2 {
         let (sandbox, failpoints) = sandbox_and_failpoints();
-        let first_victim = failpoints.hold(in_first_world(2, "compute"));
-        let two_rank_step = failpoints.hold(|point: &Point| {
+        let first_victim = failpoints.pause_when(in_first_world(2, "compute"));
+        let two_rank_step = failpoints.pause_when(|point: &Point| {
             (point.generation, point.rank) == (2, 0)
                 && point.step >= FAULT_STEP
                 && point.name == "reduce"
         });
-        let send_hold = failpoints.hold(move |point: &Point| {
+        let send_pause = failpoints.pause_when(move |point: &Point| {
             (point.generation, point.rank) == (3, rank) && point.name == "move"
         });
         let train = job(&sandbox, 3).set("workers.redundancy=shadow");
         let train = train.use_failpoints(&failpoints).start();
-        let first_victim = sandbox.kill_held(first_victim.wait("the first victim", TIMEOUT));
-        // Hold the job until a replacement for the killed process is ready.
-        let held = two_rank_step.wait("a step of two ranks", TIMEOUT);
+        let first_victim = sandbox.kill_paused(first_victim.wait("the first victim", TIMEOUT));
+        // Pause the job until a replacement for the killed process is ready.
+        let paused_rank = two_rank_step.wait("a step of two ranks", TIMEOUT);
         failpoints.wait_for("a new rank to join", TIMEOUT, |point| {
             point.generation == 2 && point.name == "pause requested"
         });
-        drop(held);
+        drop(paused_rank);
         let killed = [
             first_victim,
-            sandbox.kill_held(send_hold.wait("a move", TIMEOUT)),
+            sandbox.kill_paused(send_pause.wait("a segment transfer", TIMEOUT)),
         ];
-        let finished = train.finish();
+        let outcome = train.finish();
         let label = format!("rank {rank} while a new rank receives segments");
         let killed: Vec<&Point> = killed.iter().collect();
-        assert_recovered(&sandbox, &finished, &failpoints, &killed, &label);
+        assert_recovered(&sandbox, &outcome, &failpoints, &killed, &label);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use muster_tests::{Cluster, Finished, Group, Sandbox, TrainCommand, parse_hashes};
+use muster_tests::{Cluster, Group, Sandbox, TrainCommand, TrainOutcome, parse_hashes};
 use serde_json::Value;
 
 use super::{
@@ -28,9 +28,9 @@ fn train<'a>(sandbox: &'a Sandbox, file: &str) -> TrainCommand<'a> {
 #[test]
 fn stored_runs_and_jobs_open_and_resume() {
     let _unpacked = UnpackedRecording::new(RELEASE);
-    let finished = resume_interrupted_run();
+    let outcome = resume_interrupted_run();
     for (kind, fields) in recorded_json(RELEASE, "events.json").as_object().unwrap() {
-        assert_has_fields(&finished, kind, fields);
+        assert_has_fields(&outcome, kind, fields);
     }
     rerun_finished_run();
     open_coordinator();
@@ -38,16 +38,16 @@ fn stored_runs_and_jobs_open_and_resume() {
 }
 
 /// Checks that an interrupted run resumes, finishes and reaches the expected accuracy.
-fn resume_interrupted_run() -> Finished {
+fn resume_interrupted_run() -> TrainOutcome {
     let sandbox = &Sandbox::new(BINARY);
     let stopped_at = last_event("half")["step"].as_u64().unwrap();
-    let finished = train(sandbox, "job.toml").start().finish();
-    finished.assert_completed(sandbox, "an interrupted run");
+    let outcome = train(sandbox, "job.toml").start().finish();
+    outcome.assert_completed(sandbox, "an interrupted run");
     let steps: Vec<u64> = (stopped_at + 1..=675).collect();
-    assert_eq!(finished.steps(), steps, "no step is run again");
-    let accuracy = &finished.final_event()["metrics"]["accuracy"];
+    assert_eq!(outcome.steps(), steps, "no step is run again");
+    let accuracy = &outcome.final_event()["metrics"]["accuracy"];
     assert!(accuracy.as_f64() >= Some(0.97), "{accuracy}");
-    finished
+    outcome
 }
 
 /// Checks that a finished run is recognized as finished, and that its hashes are unchanged.

@@ -1,8 +1,8 @@
 //! Data stored by the second release: sharded checkpoints, model files, ledgers and a cluster.
 //! Its PyTorch program is resumed by `python/tests/test_released.py`.
 //!
-//! A world is a job's set of ranks at one time. The ledger is a job's record of which ranks ran
-//! which steps.
+//! A world is a job's process group. The ledger is a job's audit record of its worlds and their
+//! steps.
 
 use std::fs;
 
@@ -14,7 +14,7 @@ use super::{
     strings,
 };
 use crate::dashboard;
-use crate::up::Up;
+use crate::up::LocalCluster;
 
 const RELEASE: &str = "3d7cfbf";
 
@@ -49,15 +49,15 @@ fn interrupted_runs_resume_without_repeating_a_step() {
         let train = sandbox.train(&format!("{RECORDED_DIR}/job/{}", arguments[1]));
         let train = train.arg("--state").arg(&format!("{RECORDED_DIR}/state"));
         let options = arguments[2..].iter().filter(|option| **option != "--json");
-        let finished = options
+        let outcome = options
             .fold(train, |train, option| train.arg(option))
             .start()
             .finish();
-        finished.assert_completed(&sandbox, arguments[1]);
+        outcome.assert_completed(&sandbox, arguments[1]);
         let [from, to] = ["from", "to"].map(|key| case[key].as_u64().unwrap());
-        assert_eq!(finished.steps(), (from + 1..=to).collect::<Vec<_>>());
+        assert_eq!(outcome.steps(), (from + 1..=to).collect::<Vec<_>>());
         // Another build or CPU may round differently, and thousands of steps amplify that.
-        let accuracy = &finished.final_event()["metrics"]["accuracy"];
+        let accuracy = &outcome.final_event()["metrics"]["accuracy"];
         assert!(
             distance(accuracy, &case["metrics"]["accuracy"]) <= 0.03,
             "{accuracy}"
@@ -65,7 +65,7 @@ fn interrupted_runs_resume_without_repeating_a_step() {
         let is_partitioned = arguments.contains(&"workers.partition=segments");
         for (kind, fields) in recorded_json(RELEASE, "events.json").as_object().unwrap() {
             if kind != "partition" || is_partitioned {
-                assert_has_fields(&finished, kind, fields);
+                assert_has_fields(&outcome, kind, fields);
             }
         }
     }
@@ -128,9 +128,9 @@ fn queued_job_of_a_stored_cluster_runs() {
 }
 
 #[test]
-fn every_recorded_http_route_is_offered() {
+fn every_recorded_http_route_still_exists() {
     let sandbox = Sandbox::new(BINARY);
-    let up = Up::start_with_command(sandbox.muster(), &sandbox, &[]);
+    let up = LocalCluster::start_with_command(sandbox.muster(), &sandbox, &[]);
     let response =
         dashboard::http_get(up.ready["dashboard"].as_str().unwrap(), "/api/openapi.json");
     let (_, body) = response.split_once("\r\n\r\n").unwrap();

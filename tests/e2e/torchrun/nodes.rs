@@ -88,9 +88,9 @@ fn launchers_configured_by_variables_survive_kills() {
 }
 
 #[test]
-fn elastic_job_follows_its_nodes_and_all_share_its_result() {
+fn elastic_job_resizes_with_its_nodes_and_all_get_its_exit_code() {
     let Some(mut network) =
-        Network::enter("elastic_job_follows_its_nodes_and_all_share_its_result")
+        Network::enter("elastic_job_resizes_with_its_nodes_and_all_get_its_exit_code")
     else {
         return;
     };

@@ -1,6 +1,6 @@
 //! The output of a finished `muster train --json`, with helpers to query its events.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is a job's process group. Each new one emits a `generation` event.
 
 use std::process::ExitStatus;
 
@@ -10,7 +10,7 @@ use crate::sandbox::{Sandbox, list_processes};
 
 /// The exit status of a `muster train --json`, and everything that it printed.
 #[derive(Debug)]
-pub struct Finished {
+pub struct TrainOutcome {
     /// The exit status of the root process.
     pub status: ExitStatus,
     /// The lines of stdout, parsed as JSON.
@@ -19,7 +19,7 @@ pub struct Finished {
     pub stderr: String,
 }
 
-impl Finished {
+impl TrainOutcome {
     /// Checks that the run exited with code 0, and that no process of its sandbox is still running.
     ///
     /// # Panics
@@ -103,6 +103,7 @@ impl Finished {
 #[must_use]
 #[track_caller]
 pub fn parse_hashes(final_event: &Value) -> [String; 3] {
+    // The hashes of the parameters, the optimizer state and the samples read.
     ["arena_hash", "optimizer_hash", "trace"].map(|name| {
         let hash = final_event[name].as_str().unwrap_or_default();
         assert_eq!(hash.len(), 64, "{name}: {final_event:#}");
