@@ -1,12 +1,11 @@
-//! Applies commands to the replicated state. The same commands in the same order produce the same
-//! state on every replica. An invalid command returns a refusal and never panics.
+//! Applies commands to the replicated state.
 //!
-//! A world is a job's current process group. A history is an id that increases at each rollback or
-//! resubmission.
+//! The same commands in the same order produce the same state on every replica. An invalid command
+//! returns a refusal and never panics.
 //!
-//! A generation is the number of a world. A shard is one micro-batch of a training step. A standby
-//! is a process that is waiting to join a job's ranks. The ledger is a job's record of which ranks
-//! ran which steps.
+//! Most commands concern a job's world, which is its current process group. Each world has a
+//! generation number and a history id, which increases at each rollback or resubmission. Stale
+//! commands are detected by these two numbers.
 
 mod stored_text;
 mod submit;
@@ -67,7 +66,7 @@ impl ClusterState {
 
     /// Inserts a job unchanged, as when restoring a snapshot.
     pub fn restore_job(&mut self, name: JobName, job: Job) {
-        if !job.is_over() {
+        if !job.has_ended() {
             self.open.insert(name.clone());
         }
         self.jobs.insert(name, Arc::new(job));
@@ -75,7 +74,7 @@ impl ClusterState {
 
     /// Removes a job that has ended. Returns `None` if the job is still active or does not exist.
     pub fn remove_ended(&mut self, name: &JobName) -> Option<Arc<Job>> {
-        if self.jobs.get(name)?.is_over() {
+        if self.jobs.get(name)?.has_ended() {
             self.jobs.remove(name)
         } else {
             None
@@ -87,8 +86,9 @@ impl ClusterState {
             Command::Submit { submission, spec } => self.submit(submission, spec),
             Command::Stop { job, reason } => self.stop(&job, reason),
             Command::RegisterWorker { worker, node } => {
-                let job_state = self.nodes.get(&worker);
-                if job_state.is_some_and(|job_state| job_state.incarnation > node.incarnation) {
+                // The incarnation number increases with each new lifetime of the worker daemon.
+                let registered = self.nodes.get(&worker);
+                if registered.is_some_and(|registered| registered.incarnation > node.incarnation) {
                     return Err(Refusal::OlderIncarnation {
                         worker: worker.to_string(),
                     });
@@ -144,14 +144,14 @@ impl ClusterState {
             } => {
                 let job_state = self.job_mut(&job)?;
                 let is_rejected =
-                    |job_state: &Manifest| (job_state.history, job_state.step) == (history, step);
+                    |manifest: &Manifest| (manifest.history, manifest.step) == (history, step);
                 // Without this checkpoint the job would start over, which the user did not request.
                 if matches!(&job_state.manifests[..], [only] if is_rejected(only)) {
                     return Err(Refusal::OnlyCheckpoint { job, step });
                 }
                 job_state
                     .manifests
-                    .retain(|job_state| !is_rejected(job_state));
+                    .retain(|manifest| !is_rejected(manifest));
                 Ok(Effect::ManifestRejected { job, step })
             }
             Command::Finish {
@@ -196,6 +196,7 @@ impl ClusterState {
         }
     }
 
+    /// Starts a world and appends it to the ledger, the job's hash-chained list of worlds.
     fn start_world(
         &mut self,
         name: &JobName,
@@ -214,7 +215,7 @@ impl ClusterState {
         } else {
             job.is_valid_restart(&world)
         };
-        if !is_valid || world.generation != job.generation.next() || job.is_over() {
+        if !is_valid || world.generation != job.generation.next() || job.has_ended() {
             return Err(Refusal::Stale {
                 job: name.clone(),
                 command: "a new world",
@@ -268,6 +269,7 @@ impl ClusterState {
         Ok(Effect::WorldStarted { job: name.clone() })
     }
 
+    /// Adds a standby: a process that waits to join a later world.
     fn start_standby(
         &mut self,
         name: &JobName,
@@ -397,12 +399,12 @@ impl ClusterState {
         busy
     }
 
-    /// Returns the numerics class that a world runs in.
+    /// Returns the numerics class (the build and kind of hardware) that a world runs in.
     #[must_use]
     pub fn class_of(&self, world: &World) -> Option<&NumericsClass> {
         let first = world.ranks.first()?;
         let node = self.nodes.get(&first.location.worker)?;
-        node.class_on(first.location.device)
+        node.numerics_class(first.location.device)
     }
 }
 

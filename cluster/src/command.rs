@@ -1,10 +1,8 @@
 //! The commands that change the replicated state. Each is one log entry, timestamped by the leader
 //! that proposed it.
 //!
-//! A world is a job's current process group, and a generation is the number of a world.
-//!
-//! A shard is one micro-batch of a training step. A standby is a process that is waiting to join a
-//! job's ranks.
+//! Many commands refer to a job's world, which is its current process group. A job's worlds are
+//! numbered, and that number is called the generation.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -49,9 +47,9 @@ pub enum Command {
     },
     /// Registers a worker and its devices.
     RegisterWorker {
-        /// The name that the worker chose. An older incarnation with that name is refused.
+        /// The name that the worker chose. An older daemon process with that name is refused.
         worker: WorkerName,
-        /// The worker's devices, numerics class and address.
+        /// The worker's devices, build and address.
         node: Node,
     },
     /// Starts a new world for a job.
@@ -60,11 +58,13 @@ pub enum Command {
         job: JobName,
         /// The world. Its generation is one greater than the job's.
         world: World,
-        /// The reason for the new world, in one sentence. It is stored in the job's ledger.
+        /// The reason for the new world, in one sentence. It is stored in the job's ledger (its
+        /// list of worlds).
         reason: String,
         /// Whether the previous world applied a step or was closed deliberately.
         predecessor_progressed: bool,
-        /// The shards currently suspected of crashing ranks repeatedly, if any.
+        /// The logical shards (fixed slices of the global batch) suspected of crashing ranks
+        /// repeatedly, if any.
         suspect_shards: Option<SuspectShards>,
     },
     /// Starts a standby: a process that will join a later world.
@@ -130,7 +130,7 @@ pub enum Command {
     RejectManifest {
         /// The job that the checkpoint belongs to.
         job: JobName,
-        /// The manifest's history.
+        /// The manifest's history id, which increases at each rollback or resubmission.
         history: History,
         /// The manifest's step.
         step: Step,
@@ -177,8 +177,9 @@ impl Command {
     }
 }
 
-/// The current version of the submission rules. Each log entry records the version that it was
-/// proposed with, so that the log replays to the same state in every later build.
+/// The current version of the rules by which a submission is accepted or refused. Each log entry
+/// records the version that it was proposed with, so that the log replays to the same state in
+/// every later build.
 pub const SUBMISSION_RULES_VERSION: u32 = 2;
 
 /// A job as a client submits it.

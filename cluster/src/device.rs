@@ -145,7 +145,8 @@ pub struct Gpu {
 pub struct NumericsClass {
     /// A unique id of the build: BLAKE3 of the linker's build id or of the executable, in hex.
     pub build: String,
-    /// BLAKE3 of the results of a fixed computation, in hex.
+    /// BLAKE3, in hex, of the results of a fixed test computation that reveals rounding
+    /// differences.
     pub canary: String,
     /// The C and maths libraries.
     pub libc: String,

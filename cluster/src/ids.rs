@@ -51,12 +51,12 @@ number!(
     ShardId(u32), ""
 );
 number!(
-    /// One lifetime of a worker daemon. A later lifetime has a larger number.
+    /// The number of one lifetime of a worker daemon. A later lifetime has a larger number.
     Incarnation(u64), "i"
 );
 
 /// Sixteen random bytes that a client chooses per request, so that a retry gets the original
-/// answer.
+/// response.
 pub type RequestId = [u8; 16];
 
 /// The error for an invalid name. Its message states the rule.

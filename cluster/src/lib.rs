@@ -7,7 +7,7 @@
 //! 1. [`ids`]: newtypes for numbers and names.
 //! 2. [`tree`]: the canonical reduction tree over logical shards; [`segments`]: the sharding of
 //!    optimizer state across ranks.
-//! 3. [`device`]: compute devices and their numerics classes.
+//! 3. [`device`]: compute devices, and which of them compute bitwise-identical results.
 //! 4. [`job`]: job configuration, from the user's file (`JobDraft`) to the validated form that the
 //!    control plane stores (`JobSpec`).
 //! 5. [`response`]: the results of commands; [`response_cache`]: the cache of results for retries.
@@ -21,8 +21,6 @@
 //! - No clock, randomness or IO (enforced by clippy).
 //! - `apply` is total: an invalid command returns a refusal.
 //! - The same commands produce the same state on every replica.
-//!
-//! A segment is one of 32 fixed slices of the training state.
 
 pub mod apply;
 pub mod command;

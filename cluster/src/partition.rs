@@ -1,24 +1,23 @@
 //! Distributes the work of a step over the ranks of a partitioned model (sharded parameters or
-//! pipeline parallelism). A step is a grid of logical shards (micro-batches) by model sections
-//! (groups of layers). Each rank computes one rectangle of that grid, called its [`Workload`].
+//! pipeline parallelism). A step is a grid of logical shards (fixed slices of the global batch) by
+//! model sections (groups of layers). Each rank computes one rectangle of that grid, called its
+//! [`Workload`]. The workloads of all ranks form an [`Arrangement`], the job's parallel layout.
 //!
 //! ```text
 //!                 sections 0..3     3..7     7..9
 //!   shards 0..5   rank 0 -------> rank 2 -> rank 4      a pipeline of three stages
 //!   shards 5..8   rank 1 ------------> rank 3           and one of two
 //! ```
-//! The training state is sharded separately, into [segments](crate::segments), regardless of which
-//! rank computes with it. The results therefore do not depend on the arrangement, and an
-//! arrangement need not outlive its world (ADR 25).
+//!
+//! The training state is sharded separately, into 32 fixed [segments](crate::segments), regardless
+//! of which rank computes with it. The results therefore do not depend on the arrangement, which
+//! can change whenever the job's set of ranks does (ADR 25).
 //!
 //! 1. [`Model`], [`Timings`] and [`WorldResources`] are the inputs from which [`choose`] selects an
 //!    [`Arrangement`].
 //! 2. [`order()`] builds a stage's schedule. [`simulate()`] runs it to check that it terminates
 //!    and to estimate its duration.
 //! 3. `pipelines` assigns workloads to ranks. `memory` and `time` estimate the cost.
-//!
-//! A segment is one of 32 fixed slices of the training state. An arrangement is a parallel layout:
-//! the layers and micro-batches that each rank computes.
 
 mod choice;
 mod memory;

@@ -1,7 +1,8 @@
-//! The leader's planner: decides which world (set of ranks) each job gets, and why a job waits. It
+//! The leader's planner: decides which world (process group) each job gets, and why a job waits. It
 //! is a pure function of the replicated state, the leader's observations and the time.
 //!
-//! A generation is the number of a world. A shard is one micro-batch of a training step.
+//! To replace a world, the leader first closes it: its ranks stop training and report their state.
+//! The next world gets the next generation number.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,8 +60,9 @@ pub struct Plan {
     pub closing: BTreeMap<JobName, CloseDirective>,
     /// Unresponsive processes that block a job. Their workers must kill them, so that replacements
     /// can use their devices.
-    pub stuck: BTreeMap<JobName, BTreeSet<ProcessId>>,
-    /// The jobs whose shards should be rebalanced if the imbalance persists.
+    pub unresponsive: BTreeMap<JobName, BTreeSet<ProcessId>>,
+    /// The jobs whose logical shards (fixed slices of the global batch) should be rebalanced if the
+    /// imbalance persists.
     pub imbalanced: BTreeSet<JobName>,
 }
 
@@ -98,7 +100,8 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
                 };
                 // A queued job has no world, so there is no generation to compare.
                 let observed_world = observed.worlds.get(name);
-                let since = observed_world.and_then(|observations| observations.gathering_since_ms);
+                let since =
+                    observed_world.and_then(|observations| observations.waiting_for_ranks_since_ms);
                 (reason, since, None)
             }
             Phase::Running | Phase::Stopping(_) => {
@@ -140,7 +143,8 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
                 // A step before the checkpoint will not run again, so its shards need no tracking.
                 let suspect_shards = suspect_shards
                     .filter(|suspect_shards| suspect_shards.step >= job.committed_step());
-                let since = observed_world.and_then(|observations| observations.gathering_since_ms);
+                let since =
+                    observed_world.and_then(|observations| observations.waiting_for_ranks_since_ms);
                 (reason, since, suspect_shards)
             }
         };
@@ -192,17 +196,20 @@ impl Plan {
         if let Some(CloseDirective::Now(_)) = self.closing.get(job) {
             observed_world.closing_since_ms.get_or_insert(now_ms);
         }
-        let update_since = |holds: bool, since: &mut Option<u64>| {
-            *since = holds.then(|| since.unwrap_or(now_ms));
+        let update_since = |is_active: bool, since: &mut Option<u64>| {
+            *since = is_active.then(|| since.unwrap_or(now_ms));
         };
         let waits_for_more_ranks = self
             .waits
             .get(job)
             .is_some_and(|wait| wait.waits_for_more_ranks);
-        update_since(waits_for_more_ranks, &mut observed_world.gathering_since_ms);
+        update_since(
+            waits_for_more_ranks,
+            &mut observed_world.waiting_for_ranks_since_ms,
+        );
         update_since(
             self.imbalanced.contains(job),
-            &mut observed_world.speed.uneven_since_ms,
+            &mut observed_world.speed.imbalanced_since_ms,
         );
     }
 
@@ -222,7 +229,7 @@ impl Plan {
         }
         match verdict {
             Verdict::Recover(command) => {
-                // Standbys are planned once the new world exists.
+                // Standbys (processes that wait to join) are planned once the new world exists.
                 self.commands.push(command);
                 return;
             }
@@ -242,7 +249,7 @@ impl Plan {
             Verdict::Wait {
                 closing,
                 message,
-                stuck: unresponsive,
+                unresponsive,
             } => {
                 let (name, waits_for_more_ranks) = (running.name, false);
                 self.closing.insert(name.clone(), closing);
@@ -254,7 +261,7 @@ impl Plan {
                     },
                 );
                 if !unresponsive.is_empty() {
-                    self.stuck.insert(name.clone(), unresponsive);
+                    self.unresponsive.insert(name.clone(), unresponsive);
                 }
             }
             Verdict::Healthy | Verdict::FallBack(..) => {}

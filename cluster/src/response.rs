@@ -1,8 +1,7 @@
 //! The results of commands: an effect, or a refusal whose message explains what to do.
 //!
-//! A world is a job's current process group, and a generation is the number of a world.
-//!
-//! An incarnation is one lifetime of a worker daemon.
+//! Many results refer to a job's world, which is its current process group. A job's worlds are
+//! numbered, and that number is called the generation.
 
 use crate::ids::{Generation, History, JobName, Step, WorkerName};
 use crate::job::Change;
@@ -199,7 +198,7 @@ pub enum Refusal {
         max: u32,
         /// The lower bound: the job's `workers.min`.
         min: u32,
-        /// The upper bound: the job's number of logical shards.
+        /// The upper bound: the job's number of logical shards (fixed slices of the global batch).
         shards: u32,
     },
     /// The job has no world, so it is not waiting for any rank's state.
@@ -211,13 +210,13 @@ pub enum Refusal {
     /// No worker has this name.
     #[error("no worker named {0}; run `muster nodes` to list workers")]
     UnknownWorker(WorkerName),
-    /// An older incarnation of a worker tried to register.
+    /// A worker daemon tried to register, but a newer one has the same name.
     #[error(
         "a newer process is already registered as worker {worker}; stop one of the two, or \
          give them different names with --name"
     )]
     OlderIncarnation {
-        /// The name that both incarnations use.
+        /// The name that both daemons use.
         worker: String,
     },
 }

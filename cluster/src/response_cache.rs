@@ -25,7 +25,7 @@ pub struct ResponseCache {
     responses: VecDeque<(u64, RequestId, CachedResponse)>,
     /// The number of evicted responses, all of which are older than the front of `responses`.
     num_evicted: u64,
-    /// The position of each answer, counted from the first answer ever cached. The key is the
+    /// The position of each response, counted from the first response ever cached. The key is the
     /// request id as an integer, because ids are random and integers compare quickly.
     positions: BTreeMap<u128, u64>,
 }
@@ -39,7 +39,7 @@ impl ResponseCache {
         Some(response.clone().map_err(Refusal::AlreadyRefused))
     }
 
-    /// Caches the response to a log entry with the given timestamp, and evicts expired answers.
+    /// Caches the response to a log entry with the given timestamp, and evicts expired responses.
     pub fn insert(&mut self, request: RequestId, response: &CommandResult, stamp_ms: u64) {
         let response = response.clone().map_err(|refusal| refusal.to_string());
         self.restore(stamp_ms, request, response);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn old_answer_is_evicted_once_enough_newer_ones_exist() {
+    fn old_response_is_evicted_once_enough_newer_ones_exist() {
         let mut cache = ResponseCache::default();
         let refusal = Refusal::UnknownJob("a".to_owned());
         cache.insert(request(0), &Err(refusal.clone()), 0);
@@ -97,7 +97,7 @@ mod tests {
         }
         assert!(
             cache.response_to(request(0)).is_some(),
-            "the answer has not expired yet"
+            "the response has not expired yet"
         );
         cache.insert(request(9999), &Ok(Effect::Registered), RETENTION_MS + 1);
         assert!(cache.response_to(request(0)).is_none());
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_answer_is_evicted_when_the_cache_is_full() {
+    fn oldest_response_is_evicted_when_the_cache_is_full() {
         let mut cache = ResponseCache::default();
         for number in 0..=MAX_RESPONSES as u64 {
             cache.insert(request(number), &Ok(Effect::Registered), 0);

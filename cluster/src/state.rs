@@ -1,9 +1,7 @@
-//! The state that Raft replicates: jobs, worlds (sets of ranks), checkpoint manifests and nodes.
-//! Heartbeats, rank progress and metrics are not replicated; the leader observes them.
+//! The state that Raft replicates: jobs, their worlds (process groups), checkpoint manifests and
+//! nodes.
 //!
-//! A generation is the number of a world. A segment is one of 32 fixed slices of the training
-//! state. The ledger is a job's record of which ranks ran which steps. `arena_hash` is the hash of
-//! all parameters.
+//! Heartbeats, rank progress and metrics are not replicated; the leader observes them.
 
 mod hash;
 mod ledger;
@@ -49,13 +47,14 @@ pub struct ClusterState {
 /// A machine, as registered by its worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// The worker's current incarnation.
+    /// The number of the worker daemon's current lifetime.
     pub incarnation: Incarnation,
     /// The number of ranks that the worker can run concurrently on its CPUs.
     pub num_devices: u32,
     /// The worker's GPUs, ordered by index. Each runs one rank at a time.
     pub gpus: Vec<Gpu>,
-    /// The numerics class of the worker's CPUs.
+    /// The numerics class of the worker's CPUs: the build and hardware properties that affect
+    /// results.
     pub class: NumericsClass,
     /// The host name or address, without a port, at which peers reach this worker's ranks.
     pub host: String,
@@ -64,7 +63,7 @@ pub struct Node {
 impl Node {
     /// Returns the numerics class of one of the worker's devices, or `None` if it has no such GPU.
     #[must_use]
-    pub fn class_on(&self, device: Device) -> Option<&NumericsClass> {
+    pub fn numerics_class(&self, device: Device) -> Option<&NumericsClass> {
         match device {
             Device::Cpu => Some(&self.class),
             Device::Cuda(index) => {
@@ -84,7 +83,7 @@ pub struct Job {
     pub phase: Phase,
     /// An id that increases at each rollback to a checkpoint and at each resubmission.
     pub history: History,
-    /// The generation of the newest world; 0 before the first.
+    /// The number of the newest world; 0 before the first.
     pub generation: Generation,
     /// The newest world, while the job is running.
     pub world: Option<World>,
@@ -94,7 +93,8 @@ pub struct Job {
     pub newest_process: ProcessId,
     /// The workers that are excluded until the job is submitted again, each with the reason.
     pub distrusted: BTreeMap<WorkerName, String>,
-    /// The shards suspected of repeatedly crashing ranks at one step, if any.
+    /// The logical shards (fixed slices of the global batch) suspected of repeatedly crashing ranks
+    /// at one step, if any.
     pub suspect_shards: Option<SuspectShards>,
     /// The world whose unreachable ranks an operator has abandoned, together with their state.
     pub abandoned: Option<Generation>,
@@ -105,7 +105,7 @@ pub struct Job {
     /// The settings that the job last ran with (see [`Table::settings`]). `None` unless they have
     /// changed since.
     pub previous_settings: Option<Table>,
-    /// Every world of the job, oldest first.
+    /// A hash-chained record of every world of the job, oldest first.
     pub ledger: Vec<LedgerEntry>,
     /// The number of consecutive worlds that applied no step.
     pub num_worlds_without_progress: u32,
@@ -200,7 +200,7 @@ impl Job {
 
     /// Returns whether the job has ended or is stopped until it is submitted again.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Ended(_))
     }
 
@@ -247,7 +247,8 @@ impl Job {
             })
     }
 
-    /// Returns whether `world` has valid holders for every segment of the optimizer state.
+    /// Returns whether `world` has valid holders for every segment (fixed slice) of the optimizer
+    /// state.
     fn has_valid_holders(&self, world: &World) -> bool {
         let size = world.ranks.len();
         let is_rank = |rank: RankId| (rank.0 as usize) < size;

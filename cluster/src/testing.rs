@@ -1,7 +1,4 @@
 //! Fixtures for the tests of `apply` and `plan`: jobs, workers and checkpoints.
-//!
-//! An incarnation is one lifetime of a worker daemon. A job's identity is a fingerprint of the
-//! settings that affect its results.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +11,9 @@ use crate::job::{Affects, JobSpec, Table, TrainingSettings};
 use crate::state::{DeviceLocation, Manifest, Node, Outcome, OutcomeKind, Placement};
 use crate::tree::IndexRange;
 
-/// Returns a small job with eight shards. `overrides` are settings such as `workers.max=2`. Unknown
-/// keys go into the work table, which is opaque to the control plane.
+/// Returns a small job with eight logical shards (slices of the global batch). `overrides` are
+/// settings such as `workers.max=2`. Unknown keys go into the table of training settings, which is
+/// opaque to the control plane.
 pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
     let mut spec = JobSpec {
         name: job(name),
@@ -67,7 +65,8 @@ pub(crate) fn spec(name: &str, overrides: &[&str]) -> JobSpec {
     spec
 }
 
-/// Hashes the table without the stop condition, which does not affect the result of any step.
+/// Returns the job's identity: a hash of its settings without the stop condition, which does not
+/// affect the result of any step.
 fn table_identity(table: &Table) -> String {
     let keys = table.iter();
     let keys = keys.filter(|(_, entry)| entry.affects != Affects::StopOrReports);
@@ -103,7 +102,7 @@ pub(crate) fn worker(name: &str) -> WorkerName {
     WorkerName::new(name).unwrap()
 }
 
-/// Returns a rank on a CPU slot of a worker's first incarnation.
+/// Returns a rank on a CPU slot of a worker that has never restarted.
 pub(crate) fn placement(process: ProcessId, worker_name: &str, shards: IndexRange) -> Placement {
     Placement {
         process,
@@ -112,7 +111,7 @@ pub(crate) fn placement(process: ProcessId, worker_name: &str, shards: IndexRang
     }
 }
 
-/// Returns a CPU slot of a worker's first incarnation.
+/// Returns a CPU slot of a worker that has never restarted.
 pub(crate) fn location(worker_name: &str) -> DeviceLocation {
     DeviceLocation {
         worker: worker(worker_name),
@@ -121,7 +120,7 @@ pub(crate) fn location(worker_name: &str) -> DeviceLocation {
     }
 }
 
-/// Returns a worker whose numerics class is determined by `build`.
+/// Returns a worker whose numerics class (its build and kind of hardware) is determined by `build`.
 pub(crate) fn node(incarnation: u64, num_devices: u32, build: &str) -> Node {
     Node {
         incarnation: Incarnation(incarnation),

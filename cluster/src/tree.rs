@@ -270,14 +270,14 @@ mod tests {
             let root = IndexRange::new(0, num_shards);
             let expected = fold(root, &mut single, &mut add).expect("all shards are present");
 
-            let held: Vec<IndexRange> = split_evenly(num_shards, num_ranks)
+            let partial_sums: Vec<IndexRange> = split_evenly(num_shards, num_ranks)
                 .expect("no more ranks than shards")
                 .into_iter()
                 .flat_map(|range| subtrees(num_shards, range))
                 .collect();
             let mut from_ranks = |node: IndexRange| {
-                held.contains(&node).then(|| {
-                    fold(node, &mut single, &mut add).expect("a held subtree is complete")
+                partial_sums.contains(&node).then(|| {
+                    fold(node, &mut single, &mut add).expect("a rank's subtree is complete")
                 })
             };
             let mut add = |a: String, b: String| format!("({a}+{b})");

@@ -103,7 +103,7 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
 
 /// Streams a snapshot and the events that it covers, followed by an end marker.
 pub(crate) async fn send(
-    captured: MarkedSnapshot,
+    snapshot_with_meta: MarkedSnapshot,
     event_files: &EventFiles,
     sender: &mpsc::Sender<Result<v1::SnapshotPiece, Status>>,
 ) -> Result<(), Status> {
@@ -114,7 +114,7 @@ pub(crate) async fn send(
     };
     let read_error =
         |error: io::Error| Status::internal(format!("cannot read the events: {error}"));
-    let MarkedSnapshot { mark, snapshot } = captured;
+    let MarkedSnapshot { mark, snapshot } = snapshot_with_meta;
     let lengths = event_lengths(&snapshot);
     send_chunk(Piece::Head(v1::SnapshotHead {
         hello: None,
@@ -254,7 +254,7 @@ pub fn restore(
     // cluster, despite having different votes and log entries.
     identity.cluster_id = restored_cluster_id(identity.cluster_id, hash);
     let initial_members: Vec<ReplicaId> = identity.initial_members.keys().copied().collect();
-    let snapshot = snapshot.in_group(identity.cluster_id, &identity.initial_members);
+    let snapshot = snapshot.for_new_group(identity.cluster_id, &identity.initial_members);
     snapshots::write(&snapshots, info.index, &snapshot)?;
     let mark = SnapshotMeta {
         index: info.index,

@@ -1,7 +1,7 @@
 //! The `Clients` gRPC service, which accepts job submissions and other commands, and serves jobs,
 //! nodes, events and logs.
 //!
-//! The ledger is a job's record of which ranks ran which steps.
+//! The service forwards requests to the driver, the task that owns the coordinator's state machine.
 
 mod curves;
 mod follow;
@@ -86,11 +86,13 @@ impl ClientsService {
     }
 
     /// Returns the view of a job, or a `NotFound` status if no job has this name.
-    async fn existing_job(&self, is_stale: bool, job: &str) -> Result<v1::JobView, Status> {
+    async fn existing_job(&self, allow_stale: bool, job: &str) -> Result<v1::JobView, Status> {
         let name = job.to_owned();
         let view = self
             .driver
-            .read(is_stale, move |coordinator, _| coordinator.job_view(&name))
+            .read(allow_stale, move |coordinator, _| {
+                coordinator.job_view(&name)
+            })
             .await?;
         view.ok_or_else(|| {
             Status::not_found(format!(
@@ -251,13 +253,14 @@ impl Clients for ClientsService {
         }))
     }
 
+    /// Returns a job's ledger: its record of which ranks ran which steps.
     async fn show_ledger(
         &self,
         request: Request<v1::ShowLedgerRequest>,
     ) -> Result<Response<v1::LedgerReply>, Status> {
-        let is_stale = is_stale(&request);
+        let allow_stale = allows_stale(&request);
         let job = request.into_inner().job;
-        self.existing_job(is_stale, &job).await?;
+        self.existing_job(allow_stale, &job).await?;
         let ledger = self
             .driver
             .read(true, move |coordinator, _| coordinator.ledger(&job))
@@ -270,10 +273,10 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::ListJobsRequest>,
     ) -> Result<Response<v1::ListJobsReply>, Status> {
-        let is_stale = is_stale(&request);
+        let allow_stale = allows_stale(&request);
         let request = request.into_inner();
         Ok(Response::new(
-            lists::jobs(&self.driver, is_stale, request).await?,
+            lists::jobs(&self.driver, allow_stale, request).await?,
         ))
     }
 
@@ -281,9 +284,9 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::ShowJobRequest>,
     ) -> Result<Response<v1::JobView>, Status> {
-        let is_stale = is_stale(&request);
+        let allow_stale = allows_stale(&request);
         let job = request.into_inner().job;
-        Ok(Response::new(self.existing_job(is_stale, &job).await?))
+        Ok(Response::new(self.existing_job(allow_stale, &job).await?))
     }
 
     async fn list_nodes(
@@ -292,7 +295,7 @@ impl Clients for ClientsService {
     ) -> Result<Response<v1::ListNodesReply>, Status> {
         let nodes = self
             .driver
-            .read(is_stale(&request), |coordinator, now| {
+            .read(allows_stale(&request), |coordinator, now| {
                 let mut nodes = coordinator.node_views(now);
                 for node in nodes.iter_mut().filter(|node| node.draining) {
                     let jobs = node.jobs.iter();
@@ -311,6 +314,7 @@ impl Clients for ClientsService {
         }))
     }
 
+    /// Makes a job's ranks write their stack traces to the job's log.
     async fn tell_stacks(
         &self,
         request: Request<v1::TellStacksRequest>,
@@ -333,19 +337,19 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::CurvesRequest>,
     ) -> Result<Response<v1::CurvesReply>, Status> {
-        let is_stale = is_stale(&request);
+        let allow_stale = allows_stale(&request);
         let request = request.into_inner();
-        Ok(Response::new(self.read_curves(request, is_stale).await?))
+        Ok(Response::new(self.read_curves(request, allow_stale).await?))
     }
 
     async fn events(
         &self,
         request: Request<v1::EventsRequest>,
     ) -> Result<Response<Self::EventsStream>, Status> {
-        let is_stale = is_stale(&request);
+        let allow_stale = allows_stale(&request);
         let epoch = self.driver.leadership().borrow().epoch;
         let request = request.into_inner();
-        self.existing_job(is_stale, &request.job).await?;
+        self.existing_job(allow_stale, &request.job).await?;
         // Wait until the file contains the events of all applied entries.
         self.event_files.wait_written().await;
         let (path, length) = self.event_files.stream(&request.job);
@@ -354,7 +358,7 @@ impl Clients for ClientsService {
         tokio::spawn(async move {
             let sent = tokio::select! {
                 sent = follow::send_events(path, length, &request, &sender) => sent,
-                status = driver.leadership_lost(epoch), if !is_stale => Err(status),
+                status = driver.leadership_lost(epoch), if !allow_stale => Err(status),
             };
             if let Err(status) = sent {
                 // The client may have disconnected.
@@ -368,10 +372,10 @@ impl Clients for ClientsService {
         &self,
         request: Request<v1::LogsRequest>,
     ) -> Result<Response<Self::LogsStream>, Status> {
-        let is_stale = is_stale(&request);
+        let allow_stale = allows_stale(&request);
         let epoch = self.driver.leadership().borrow().epoch;
         let request = request.into_inner();
-        self.existing_job(is_stale, &request.job).await?;
+        self.existing_job(allow_stale, &request.job).await?;
         let driver = self.driver.clone();
         let read_error = |error| {
             Status::internal(format!(
@@ -398,7 +402,7 @@ impl Clients for ClientsService {
             loop {
                 let (job, record) = tokio::select! {
                     () = sender.closed() => return,
-                    status = &mut leadership_lost, if !is_stale => {
+                    status = &mut leadership_lost, if !allow_stale => {
                         let _ = sender.send(Err(status)).await;
                         return;
                     }
@@ -428,7 +432,7 @@ impl Clients for ClientsService {
 }
 
 /// Whether the client accepts a stale read, which is served from this coordinator's local state.
-fn is_stale<T>(request: &Request<T>) -> bool {
+fn allows_stale<T>(request: &Request<T>) -> bool {
     request.metadata().contains_key(leader::ALLOW_STALE_KEY)
 }
 

@@ -93,7 +93,7 @@ pub(crate) struct Driver {
     start: Instant,
     sessions: BTreeMap<Session, DirectiveSender>,
     responders: BTreeMap<ReplyTo, Responder>,
-    next_answer: u64,
+    next_reply_id: u64,
     /// Linearizable reads waiting for the next leadership confirmation to start.
     waiting_reads: Vec<StateRead>,
     /// The reads covered by the leadership confirmation in progress.
@@ -132,7 +132,7 @@ impl Driver {
             start: Instant::now(),
             sessions: BTreeMap::new(),
             responders: BTreeMap::new(),
-            next_answer: 1,
+            next_reply_id: 1,
             waiting_reads: Vec::new(),
             reads_in_flight: None,
             snapshots: BTreeMap::new(),
@@ -367,8 +367,8 @@ impl Driver {
                 });
             }
             Call::Transfer(to) => self.inputs.push(Input::Transfer(to)),
-            Call::Read { read, is_stale } => {
-                if is_stale {
+            Call::Read { read, allow_stale } => {
+                if allow_stale {
                     read(Ok((&self.components.coordinator, self.now())));
                 } else {
                     self.waiting_reads.push(read);
@@ -393,8 +393,8 @@ impl Driver {
     }
 
     fn reply_to(&mut self, responder: Responder) -> ReplyTo {
-        let reply_to = ReplyTo(self.next_answer);
-        self.next_answer += 1;
+        let reply_to = ReplyTo(self.next_reply_id);
+        self.next_reply_id += 1;
         self.responders.insert(reply_to, responder);
         reply_to
     }
@@ -428,8 +428,8 @@ impl Driver {
     /// for the next confirmation.
     fn begin_reads(&mut self) {
         if self.reads_in_flight.is_none() && !self.waiting_reads.is_empty() {
-            let reply_to = ReplyTo(self.next_answer);
-            self.next_answer += 1;
+            let reply_to = ReplyTo(self.next_reply_id);
+            self.next_reply_id += 1;
             self.reads_in_flight = Some((reply_to, std::mem::take(&mut self.waiting_reads)));
             self.inputs.push(Input::Read { reply_to });
         }

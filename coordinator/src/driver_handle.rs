@@ -25,7 +25,7 @@ const MAX_QUEUED_DIRECTIVES: usize = 1024;
 /// The queue of directives to one worker.
 pub(crate) type DirectiveSender = mpsc::Sender<v1::to_worker::Message>;
 
-/// The result to a client's or an operator's call.
+/// The result of a client's or an operator's call.
 pub(crate) type CallResult = Result<Reply, Status>;
 
 /// A callback that reads the coordinator's state and forwards the result. It receives an error if
@@ -62,7 +62,7 @@ pub(crate) enum Call {
     Transfer(Option<ReplicaId>),
     /// Reads the state. A stale read uses this member's local state and does not wait for a
     /// majority.
-    Read { read: StateRead, is_stale: bool },
+    Read { read: StateRead, allow_stale: bool },
     /// Asks a job's processes to dump their stacks to the job log. The reply is `None` if the job
     /// has no processes.
     DumpStacks {
@@ -177,10 +177,10 @@ impl Handle {
     }
 
     /// Reads the coordinator's state. The read is linearizable, which requires a leader with a
-    /// majority, unless `is_stale` selects this member's local state.
+    /// majority, unless `allow_stale` selects this member's local state.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
-        is_stale: bool,
+        allow_stale: bool,
         read: impl FnOnce(&Coordinator, Now) -> T + Send + 'static,
     ) -> Result<T, Status> {
         let (sender, receiver) = oneshot::channel();
@@ -188,7 +188,7 @@ impl Handle {
             // The caller may have stopped waiting.
             let _ = sender.send(state.map(|(coordinator, now)| read(coordinator, now)));
         });
-        self.call(Call::Read { read, is_stale }).await?;
+        self.call(Call::Read { read, allow_stale }).await?;
         receiver.await.map_err(|_| DriverStopped)?
     }
 

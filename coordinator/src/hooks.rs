@@ -96,7 +96,7 @@ pub(crate) async fn watch(
     hooks: Vec<Hook>,
     driver: Handle,
     event_files: EventFiles,
-    disk: PathBuf,
+    data_folder: PathBuf,
     delivered: DeliveredUntil,
     mut finished_events: mpsc::UnboundedReceiver<Event>,
 ) {
@@ -145,7 +145,7 @@ pub(crate) async fn watch(
         let Ok((nodes, members)) = snapshot.await else {
             continue;
         };
-        let free = free_bytes(&disk).unwrap_or(u64::MAX);
+        let free = free_bytes(&data_folder).unwrap_or(u64::MAX);
         for message in conditions.check(&nodes, members, free, wall_ms()) {
             queues.iter().for_each(|queue| queue.push(&message));
         }

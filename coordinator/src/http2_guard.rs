@@ -117,13 +117,13 @@ pub(crate) struct GuardedConnection {
 impl GuardedConnection {
     fn check_preface(&mut self, bytes: &[u8]) -> io::Result<()> {
         let expected = &PREFACE[self.preface_len..];
-        let num = bytes.len().min(expected.len());
-        if bytes[..num] != expected[..num] {
+        let len = bytes.len().min(expected.len());
+        if bytes[..len] != expected[..len] {
             let reason = "the connection does not start with the HTTP/2 preface";
             self.refusals.count(self.stream.peer_addr().ok(), reason);
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        self.preface_len += num;
+        self.preface_len += len;
         Ok(())
     }
 }

@@ -105,15 +105,15 @@ impl Operators for OperatorsService {
         &self,
         _: Request<v1::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        let captured = self
+        let snapshot_with_meta = self
             .driver
             .read(false, |coordinator, _| coordinator.marked_snapshot());
-        let captured = captured.await?;
+        let snapshot_with_meta = snapshot_with_meta.await?;
         self.event_files.wait_written().await;
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let event_files = self.event_files.clone();
         tokio::spawn(async move {
-            if let Err(status) = backup::send(captured, &event_files, &sender).await {
+            if let Err(status) = backup::send(snapshot_with_meta, &event_files, &sender).await {
                 // The client may have disconnected.
                 let _ = sender.send(Err(status)).await;
             }
@@ -131,9 +131,9 @@ async fn group_reply(driver: &Handle, storage: &Storage) -> Result<v1::GroupRepl
     });
     let (cluster_id, id, status, members) = state.await?;
     let last_change = driver.request(Call::LastLeaderChange).await?;
-    let measured = storage.clone();
+    let storage_copy = storage.clone();
     let index = status.snapshot;
-    let usage = tokio::task::spawn_blocking(move || DiskUsage::measure(&measured, index)).await;
+    let usage = tokio::task::spawn_blocking(move || DiskUsage::measure(&storage_copy, index)).await;
     let usage = usage.map_err(|error| Status::internal(error.to_string()))?;
     let views = members
         .iter()

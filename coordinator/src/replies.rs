@@ -1,7 +1,8 @@
-//! Human-readable replies to client commands, and summaries of job events. This module makes no
-//! decisions: each reply only describes what the scheduler will do, given the current state.
+//! Human-readable replies to client commands, and summaries of job events.
 //!
-//! A standby is a process that is waiting to join a job's ranks.
+//! This module makes no decisions: each reply only describes what the scheduler will do, given the
+//! current state. In the messages, a world is a job's process group, and a standby is a process
+//! that waits to join it.
 
 use muster_proto::event::EventKind;
 use muster_proto::v1;

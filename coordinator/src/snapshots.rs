@@ -168,9 +168,9 @@ impl Snapshotter {
     }
 
     /// Queues a snapshot for writing.
-    pub(crate) fn write(&self, captured: Box<MarkedSnapshot>) {
+    pub(crate) fn write(&self, snapshot_with_meta: Box<MarkedSnapshot>) {
         // The thread exits only if writing the events fails, which the event writer thread reports.
-        let _ = self.0.send(SnapshotRequest::Write(captured));
+        let _ = self.0.send(SnapshotRequest::Write(snapshot_with_meta));
     }
 
     /// Queues the removal of snapshots older than the log's new base snapshot at `index`.
@@ -186,8 +186,8 @@ fn run(
     on_written: impl Fn(Result<(SnapshotMeta, u64), SnapshotError>),
 ) {
     while let Ok(request) = requests.recv() {
-        let captured = match request {
-            SnapshotRequest::Write(captured) => captured,
+        let snapshot_with_meta = match request {
+            SnapshotRequest::Write(snapshot_with_meta) => snapshot_with_meta,
             SnapshotRequest::RemoveBelow(index) => {
                 if let Err(error) = remove_old(folder, index) {
                     tracing::warn!(
@@ -198,7 +198,7 @@ fn run(
                 continue;
             }
         };
-        let MarkedSnapshot { mark, snapshot } = *captured;
+        let MarkedSnapshot { mark, snapshot } = *snapshot_with_meta;
         // The events that a snapshot covers must be durable before the snapshot is.
         if !event_files.sync() {
             return;

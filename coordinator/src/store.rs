@@ -34,7 +34,7 @@ use raft_engine::{Command, Config, LogBatch, ReadableSize};
 pub(crate) use error::RECOVERY_HINT;
 pub use error::StoreError;
 use file_system::CheckedFileSystem;
-use format::{Head, Value};
+use format::{EntryCodec, Head};
 use watermark::Watermark;
 
 type Engine = raft_engine::Engine<CheckedFileSystem>;
@@ -199,7 +199,7 @@ impl Store {
         if !entries.is_empty() {
             let values: Vec<_> = entries.iter().map(format::encode_entry).collect();
             catch_panic(&self.folder, || {
-                self.batch.add_entries::<Value>(RAFT_GROUP_ID, &values)
+                self.batch.add_entries::<EntryCodec>(RAFT_GROUP_ID, &values)
             })?;
             self.head.last = expected - 1;
         }
@@ -346,7 +346,7 @@ fn read_log(folder: &Path, engine: &Engine, head: &Head) -> Result<Vec<Entry>, S
     }
     let mut values = Vec::new();
     catch_panic(folder, || {
-        engine.fetch_entries_to::<Value>(RAFT_GROUP_ID, first, last + 1, None, &mut values)
+        engine.fetch_entries_to::<EntryCodec>(RAFT_GROUP_ID, first, last + 1, None, &mut values)
     })?;
     (first..=last)
         .zip(&values)

@@ -1,9 +1,8 @@
 //! Exports each job submission as an OpenTelemetry trace, with a span for each world (the job's
-//! process group at one time). The leader emits spans as events are applied. Spans are derived from
-//! the replicated state, so a new leader continues the same trace.
+//! process group at one time).
 //!
-//! A generation is the number of a world. The ledger is a job's record of which ranks ran which
-//! steps.
+//! The leader emits spans as events are applied. Spans are derived from the job's ledger, the
+//! replicated list of its worlds by generation number, so a new leader continues the same trace.
 
 use std::time::{Duration, SystemTime};
 

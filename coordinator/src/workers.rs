@@ -255,7 +255,7 @@ impl Workers for WorkersService {
 async fn read_bulk(mut items: Streaming<v1::BulkItem>, driver: &Handle, logs: &Logs, epoch: u64) {
     let mut lines = Vec::new();
     loop {
-        // Lines that have already arrived share a write, which costs two thread switches.
+        // Batch the lines that have already arrived, because each write costs two thread switches.
         let item = tokio::select! {
             biased;
             item = items.message(), if lines.len() < MAX_BATCH_LINES => item,

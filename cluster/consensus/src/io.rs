@@ -164,7 +164,7 @@ pub enum Output {
         /// Whether this replica is the leader and has applied all entries committed by earlier
         /// leaders. Only then is its state current enough for decisions. Becomes true some time
         /// after `leader` first names this replica.
-        is_me: bool,
+        is_ready_leader: bool,
     },
     /// A Raft safety guarantee was violated. The replica ignores all further input.
     Broken {

@@ -46,25 +46,25 @@ pub struct Replica {
     /// A hard state that has not been included in a batch yet. A change to the commit index alone
     /// waits for the next batch, because a lost commit index can be learned again. The exception is
     /// a commit index that covers a membership change.
-    unsaved: Option<HardState>,
+    unsaved_hard_state: Option<HardState>,
     /// Proposals waiting to be appended to the log as one batch.
-    queued: QueuedProposals,
+    queued_proposals: QueuedProposals,
     /// The term and request id of each outstanding local proposal, keyed by log index.
     proposals: BTreeMap<u64, (u64, u64)>,
     reads: PendingReads,
     /// The last applied entry and the membership at that point.
     applied: SnapshotMeta,
-    announced: Announced,
+    last_announcement: LeaderAnnouncement,
     num_refused: u64,
     is_broken: bool,
 }
 
 /// The content of the last [`Output::Leader`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Announced {
+struct LeaderAnnouncement {
     term: u64,
     leader: Option<ReplicaId>,
-    is_me: bool,
+    is_ready_leader: bool,
 }
 
 /// A batch that is not durable yet.
@@ -115,12 +115,12 @@ impl Replica {
             node,
             options,
             pending: VecDeque::new(),
-            unsaved: None,
-            queued: QueuedProposals::default(),
+            unsaved_hard_state: None,
+            queued_proposals: QueuedProposals::default(),
             proposals: BTreeMap::new(),
             reads: PendingReads::default(),
             applied: start,
-            announced: Announced::default(),
+            last_announcement: LeaderAnnouncement::default(),
             num_refused: 0,
             is_broken: false,
         };
@@ -186,7 +186,7 @@ impl Replica {
     /// as reported in the last [`Output::Leader`].
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.announced.is_me && !self.is_broken
+        self.last_announcement.is_ready_leader && !self.is_broken
     }
 
     /// Returns the latest term that this replica has seen.
@@ -305,20 +305,21 @@ impl Replica {
             self.reads.confirm(&state.request_ctx, state.index);
         }
         if let Some(hard_state) = ready.hs() {
-            self.unsaved = Some(log::hard_state_from_raft(hard_state));
+            self.unsaved_hard_state = Some(log::hard_state_from_raft(hard_state));
         }
         // A membership change takes effect when it is committed, so that commit must be durable.
         // Otherwise a restarted replica would request votes from the old members, and too few of
         // them may remain.
         let is_config_change = |entry: &eraftpb::Entry| entry.entry_type != EntryType::EntryNormal;
         let must_sync = ready.must_sync()
-            || self.unsaved.is_some() && ready.committed_entries().iter().any(is_config_change);
+            || self.unsaved_hard_state.is_some()
+                && ready.committed_entries().iter().any(is_config_change);
         if must_sync {
             let entries = entries.iter().map(log::from_raft).collect();
             outputs.push(Output::Persist {
                 batch: number,
                 entries,
-                hard_state: self.unsaved.take(),
+                hard_state: self.unsaved_hard_state.take(),
                 restore: snapshot_to_restore.clone(),
             });
         }
@@ -411,18 +412,18 @@ impl Replica {
         let leader = (raft.leader_id != raft::INVALID_ID).then_some(ReplicaId(raft.leader_id));
         // The first entry of a leader's term follows all entries committed by earlier leaders (Raft
         // §8).
-        let is_me = raft.state == StateRole::Leader && raft.apply_to_current_term();
-        let current = Announced {
+        let is_ready_leader = raft.state == StateRole::Leader && raft.apply_to_current_term();
+        let current = LeaderAnnouncement {
             term: raft.term,
             leader,
-            is_me,
+            is_ready_leader,
         };
-        if current != self.announced {
-            self.announced = current;
+        if current != self.last_announcement {
+            self.last_announcement = current;
             outputs.push(Output::Leader {
                 term: current.term,
                 leader,
-                is_me,
+                is_ready_leader,
             });
         }
     }
@@ -433,7 +434,7 @@ impl std::fmt::Debug for Replica {
         let raft = &self.node.raft;
         f.debug_struct("Replica")
             .field("id", &self.options.id)
-            .field("announced", &self.announced)
+            .field("last_announcement", &self.last_announcement)
             .field("last_index", &raft.raft_log.last_index())
             .field("committed", &raft.raft_log.committed)
             .field("persisted", &raft.raft_log.persisted)

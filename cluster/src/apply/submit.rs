@@ -1,9 +1,8 @@
 //! Handles a submission: creates a job, resumes one (possibly with different settings), starts one
-//! over, or does nothing because the job is running or complete. Jobs are compared by their tables
-//! (resolved settings), without interpreting the keys.
+//! over, or does nothing because the job is running or complete.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A job's history
-//! is an id that increases at each rollback or resubmission.
+//! Jobs are compared by their tables of resolved settings, without interpreting the keys. A job's
+//! identity is a fingerprint of the settings that affect its results.
 
 mod legacy_rules;
 
@@ -17,8 +16,9 @@ use crate::job::JobSpec;
 use crate::job::spec::{StopSpec, WorkersSpec};
 use crate::state::{ClusterState, FoundCheckpoints, Job, OutcomeKind, Phase};
 
-/// The history id for adopted checkpoints, such as those that another cluster committed. A job's
-/// own history ids start at 1, so they never collide with this one.
+/// The history id for imported checkpoints, such as those that another cluster committed. A job's
+/// own history id starts at 1 and increases at each rollback or resubmission, so it never collides
+/// with this one.
 const FOREIGN_HISTORY: History = History(0);
 
 impl ClusterState {
@@ -37,22 +37,22 @@ impl ClusterState {
         }
         let name = spec.name.clone();
         let found = submission.found.filter(|_| !is_fresh);
-        let has_no_process = submission.has_no_processes;
+        let has_no_processes = submission.has_no_processes;
         let Some(job) = self.jobs.get_mut(&name).map(Arc::make_mut) else {
             let mut job = new_job(spec, self.stamp_ms);
             if let Some(found) = found
                 && found.is_resumable_by(&job.spec)
             {
-                job.adopt(*found);
+                job.import_checkpoints(*found);
             }
             let from = job.committed_step();
             self.restore_job(name.clone(), job);
             return Ok(Effect::Queued { job: name, from });
         };
         let changes = job.spec.table().changed(spec.table());
-        // A job without a checkpoint can adopt checkpoints that match the submitted settings. The
+        // A job without a checkpoint can import checkpoints that match the submitted settings. The
         // candidates are those set aside by a fresh start and those found in the job's folder.
-        let starts_over = job.manifests.is_empty() && (job.is_over() || has_no_process);
+        let starts_over = job.manifests.is_empty() && (job.has_ended() || has_no_processes);
         let checkpoints = match starts_over && !is_fresh {
             true => {
                 let set_aside = job.previous_checkpoints.clone().into_iter();
@@ -62,10 +62,10 @@ impl ClusterState {
             false => None,
         };
         if is_fresh {
-            if !job.is_over() && !has_no_process {
+            if !job.has_ended() && !has_no_processes {
                 return Err(Refusal::StillRunning(name));
             }
-            job.set_aside();
+            job.set_checkpoints_aside();
         } else if checkpoints.is_none() {
             if changes.iter().any(|change| !change.is_resumable()) {
                 let incompatible = changes.into_iter();
@@ -74,8 +74,8 @@ impl ClusterState {
                 return Err(Refusal::IdentityMismatch { job: name, changes });
             }
             // No process is left that could continue with the old settings.
-            let replaces_job = has_no_process && is_changed(&job.spec, &spec);
-            if !job.is_over() && !replaces_job {
+            let replaces_job = has_no_processes && is_changed(&job.spec, &spec);
+            if !job.has_ended() && !replaces_job {
                 if job.spec.work.identity != spec.work.identity {
                     return Err(Refusal::SettingsMismatch { job: name, changes });
                 }
@@ -113,13 +113,13 @@ impl ClusterState {
         if !is_fresh && !changes.is_empty() {
             job.prepare_settings_change();
         }
-        if !job.is_over() {
-            // The previous run left the job open, but none of its processes is alive.
+        if !job.has_ended() {
+            // The previous run did not end the job, but none of its processes is alive.
             job.end(job.outcome_at_checkpoint(OutcomeKind::Interrupted, String::new()));
         }
         job.queue(spec, self.stamp_ms);
         if let Some(checkpoints) = checkpoints {
-            job.adopt(checkpoints);
+            job.import_checkpoints(checkpoints);
             job.previous_checkpoints = None;
         }
         let from = job.committed_step();
@@ -201,13 +201,13 @@ impl Job {
     /// that produced them, and the old settings are saved so that the next start can report the
     /// changes.
     fn prepare_settings_change(&mut self) {
-        self.label_checkpoints();
+        self.record_identity_in_checkpoints();
         if self.previous_settings.is_none() {
             self.previous_settings = Some(self.spec.table().settings());
         }
     }
 
-    fn label_checkpoints(&mut self) {
+    fn record_identity_in_checkpoints(&mut self) {
         let unlabelled = self.manifests.iter_mut();
         for manifest in unlabelled.filter(|manifest| manifest.identity.is_empty()) {
             manifest.identity.clone_from(&self.spec.work.identity);
@@ -215,20 +215,20 @@ impl Job {
     }
 
     /// Starts the job over. Its checkpoints are set aside until it commits a new one.
-    fn set_aside(&mut self) {
+    fn set_checkpoints_aside(&mut self) {
         self.previous_settings = None;
         if self.manifests.is_empty() {
             return;
         }
-        self.label_checkpoints();
+        self.record_identity_in_checkpoints();
         self.previous_checkpoints = Some(FoundCheckpoints {
             settings: self.spec.table().settings(),
             manifests: std::mem::take(&mut self.manifests),
         });
     }
 
-    /// Makes the job resume from checkpoints that its replicated state did not list.
-    fn adopt(&mut self, found: FoundCheckpoints) {
+    /// Makes the job resume from checkpoints that are not recorded in its replicated state.
+    fn import_checkpoints(&mut self, found: FoundCheckpoints) {
         let FoundCheckpoints {
             settings,
             mut manifests,

@@ -1,12 +1,9 @@
-//! Tests of `apply` that the planner's scenarios do not cover: retries, older worker incarnations,
+//! Tests of `apply` that the planner's scenarios do not cover: retries, stale worker registrations,
 //! duplicate commands, and properties of arbitrary command sequences.
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number. A standby is a
-//! process that is waiting to join a job's ranks. A job's history is an id that increases at each
-//! rollback or resubmission.
-//!
-//! A shard is one micro-batch of a training step. An incarnation is one lifetime of a worker
-//! daemon.
+//! A job runs as a series of worlds (process groups), numbered by generation. A new world either
+//! recovers from the surviving ranks and standbys (processes waiting to join), or rolls back to a
+//! checkpoint, which increases the job's history id.
 
 mod properties;
 mod submit;
@@ -168,9 +165,9 @@ fn recovery_accepts_only_current_ranks_and_standbys() {
     });
     let mut stale = valid.clone();
     stale.generation = Generation(1);
-    let mut fallen_back = valid.clone();
-    fallen_back.history = History(2);
-    refused.extend([without_parts, stale, fallen_back]);
+    let mut rolled_back = valid.clone();
+    rolled_back.history = History(2);
+    refused.extend([without_parts, stale, rolled_back]);
     for world in refused {
         apply(&mut state, start_world("a", world, true)).unwrap_err();
     }

@@ -99,8 +99,8 @@ pub struct Key {
     /// counts as [`Affects::Nothing`], so that the settings fingerprint of those jobs does not
     /// change.
     pub is_added_later: bool,
-    /// A special value: a job cannot resume if the key changes to or from it, regardless of
-    /// [`Key::affects`].
+    /// A value that prevents resuming: a job cannot resume if the key changes to or from it,
+    /// regardless of [`Key::affects`].
     pub incompatible: Option<&'static str>,
 }
 

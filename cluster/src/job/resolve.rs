@@ -103,13 +103,19 @@ impl Resolver<'_, '_> {
             let is_common = section.keys.iter().any(|key| key.name == name);
             let applies = is_common || name == choice.key.name;
             if !applies && !chosen.keys.iter().any(|key| key.name == name) {
-                self.reject_foreign_key(section, choice, chosen.name, name);
+                self.reject_inapplicable_key(section, choice, chosen.name, name);
             }
         }
     }
 
     /// Records an error if the draft sets a key that belongs only to other alternatives.
-    fn reject_foreign_key(&mut self, section: &Section, choice: &Choice, chosen: &str, name: &str) {
+    fn reject_inapplicable_key(
+        &mut self,
+        section: &Section,
+        choice: &Choice,
+        chosen: &str,
+        name: &str,
+    ) {
         let path = section.path(name);
         if self.resolved.draft.value(&path).is_none() {
             return;

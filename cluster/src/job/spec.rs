@@ -1,7 +1,6 @@
 //! A job as the control plane stores it: its name, resources, stop condition and checkpoint policy.
-//! The training settings are a table that is opaque to the control plane ([`super::table`]).
 //!
-//! A shard is one micro-batch of a training step.
+//! The training settings are a table that is opaque to the control plane ([`super::table`]).
 
 use std::path::PathBuf;
 
@@ -14,7 +13,8 @@ use crate::ids::JobName;
 
 pub use crate::device::DeviceSpec;
 
-/// The maximum number of logical shards per step, which exceeds any cluster's device count.
+/// The maximum number of logical shards (fixed slices of the global batch). It exceeds any
+/// cluster's device count.
 pub const MAX_SHARDS: u32 = 1 << 16;
 /// The maximum number of pipeline stages.
 pub const MAX_STAGES: u32 = 64;
@@ -28,8 +28,8 @@ pub struct JobSpec {
     pub name: JobName,
     /// The name of the submitting user; empty if unknown.
     pub owner: String,
-    /// The number of logical shards: the units of work of a step that are distributed over the
-    /// ranks.
+    /// The number of logical shards: the slices of each step's global batch that are distributed
+    /// over the ranks.
     pub num_shards: u32,
     /// The stop condition.
     pub stop: StopSpec,
@@ -220,7 +220,7 @@ pub fn sections() -> [Section; 2] {
 impl JobSpec {
     /// Extracts the control plane's settings from a resolved job. The remaining keys become the
     /// job's [`TrainingSettings`]. The caller, which interprets those keys, supplies the number of
-    /// shards, the stop condition and the identity.
+    /// shards, the stop condition and the identity (settings fingerprint).
     ///
     /// # Errors
     /// Returns all validation errors, including those that the caller recorded.

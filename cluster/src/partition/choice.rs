@@ -4,8 +4,6 @@
 //! An arrangement is a parallel layout: either pipelines of one or more stages, or data parallelism
 //! with sharded parameters (like FSDP). This module lists the arrangements that the job allows,
 //! estimates the memory and step time of each, and picks the fastest one that fits.
-//!
-//! A segment is one of 32 fixed slices of the training state.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +17,8 @@ use crate::segments::NUM_SEGMENTS;
 /// An arrangement with its estimated cost.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Candidate {
-    /// The parallel layout: the layers and shards that each rank computes.
+    /// The parallel layout: the layers and logical shards (fixed slices of the global batch) that
+    /// each rank computes.
     pub arrangement: Arrangement,
     /// The peak memory of each rank.
     pub memory_estimates: Vec<MemoryEstimate>,
@@ -96,8 +95,8 @@ fn candidates(
         .filter(should_try)
         .map(|depth| (size / depth.max(1)).max(size.div_ceil(deepest)))
         .collect();
-    let staged = counts.into_iter().rev().map(move |count| {
-        let with_lead = |lookahead| {
+    let pipelined = counts.into_iter().rev().map(move |count| {
+        let with_lookahead = |lookahead| {
             let arrangement = pipelines::arrange(
                 model,
                 timings,
@@ -107,15 +106,15 @@ fn candidates(
             );
             Candidate::new(model, resources, arrangement)
         };
-        // The lookahead is the number of shards (micro-batches) by which a stage runs ahead of the
-        // next. Use 2 if that fits in memory and leaves the stage boundaries unchanged.
-        let (with_lookahead_two, with_lead_one) = (with_lead(2), with_lead(1));
+        // The lookahead is the number of shards by which a stage runs ahead of the next. Use 2 if
+        // that fits in memory and leaves the stage boundaries unchanged.
+        let (with_lookahead_two, with_lookahead_one) = (with_lookahead(2), with_lookahead(1));
         let is_affordable = with_lookahead_two.utilization <= MemoryEstimate::SAFE_UTILIZATION
-            && with_lookahead_two.arrangement.workloads == with_lead_one.arrangement.workloads;
+            && with_lookahead_two.arrangement.workloads == with_lookahead_one.arrangement.workloads;
         if is_affordable {
             with_lookahead_two
         } else {
-            with_lead_one
+            with_lookahead_one
         }
     });
     // The FSDP-like candidate: every rank runs the whole model and fetches the parameters of one
@@ -127,7 +126,7 @@ fn candidates(
             pipelines::data_parallel(model, resources, FetchStrategy::PerSection),
         )
     });
-    per_section.into_iter().chain(staged)
+    per_section.into_iter().chain(pipelined)
 }
 
 impl Candidate {
@@ -150,12 +149,14 @@ impl Candidate {
             }
         }
         memory_estimates.sort_by_key(|(rank, _)| *rank);
-        let memory_estimates: Vec<MemoryEstimate> =
-            memory_estimates.into_iter().map(|(_, need)| need).collect();
+        let memory_estimates: Vec<MemoryEstimate> = memory_estimates
+            .into_iter()
+            .map(|(_, needed)| needed)
+            .collect();
         let utilizations = memory_estimates
             .iter()
             .zip(&resources.ranks)
-            .map(|(need, rank)| need.utilization(rank.memory_limit));
+            .map(|(needed, rank)| needed.utilization(rank.memory_limit));
         Self {
             utilization: utilizations.fold(0.0, f64::max),
             arrangement,
@@ -178,22 +179,23 @@ impl Candidate {
             .iter()
             .zip(&resources.ranks)
             .enumerate();
-        let peak =
-            ranks.find(|(_, (need, rank))| need.utilization(rank.memory_limit) >= self.utilization);
-        let (rank_index, (need, rank)) = peak.expect("invariant: some rank has the maximum fill");
-        let host_utilization = need.utilization(MemoryLimit {
+        let peak = ranks
+            .find(|(_, (needed, rank))| needed.utilization(rank.memory_limit) >= self.utilization);
+        let (rank_index, (needed, rank)) =
+            peak.expect("invariant: some rank has the maximum utilization");
+        let host_utilization = needed.utilization(MemoryLimit {
             device_bytes: None,
             ..rank.memory_limit
         });
-        let (need, limit, owner) = match rank.memory_limit.device_bytes {
+        let (needed, limit, owner) = match rank.memory_limit.device_bytes {
             Some(limit) if host_utilization < self.utilization => {
-                (need.device_bytes, limit, "on the GPU of rank")
+                (needed.device_bytes, limit, "on the GPU of rank")
             }
-            _ => (need.host_bytes, rank.memory_limit.host_bytes, "to rank"),
+            _ => (needed.host_bytes, rank.memory_limit.host_bytes, "to rank"),
         };
         format!(
             "{} of the {} available {owner} {rank_index}",
-            format_bytes(need),
+            format_bytes(needed),
             format_bytes(limit)
         )
     }

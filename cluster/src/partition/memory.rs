@@ -1,7 +1,8 @@
-//! Estimates the peak memory that a rank needs for its workload: the shards (micro-batches) and
-//! model sections that it computes. `docs/partitions.md` explains the formulas.
+//! Estimates the peak memory that a rank needs for its workload: the logical shards (fixed slices
+//! of the global batch) and model sections (groups of layers) that it computes.
 //!
-//! A segment is one of 32 fixed slices of the training state.
+//! The rank also holds some of the 32 segments into which the parameters and optimizer state are
+//! split. `docs/partitions.md` explains the formulas.
 
 use std::ops::Range;
 
@@ -71,14 +72,14 @@ pub(super) fn estimate_memory(
 ) -> MemoryEstimate {
     let rank_resources = resources.ranks[rank.0 as usize];
     let segment = model.parameter_bytes() / u64::from(NUM_SEGMENTS);
-    let held_bytes = segment * u64::from(rank_resources.num_segments);
+    let segments_bytes = segment * u64::from(rank_resources.num_segments);
     let owned = resources
         .holders
         .iter()
         .filter(|holders| holders.owner == rank);
     let checkpoint = (1 + model.num_optimizer_vectors) * segment * owned.count() as u64;
     let phases = match strategy {
-        FetchStrategy::PerSection => per_section_phases(model, workload.shards, held_bytes),
+        FetchStrategy::PerSection => per_section_phases(model, workload.shards, segments_bytes),
         FetchStrategy::Resident { lookahead } => {
             let in_flight = |stage| {
                 workload
@@ -90,7 +91,7 @@ pub(super) fn estimate_memory(
                 model,
                 workload,
                 [stage, 0].map(|stage| in_flight(stage).into()),
-                held_bytes,
+                segments_bytes,
             )
         }
     };
@@ -106,7 +107,7 @@ pub(super) fn estimate_memory(
         ),
     };
     let estimate = |extra_bytes: u64, waits_for_checkpoints| {
-        let requested = (1 + model.num_optimizer_vectors) * held_bytes + extra_bytes;
+        let requested = (1 + model.num_optimizer_vectors) * segments_bytes + extra_bytes;
         MemoryEstimate {
             host_bytes: BASE_MEMORY_BYTES
                 + requested
@@ -132,7 +133,7 @@ fn resident_phases(
     model: &Model,
     workload: &Workload,
     [in_flight, in_flight_at_first]: [u64; 2],
-    sums: u64,
+    sum_bytes: u64,
 ) -> Vec<Phase> {
     let sections = || model.sections[workload.sections.clone()].iter();
     let sum = |part: fn(&SectionSize) -> u64| sections().map(part).sum::<u64>();
@@ -151,7 +152,7 @@ fn resident_phases(
         },
         Phase {
             compute_bytes: 0,
-            host_only_bytes: num_final * parameters + sums,
+            host_only_bytes: num_final * parameters + sum_bytes,
         },
         Phase {
             compute_bytes: parameters + max_over(|section| section.evaluation_bytes),
@@ -162,7 +163,7 @@ fn resident_phases(
 
 /// Returns the phases of a rank that runs one section at a time. Each section has two phases:
 /// computing and summing gradients, and evaluating.
-fn per_section_phases(model: &Model, shards: IndexRange, sums: u64) -> Vec<Phase> {
+fn per_section_phases(model: &Model, shards: IndexRange, sum_bytes: u64) -> Vec<Phase> {
     let sections = model.sections.iter();
     let bytes_per_shard: u64 = sections
         .clone()
@@ -177,7 +178,7 @@ fn per_section_phases(model: &Model, shards: IndexRange, sums: u64) -> Vec<Phase
             // The gradient, its flattened copy, the data received from peers, and the total.
             Phase {
                 compute_bytes: 2 * parameters + activations + temporary,
-                host_only_bytes: (num_pending.max(num_final) + 3) * parameters + sums,
+                host_only_bytes: (num_pending.max(num_final) + 3) * parameters + sum_bytes,
             },
             Phase {
                 compute_bytes: parameters + section.evaluation_bytes,

@@ -1,11 +1,12 @@
 //! The schedule of a pipeline stage: one forward, one backward (1F1B; Narayanan et al., PipeDream,
-//! SOSP 2019). All shards of a step finish before the next step begins.
+//! SOSP 2019). The unit that moves through the pipeline is a logical shard, a fixed slice of the
+//! global batch. All shards of a step finish before the next step begins.
 
 use crate::ids::ShardId;
 use crate::tree::IndexRange;
 
-/// An operation of a stage on one shard (micro-batch). Messages between two stages arrive in order,
-/// and sending does not block.
+/// An operation of a stage on one shard. Messages between two stages arrive in order, and sending
+/// does not block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Op {
     /// Receives activations from the previous stage and sends its output to the next. The last

@@ -1,8 +1,8 @@
-//! Groups ranks into pipelines, and splits the model's sections (groups of layers) into stages. The
-//! split makes the slowest stage as fast as memory allows.
+//! Builds an arrangement (parallel layout): groups ranks into pipelines, and splits the model's
+//! sections (groups of layers) into stages.
 //!
-//! A shard is one micro-batch of a training step. An arrangement is a parallel layout: the layers
-//! and micro-batches that each rank computes.
+//! Each pipeline computes a range of the logical shards (fixed slices of the global batch). The
+//! split into stages makes the slowest stage as fast as memory allows.
 
 use std::ops::Range;
 
@@ -59,7 +59,7 @@ pub(super) fn arrange(
         }
         sums
     };
-    let (fused, separate) = (
+    let (last_stage_sums, other_stage_sums) = (
         prefix_sums(|time| time.forward_backward_s),
         prefix_sums(|time| time.forward_s + time.backward_s),
     );
@@ -73,9 +73,9 @@ pub(super) fn arrange(
         start = shards.end;
         let time = |stage: usize, sections: &Range<usize>| {
             let prefix = if sections.end == model.sections.len() {
-                &fused
+                &last_stage_sums
             } else {
-                &separate
+                &other_stage_sums
             };
             (prefix[sections.end] - prefix[sections.start]) / speeds[ranks[stage].0 as usize]
         };

@@ -1,8 +1,8 @@
-//! Simulates a pipeline schedule using only the rules of [`Op`]. Checks that the schedule is
-//! complete and free of deadlocks, and measures its duration and the number of shards in flight.
-//! Independent of how schedules are built.
+//! Simulates a pipeline schedule using only the rules of [`Op`]. The simulation does not depend on
+//! how schedules are built.
 //!
-//! A shard is one micro-batch of a training step.
+//! It checks that the schedule is complete and free of deadlocks. It also measures the schedule's
+//! duration and the number of logical shards (fixed slices of the global batch) in flight.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -127,14 +127,14 @@ impl Simulation<'_> {
         let is_last = stage + 1 == self.stages.len();
         let shard_ids = || shards.shards().map(ShardId);
         let forward = shard_ids().map(Op::Forward).filter(|_| !is_last);
-        let ties = shard_ids()
+        let tied_gradients = shard_ids()
             .map(Op::AddTiedGradient)
             .filter(|_| is_last && self.is_tied);
         let mut ops = schedule.to_vec();
         ops.sort_unstable();
         let is_complete = forward
             .chain(shard_ids().map(Op::Backward))
-            .chain(ties)
+            .chain(tied_gradients)
             .eq(ops);
         is_complete
             .then_some(())

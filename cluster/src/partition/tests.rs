@@ -1,8 +1,8 @@
-//! Tests of pipeline schedules, against the closed-form bubble and the simulator, and of the choice
-//! of arrangement.
+//! Tests of pipeline schedules and of the choice of arrangement (parallel layout).
 //!
-//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. An
-//! arrangement is a parallel layout: the layers and micro-batches that each rank computes.
+//! Schedules are checked against the formula for the pipeline bubble and against the simulator. The
+//! unit that moves through a pipeline is a logical shard, a fixed slice of the global batch. A
+//! stage consists of one or more sections (groups of layers).
 
 use expect_test::expect;
 use proptest::prelude::*;

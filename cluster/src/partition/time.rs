@@ -1,7 +1,8 @@
-//! Estimates the step time of an arrangement (assignment of work to ranks) from measured compute
-//! times and the link's latency and bandwidth.
+//! Estimates the step time of an arrangement (parallel layout) from measured compute times and the
+//! link's latency and bandwidth.
 //!
-//! A shard is one micro-batch of a training step.
+//! Compute times are given per logical shard (a fixed slice of the global batch) and per section (a
+//! group of layers). The parameters are stored in 32 segments, which are spread over the ranks.
 
 use std::ops::Range;
 
@@ -30,7 +31,7 @@ pub(super) fn step_s(
     let compute_s = match arrangement.strategy {
         FetchStrategy::PerSection => estimator.per_section_s(),
         FetchStrategy::Resident { lookahead } => {
-            estimator.pipelines_s(lookahead) + estimator.exchanges_s()
+            estimator.pipelines_s(lookahead) + estimator.transfers_s()
         }
     };
     // Each rank copies the gradient sums of its segments into place, scans them, and then updates.
@@ -144,7 +145,7 @@ impl StepEstimator<'_> {
     /// Returns the time for three transfers: parameters to the stages, partial gradient sums to
     /// each segment's owner, and the total gradient to its shadow (the rank with the redundant
     /// copy).
-    fn exchanges_s(&self) -> f64 {
+    fn transfers_s(&self) -> f64 {
         let [mut fetched, mut sums, mut totals] = [(); 3].map(|()| self.no_traffic());
         let num_pipelines = self.arrangement.pipelines.len() as f64;
         let mut copying_s = 0.0_f64;

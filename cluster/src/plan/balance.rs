@@ -1,7 +1,7 @@
-//! Balances shards across the ranks of a world (the job's current process group), so that a slower
-//! rank gets fewer. The assignment affects the duration of a step but not its results.
+//! Balances the logical shards (fixed slices of the global batch) across the ranks of a world (the
+//! job's current process group), so that a slower rank gets fewer.
 //!
-//! A shard is one micro-batch of a training step.
+//! The assignment affects the duration of a step but not its results.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,8 +15,8 @@ use crate::tree::{self, IndexRange};
 /// Rebalancing is worthwhile if it cuts the slowest rank's compute time to at most this percentage.
 const WORTHWHILE_PERCENT: u64 = 90;
 
-/// The time, in multiples of `detect_ms`, for which an imbalance must persist before a world is
-/// closed to fix it.
+/// The time, in multiples of the failure detection timeout, for which an imbalance must persist
+/// before the world is replaced to fix it.
 const PERSISTENCE_PERIODS: u64 = 5;
 
 /// Splits `0..num_shards` into contiguous ranges for processes that take `shard_us` per shard. The
@@ -50,7 +50,7 @@ pub(super) fn assign(num_shards: u32, shard_us: &[Option<u32>]) -> Vec<IndexRang
 
 /// An imbalance that is worth fixing.
 pub(super) struct Imbalance {
-    /// Whether the imbalance has lasted long enough to close the world.
+    /// Whether the imbalance has lasted long enough to justify a new world.
     pub(super) is_persistent: bool,
     pub(super) reason: String,
 }
@@ -75,7 +75,7 @@ pub(super) fn find_imbalance(running: &RunningJob<'_>) -> Option<Imbalance> {
     if !is_worthwhile(rebalanced_us, current_us) {
         return None;
     }
-    let since = speed.uneven_since_ms.unwrap_or(running.now_ms);
+    let since = speed.imbalanced_since_ms.unwrap_or(running.now_ms);
     let is_persistent =
         running.now_ms.saturating_sub(since) >= PERSISTENCE_PERIODS * running.timeouts.detect_ms;
     let reason = format!(

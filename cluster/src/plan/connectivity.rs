@@ -6,8 +6,8 @@ use super::observed_world::CloseReport;
 use crate::ids::{RankId, WorkerName};
 use crate::state::World;
 
-/// The largest world in which every pair of ranks is sure to be linked. This must match the size of
-/// a flat world in `muster_collective::topology`.
+/// The largest world (process group) in which every pair of ranks is directly connected. This must
+/// match the size limit of the flat topology in `muster_collective::topology`.
 const MAX_FULLY_LINKED_RANKS: usize = 4;
 
 /// Returns, for each reporting rank, the number of other reporting ranks that it cannot reach. In a
@@ -33,12 +33,8 @@ pub(super) fn count_broken_links<'a>(
                 true => by_worker[worker(rank)].clone(),
                 false => vec![rank],
             };
-            for one in side(*rank) {
-                pairs.extend(
-                    side(*other)
-                        .iter()
-                        .flat_map(|&two| [(one, two), (two, one)]),
-                );
+            for from in side(*rank) {
+                pairs.extend(side(*other).iter().flat_map(|&to| [(from, to), (to, from)]));
             }
         }
     }

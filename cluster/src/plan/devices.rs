@@ -1,8 +1,7 @@
 //! Tracks the free devices of the connected workers, and chooses between CPUs and GPUs for a job.
-//! `placement` and `standby` pick the individual devices.
 //!
-//! A standby is a process that is waiting to join a job's ranks. An incarnation is one lifetime of
-//! a worker daemon.
+//! All ranks of a world (a job's process group) must share a numerics class: the same build and
+//! kind of hardware. `placement` and `standby` pick the individual devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -140,7 +139,7 @@ impl Devices {
                 Device::Cuda(index) => {
                     let node = state.nodes.get(worker);
                     if let Some(gpus) = self.gpus.get_mut(worker)
-                        && node.is_some_and(|node| node.class_on(device).is_some())
+                        && node.is_some_and(|node| node.numerics_class(device).is_some())
                     {
                         gpus.insert(index);
                     }
@@ -150,8 +149,8 @@ impl Devices {
     }
 }
 
-/// A group of devices that one world (a job's process group) can use together. They share a
-/// numerics class (the same build and hardware kind), and their workers can reach each other.
+/// A group of devices that one world can use together. They share a numerics class, and their
+/// workers can reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Pool<'a> {
     pub(super) class: &'a NumericsClass,

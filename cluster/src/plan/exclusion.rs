@@ -1,7 +1,8 @@
 //! Excludes workers whose ranks computed incorrect results. The job discards the state on such a
-//! worker and starts no more processes there. The ranks themselves identify the faulty rank.
+//! worker and starts no more processes there.
 //!
-//! A world is a job's set of ranks at one time.
+//! The ranks themselves identify the faulty rank. They name it in the reports that they send when
+//! they stop training in their world (process group).
 
 use super::rank_status::RunningJob;
 use crate::command::Command;
@@ -13,13 +14,13 @@ use crate::state::{Job, Placement, World};
 /// it.
 pub(super) fn next(running: &RunningJob<'_>) -> Option<Command> {
     let world = running.job.world.as_ref()?;
-    let closed = running.observed_world?.closed.values();
-    let (placement, reason) = closed
-        .flat_map(|closed| {
-            closed
+    let reports = running.observed_world?.close_reports.values();
+    let (placement, reason) = reports
+        .flat_map(|report| {
+            report
                 .suspects
                 .iter()
-                .map(move |rank| (rank, &closed.reason))
+                .map(move |rank| (rank, &report.reason))
         })
         .filter_map(|(rank, reason)| Some((world.ranks.get(rank.0 as usize)?, reason)))
         .find(|(placement, _)| {

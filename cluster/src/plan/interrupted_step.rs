@@ -1,8 +1,9 @@
-//! Plans how a world (set of ranks) finishes the step that the previous world started: which shards
-//! each rank contributes, and which state it receives first. `next_world` chooses the ranks.
+//! Plans how a world (process group) finishes the step that the previous world started: which
+//! gradients each rank contributes, and which state it receives first. `next_world` chooses the
+//! ranks.
 //!
-//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
-//! training state. A contribution is the gradient and metrics computed from one micro-batch.
+//! Work is assigned in logical shards (fixed slices of the global batch). Each surviving rank has
+//! sent a [`CloseReport`] that lists the shards and the state that it has.
 
 use super::observed_world::CloseReport;
 use crate::ids::{RankId, Step};
@@ -31,34 +32,34 @@ pub(super) fn plan_recovery_step(
     // source suffices.
     let max_sources = if is_sharded { 1 } else { MAX_SOURCES };
     plan_catch_up(&mut parts, survivors, step, max_sources);
-    let is_evaluated = |closed: &&CloseReport| closed.step == Some(step) && closed.evaluated;
+    let is_evaluated = |report: &&CloseReport| report.step == Some(step) && report.evaluated;
     RecoveryPlan {
         evaluated: num_joining == 0 && survivors.iter().all(is_evaluated),
         gather: is_sharded
             && (parts.iter().any(|part| part.catch_up.is_some())
                 || survivors
                     .iter()
-                    .any(|closed| !closed.has_current_parameters)),
+                    .any(|report| !report.has_current_parameters)),
         moves: Vec::new(),
         parts,
     }
 }
 
-/// Returns the optimizer state segments that each survivor has at `step`. A rank that lags by one
-/// step counts if another rank can send it the reduced gradient to catch up.
+/// Returns the segments (fixed slices) of the optimizer state that each survivor has at `step`. A
+/// rank that lags by one step counts if another rank can send it the reduced gradient to catch up.
 pub(super) fn usable_segments<'a>(
     survivors: &[&'a CloseReport],
     step: Step,
 ) -> Vec<&'a [IndexRange]> {
-    let has_reduced = |closed: &&CloseReport| closed.step == Some(step) && closed.has_reduced;
+    let has_reduced = |report: &&CloseReport| report.step == Some(step) && report.has_reduced;
     let can_catch_up = survivors.iter().any(has_reduced);
-    let segments = |closed: &&'a CloseReport| {
-        let lag = closed
+    let segments = |report: &&'a CloseReport| {
+        let lag = report
             .step
             .and_then(|rank_step| step.0.checked_sub(rank_step.0));
         match lag {
-            Some(0) => closed.segments.as_slice(),
-            Some(1) if can_catch_up => closed.segments.as_slice(),
+            Some(0) => report.segments.as_slice(),
+            Some(1) if can_catch_up => report.segments.as_slice(),
             _ => &[],
         }
     };
@@ -69,8 +70,8 @@ pub(super) fn usable_segments<'a>(
 /// gradient.
 fn reuse_computed(survivors: &[&CloseReport], step: Step, num_shards: u32) -> Vec<RankRecovery> {
     let mut assigned: Vec<IndexRange> = Vec::new();
-    let parts = survivors.iter().map(|closed| {
-        let shards = tree::difference(&computed_shards(closed, step, num_shards), &assigned);
+    let parts = survivors.iter().map(|report| {
+        let shards = tree::difference(&computed_shards(report, step, num_shards), &assigned);
         assigned.extend(&shards);
         RankRecovery {
             shards,
@@ -82,12 +83,12 @@ fn reuse_computed(survivors: &[&CloseReport], step: Step, num_shards: u32) -> Ve
 
 /// Returns the shards of `step` that a rank has computed, ignoring shard numbers out of range.
 pub(super) fn computed_shards(
-    closed: &CloseReport,
+    report: &CloseReport,
     step: Step,
     num_shards: u32,
 ) -> Vec<IndexRange> {
-    if closed.step == Some(step) {
-        tree::intersection(&closed.shards, &[IndexRange::new(0, num_shards)])
+    if report.step == Some(step) {
+        tree::intersection(&report.shards, &[IndexRange::new(0, num_shards)])
     } else {
         Vec::new()
     }
@@ -131,16 +132,16 @@ fn plan_catch_up(
 ) {
     let at_step = || {
         let ranks = (0u32..).map(RankId).zip(survivors);
-        ranks.filter(|(_, closed)| closed.step == Some(step))
+        ranks.filter(|(_, report)| report.step == Some(step))
     };
     let states: Vec<RankId> = at_step().map(|(rank, _)| rank).collect();
-    let reduced = at_step().filter(|(_, closed)| closed.has_reduced);
+    let reduced = at_step().filter(|(_, report)| report.has_reduced);
     let reduced: Vec<RankId> = reduced.map(|(rank, _)| rank).collect();
     // Receivers are spread over the senders round-robin.
     let mut next_reduced = reduced.iter().cycle();
     let mut num_receivers = 0;
     for (rank, part) in parts.iter_mut().enumerate() {
-        let rank_step = survivors.get(rank).and_then(|closed| closed.step);
+        let rank_step = survivors.get(rank).and_then(|report| report.step);
         let lag = rank_step.and_then(|rank_step| step.0.checked_sub(rank_step.0));
         let from = if lag == Some(1) {
             next_reduced.next()

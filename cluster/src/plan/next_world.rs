@@ -1,9 +1,7 @@
-//! Plans the world (process group) that replaces a closed one: chooses its ranks, or explains why
-//! it must wait. A standby is a process waiting to join. `interrupted_step` plans the world's first
-//! step.
-//!
-//! A generation is the number of a world. A shard is one micro-batch of a training step. A segment
-//! is one of 32 fixed slices of the training state.
+//! Plans the world (process group) that replaces a closed one, whose ranks have stopped training
+//! and reported their state. Chooses the new ranks from the survivors and the standbys (processes
+//! waiting to join), or explains why the job must wait. `interrupted_step` plans which logical
+//! shards (fixed slices of the global batch) each rank computes in the first step.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +41,7 @@ pub(super) struct NextWorld<'a> {
 pub(super) struct Survivor<'a> {
     rank: RankId,
     placement: &'a Placement,
-    pub(super) closed: &'a CloseReport,
+    pub(super) report: &'a CloseReport,
 }
 
 /// The members of the next world.
@@ -62,10 +60,10 @@ struct Members<'a> {
 pub(super) fn survivors<'a>(world: &'a World, statuses: &[RankStatus<'a>]) -> Vec<Survivor<'a>> {
     let ranks = (0u32..).map(RankId).zip(&world.ranks).zip(statuses);
     let survivors = ranks.filter_map(|((rank, placement), status)| match status {
-        RankStatus::Closed(closed) => Some(Survivor {
+        RankStatus::Closed(report) => Some(Survivor {
             rank,
             placement,
-            closed,
+            report,
         }),
         _ => None,
     });
@@ -93,7 +91,7 @@ impl<'a> NextWorld<'a> {
         let num_shards = running.job.spec.num_shards;
         let computed = self.survivors.iter();
         let computed =
-            computed.flat_map(|survivor| computed_shards(survivor.closed, self.step, num_shards));
+            computed.flat_map(|survivor| computed_shards(survivor.report, self.step, num_shards));
         let computed: Vec<IndexRange> = computed.collect();
         let suspect_shards = suspect_shards::next(
             running,
@@ -181,7 +179,7 @@ impl<'a> NextWorld<'a> {
         let standbys = standbys.map(|process| (*process, &job.standbys[process]));
         let locations = staying.chain(standbys).map(|rank| (&rank.1.worker, rank));
         let mut locations: Vec<(_, (ProcessId, &DeviceLocation))> = locations.collect();
-        // `recovery` lists the survivors first, but a script does not use it.
+        // `recovery` lists the survivors first, but a torchrun script ignores it.
         rank_order::group_by_machine(&mut locations, job, self.running.state);
         let processes = locations.iter().map(|(_, (process, _))| *process);
         let speeds = balance::speeds(self.running, processes);
@@ -192,8 +190,8 @@ impl<'a> NextWorld<'a> {
             location: location.clone(),
             shards,
         });
-        let closed: Vec<&CloseReport> = survivors.iter().map(|survivor| survivor.closed).collect();
-        let mut recovery = plan_recovery_step(&closed, joining.len(), self.step, &job.spec);
+        let reports: Vec<&CloseReport> = survivors.iter().map(|survivor| survivor.report).collect();
+        let mut recovery = plan_recovery_step(&reports, joining.len(), self.step, &job.spec);
         // A world with too few ranks to fit the model exists only to stop the job. Its ranks need
         // their memory for the checkpoint, not for replicas.
         let redundancy = match recovery.parts.len() < self.running.required_ranks() {
@@ -202,13 +200,13 @@ impl<'a> NextWorld<'a> {
         };
         let mut holders = Vec::new();
         if redundancy.is_sharded() {
-            let by_survivor = usable_segments(&closed, self.step)
+            let by_survivor = usable_segments(&reports, self.step)
                 .into_iter()
                 .zip(survivors);
             let mut by_rank: Vec<RankSegments> = by_survivor
-                .map(|(segments_held, survivor)| RankSegments {
-                    held: segments_held.to_vec(),
-                    leaves: leaving.contains(&survivor.rank),
+                .map(|(segments, survivor)| RankSegments {
+                    present: segments.to_vec(),
+                    is_leaving: leaving.contains(&survivor.rank),
                 })
                 .collect();
             by_rank.resize(recovery.parts.len(), RankSegments::default());
@@ -244,7 +242,7 @@ impl<'a> NextWorld<'a> {
         survivors.sort_by_key(|survivor| (!self.is_at_step(survivor), must_leave(survivor)));
         survivors.truncate(max);
         let leaving = self.hand_over(&mut survivors, joining.len());
-        survivors.sort_by_key(|survivor| (survivor.closed.step.is_none(), survivor.rank));
+        survivors.sort_by_key(|survivor| (survivor.report.step.is_none(), survivor.rank));
         let num_shards = self.running.job.spec.num_shards as usize;
         let capacity = (max + leaving.len()).min(num_shards);
         joining.truncate(capacity.saturating_sub(survivors.len()));
@@ -268,10 +266,11 @@ impl<'a> NextWorld<'a> {
         })
     }
 
-    /// Keeps, for one more world, the survivors that have the only copy of an optimizer state
-    /// segment. Returns all ranks that stay only to hand over segments.
+    /// Keeps, for one more world, the survivors that have the only copy of a segment (a fixed slice
+    /// of the optimizer state). Returns all ranks that stay only to hand over segments.
     fn hand_over(&self, selected: &mut Vec<Survivor<'a>>, num_joining: usize) -> Vec<RankId> {
-        if !self.running.job.spec.workers.redundancy.is_sharded() {
+        let redundancy = self.running.job.spec.workers.redundancy;
+        if !redundancy.is_sharded() {
             return Vec::new();
         }
         let must_leave =
@@ -292,8 +291,8 @@ impl<'a> NextWorld<'a> {
             );
         }
         let num_lost = |ranks: &[Survivor<'_>]| {
-            let closed: Vec<&CloseReport> = ranks.iter().map(|survivor| survivor.closed).collect();
-            segments::missing_segments(usable_segments(&closed, self.step).into_iter()).len()
+            let reports: Vec<&CloseReport> = ranks.iter().map(|survivor| survivor.report).collect();
+            segments::missing_segments(usable_segments(&reports, self.step).into_iter()).len()
         };
         let mut lost = num_lost(selected);
         let others = self.survivors.iter();
@@ -415,7 +414,7 @@ impl<'a> NextWorld<'a> {
     fn worst_connected(&self, survivors: &[Survivor<'_>]) -> Option<usize> {
         let reports = survivors
             .iter()
-            .map(|survivor| (survivor.rank, survivor.closed));
+            .map(|survivor| (survivor.rank, survivor.report));
         let num_broken_links = connectivity::count_broken_links(self.closed_world, reports);
         let num_at_step = survivors
             .iter()
@@ -429,7 +428,7 @@ impl<'a> NextWorld<'a> {
         let worst = candidates.max_by_key(|(_, survivor)| {
             (
                 num_broken_links[&survivor.rank],
-                survivor.closed.step.is_none(),
+                survivor.report.step.is_none(),
                 survivor.rank,
             )
         });
@@ -437,7 +436,7 @@ impl<'a> NextWorld<'a> {
     }
 
     fn is_at_step(&self, survivor: &Survivor<'_>) -> bool {
-        survivor.closed.step == Some(self.step)
+        survivor.report.step == Some(self.step)
     }
 
     fn progressed(&self) -> bool {
@@ -448,7 +447,7 @@ impl<'a> NextWorld<'a> {
     }
 
     fn is_planned(&self) -> bool {
-        self.survivors.iter().all(|survivor| survivor.closed.paused)
+        self.survivors.iter().all(|survivor| survivor.report.paused)
     }
 
     /// Returns the number of consecutive worlds, including this one, that ended without a step and
@@ -500,7 +499,7 @@ impl<'a> NextWorld<'a> {
         Verdict::Wait {
             closing: closing(&self.statuses, self.reason.clone()),
             message,
-            stuck: unresponsive
+            unresponsive: unresponsive
                 .map(|(placement, _)| placement.process)
                 .collect(),
         }

@@ -1,6 +1,5 @@
-//! The leader's observations of workers and worlds: the planner's input that is not replicated.
-//!
-//! A world is a job's set of ranks at one time.
+//! The leader's observations of workers and worlds (the process groups of jobs). They are the part
+//! of the planner's input that is not replicated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +9,8 @@ use crate::ids::{Incarnation, JobName, WorkerName};
 /// The leader's observations. Raft does not replicate them, so every new leader rebuilds them.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// The workers that have an open stream to the leader, with the incarnation they announced.
+    /// The workers that have an open stream to the leader, each with its incarnation (the number of
+    /// the daemon's current lifetime).
     pub connected: BTreeMap<WorkerName, Incarnation>,
     /// The workers without an open stream, with the time at which the leader lost contact.
     pub silent_since_ms: BTreeMap<WorkerName, u64>,

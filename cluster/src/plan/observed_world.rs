@@ -1,9 +1,9 @@
-//! The leader's observations of one world (set of ranks) and its standbys (processes waiting to
-//! join). They are not replicated, so a new leader rebuilds them. This file only records them;
-//! other modules decide how to act.
+//! The leader's observations of one world (a job's process group) and its standbys (processes
+//! waiting to join).
 //!
-//! A generation is the number of a world. A shard is one micro-batch of a training step. An
-//! incarnation is one lifetime of a worker daemon.
+//! They are not replicated, so a new leader rebuilds them. This file only records them; other
+//! modules decide how to act. Before a world is replaced, its ranks close it: they stop training
+//! and report their state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,25 +16,25 @@ use crate::tree::IndexRange;
 /// The leader's observations of one world.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedWorld {
-    /// The generation of the world.
+    /// The number of the world within its job.
     pub generation: Generation,
     /// The ranks that are known to have exited, each with the cause. The proof is an exit that a
     /// worker observed.
-    pub gone: BTreeMap<RankId, String>,
+    pub exits: BTreeMap<RankId, String>,
     /// The ranks that have closed this world, with their reports.
-    pub closed: BTreeMap<RankId, CloseReport>,
+    pub close_reports: BTreeMap<RankId, CloseReport>,
     /// The start of the wait for the ranks' reports: when they were instructed to close
     /// immediately, or when the first rank closed. A directive to close after the step does not
     /// start the wait, because a step may take long.
     pub closing_since_ms: Option<u64>,
     /// The reason why the world can neither continue nor be recovered; usually `None`.
-    pub broken: Option<String>,
+    pub unrecoverable_reason: Option<String>,
     /// Whether the world applied a step.
     pub progressed: bool,
     /// The highest number of applied steps in the step records, which may arrive late or never.
-    pub applied: Option<Step>,
+    pub applied_steps: Option<Step>,
     /// The time at which the job had enough workers for its next world and began to wait for more.
-    pub gathering_since_ms: Option<u64>,
+    pub waiting_for_ranks_since_ms: Option<u64>,
     /// The progress of each standby.
     pub standbys: BTreeMap<ProcessId, Standby>,
     /// The workers on which the job's processes exit before they take part in a step.
@@ -48,8 +48,9 @@ pub struct ObservedWorld {
     /// The first program failure in this world. Failures that follow the loss of a rank are its
     /// consequences, and do not count.
     pub program_failure: Option<ProgramFailure>,
-    /// The samples of the shards suspected of crashing ranks, once a rank has reported them.
-    pub suspect: Option<SuspectSamples>,
+    /// The samples of the logical shards (fixed slices of the global batch) suspected of crashing
+    /// ranks, once a rank has reported them.
+    pub suspect_samples: Option<SuspectSamples>,
     /// For a partitioned model, the shards that each rank computes, once the ranks have reported
     /// them.
     pub shards: Vec<IndexRange>,
@@ -86,7 +87,8 @@ pub struct CloseReport {
     pub has_reduced: bool,
     /// Whether the rank has the evaluation results for the steps applied so far.
     pub evaluated: bool,
-    /// The optimizer state segments that the rank has; empty if the state is fully replicated.
+    /// The segments (fixed slices) of the optimizer state that the rank has; empty if the state is
+    /// fully replicated.
     pub segments: Vec<IndexRange>,
     /// Whether all of the rank's parameters are up to date with `step`.
     pub has_current_parameters: bool,
@@ -99,7 +101,7 @@ pub enum Standby {
     Ready,
     /// The process also has the state, and lags the ranks by at most one step.
     Following {
-        /// The processes with which it has exchanged a frame.
+        /// The processes with which it has exchanged a message.
         reached: BTreeSet<ProcessId>,
     },
     /// The process has exited, with this cause.
@@ -109,24 +111,26 @@ pub enum Standby {
 /// Consecutive processes on one worker that exited before they took part in a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failures {
-    /// The worker's incarnation. The count restarts with a new incarnation.
+    /// The lifetime of the worker daemon that the count applies to. The count restarts with a new
+    /// lifetime.
     pub incarnation: Incarnation,
     /// The newest of these processes.
     pub process: ProcessId,
     /// The number of these processes.
-    pub times: u32,
+    pub count: u32,
     /// The time of the latest exit, on the leader's clock.
     pub last_ms: u64,
 }
 
-/// The longest backoff between two attempts on a worker is `detect_ms` doubled this many times.
+/// The longest backoff between two attempts on a worker is the failure detection timeout
+/// (`detect_ms`), doubled this many times.
 const MAX_DOUBLINGS: u32 = 6;
 
 impl Failures {
     /// Returns whether it is too early for another attempt on the worker. The first retry is
     /// immediate, and each later one waits twice as long as the previous one.
     pub(super) fn is_backing_off(&self, timeouts: Timeouts, now_ms: u64) -> bool {
-        let Some(doublings) = self.times.checked_sub(2) else {
+        let Some(doublings) = self.count.checked_sub(2) else {
             return false;
         };
         let factor = 1u64 << doublings.min(MAX_DOUBLINGS);
@@ -138,7 +142,7 @@ impl Failures {
 impl ObservedWorld {
     /// Records the exit code of a rank's program; 0 means that the program did not fail.
     pub fn record_program_exit(&mut self, rank: RankId, exit_code: u32) {
-        if self.program_failure.is_none() && self.gone.is_empty() {
+        if self.program_failure.is_none() && self.exits.is_empty() {
             self.program_failure = ProgramFailure::new(rank, exit_code);
         }
     }
@@ -160,12 +164,12 @@ impl ObservedWorld {
     /// Returns the initial observations for `new`, the world that succeeds `old`. Observations of
     /// processes carry over if they still apply.
     #[must_use]
-    pub fn follow(&self, old: Option<&World>, new: &World, now_ms: u64) -> ObservedWorld {
+    pub fn for_next_world(&self, old: Option<&World>, new: &World, now_ms: u64) -> ObservedWorld {
         let mut next = ObservedWorld {
             generation: new.generation,
             failures: self.failures.clone(),
             unusable_hosts: self.unusable_hosts.clone(),
-            suspect: self.suspect.clone(),
+            suspect_samples: self.suspect_samples.clone(),
             ..ObservedWorld::default()
         };
         // A world of new processes terminates all standbys.
@@ -189,7 +193,7 @@ impl ObservedWorld {
             .collect();
         next.speed.step_us = self.speed.step_us;
         let Some(old) = old else { return next };
-        next.gone = self.exits_in(old, new);
+        next.exits = self.exits_in(old, new);
         if self.progressed || new.first_step > old.first_step {
             next.failures.retain(|worker, failures| {
                 let is_newer = |rank: &Placement| rank.process > failures.process;
@@ -223,7 +227,7 @@ impl ObservedWorld {
         };
         if world.recovery.is_none() && !self.progressed {
             let exited = self
-                .gone
+                .exits
                 .keys()
                 .filter_map(|rank| world.ranks.get(rank.0 as usize));
             for rank in exited {
@@ -236,7 +240,7 @@ impl ObservedWorld {
     /// Returns the ranks of `new` that exited while `new` was being planned. Workers do not report
     /// those exits again.
     fn exits_in(&self, old: &World, new: &World) -> BTreeMap<RankId, String> {
-        let ranks = self.gone.iter().filter_map(|(rank, cause)| {
+        let ranks = self.exits.iter().filter_map(|(rank, cause)| {
             let placement = old.ranks.get(rank.0 as usize)?;
             Some((placement.process, cause))
         });
@@ -247,10 +251,10 @@ impl ObservedWorld {
                 Standby::Gone(cause) => Some((*process, cause)),
                 Standby::Ready | Standby::Following { .. } => None,
             });
-        let gone: BTreeMap<ProcessId, &String> = ranks.chain(standbys).collect();
+        let exits: BTreeMap<ProcessId, &String> = ranks.chain(standbys).collect();
         let ranks = (0u32..).map(RankId).zip(&new.ranks);
         let exited = ranks.filter_map(|(rank, placement)| {
-            let cause = gone.get(&placement.process)?;
+            let cause = exits.get(&placement.process)?;
             Some((rank, (*cause).clone()))
         });
         exited.collect()
@@ -262,7 +266,7 @@ impl ObservedWorld {
         let failures = Failures {
             incarnation: location.incarnation,
             process: previous.map_or(process, |previous| previous.process.max(process)),
-            times: previous.map_or(1, |previous| previous.times.saturating_add(1)),
+            count: previous.map_or(1, |previous| previous.count.saturating_add(1)),
             last_ms: now_ms,
         };
         self.failures.insert(location.worker.clone(), failures);
@@ -311,14 +315,15 @@ mod tests {
         // Process 1 caused the new world. Process 3 and the joining process 4 exit after the
         // decision.
         for (rank, cause) in [(0, "signal 9"), (2, "signal 11")] {
-            observed_world.gone.insert(RankId(rank), cause.to_owned());
+            observed_world.exits.insert(RankId(rank), cause.to_owned());
         }
         let gone = Standby::Gone("exit code 1".to_owned());
         observed_world.standbys.insert(ProcessId(4), gone);
         observed_world.standbys.insert(ProcessId(5), Standby::Ready);
-        let next = observed_world.follow(Some(&world(1, &[1, 2, 3])), &world(2, &[2, 3, 4, 5]), 0);
+        let next =
+            observed_world.for_next_world(Some(&world(1, &[1, 2, 3])), &world(2, &[2, 3, 4, 5]), 0);
         let expected = [(1, "signal 11"), (2, "exit code 1")];
         let expected = expected.map(|(rank, cause)| (RankId(rank), cause.to_owned()));
-        assert_eq!(next.gone, BTreeMap::from(expected));
+        assert_eq!(next.exits, BTreeMap::from(expected));
     }
 }

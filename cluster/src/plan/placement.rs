@@ -1,9 +1,9 @@
 //! Gang scheduling: finds devices for all ranks of a world (a job's process group) at once, or
-//! explains why the job must wait. The devices must share a numerics class: the same build and
-//! hardware kind. `plan` and `reservations` decide the order in which jobs are served.
+//! explains why the job must wait.
 //!
-//! A generation is the number of a world. A shard is one micro-batch of a training step. An
-//! incarnation is one lifetime of a worker daemon.
+//! The devices must come from one pool: they share a numerics class (the same build and kind of
+//! hardware), and their workers can reach each other. `plan` and `reservations` decide the order in
+//! which jobs are served.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ pub(super) struct WorldRequest<'a> {
     pub(super) since: Option<u64>,
     /// The observations of the job's last world.
     pub(super) observed_world: Option<&'a ObservedWorld>,
-    /// The shards suspected of crashing ranks.
+    /// The logical shards (fixed slices of the global batch) suspected of crashing ranks.
     pub(super) suspect_shards: Option<SuspectShards>,
     /// The kind of device to run on.
     pub(super) kind: Kind,
@@ -77,9 +77,9 @@ impl Candidate<'_> {
     /// Removes the workers that are in backoff, provided that at least `min` devices remain.
     fn exclude_backing_off(&mut self, min: u32, is_backing_off: impl Fn(&WorkerName) -> bool) {
         let workers = self.workers.iter();
-        let num_excluded = workers.filter(|worker| is_backing_off(worker.name));
+        let excluded = workers.filter(|worker| is_backing_off(worker.name));
         let num_excluded =
-            num_excluded.fold(0u32, |sum, worker| sum.saturating_add(worker.num_devices()));
+            excluded.fold(0u32, |sum, worker| sum.saturating_add(worker.num_devices()));
         if self.num_devices.saturating_sub(num_excluded) >= min {
             self.workers.retain(|worker| !is_backing_off(worker.name));
             self.num_devices -= num_excluded;
@@ -175,7 +175,7 @@ pub(super) fn place_world(
         let failures = failure_counts.get(worker);
         failures.filter(|failures| failures.incarnation == state.nodes[worker].incarnation)
     };
-    let is_unable = |worker: &WorkerName| {
+    let is_host_unusable = |worker: &WorkerName| {
         observed_world.is_some_and(|observations| {
             observations
                 .unusable_hosts
@@ -184,13 +184,13 @@ pub(super) fn place_world(
     };
     let mut pools = candidates(state, free, job, kind);
     for candidate in &mut pools {
-        let num_failures = |worker| failures(worker).map_or(0, |failures| failures.times);
+        let num_failures = |worker| failures(worker).map_or(0, |failures| failures.count);
         candidate
             .workers
-            .sort_by_key(|worker| (is_unable(worker.name), num_failures(worker.name)));
+            .sort_by_key(|worker| (is_host_unusable(worker.name), num_failures(worker.name)));
         candidate.exclude_backing_off(min, |worker| {
             let failures = failures(worker);
-            is_unable(worker)
+            is_host_unusable(worker)
                 || failures.is_some_and(|failures| failures.is_backing_off(timeouts, now_ms))
         });
     }

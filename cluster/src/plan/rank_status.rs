@@ -1,6 +1,8 @@
-//! Failure detection: the status of each rank of a running world (set of ranks), as far as the
-//! leader knows. An observed exit proves a failure, but silence does not. `recovery` decides how to
-//! act on the statuses.
+//! Failure detection: the status of each rank of a running world (process group), and of the
+//! standbys that wait to join it, as far as the leader knows.
+//!
+//! An observed exit proves a failure, but silence does not. A rank that has closed the world has
+//! stopped training and reported its state. `recovery` decides how to act on the statuses.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +16,7 @@ use crate::state::{ClusterState, DeviceLocation, Job, Placement, ProgramFailure,
 pub(super) struct RunningJob<'a> {
     pub(super) name: &'a JobName,
     pub(super) job: &'a Job,
-    /// The observations of the job's world; `None` if there are none for its generation.
+    /// The observations of the job's world; `None` if the leader has none for this world.
     pub(super) observed_world: Option<&'a ObservedWorld>,
     pub(super) state: &'a ClusterState,
     pub(super) observed: &'a Observed,
@@ -36,7 +38,7 @@ pub(super) enum RankStatus<'a> {
     Gone(String),
 }
 
-/// The connection state of the worker incarnation that started a process.
+/// The connection state of the worker daemon that started a process.
 enum Presence {
     Connected,
     Restarted,
@@ -83,16 +85,16 @@ impl<'a> RunningJob<'a> {
 
     fn status(&self, rank: RankId, placement: &Placement) -> RankStatus<'a> {
         let (worker, observed_world) = (&placement.location.worker, self.observed_world);
-        if let Some(cause) = observed_world.and_then(|observations| observations.gone.get(&rank)) {
+        if let Some(cause) = observed_world.and_then(|observations| observations.exits.get(&rank)) {
             return RankStatus::Gone(cause.clone());
         }
         if let Some(reason) = self.job.distrusted.get(worker) {
             return RankStatus::Gone(format!("its worker is excluded because {reason}"));
         }
         let any_rank_closed =
-            observed_world.is_some_and(|observations| !observations.closed.is_empty());
-        let closed = observed_world.and_then(|observations| observations.closed.get(&rank));
-        match (self.presence(&placement.location), closed) {
+            observed_world.is_some_and(|observations| !observations.close_reports.is_empty());
+        let report = observed_world.and_then(|observations| observations.close_reports.get(&rank));
+        match (self.presence(&placement.location), report) {
             (Presence::Restarted, _) => RankStatus::Gone("its worker restarted".to_owned()),
             (Presence::SilentForMs(ms), _) if ms > self.timeouts.fallback_after_ms => {
                 RankStatus::Gone(format!("no heartbeat from its worker for {} s", ms / 1000))
@@ -105,7 +107,7 @@ impl<'a> RunningJob<'a> {
             {
                 RankStatus::Unreachable("no heartbeat from its worker".to_owned())
             }
-            (_, Some(closed)) => RankStatus::Closed(closed),
+            (_, Some(report)) => RankStatus::Closed(report),
             (Presence::SilentForMs(_), None) => RankStatus::Silent,
             (Presence::Connected, None) => {
                 self.status_without_report(placement.process, any_rank_closed)
@@ -120,8 +122,8 @@ impl<'a> RunningJob<'a> {
         let Some(observed_world) = self.observed_world else {
             return ms;
         };
-        let mut closed = observed_world.closed.values();
-        if closed.any(|closed| closed.lost.contains(&rank)) {
+        let mut reports = observed_world.close_reports.values();
+        if reports.any(|report| report.lost.contains(&rank)) {
             return ms;
         }
         let since = observed_world.closing_since_ms;
@@ -180,12 +182,12 @@ impl<'a> RunningJob<'a> {
 
     /// Returns whether a rank's process is known to have exited, so that its device is free.
     pub(super) fn has_exited(&self, rank: RankId, placement: &Placement) -> bool {
-        let is_gone = |observations: &ObservedWorld| observations.gone.contains_key(&rank);
+        let is_gone = |observations: &ObservedWorld| observations.exits.contains_key(&rank);
         self.observed_world.is_some_and(is_gone)
             || matches!(self.presence(&placement.location), Presence::Restarted)
     }
 
-    /// Returns the standbys (processes waiting to join) that are initialized, oldest first.
+    /// Returns the standbys that are initialized, oldest first.
     pub(super) fn ready_standbys(&self) -> Vec<ProcessId> {
         let standbys = self.usable_standbys();
         standbys.map(|(process, _)| process).collect()

@@ -1,6 +1,6 @@
-//! Decides whether a running world (set of ranks) continues, closes, is recovered by a new world
-//! (`Recover`), or falls back to the last checkpoint. `next_world` chooses the ranks of the new
-//! world.
+//! Decides whether a running world (process group) continues, closes, is recovered by a new world,
+//! or falls back to the last checkpoint. Closing means that its ranks stop training and report
+//! their state. `next_world` chooses the ranks of the new world.
 //!
 //! ```text
 //!          a rank failed or closed the world, or the set of ranks must change
@@ -10,9 +10,6 @@
 //!                            no surviving rank has a state, and all others have failed
 //!                                  ------------------------------------------> FallBack
 //! ```
-//!
-//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
-//! training state.
 
 use super::next_world::{NextWorld, Survivor, survivors};
 use super::rank_status::{RankStatus, RunningJob};
@@ -29,7 +26,7 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
     };
     if let Some(reason) = running
         .observed_world
-        .and_then(|observations| observations.broken.as_ref())
+        .and_then(|observations| observations.unrecoverable_reason.as_ref())
     {
         return Verdict::FallBack(reason.clone(), running.job.suspect_shards.clone());
     }
@@ -52,7 +49,7 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
     let survivors = survivors(world, &statuses);
     let Some(step) = survivors
         .iter()
-        .filter_map(|survivor| survivor.closed.step)
+        .filter_map(|survivor| survivor.report.step)
         .max()
     else {
         // Silence does not prove a failure: an unreachable rank may return with the only copy of
@@ -100,14 +97,15 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
     next_world.decide()
 }
 
-/// Returns a segment of the optimizer state that no survivor has at `step`, if there is one.
+/// Returns a segment (fixed slice) of the optimizer state that no survivor has at `step`, if there
+/// is one.
 fn lost_segment(running: &RunningJob<'_>, survivors: &[Survivor<'_>], step: Step) -> Option<u32> {
     if !running.job.spec.workers.redundancy.is_sharded() {
         return None;
     }
-    let closed: Vec<_> = survivors.iter().map(|survivor| survivor.closed).collect();
-    let held = interrupted_step::usable_segments(&closed, step);
-    segments::missing_segments(held.into_iter())
+    let reports: Vec<_> = survivors.iter().map(|survivor| survivor.report).collect();
+    let usable = interrupted_step::usable_segments(&reports, step);
+    segments::missing_segments(usable.into_iter())
         .first()
         .copied()
 }
@@ -125,7 +123,7 @@ fn failure_reason(
         RankStatus::Gone(cause) => Some(format!("{} failed ({cause})", name(rank))),
         _ => None,
     });
-    let missed = || {
+    let unreachable = || {
         ranks().find_map(|(rank, status)| match status {
             RankStatus::Unreachable(cause) => {
                 Some(format!("lost contact with {} ({cause})", name(rank)))
@@ -134,24 +132,26 @@ fn failure_reason(
         })
     };
     let failed = || match statuses.get(failure?.rank.0 as usize)? {
-        RankStatus::Closed(closed) => Some(closed.reason.clone()),
+        RankStatus::Closed(report) => Some(report.reason.clone()),
         _ => None,
     };
-    let closed = || {
-        let closed = ranks().filter_map(|(_, status)| match status {
-            RankStatus::Closed(closed) => Some(closed),
+    let first_report = || {
+        let reports = ranks().filter_map(|(_, status)| match status {
+            RankStatus::Closed(report) => Some(report),
             _ => None,
         });
         // Prefer the report of a rank that lost a peer. Break ties by the shortest reason, because
         // a rank that was ordered to close repeats the original reason with a prefix.
-        let first = closed.min_by_key(|closed| (closed.lost.is_empty(), closed.reason.len()));
-        first.map(|closed| closed.reason.clone())
+        let first = reports.min_by_key(|report| (report.lost.is_empty(), report.reason.len()));
+        first.map(|report| report.reason.clone())
     };
-    gone.or_else(missed).or_else(failed).or_else(closed)
+    gone.or_else(unreachable)
+        .or_else(failed)
+        .or_else(first_report)
 }
 
-/// Returns the reason why a healthy world should be replaced by one with different ranks or shards,
-/// if any.
+/// Returns the reason why a healthy world should be replaced by one with different ranks or a
+/// different split of the batch, if any.
 fn reconfiguration_reason(
     running: &RunningJob<'_>,
     world: &World,
@@ -169,7 +169,8 @@ fn reconfiguration_reason(
         .iter()
         .partition(|rank| running.must_leave(&rank.location.worker));
     let ready = running.joinable_standbys(&staying.iter().map(|rank| rank.process).collect());
-    // With a single shard, a world cannot contain both the leaving rank and its replacement.
+    // Every rank needs a logical shard (slice of the global batch). With only one, a world cannot
+    // contain both the leaving rank and its replacement.
     let can_hand_over = !staying.is_empty() || running.job.spec.num_shards > 1;
     if let Some(first) = leaving.first()
         && staying.len() + ready.len() >= min
@@ -193,7 +194,7 @@ fn reconfiguration_reason(
 fn last_step(running: &RunningJob<'_>, world: &World) -> Option<Step> {
     let observed_world = running.observed_world?;
     let applied = observed_world
-        .applied
+        .applied_steps
         .filter(|step| *step >= world.first_step);
     applied.or_else(|| (!observed_world.progressed).then_some(world.first_step))
 }

@@ -12,11 +12,11 @@ use crate::command::Command;
 use crate::ids::{JobName, WorkerName};
 use crate::state::{ClusterState, Job, Node, Placement};
 
-/// The time, in multiples of `detect_ms`, for which a silent worker still counts towards capacity.
-/// The worker may be restarting, or the leader may be new.
+/// The time, in multiples of the failure detection timeout, for which a silent worker still counts
+/// towards capacity. The worker may be restarting, or the leader may be new.
 const GRACE_PERIODS: u64 = 30;
 
-/// The number of devices in each pool of the cluster, including busy ones.
+/// The number of devices in each pool (devices that one job can use together), including busy ones.
 type Capacity<'a> = Rc<BTreeMap<Pool<'a>, u32>>;
 
 /// The free devices, and the jobs that some of them are reserved for.

@@ -14,9 +14,9 @@ use crate::tree::IndexRange;
 #[derive(Clone, Debug, Default)]
 pub(super) struct RankSegments {
     /// The segments that the rank has, up to date with the world's first step.
-    pub(super) held: Vec<IndexRange>,
+    pub(super) present: Vec<IndexRange>,
     /// Whether the rank only hands over its segments and then leaves.
-    pub(super) leaves: bool,
+    pub(super) is_leaving: bool,
 }
 
 /// The holders of all segments, and the transfers needed to reach that assignment.
@@ -33,13 +33,13 @@ pub(crate) fn initial(redundancy: Redundancy, partition: Partition, size: usize)
         return Vec::new();
     }
     let all_segments = RankSegments {
-        held: vec![IndexRange::new(0, NUM_SEGMENTS)],
-        leaves: false,
+        present: vec![IndexRange::new(0, NUM_SEGMENTS)],
+        is_leaving: false,
     };
     let mut holders = assign(redundancy, partition, &vec![all_segments; size]).holders;
     if partition.is_partitioned() {
-        // Adjacent segments hold the parameters of adjacent sections, and so tend to belong to one
-        // stage.
+        // Adjacent segments hold the parameters of adjacent layers, and so tend to belong to one
+        // pipeline stage.
         holders.sort_by_key(|holders| (holders.owner, holders.shadow));
     }
     holders
@@ -63,7 +63,7 @@ pub(super) fn assign(
     partition: Partition,
     by_rank: &[RankSegments],
 ) -> SegmentAssignment {
-    let staying = by_rank.iter().filter(|rank| !rank.leaves).count();
+    let staying = by_rank.iter().filter(|rank| !rank.is_leaving).count();
     let num_copies = num_copies(redundancy, staying);
     let mut builder = AssignmentBuilder {
         by_rank,
@@ -98,7 +98,7 @@ struct AssignmentBuilder<'a> {
 
 impl AssignmentBuilder<'_> {
     fn has(&self, rank: usize, segment: u32) -> bool {
-        let ranges = self.by_rank[rank].held.iter();
+        let ranges = self.by_rank[rank].present.iter();
         ranges
             .into_iter()
             .any(|range| range.start <= segment && segment < range.end)
@@ -107,7 +107,9 @@ impl AssignmentBuilder<'_> {
     /// Returns the ranks that stay, least loaded first.
     fn staying(&self) -> Vec<usize> {
         let ranks = 0..self.by_rank.len();
-        let mut staying: Vec<usize> = ranks.filter(|rank| !self.by_rank[*rank].leaves).collect();
+        let mut staying: Vec<usize> = ranks
+            .filter(|rank| !self.by_rank[*rank].is_leaving)
+            .collect();
         staying.sort_by_key(|rank| (self.loads[*rank], *rank));
         staying
     }
@@ -141,7 +143,7 @@ impl AssignmentBuilder<'_> {
     /// justifies a transfer. Returns whether a segment moved.
     fn rebalance_once(&mut self, partition: Partition) -> bool {
         let staying = self.staying();
-        let (Some(lightest), Some(heaviest)) = (staying.first(), staying.last()) else {
+        let (Some(least_loaded), Some(most_loaded)) = (staying.first(), staying.last()) else {
             return false;
         };
         let average = self.loads.iter().sum::<usize>() / staying.len();
@@ -151,21 +153,22 @@ impl AssignmentBuilder<'_> {
         } else {
             average / 2
         };
-        if self.loads[*heaviest] <= self.loads[*lightest] + 1 + slack {
+        if self.loads[*most_loaded] <= self.loads[*least_loaded] + 1 + slack {
             return false;
         }
-        let movable = |ranks: &Vec<usize>| ranks.contains(heaviest) && !ranks.contains(lightest);
+        let movable =
+            |ranks: &Vec<usize>| ranks.contains(most_loaded) && !ranks.contains(least_loaded);
         let Some(segment) = self.assigned.iter().position(movable) else {
             return false;
         };
         let holder = self.assigned[segment]
             .iter_mut()
-            .find(|rank| *rank == heaviest);
+            .find(|rank| *rank == most_loaded);
         if let Some(holder) = holder {
-            *holder = *lightest;
+            *holder = *least_loaded;
         }
-        self.loads[*heaviest] -= 1;
-        self.loads[*lightest] += 1;
+        self.loads[*most_loaded] -= 1;
+        self.loads[*least_loaded] += 1;
         true
     }
 
@@ -184,8 +187,8 @@ impl AssignmentBuilder<'_> {
                 owner: rank(owner),
                 shadow: ranks.get(1).copied().map(rank),
             });
-            let held = (0..self.by_rank.len()).filter(|rank| self.has(*rank, segment));
-            let Some(sender) = held.min_by_key(|rank| (!ranks.contains(rank), *rank)) else {
+            let sources = (0..self.by_rank.len()).filter(|rank| self.has(*rank, segment));
+            let Some(sender) = sources.min_by_key(|rank| (!ranks.contains(rank), *rank)) else {
                 continue;
             };
             let receiving = ranks.iter().filter(|rank| !self.has(**rank, segment));
@@ -204,10 +207,10 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn rank_with(held: &[IndexRange], leaves: bool) -> RankSegments {
+    fn rank_with(present: &[IndexRange], is_leaving: bool) -> RankSegments {
         RankSegments {
-            held: held.to_vec(),
-            leaves,
+            present: present.to_vec(),
+            is_leaving,
         }
     }
 
@@ -282,7 +285,7 @@ mod tests {
     fn leaving_rank_hands_over_all_its_segments() {
         for redundancy in [Redundancy::Shadow, Redundancy::None] {
             let mut ranks = ranks_with(&initial(redundancy, Partition::Unpartitioned, 3), 3);
-            ranks[2].leaves = true;
+            ranks[2].is_leaving = true;
             let assignment = assign(redundancy, Partition::Unpartitioned, &ranks);
             assert!(
                 assignment
@@ -296,7 +299,7 @@ mod tests {
                     .iter()
                     .any(|transfer| transfer.segment == segment)
             };
-            let lost = missing_segments(ranks[..2].iter().map(|rank| rank.held.as_slice()));
+            let lost = missing_segments(ranks[..2].iter().map(|rank| rank.present.as_slice()));
             assert!(lost.into_iter().all(is_sent));
         }
     }
@@ -310,22 +313,23 @@ mod tests {
             let redundancy = if is_shadow { Redundancy::Shadow } else { Redundancy::None };
             let mut ranks: Vec<RankSegments> = sets
                 .iter()
-                .map(|(bits, leaves)| {
+                .map(|(bits, is_leaving)| {
                     let ranges = (0..NUM_SEGMENTS).filter(|segment| bits >> segment & 1 == 1);
                     let ranges = ranges.map(|segment| IndexRange::new(segment, segment + 1));
-                    rank_with(&ranges.collect::<Vec<_>>(), *leaves)
+                    rank_with(&ranges.collect::<Vec<_>>(), *is_leaving)
                 })
                 .collect();
             // At least one rank stays, and every segment exists on some rank.
-            ranks[0].leaves = false;
-            for segment in missing_segments(ranks.iter().map(|rank| rank.held.as_slice())) {
-                ranks[0].held.push(IndexRange::new(segment, segment + 1));
+            ranks[0].is_leaving = false;
+            for segment in missing_segments(ranks.iter().map(|rank| rank.present.as_slice())) {
+                ranks[0].present.push(IndexRange::new(segment, segment + 1));
             }
             let assignment = assign(redundancy, Partition::Unpartitioned, &ranks);
-            let staying: Vec<usize> = (0..ranks.len()).filter(|rank| !ranks[*rank].leaves).collect();
+            let staying: Vec<usize> =
+                (0..ranks.len()).filter(|rank| !ranks[*rank].is_leaving).collect();
             prop_assert_eq!(assignment.holders.len(), NUM_SEGMENTS as usize);
             let has = |rank: RankId, segment: u32| {
-                let mut ranges = ranks[rank.0 as usize].held.iter();
+                let mut ranges = ranks[rank.0 as usize].present.iter();
                 ranges.any(|range| range.start <= segment && segment < range.end)
             };
             let mut loads = vec![0; ranks.len()];
@@ -333,7 +337,7 @@ mod tests {
                 prop_assert_eq!(holders.shadow.is_some(), is_shadow && staying.len() > 1);
                 prop_assert_ne!(holders.shadow, Some(holders.owner));
                 for rank in std::iter::once(holders.owner).chain(holders.shadow) {
-                    prop_assert!(!ranks[rank.0 as usize].leaves);
+                    prop_assert!(!ranks[rank.0 as usize].is_leaving);
                     loads[rank.0 as usize] += 1;
                     let is_transfer = |transfer: &&Move| transfer.segment == segment && transfer.to == rank;
                     let num_moves = assignment.moves.iter().filter(is_transfer).count();

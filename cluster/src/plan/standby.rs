@@ -1,8 +1,7 @@
-//! Starts and stops the standbys of a running job. A standby is a process that waits to join the
-//! job's next world (process group), either as a new rank or as a hot spare. `recovery` and
-//! `next_world` decide when standbys join.
+//! Starts and stops the standbys of a running job.
 //!
-//! An incarnation is one lifetime of a worker daemon.
+//! A standby is a process that waits to join the job's next world (process group), either as a new
+//! rank or as a hot spare. `recovery` and `next_world` decide when standbys join.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,8 +43,8 @@ pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Comma
     }
     let wanted = num_wanted(running, world);
     if job.standbys.len() > wanted {
-        // A rank that is silent or has closed may turn out to have failed, and then all standbys
-        // are needed.
+        // A rank that is silent or has stopped training may turn out to have failed, and then all
+        // standbys are needed.
         let is_alive = |status: &RankStatus<'_>| matches!(status, RankStatus::Alive);
         if !running.statuses(world).iter().all(is_alive) {
             return None;
@@ -94,7 +93,7 @@ fn unusable_reason(
     if let Some(Standby::Gone(cause)) = standby {
         return Some(cause.clone());
     }
-    let drained = || {
+    let leave_reason = || {
         let worker = &location.worker;
         let drained = || format!("{worker} is being drained");
         let exclusion = exclusion::exclusion_reason(running.job, worker);
@@ -102,7 +101,7 @@ fn unusable_reason(
             .must_leave(worker)
             .then(|| exclusion.unwrap_or_else(drained))
     };
-    running.unavailable_reason(location).or_else(drained)
+    running.unavailable_reason(location).or_else(leave_reason)
 }
 
 /// Returns whether a job has fewer ranks than it needs to continue.
@@ -128,8 +127,9 @@ fn num_staying(running: &RunningJob<'_>, world: &World) -> usize {
     staying.count()
 }
 
-/// Chooses the worker and device for a new standby, in the job's numerics class. Skips workers that
-/// are in backoff after startup failures, and workers whose machine currently cannot run the job.
+/// Chooses the worker and device for a new standby, in the job's numerics class (the same build and
+/// kind of hardware). Skips workers that are in backoff after startup failures, and workers whose
+/// machine currently cannot run the job.
 fn best_location(
     running: &RunningJob<'_>,
     world: &World,
@@ -157,18 +157,18 @@ fn best_location(
         let (timeouts, now_ms) = (running.timeouts, running.now_ms);
         let is_backing_off =
             failures.is_some_and(|failures| failures.is_backing_off(timeouts, now_ms));
-        let is_unable =
+        let is_host_unusable =
             |observations: &ObservedWorld| observations.unusable_hosts.contains_key(&node.host);
-        let is_unable = running.observed_world.is_some_and(is_unable);
-        let is_usable = !is_backing_off && !is_unable && !running.must_leave(worker);
+        let is_host_unusable = running.observed_world.is_some_and(is_host_unusable);
+        let is_usable = !is_backing_off && !is_host_unusable && !running.must_leave(worker);
         let score = LocationScore {
-            num_failures: Reverse(failures.map_or(0, |failures| failures.times)),
+            num_failures: Reverse(failures.map_or(0, |failures| failures.count)),
             num_free,
             worker: Reverse(worker),
         };
         is_usable.then_some((score, device))
     });
-    let best = scores.max_by(|(failures, _), (other, _)| failures.cmp(other));
+    let best = scores.max_by(|(score, _), (other, _)| score.cmp(other));
     best.map(|(best, device)| (best.worker.0.clone(), device))
 }
 

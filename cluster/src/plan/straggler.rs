@@ -1,7 +1,7 @@
 //! Straggler detection: the speed that each rank measures, and the ranks that hold up the others.
-//! `balance` rebalances shards from the same measurements.
 //!
-//! A shard is one micro-batch of a training step.
+//! Compute time is measured per logical shard, a fixed slice of the global batch. `balance`
+//! rebalances the shards from the same measurements.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ pub struct WorldTimings {
     /// The number of measured steps in this world.
     pub num_steps: u32,
     /// The time since which rebalancing the shards has been worthwhile.
-    pub uneven_since_ms: Option<u64>,
+    pub imbalanced_since_ms: Option<u64>,
 }
 
 /// An activity of a rank in a step.
@@ -156,7 +156,7 @@ impl Measurements {
     fn median_of_others(&self, rank: usize) -> Option<u64> {
         let middle = self.sorted.len().checked_sub(2)? / 2;
         let value = self.by_rank[rank];
-        let position = self.sorted.partition_point(|measure| *measure < value);
+        let position = self.sorted.partition_point(|other| *other < value);
         let skip = usize::from(middle >= position);
         self.sorted.get(middle + skip).copied()
     }
@@ -195,7 +195,7 @@ mod tests {
             timings: processes.zip(timings).collect(),
             step_us: 10_000,
             num_steps,
-            uneven_since_ms: None,
+            imbalanced_since_ms: None,
         };
         (world, speed)
     }

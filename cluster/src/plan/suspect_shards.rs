@@ -1,6 +1,6 @@
-//! Detects a shard (a slice of one step's batch) that crashes every rank that computes it. Random
-//! failures look different: they hit different shards each time, or a surviving rank later computes
-//! the shard without crashing.
+//! Detects a logical shard (a fixed slice of the global batch) that crashes every rank that
+//! computes it. Random failures look different: they hit different shards each time, or a surviving
+//! rank later computes the shard without crashing.
 
 use super::observed_world::ObservedWorld;
 use super::rank_status::{RankStatus, RunningJob};
@@ -95,7 +95,7 @@ pub(super) fn failure_outcome(
 
 /// Lists the first samples of the suspected shards, in parentheses; empty if they are unknown.
 fn samples(observed_world: &ObservedWorld, suspect_shards: &SuspectShards) -> String {
-    let suspect = observed_world.suspect.as_ref();
+    let suspect = observed_world.suspect_samples.as_ref();
     let suspect = suspect.filter(|suspect| suspect.step == suspect_shards.step);
     let rows = suspect.into_iter().flat_map(|suspect| &suspect.rows);
     let is_suspected = |shard: u32| {

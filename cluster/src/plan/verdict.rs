@@ -1,7 +1,8 @@
-//! The planner's decisions about a single job: keep running, close the world (the job's current
-//! process group), wait, recover or fall back to a checkpoint.
+//! The planner's decisions about a single job: keep running, close the world, wait, recover or fall
+//! back to a checkpoint.
 //!
-//! A shard is one micro-batch of a training step.
+//! The world is the job's current process group. Closing it makes its ranks stop training and
+//! report their state.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +21,12 @@ pub(super) enum Verdict {
         closing: CloseDirective,
         message: String,
         /// The processes of unresponsive ranks whose workers are connected and can kill them.
-        stuck: BTreeSet<ProcessId>,
+        unresponsive: BTreeSet<ProcessId>,
     },
     /// A command that starts a world at the current step, or that ends the job.
     Recover(Command),
-    /// No rank can continue. Contains the reason and the shards suspected of crashing ranks.
+    /// No rank can continue. Contains the reason and the logical shards (fixed slices of the global
+    /// batch) suspected of crashing ranks.
     FallBack(String, Option<SuspectShards>),
 }
 
@@ -56,7 +58,7 @@ impl std::fmt::Display for Wait {
 /// closed mid-step, and immediately otherwise.
 pub(super) fn closing(statuses: &[RankStatus<'_>], reason: String) -> CloseDirective {
     let is_orderly = |status: &RankStatus<'_>| match status {
-        RankStatus::Closed(closed) => closed.paused,
+        RankStatus::Closed(report) => report.paused,
         RankStatus::Alive | RankStatus::Silent => true,
         RankStatus::Gone(_) | RankStatus::Unreachable(_) => false,
     };

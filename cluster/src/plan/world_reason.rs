@@ -1,5 +1,5 @@
-//! Composes the message that explains why a new world (process group) replaces a closed one. Users
-//! see the message as an event, so it states each fact once and names the step once.
+//! Composes the message that explains why a new world (process group) replaces the previous one.
+//! Users see the message as an event, so it states each fact once and names the step once.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,10 +8,10 @@ use crate::ids::{RankId, Step, WorkerName};
 
 /// The facts that go into the message.
 pub(super) struct WorldReason<'a> {
-    /// The reason why the previous world was closed, as reported.
+    /// The reason why the previous world ended, as reported.
     pub(super) cause: &'a str,
-    /// Whether a healthy world was closed to change its ranks or shards. `cause` then only
-    /// announces the change, and the fields below describe its result.
+    /// Whether a healthy world was ended to change its ranks or rebalance their work. `cause` then
+    /// only announces the change, and the fields below describe its result.
     pub(super) is_planned: bool,
     /// The draining workers whose ranks have all left.
     pub(super) drained: Vec<&'a WorkerName>,

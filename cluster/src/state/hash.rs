@@ -1,4 +1,5 @@
-//! The hasher for the digests that identify checkpoints and ledgers.
+//! The hasher for the digests that identify checkpoints and the entries of a job's ledger (its
+//! record of which ranks ran which steps).
 
 /// Hashes a sequence of fields. Strings are length-prefixed, so field boundaries are unambiguous.
 #[derive(Default)]

@@ -1,7 +1,5 @@
-//! The ledger of a job: a hash chain with one entry for every world (set of ranks) that the job has
-//! had.
-//!
-//! A generation is the number of a world.
+//! The ledger of a job: a hash chain with one entry for every world (process group) that the job
+//! has had.
 
 use super::hash::FieldHasher;
 use super::world::Placement;
@@ -13,13 +11,13 @@ use crate::ids::{Generation, History, Step};
 pub struct LedgerEntry {
     /// The job's history id, which increases at each rollback or resubmission.
     pub history: History,
-    /// The generation of the world.
+    /// The number of the world within its job.
     pub generation: Generation,
     /// The first step that the world ran.
     pub first_step: Step,
     /// The placement of each rank.
     pub ranks: Vec<Placement>,
-    /// The numerics class that the world's workers had registered; `None` if unknown.
+    /// The build and kind of hardware that the world's workers had registered; `None` if unknown.
     pub class: Option<NumericsClass>,
     /// The reason for starting the world, in one sentence.
     pub reason: String,

@@ -1,8 +1,5 @@
 //! A world: the ranks of a job at one time, their placement, and the plan for finishing the step
 //! that the previous world started.
-//!
-//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
-//! training state.
 
 use crate::device::Device;
 use crate::ids::{Generation, History, Incarnation, ProcessId, RankId, Step, WorkerName};
@@ -24,7 +21,8 @@ pub struct World {
     /// The plan for finishing the step that the previous world started; `None` for a world of new
     /// processes.
     pub recovery: Option<RecoveryPlan>,
-    /// The holders of each segment of the optimizer state; empty if the state is fully replicated.
+    /// The ranks that hold each segment (fixed slice) of the optimizer state; empty if the state is
+    /// fully replicated.
     pub segments: Vec<Holders>,
 }
 
@@ -36,7 +34,8 @@ impl World {
     }
 }
 
-/// The location of one rank, and the shards that it computes.
+/// The location of one rank, and the logical shards (fixed slices of the global batch) that it
+/// computes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
     /// The process that acts as this rank.
@@ -53,7 +52,7 @@ pub struct Placement {
 pub struct DeviceLocation {
     /// The worker that runs the process.
     pub worker: WorkerName,
-    /// The incarnation of the worker that started the process.
+    /// The lifetime of the worker daemon in which the process was started.
     pub incarnation: Incarnation,
     /// The worker's device that the process computes on.
     pub device: Device,

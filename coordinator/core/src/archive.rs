@@ -44,7 +44,7 @@ impl Archive {
     }
 
     /// Decodes an archived job, or returns `None` if it is not in the archive. The first release
-    /// (commit 1d10ca6) stored jobs as text, and `resolve_job` parses that text.
+    /// stored jobs as text, and `resolve_job` parses that text.
     ///
     /// # Errors
     /// Returns an error if the job was encoded by an incompatible version.

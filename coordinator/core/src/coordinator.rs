@@ -94,11 +94,11 @@ pub struct Coordinator {
     send_budget: SendBudget,
     worlds: BTreeMap<JobName, WorldTracker>,
     waits: BTreeMap<JobName, Wait>,
-    /// For each job, the generation of the world to close, and whether to close it immediately or
-    /// after the current step.
+    /// For each job, the generation of the world whose ranks must stop training, and whether they
+    /// stop immediately or after the current step.
     closing: BTreeMap<JobName, (Generation, CloseDirective)>,
     /// Unresponsive processes that must be killed.
-    stuck: BTreeMap<JobName, BTreeSet<ProcessId>>,
+    unresponsive: BTreeMap<JobName, BTreeSet<ProcessId>>,
     observations: PendingObservations,
     /// Whether a decision is waiting for earlier observations to reach the log.
     is_deferred: bool,
@@ -160,7 +160,7 @@ impl Coordinator {
             worlds: BTreeMap::new(),
             waits: BTreeMap::new(),
             closing: BTreeMap::new(),
-            stuck: BTreeMap::new(),
+            unresponsive: BTreeMap::new(),
             observations: PendingObservations::default(),
             is_deferred: false,
             pending_replies: BTreeMap::new(),
@@ -251,7 +251,7 @@ impl Coordinator {
         self.progress.get(job).map(Arc::as_ref)
     }
 
-    /// Returns the breakdown of a job's rank time so far.
+    /// Returns how a job's ranks have spent their time so far.
     pub(crate) fn rank_time(&self, name: &JobName, job: &Job, progress: &JobProgress) -> RankTime {
         let now_s = wall_seconds(self.now);
         let tracker = self.worlds.get(name).map(|world| &world.observed);
@@ -306,10 +306,11 @@ impl Coordinator {
             // Messages that exceeded the previous tick's budget are sent on this tick.
             let mut must_send = is_tick && self.send_budget.has_backlog;
             if must_decide || is_due {
-                let (closing, stuck) = (self.closing.clone(), self.stuck.clone());
+                let (closing, unresponsive) = (self.closing.clone(), self.unresponsive.clone());
                 self.decide(now, outputs);
                 // A periodic decision triggers directives only if its result changed.
-                must_send |= must_decide || closing != self.closing || stuck != self.stuck;
+                must_send |=
+                    must_decide || closing != self.closing || unresponsive != self.unresponsive;
             }
             if must_send {
                 self.send_missing_directives(outputs);
@@ -404,7 +405,7 @@ impl Coordinator {
         let cached_response = request.and_then(|request| self.state.response_to(request));
         let response = cached_response.or_else(|| self.precheck(&mut command, self.now).map(Err));
         if let Some(response) = response {
-            self.send_answer(reply_to, response, outputs);
+            self.send_response(reply_to, response, outputs);
             return;
         }
         let proposal = self.next_proposal();

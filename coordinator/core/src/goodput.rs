@@ -1,10 +1,10 @@
 //! Goodput accounting: how a job's ranks spent their time since its submission. The breakdown is
 //! computed from the job's events alone, so it survives a leader failover.
 //!
-//! A *world* is a job's process group, and is replaced whenever the set of ranks changes. A rank is
-//! counted from the creation of its world until the next world is created or the job ends. A queued
-//! job is counted with the size of its first world. Until that world exists, the job's minimum size
-//! is used.
+//! A *world* is a job's process group, and is replaced whenever the set of ranks changes. Worlds
+//! are numbered by generation. A rank is counted from the creation of its world until the next
+//! world is created or the job ends. A queued job is counted with the size of its first world.
+//! Until that world exists, the job's minimum size is used.
 //!
 //! ```text
 //! submitted      created            first step       last step   rank lost   created, or ended
@@ -33,8 +33,6 @@
 //! - Rank 0 times the steps and the leader times the worlds, so clock skew affects the result.
 //! - All ranks are assumed to be in the same phase as rank 0.
 //! - If a world closes without losing a rank, only the leader at that time knows when it closed.
-//!
-//! A generation is the number of a world.
 
 use std::collections::BTreeMap;
 
@@ -61,6 +59,7 @@ pub(crate) struct Goodput {
 #[derive(Clone, Debug)]
 struct WorldTime {
     generation: u64,
+    /// An ID that increases at each rollback to a checkpoint.
     history: u64,
     size: f64,
     /// Whether this world continues from the previous world's state.

@@ -34,11 +34,11 @@ pub(crate) struct JobProgress {
     /// The reason in the latest world's partition event. Empty until that event is published.
     partition: String,
     /// The latest applied step of each generation, according to its records.
-    pub(crate) reached: BTreeMap<u64, u64>,
+    pub(crate) last_step_by_generation: BTreeMap<u64, u64>,
     /// For each generation, the published hash of the ledger (the job's record of its worlds).
-    pub(crate) worlds: BTreeMap<u64, String>,
+    pub(crate) ledger_hashes: BTreeMap<u64, String>,
     /// The manifest hash of every committed checkpoint, by history and step.
-    pub(crate) committed: BTreeMap<(u64, u64), String>,
+    pub(crate) manifest_hashes: BTreeMap<(u64, u64), String>,
     /// The number of events in the job's stream. `num_bytes` is their total size.
     num_events: u64,
     pub(crate) num_bytes: u64,
@@ -90,7 +90,7 @@ impl JobProgress {
         {
             self.lost.clear();
             self.partition.clear();
-            self.worlds.insert(*generation, ledger_hash.clone());
+            self.ledger_hashes.insert(*generation, ledger_hash.clone());
         }
         match &event.what {
             EventKind::Submitted { .. } => {
@@ -122,7 +122,7 @@ impl JobProgress {
                 if skipped.is_some() {
                     self.skipped.insert(*step);
                 }
-                self.reached.insert(*generation, *step);
+                self.last_step_by_generation.insert(*generation, *step);
                 (self.history, self.step, self.loss, self.total_steps) =
                     (event.history, *step, *loss, *total_steps);
             }
@@ -139,7 +139,7 @@ impl JobProgress {
                 manifest_hash,
                 ..
             } => {
-                self.committed
+                self.manifest_hashes
                     .insert((event.history, *step), manifest_hash.clone());
             }
             _ => {}
@@ -162,7 +162,7 @@ impl JobProgress {
     /// Converts the progress to its snapshot message.
     pub(crate) fn to_proto(&self) -> v1::JobProgress {
         let ranks = self.ranks.iter();
-        let committed = self.committed.iter();
+        let committed = self.manifest_hashes.iter();
         v1::JobProgress {
             submitted_s: self.submitted_s,
             steps_run: self.steps_run,
@@ -181,8 +181,8 @@ impl JobProgress {
                 .collect(),
             partition: self.partition.clone(),
             lost: self.lost.iter().copied().collect(),
-            reached: self.reached.clone(),
-            worlds: self.worlds.clone(),
+            reached: self.last_step_by_generation.clone(),
+            worlds: self.ledger_hashes.clone(),
             committed: committed
                 .map(|((history, step), hash)| v1::CommittedCheckpoint {
                     history: *history,
@@ -214,9 +214,9 @@ impl JobProgress {
             ranks: ranks.map(|rank| (rank.rank, rank.pid)).collect(),
             partition: progress.partition,
             lost: progress.lost.into_iter().collect(),
-            reached: progress.reached,
-            worlds: progress.worlds,
-            committed: committed
+            last_step_by_generation: progress.reached,
+            ledger_hashes: progress.worlds,
+            manifest_hashes: committed
                 .map(|checkpoint| {
                     (
                         (checkpoint.history, checkpoint.step),

@@ -1,7 +1,5 @@
 //! The leader's view of worker streams: the worker on each stream, the time of its last message,
 //! and the directives sent to it. `coordinator/reconciler.rs` decides which directives to send.
-//!
-//! An incarnation is one lifetime of a worker daemon.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +20,7 @@ pub(crate) type ProcessKey = (JobName, ProcessId);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SentDirectives {
     /// Set when the assignment is sent or the worker reports that the process is running. A standby
-    /// is assigned to generation 0.
+    /// (a process waiting to join) is assigned to generation 0.
     pub assigned: Option<Generation>,
     pub peers: Option<Generation>,
     pub stop: Option<Generation>,
@@ -122,7 +120,8 @@ impl Links {
         Some((session, self.by_session.get(&session)?))
     }
 
-    /// Returns a worker's stream, unless the worker has restarted and has a different incarnation.
+    /// Returns a worker's stream, unless the daemon has restarted since `incarnation` (the number
+    /// of its lifetime).
     pub(crate) fn get_for_incarnation(
         &mut self,
         worker: &WorkerName,

@@ -1,14 +1,10 @@
-//! The leader's observations of each job's latest world (its current set of ranks): which ranks are
-//! running, listening or done, and which checkpoint files they wrote. This state is not replicated.
-//! A new leader rebuilds it from the workers' hello messages.
+//! The leader's observations of each job's latest world (process group): which ranks are running,
+//! listening or done, and which checkpoint files they wrote.
 //!
-//! A generation is the number of a world. A segment is one of 32 fixed slices of the training
-//! state. A standby is a process that is waiting to join a job's ranks. The trace is a running hash
-//! of the samples that a job has read. `arena_hash` is the hash of all parameters.
+//! This state is not replicated. A new leader rebuilds it from the workers' hello messages.
 //!
-//! A shard is one micro-batch of a training step. A rank's holdings are the training state and the
-//! partial gradient sums that it has. A job's history is an id that increases at each rollback or
-//! resubmission.
+//! Ranks identify their state by hashes: `arena_hash` covers the parameters, `trace` covers the
+//! samples read so far, and each segment (fixed slice) of the optimizer state has a digest.
 
 use std::collections::BTreeMap;
 
@@ -37,28 +33,28 @@ pub struct WorldTracker {
     /// (processes that replicate the state before joining) connect to the second.
     pub addresses: BTreeMap<ProcessId, v1::Ready>,
     /// The progress that each standby last reported.
-    pub following: BTreeMap<ProcessId, v1::Following>,
+    pub standby_progress: BTreeMap<ProcessId, v1::Following>,
     /// The durable files of incomplete checkpoints, by step.
-    pub parts: BTreeMap<Step, Vec<v1::CheckpointPart>>,
+    pub checkpoint_parts: BTreeMap<Step, Vec<v1::CheckpointPart>>,
     /// The final report of each rank that has finished the job.
-    pub done: BTreeMap<ProcessId, v1::Done>,
+    pub final_reports: BTreeMap<ProcessId, v1::Done>,
     /// The reason that the job cannot continue on any machine, if a rank reported one.
-    pub failed: Option<String>,
-    /// The rank and exit code, if `failed` describes a failure of the user's program.
-    pub failed_program: Option<ProgramFailure>,
+    pub failure_reason: Option<String>,
+    /// The rank and exit code, if `failure_reason` describes a failure of the user's program.
+    pub program_failure: Option<ProgramFailure>,
     /// The damaged checkpoint that the world should have started from, and a description of the
     /// damage.
-    pub damaged: Option<(History, Step, String)>,
+    pub damaged_checkpoint: Option<(History, Step, String)>,
     /// The recent step timings of the ranks.
     pub timings: TimingTracker,
     /// The long-running activities that the ranks reported.
-    pub busy: BusyReports,
+    pub busy_reports: BusyReports,
     /// The duration of the stall in this world's latest `stalled` event; 0 if there is none.
     pub published_stall_ms: u64,
     /// The parallel layout, if the model is partitioned. Each of its `fields` is one rank's work.
     pub arrangement: Option<v1::Arrangement>,
     /// Hosts with a failure that may be transient, because the world had already run steps. The
-    /// value is the generation and step of the failure.
+    /// value is the generation (world number) and step of the failure.
     pub suspect_hosts: BTreeMap<String, (Generation, Step)>,
 }
 
@@ -80,8 +76,9 @@ impl WorldTracker {
     /// then kept.
     #[must_use]
     pub fn for_next_world(mut self, previous: Option<&World>, world: &World, now_ms: u64) -> Self {
-        self.following.retain(|process, _| !world.has(*process));
-        let observed = self.observed.follow(previous, world, now_ms);
+        self.standby_progress
+            .retain(|process, _| !world.has(*process));
+        let observed = self.observed.for_next_world(previous, world, now_ms);
         if world.recovery.is_none() {
             return Self {
                 observed,
@@ -93,10 +90,10 @@ impl WorldTracker {
             observed,
             pids: self.pids,
             addresses: self.addresses,
-            following: self.following,
-            parts: self.parts,
-            failed: self.failed,
-            failed_program: self.failed_program,
+            standby_progress: self.standby_progress,
+            checkpoint_parts: self.checkpoint_parts,
+            failure_reason: self.failure_reason,
+            program_failure: self.program_failure,
             timings: self.timings.for_next_world(world),
             suspect_hosts: self.suspect_hosts,
             ..Self::default()
@@ -112,7 +109,7 @@ impl WorldTracker {
     /// ran a step. Such a second failure is always permanent.
     pub fn record_host_failure(&mut self, host: &str, reason: String, is_repeat: bool) {
         let generation = self.observed.generation;
-        let step = self.observed.applied.unwrap_or_default();
+        let step = self.observed.applied_steps.unwrap_or_default();
         let last_failure = self.suspect_hosts.get(host);
         let may_be_transient = last_failure.is_none_or(|(failed_generation, failed_step)| {
             let is_unrelated = step.0 >= failed_step.0.saturating_add(UNRELATED_AFTER_STEPS);
@@ -137,21 +134,21 @@ impl WorldTracker {
     #[must_use]
     pub fn may_have_state(&self, world: &World) -> bool {
         let ranks = (0u32..).map(RankId).zip(&world.ranks);
-        let mut ranks = ranks.filter(|(rank, _)| !self.observed.gone.contains_key(rank));
+        let mut ranks = ranks.filter(|(rank, _)| !self.observed.exits.contains_key(rank));
         ranks.any(|(rank, _)| {
-            let closed = self.observed.closed.get(&rank);
-            closed.is_none_or(|closed| closed.step.is_some())
+            let report = self.observed.close_reports.get(&rank);
+            report.is_none_or(|report| report.step.is_some())
         })
     }
 
     /// Returns the user-facing name of a rank's state.
     #[must_use]
     pub fn rank_state_name(&self, rank: RankId, process: ProcessId) -> &'static str {
-        if self.observed.gone.contains_key(&rank) {
+        if self.observed.exits.contains_key(&rank) {
             "gone"
-        } else if self.done.contains_key(&process) {
+        } else if self.final_reports.contains_key(&process) {
             "done"
-        } else if self.observed.closed.contains_key(&rank) {
+        } else if self.observed.close_reports.contains_key(&rank) {
             "closed"
         } else if self.observed.progressed {
             "running"
@@ -167,7 +164,7 @@ impl WorldTracker {
     /// Returns the user-facing name of a standby's state.
     #[must_use]
     pub fn standby_state_name(&self, process: ProcessId) -> &'static str {
-        let following = self.following.get(&process);
+        let following = self.standby_progress.get(&process);
         match self.observed.standbys.get(&process) {
             Some(Standby::Gone(_)) => "gone",
             Some(Standby::Following { .. }) => "follows",
@@ -245,11 +242,12 @@ impl WorldTracker {
         let current = self.observed.standbys.get(&process);
         if !matches!(current, Some(Standby::Gone(_))) {
             self.observed.standbys.insert(process, standby);
-            self.following.insert(process, following);
+            self.standby_progress.insert(process, following);
         }
     }
 
-    /// Records that a rank has stopped working in the world, and which parts of the job's state it holds.
+    /// Records that a rank has stopped working in the world, and which parts of the job's state it
+    /// holds (its `holdings`).
     ///
     /// # Errors
     /// Returns an error if the report is malformed. Nothing is recorded in that case.
@@ -267,7 +265,7 @@ impl WorldTracker {
         } else {
             format!("rank {rank}: {}", closed.reason)
         };
-        let closed = CloseReport {
+        let report = CloseReport {
             reason,
             paused: closed.paused,
             lost: closed.lost.into_iter().map(RankId).collect(),
@@ -281,14 +279,15 @@ impl WorldTracker {
         };
         self.observed.record_program_exit(rank, program_exit_code);
         self.observed.closing_since_ms.get_or_insert(now_ms);
-        self.observed.closed.insert(rank, closed);
+        self.observed.close_reports.insert(rank, report);
         Ok(())
     }
 
     /// Records the parallel layout that the ranks of a partitioned model agreed on. Returns whether
     /// the layout changed.
     pub fn record_arrangement(&mut self, arrangement: &v1::Arrangement) -> bool {
-        // Each of an arrangement's `fields` is the workload of one rank.
+        // Each entry of `fields` is one rank's workload, which includes its range of logical shards
+        // (fixed slices of the global batch).
         let shards = |workload: &v1::Field| {
             IndexRange::new(
                 workload.shards_start.min(workload.shards_end),
@@ -307,7 +306,7 @@ impl WorldTracker {
     pub fn remove_process(&mut self, process: ProcessId) {
         self.observed.standbys.remove(&process);
         self.addresses.remove(&process);
-        self.following.remove(&process);
+        self.standby_progress.remove(&process);
         self.pids.remove(&process);
     }
 
@@ -318,7 +317,7 @@ impl WorldTracker {
     /// corruption, or machines that were wrongly assumed to produce bitwise-identical results.
     pub fn record_part(&mut self, part: v1::CheckpointPart) -> Result<(), String> {
         let step = Step(part.step);
-        let parts = self.parts.entry(step).or_default();
+        let parts = self.checkpoint_parts.entry(step).or_default();
         let disagree = |subject: &str, left: &str, right: &str| {
             Err(format!(
                 "the ranks disagree on the state after step {step}: {subject} {left} and {right}"
@@ -356,13 +355,16 @@ impl WorldTracker {
     /// Returns the manifest of the first complete checkpoint after step `committed`. A checkpoint
     /// is complete once all of its files are durable. Forgets the files of steps up to `committed`.
     pub fn manifest(&mut self, history: History, committed: Option<Step>) -> Option<Manifest> {
-        self.parts
+        self.checkpoint_parts
             .retain(|step, _| committed.is_none_or(|committed| *step > committed));
         let is_complete = |parts: &Vec<v1::CheckpointPart>| {
             let first = parts.first();
             first.is_some_and(|first| parts.len() >= first.num_files as usize)
         };
-        let mut complete = self.parts.values().filter(|parts| is_complete(parts));
+        let mut complete = self
+            .checkpoint_parts
+            .values()
+            .filter(|parts| is_complete(parts));
         let (parts, optimizer_hash) =
             complete.find_map(|parts| Some((parts, optimizer_hash_from_parts(parts)?)))?;
         let first = parts.first()?;
@@ -390,7 +392,11 @@ impl WorldTracker {
     /// Returns the peak memory of each rank in rank order, with 0 for ranks that did not report it.
     #[must_use]
     pub fn peak_memory_bytes(&self, world: &World) -> Vec<u64> {
-        let peak = |process| self.done.get(process).map(|done| done.peak_memory_bytes);
+        let peak = |process| {
+            self.final_reports
+                .get(process)
+                .map(|done| done.peak_memory_bytes)
+        };
         let ranks = world.ranks.iter();
         ranks
             .map(|rank| peak(&rank.process).unwrap_or_default())
@@ -402,10 +408,10 @@ impl WorldTracker {
     /// # Errors
     /// Returns an error if the ranks finished in different states.
     pub fn final_report(&self, size: usize) -> Option<Result<v1::Done, String>> {
-        if self.done.len() != size {
+        if self.final_reports.len() != size {
             return None;
         }
-        let mut reports = self.done.iter();
+        let mut reports = self.final_reports.iter();
         let (_, first) = reports.next()?;
         for (process, done) in reports {
             if (

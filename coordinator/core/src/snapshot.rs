@@ -88,8 +88,8 @@ impl Snapshot {
         }
     }
 
-    /// Decodes a snapshot file. The first release (commit 1d10ca6) stored jobs as text, and
-    /// `resolve_job` parses that text.
+    /// Decodes a snapshot file. The first release stored jobs as text, and `resolve_job` parses
+    /// that text.
     ///
     /// # Errors
     /// Returns an error if the bytes are not a valid snapshot.
@@ -119,8 +119,8 @@ impl Snapshot {
         for worker in message.draining {
             state.draining.insert(convert::worker_name(&worker)?);
         }
-        for responses in message.responses {
-            let (stamp_ms, request, response) = convert::response_from_proto(responses)?;
+        for response in message.responses {
+            let (stamp_ms, request, response) = convert::response_from_proto(response)?;
             state.responses.restore(stamp_ms, request, response);
         }
         for mut job in message.jobs {
@@ -144,7 +144,11 @@ impl Snapshot {
     /// Returns this snapshot for a new Raft group with the given members. Jobs and workers are
     /// kept, and the members are recorded as not yet connected.
     #[must_use]
-    pub fn in_group(self, cluster_id: [u8; 16], addresses: &BTreeMap<ReplicaId, String>) -> Self {
+    pub fn for_new_group(
+        self,
+        cluster_id: [u8; 16],
+        addresses: &BTreeMap<ReplicaId, String>,
+    ) -> Self {
         Self {
             cluster_id,
             members: Members::from_addresses(addresses),

@@ -1,7 +1,5 @@
-//! Explains why a job with running ranks is not completing steps. Each rank reports when it spends
-//! a long time on one activity.
-//!
-//! A world is a job's set of ranks at one time.
+//! Explains why a job with running ranks is not completing steps. Each rank of the job's world
+//! (process group) reports when it spends a long time on one activity.
 
 use std::collections::BTreeMap;
 

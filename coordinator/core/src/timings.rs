@@ -1,9 +1,9 @@
-//! Rank speeds and straggler detection, based on the recent steps recorded by rank 0. Speeds are
+//! Rank speeds and straggler detection, based on the recent steps recorded by rank 0.
+//!
+//! Compute time is measured per logical shard, a fixed slice of the global batch. Speeds are
 //! medians, so that a single slow step has no effect. The planner (`muster_cluster::plan`) decides
 //! which ranks are slow. A rank is shown to users as a straggler once it has been slow for a
 //! minute.
-//!
-//! A shard is one micro-batch of a training step.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -65,7 +65,8 @@ pub struct TimingTracker {
 }
 
 impl TimingTracker {
-    /// Records a step of `world` and updates `speed` with the new medians.
+    /// Records a step of `world` (the job's current process group) and updates `speed` with the new
+    /// medians.
     pub(crate) fn record(
         &mut self,
         world: &World,

@@ -1,13 +1,9 @@
 //! User-facing views of jobs and workers, built from the replicated state and the leader's
 //! observations.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
-//! micro-batch of a training step. An arrangement is a parallel layout: the layers and
-//! micro-batches that each rank computes. A job's history is an id that increases at each rollback
-//! or resubmission.
-//!
-//! An incarnation is one lifetime of a worker daemon. A job's identity is a fingerprint of the
-//! settings that affect its results.
+//! A job's view describes its current world (process group, numbered by its generation) and its
+//! standbys (processes waiting to join). The messages in `muster_proto::v1` document the individual
+//! fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,8 +56,8 @@ impl Coordinator {
         Some(self.build_job_view(&name, &job, &progress))
     }
 
-    /// Returns a job's ledger, which records the steps that each world (process group) ran and the
-    /// hashes needed to verify them. Returns `None` if no job has this name.
+    /// Returns a job's ledger, which records the steps that each world ran and the hashes needed to
+    /// verify them. Returns `None` if no job has this name.
     #[must_use]
     pub fn ledger(&self, name: &str) -> Option<v1::LedgerReply> {
         let name = JobName::new(name).ok()?;
@@ -74,18 +70,21 @@ impl Coordinator {
             history: entry.history.0,
             generation: entry.generation.0,
             first_step: entry.first_step.0,
-            last_step: progress.reached.get(&entry.generation.0).copied(),
+            last_step: progress
+                .last_step_by_generation
+                .get(&entry.generation.0)
+                .copied(),
             ranks: convert::placements(&entry.ranks),
             reason: entry.reason.clone(),
             stamp_ms: entry.stamp_ms,
             class: entry.class.as_ref().map(Into::into),
             told_hash: progress
-                .worlds
+                .ledger_hashes
                 .get(&entry.generation.0)
                 .cloned()
                 .unwrap_or_default(),
         };
-        let committed = progress.committed.iter();
+        let committed = progress.manifest_hashes.iter();
         let committed = committed.map(|((history, step), hash)| v1::CommittedCheckpoint {
             history: *history,
             step: *step,
@@ -297,6 +296,7 @@ impl Coordinator {
             .filter(|tracker| tracker.observed.generation == job.generation)
     }
 
+    /// Returns the parallel layout of a job whose model is partitioned.
     fn arrangement(&self, name: &JobName, job: &Job) -> Option<&v1::Arrangement> {
         self.current_tracker(name, job)?.arrangement.as_ref()
     }
@@ -311,13 +311,13 @@ impl Coordinator {
         let tracker = self.current_tracker(name, job)?;
         let step = applied_steps(job, progress);
         let now = (step, tracker.observed.speed.step_us, self.now.monotonic_ms);
-        stall::explain(job.world.as_ref()?, &tracker.busy, now)
+        stall::explain(job.world.as_ref()?, &tracker.busy_reports, now)
     }
 
     fn standby_views(&self, name: &JobName, job: &Job) -> Vec<v1::StandbyView> {
         let tracker = self.current_tracker(name, job);
         let standbys = job.standbys.iter().map(|(process, location)| {
-            let following = tracker.and_then(|tracker| tracker.following.get(process));
+            let following = tracker.and_then(|tracker| tracker.standby_progress.get(process));
             let following = following.cloned().unwrap_or_default();
             v1::StandbyView {
                 process: process.0,
@@ -347,10 +347,11 @@ impl Coordinator {
         let busy = |process| {
             let tracker = tracker?;
             let now = (step, tracker.observed.speed.step_us, self.now.monotonic_ms);
-            stall::describe_activity(&tracker.busy, process, now).map(|(activity, _)| activity)
+            stall::describe_activity(&tracker.busy_reports, process, now)
+                .map(|(activity, _)| activity)
         };
         let placements = job.world.iter().flat_map(|world| &world.ranks);
-        // Each of an arrangement's `fields` is the workload of one rank.
+        // Each entry of `fields` is the workload of one rank.
         let workload = |rank: u32| self.arrangement(name, job)?.fields.get(rank as usize);
         let share = |rank| workload(rank).map_or(1.0, |workload| workload.share);
         let straggler = |process| tracker.and_then(|tracker| tracker.timings.straggler(process));
@@ -409,24 +410,18 @@ fn distrusted_views(job: &Job) -> Vec<v1::DistrustedView> {
     job.distrusted.iter().map(view).collect()
 }
 
-/// Describes the workers that a standby (a process waiting to join the job) cannot reach. Returns
-/// an empty string if all workers are reachable.
+/// Describes the workers that a standby cannot reach. Returns an empty string if all workers are
+/// reachable.
 fn describe_unreachable(job: &Job, following: &v1::Following) -> String {
     let placements = job.world.iter().flat_map(|world| &world.ranks);
     let ranks = placements.map(|rank| (rank.process, &rank.location.worker));
     let standbys = job.standbys.iter();
     let standbys = standbys.map(|(process, location)| (*process, &location.worker));
     let workers: BTreeMap<ProcessId, &WorkerName> = ranks.chain(standbys).collect();
-    let unreachable_peers = following
-        .unreachable_peers
-        .iter()
-        .filter_map(|unreachable_peers| {
-            let worker = workers.get(&ProcessId(unreachable_peers.process))?;
-            Some(format!(
-                "cannot reach {worker}: {}",
-                unreachable_peers.reason
-            ))
-        });
+    let unreachable_peers = following.unreachable_peers.iter().filter_map(|peer| {
+        let worker = workers.get(&ProcessId(peer.process))?;
+        Some(format!("cannot reach {worker}: {}", peer.reason))
+    });
     unreachable_peers.collect::<Vec<_>>().join("; ")
 }
 

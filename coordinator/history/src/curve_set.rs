@@ -24,6 +24,7 @@ const DEFAULT_MAX_POINTS: u64 = 1500;
 pub(crate) struct Metadata {
     /// The number of bytes of the job's event log that have been ingested.
     pub(crate) position: u64,
+    /// The job's latest history ID, which increases at each rollback or resubmission.
     pub(crate) history: u64,
     pub(crate) step: u64,
     pub(crate) num_ranks: u32,

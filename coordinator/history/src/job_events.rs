@@ -1,4 +1,5 @@
 //! Derives a job's curves (metric time series) and marks (timeline annotations) from its event log.
+//! Each event has a history ID, which increases at each rollback or resubmission.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -152,8 +153,7 @@ fn add_event(curve_set: &mut CurveSet<'_>, event: &Event) -> Result<(), Error> {
     Ok(())
 }
 
-/// Discards the values after `from_step` if `history` has increased. The history ID increases at
-/// each rollback or resubmission.
+/// Discards the values after `from_step` if `history` has increased.
 fn start_history(curve_set: &mut CurveSet<'_>, history: u64, from_step: u64) -> Result<(), Error> {
     if history > curve_set.metadata.history {
         curve_set.metadata.history = history;

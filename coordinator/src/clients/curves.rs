@@ -1,4 +1,5 @@
-//! Reads metric curves from the metrics store, which first ingests the job's latest events.
+//! Reads curves (metric time series) from the metrics store, which first ingests the job's latest
+//! events.
 
 use muster_history::Error;
 use muster_proto::v1;
@@ -10,13 +11,13 @@ impl ClientsService {
     pub(super) async fn read_curves(
         &self,
         request: v1::CurvesRequest,
-        is_stale: bool,
+        allow_stale: bool,
     ) -> Result<v1::CurvesReply, Status> {
         let metrics_store = self.metrics_store.get()?;
         let read: Box<dyn FnOnce() -> Result<v1::CurvesReply, Error> + Send> =
             match (request.job.as_str(), request.worker.as_str()) {
                 (job, "") => {
-                    self.existing_job(is_stale, job).await?;
+                    self.existing_job(allow_stale, job).await?;
                     // Wait until the file contains the events of all applied entries.
                     self.event_files.wait_written().await;
                     let (path, length) = self.event_files.stream(job);
@@ -25,7 +26,7 @@ impl ClientsService {
                 }
                 ("", worker) => {
                     let name = worker.to_owned();
-                    let is_known = self.driver.read(is_stale, move |coordinator, now| {
+                    let is_known = self.driver.read(allow_stale, move |coordinator, now| {
                         let nodes = coordinator.node_views(now);
                         nodes.iter().any(|node| node.worker == name)
                     });

@@ -21,7 +21,7 @@ const MAX_LEGACY_REPLY_BYTES: usize = 60 << 20;
 /// Returns one page of the job list, or the whole list for an older build that does not paginate.
 pub(super) async fn jobs(
     driver: &Handle,
-    is_stale: bool,
+    allow_stale: bool,
     request: v1::ListJobsRequest,
 ) -> Result<v1::ListJobsReply, Status> {
     let is_legacy = request.limit == 0;
@@ -30,7 +30,7 @@ pub(super) async fn jobs(
         limit => limit as usize,
     };
     let after = request.behind;
-    let names = driver.read(is_stale, move |coordinator, _| {
+    let names = driver.read(allow_stale, move |coordinator, _| {
         coordinator.jobs_after(&after, limit)
     });
     let (names, mut more) = names.await?;

@@ -65,7 +65,9 @@ impl Driver {
                     let hello = self.components.coordinator.hello_to(to);
                     self.components.peers.send_snapshot(to, hello, index, bytes);
                 }
-                Output::Snapshot(captured) => self.components.snapshotter.write(captured),
+                Output::Snapshot(snapshot_with_meta) => {
+                    self.components.snapshotter.write(snapshot_with_meta)
+                }
                 Output::Discard { through } => {
                     let _ = self.components.store.discard(through);
                 }

@@ -245,8 +245,10 @@ mod tests {
     #[tokio::test]
     async fn message_is_retried_until_delivered_before_the_next_is_sent() {
         let folder = tempfile::tempdir().unwrap();
-        let (delivered, attempt_marker) =
-            (folder.path().join("taken"), folder.path().join("tried"));
+        let (delivered, attempt_marker) = (
+            folder.path().join("delivered"),
+            folder.path().join("attempted"),
+        );
         // This hook fails on the first attempt.
         let target = format!(
             "job-ended=test -e {attempt_marker} || {{ touch {attempt_marker}; echo 'not yet' >&2; exit 1; }}; cat >> {delivered}",
@@ -263,11 +265,11 @@ mod tests {
             tokio::task::yield_now().await;
         }
         let delivered = std::fs::read_to_string(delivered).unwrap();
-        let subject = delivered.lines().map(|line| {
+        let subjects = delivered.lines().map(|line| {
             let message: Value = serde_json::from_str(line).unwrap();
             message["about"].as_str().unwrap().to_owned()
         });
-        assert_eq!(subject.collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(subjects.collect::<Vec<_>>(), ["a", "b"]);
     }
 
     #[tokio::test]

@@ -140,7 +140,7 @@ fn discord_content(text: &str) -> String {
     let mut content = String::new();
     for c in text.chars() {
         let escape = "\\*_~`|[<".contains(c).then_some('\\');
-        // The limit is in characters, and no character has less than one byte.
+        // The limit is in characters, so counting bytes is conservative.
         if content.len() + 1 + c.len_utf8() + ELLIPSIS.len() > MAX_BYTES {
             return content + ELLIPSIS;
         }

@@ -58,9 +58,9 @@ impl Head {
 
 /// Lets the engine extract the index from an encoded entry.
 #[derive(Clone, Debug)]
-pub(super) struct Value;
+pub(super) struct EntryCodec;
 
-impl raft_engine::MessageExt for Value {
+impl raft_engine::MessageExt for EntryCodec {
     type Entry = BytesValue;
 
     fn index(value: &BytesValue) -> u64 {

@@ -64,7 +64,7 @@ fn tamper(folder: &Path, change: impl FnOnce(&mut Vec<Vec<u8>>, &mut Vec<u8>)) {
     let mut found = Vec::new();
     let last = engine.last_index(RAFT_GROUP_ID).unwrap_or(0);
     engine
-        .fetch_entries_to::<format::Value>(RAFT_GROUP_ID, 1, last + 1, None, &mut found)
+        .fetch_entries_to::<format::EntryCodec>(RAFT_GROUP_ID, 1, last + 1, None, &mut found)
         .unwrap();
     let mut values: Vec<_> = found.iter().map(|value| value.value.clone()).collect();
     change(&mut values, &mut head);
@@ -73,7 +73,7 @@ fn tamper(folder: &Path, change: impl FnOnce(&mut Vec<Vec<u8>>, &mut Vec<u8>)) {
         slot.set_value(value);
     }
     batch
-        .add_entries::<format::Value>(RAFT_GROUP_ID, &found)
+        .add_entries::<format::EntryCodec>(RAFT_GROUP_ID, &found)
         .unwrap();
     batch
         .put(RAFT_GROUP_ID, format::KEY_HEAD.to_vec(), head)

@@ -389,7 +389,10 @@ pub(crate) fn submit(name: &str) -> v1::Submit {
 }
 
 /// Parses a submission created by `submit`.
-fn resolve_job(submission: &Submission, _known: Option<&JobSpec>) -> Result<JobSpec, job::Error> {
+fn resolve_job(
+    submission: &Submission,
+    _existing: Option<&JobSpec>,
+) -> Result<JobSpec, job::Error> {
     let name = JobName::new(&submission.draft);
     Ok(JobSpec {
         name: name.map_err(|error| job::Error::new("the submitted job", error))?,

@@ -27,19 +27,19 @@ impl Replica {
             outputs.push(Output::Dropped { request, reason });
             return;
         }
-        self.queued.num_bytes += data.len() as u64;
-        self.queued.requests.push(request);
+        self.queued_proposals.num_bytes += data.len() as u64;
+        self.queued_proposals.requests.push(request);
         let mut entry = Entry::default();
         entry.set_data(data.into());
-        self.queued.message.mut_entries().push(entry);
-        if self.queued.num_bytes >= check::MAX_APPEND_BYTES {
+        self.queued_proposals.message.mut_entries().push(entry);
+        if self.queued_proposals.num_bytes >= check::MAX_APPEND_BYTES {
             self.flush(outputs);
         }
     }
 
     /// Appends the queued proposals to the log.
     pub fn flush(&mut self, outputs: &mut Vec<Output>) {
-        if !self.is_broken && !self.queued.requests.is_empty() {
+        if !self.is_broken && !self.queued_proposals.requests.is_empty() {
             self.send_proposals(outputs);
             self.drain_ready(outputs);
         }
@@ -55,14 +55,14 @@ impl Replica {
 
     /// Passes the queued proposals to raft-rs. Either all become log entries or all are dropped.
     pub(super) fn send_proposals(&mut self, outputs: &mut Vec<Output>) {
-        if self.queued.requests.is_empty() {
+        if self.queued_proposals.requests.is_empty() {
             return;
         }
         let QueuedProposals {
             requests,
             mut message,
             ..
-        } = std::mem::take(&mut self.queued);
+        } = std::mem::take(&mut self.queued_proposals);
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.options.id.0;
         let rejection = self.not_leader_reason().or_else(|| {

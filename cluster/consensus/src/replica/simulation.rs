@@ -30,7 +30,7 @@ struct Simulation {
     network: BTreeMap<(u64, u64), (ReplicaId, ReplicaId, Packet)>,
     has_faults: bool,
     /// Whether replicas join and leave the group.
-    changes: bool,
+    has_membership_changes: bool,
     num_joined: u64,
     leader_of_term: BTreeMap<u64, ReplicaId>,
     /// The longest sequence of entries that any replica has applied.
@@ -44,7 +44,7 @@ struct Simulation {
     dropped: BTreeSet<Vec<u8>>,
     counts: Counts,
     /// A running hash of all outputs, enabled when two runs are compared.
-    trace: Option<u64>,
+    output_hash: Option<u64>,
 }
 
 /// Event counts, which let a test verify that each case was exercised.
@@ -71,7 +71,7 @@ impl Simulation {
             machines: BTreeMap::new(),
             network: BTreeMap::new(),
             has_faults: true,
-            changes: seed.is_multiple_of(2),
+            has_membership_changes: seed.is_multiple_of(2),
             num_joined: NUM_INITIAL_VOTERS,
             leader_of_term: BTreeMap::new(),
             reference_log: Vec::new(),
@@ -81,7 +81,7 @@ impl Simulation {
             reads: BTreeMap::new(),
             dropped: BTreeSet::new(),
             counts: Counts::default(),
-            trace: None,
+            output_hash: None,
         };
         for id in simulation.ids() {
             let initial_voters = (1..=NUM_INITIAL_VOTERS).map(ReplicaId);
@@ -136,9 +136,9 @@ impl Simulation {
 
     fn execute(&mut self, id: ReplicaId, outputs: Vec<Output>) {
         for output in outputs {
-            if let Some(trace) = &mut self.trace {
+            if let Some(output_hash) = &mut self.output_hash {
                 for byte in format!("{}{id:?}{output:?}", self.now).bytes() {
-                    *trace = mix(*trace ^ u64::from(byte));
+                    *output_hash = mix(*output_hash ^ u64::from(byte));
                 }
             }
             match output {
@@ -362,7 +362,7 @@ impl Simulation {
                 self.crash(id);
             }
         }
-        if self.changes && self.inject_fault(20) {
+        if self.has_membership_changes && self.inject_fault(20) {
             self.change();
         }
         if self.inject_fault(100)
@@ -456,7 +456,7 @@ fn run(mut simulation: Simulation) -> Simulation {
             assert_eq!(replica.status().role == Role::Learner, is_learner);
         }
         // A removed replica may still send responses, and those are rejected.
-        if !simulation.changes {
+        if !simulation.has_membership_changes {
             assert_eq!(
                 replica.num_refused(),
                 0,

@@ -139,7 +139,7 @@ fn single_voter_leads_once_its_first_entry_is_durable() {
             Output::Leader {
                 term: 1,
                 leader: Some(ME),
-                is_me: false
+                is_ready_leader: false
             },
         ]
     );
@@ -150,7 +150,7 @@ fn single_voter_leads_once_its_first_entry_is_durable() {
         [Output::Leader {
             term: 1,
             leader: Some(ME),
-            is_me: true
+            is_ready_leader: true
         }]
     );
     assert!(replica.is_leader());
@@ -245,7 +245,7 @@ fn restart_replays_the_whole_log_before_leading() {
     let leader_output = Output::Leader {
         term: 3,
         leader: Some(ME),
-        is_me: true,
+        is_ready_leader: true,
     };
     assert_eq!(outputs, [apply_output(3, 2, b"b", None), leader_output]);
 }
@@ -365,7 +365,7 @@ pub(super) fn leader_with_a_proposal() -> Replica {
         outputs.contains(&Output::Leader {
             term: 1,
             leader: Some(ME),
-            is_me: false
+            is_ready_leader: false
         }),
         "{outputs:?}"
     );

@@ -26,7 +26,7 @@ impl ClusterState {
                 from: Step(0),
             });
         };
-        if is_fresh && !job.is_over() {
+        if is_fresh && !job.has_ended() {
             return Err(Refusal::StillRunning(name));
         }
         if is_fresh {
@@ -36,7 +36,7 @@ impl ClusterState {
                 let changes = job.spec.table().changed(spec.table());
                 return Err(Refusal::IdentityMismatch { job: name, changes });
             }
-            if !job.is_over() {
+            if !job.has_ended() {
                 let WorkersSpec {
                     redundancy,
                     partition,

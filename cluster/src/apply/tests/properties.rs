@@ -1,10 +1,8 @@
 //! Properties that hold for any sequence of commands.
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number. The ledger is a
-//! job's record of which ranks ran which steps. A job's history is an id that increases at each
-//! rollback or resubmission.
-//!
-//! A standby is a process that is waiting to join a job's ranks.
+//! The commands start and end a job's worlds (process groups, numbered by generation) and its
+//! standbys (processes waiting to join). The job's ledger has one entry per world, and its history
+//! id increases at each rollback or resubmission.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -241,7 +239,7 @@ proptest! {
             );
             let _ = state.apply(stamped);
             // A retry gets the original response but starts nothing, so count ledger entries
-            // instead of answers.
+            // instead of responses.
             if is_recovery && num_worlds(&state) != before {
                 *num_recoveries.entry(name).or_default() += 1;
             }
@@ -261,13 +259,13 @@ proptest! {
                 prop_assert!(world.ranks.iter().all(|rank| !job.standbys.contains_key(&rank.process)));
                 prop_assert!(world.ranks.iter().all(|rank| rank.process <= job.newest_process));
             }
-            let manifests: Vec<_> = job.manifests.iter().map(|job_state| job_state.step).collect();
+            let manifests: Vec<_> = job.manifests.iter().map(|manifest| manifest.step).collect();
             prop_assert!(manifests.is_sorted() && manifests.len() <= 2);
         }
     }
 
     #[test]
-    fn the_same_commands_give_the_same_state_and_answers(actions in actions()) {
+    fn the_same_commands_give_the_same_state_and_responses(actions in actions()) {
         let (mut first, mut second) = (ClusterState::default(), ClusterState::default());
         for action in actions {
             let stamped = action.stamped(&first);

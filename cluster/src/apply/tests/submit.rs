@@ -1,9 +1,8 @@
-//! Tests of submissions: changed settings, fresh starts, checkpoints left by another log, and jobs
-//! without a live process.
+//! Tests of submissions: changed settings, fresh starts, checkpoints left by another cluster, and
+//! jobs without a live process.
 //!
-//! The ledger is a job's record of which ranks ran which steps. A job's identity is a fingerprint
-//! of the settings that affect its results. A job's history is an id that increases at each
-//! rollback or resubmission.
+//! Changed settings are checked in the job's ledger, which has one entry for each start of its
+//! ranks.
 
 use super::*;
 use crate::command::Submission;
@@ -43,7 +42,7 @@ fn queued(from: u64) -> CommandResult {
     })
 }
 
-/// Returns self-describing checkpoints of a job with these settings.
+/// Returns checkpoints as they would be found in the folder of a job with these settings.
 fn found_checkpoints(overrides: &[&str], steps: &[u64]) -> Option<Box<FoundCheckpoints>> {
     let work = spec("a", overrides).work;
     let manifests = steps.iter().map(|step| Manifest {
@@ -61,7 +60,7 @@ fn job_resumes_with_new_settings_and_the_ledger_lists_them() {
     let mut state = stopped_job(&[], OutcomeKind::Failed);
     let skip = [LOWER_RATE, "train.not_finite=skip", "train.clip_norm=1.0"];
     assert_eq!(submit_as(&mut state, &skip, |_| {}), queued(40));
-    // Earlier checkpoints record the identity of the settings that produced them.
+    // Earlier checkpoints record the identity (fingerprint) of the settings that produced them.
     let old = spec("a", &[]).work.identity;
     assert_eq!(state.jobs[&job("a")].manifests[0].identity, old);
     start(&mut state, "a", true).unwrap();
@@ -74,9 +73,11 @@ fn job_resumes_with_new_settings_and_the_ledger_lists_them() {
     );
     assert_eq!(last.hash, last.chained_hash(&job_state.ledger[0].hash));
     commit(&mut state, 60);
-    let names = state.jobs[&job("a")].manifests.iter();
-    let names: Vec<&str> = names.map(|job_state| job_state.identity.as_str()).collect();
-    assert_eq!(names, [&old, ""]);
+    let identities = state.jobs[&job("a")].manifests.iter();
+    let identities: Vec<&str> = identities
+        .map(|manifest| manifest.identity.as_str())
+        .collect();
+    assert_eq!(identities, [&old, ""]);
 
     // The changes are listed only once, and changes that are incompatible with the state are
     // refused.
@@ -123,21 +124,28 @@ fn running_job_accepts_new_settings_only_if_no_process_is_alive() {
     // The same holds for folders, which do not affect the results. The number of ranks can change
     // while a job runs.
     start(&mut state, "a", true).unwrap();
-    let mark_alone = |submission: &mut Submission| submission.has_no_processes = true;
-    let scaled = submit_as(&mut state, &[LOWER_RATE, "workers.max=3"], mark_alone);
+    let mark_no_processes = |submission: &mut Submission| submission.has_no_processes = true;
+    let scaled = submit_as(
+        &mut state,
+        &[LOWER_RATE, "workers.max=3"],
+        mark_no_processes,
+    );
     assert_eq!(scaled, Ok(Effect::AlreadyRunning { job: job("a") }));
     let new_folder = [LOWER_RATE, "workers.max=3", "checkpoint.folder=/big"];
-    assert_eq!(submit_as(&mut state, &new_folder, mark_alone), queued(40));
+    assert_eq!(
+        submit_as(&mut state, &new_folder, mark_no_processes),
+        queued(40)
+    );
     let folder = &state.jobs[&job("a")].spec.checkpoint.folder;
     assert_eq!(folder.as_deref(), Some(std::path::Path::new("/big")));
 
     start(&mut state, "a", true).unwrap();
     let fresh_start = |submission: &mut Submission| submission.fresh = true;
     submit_as(&mut state, &[], fresh_start).unwrap_err();
-    let fresh_start = submit_as(&mut state, &[], |submission| {
+    let response = submit_as(&mut state, &[], |submission| {
         (submission.fresh, submission.has_no_processes) = (true, true);
     });
-    assert_eq!(fresh_start, queued(0));
+    assert_eq!(response, queued(0));
 }
 
 #[test]
@@ -219,11 +227,12 @@ fn job_without_known_checkpoints_resumes_from_found_ones() {
         submit_found(&[LOWER_RATE], found_checkpoints(&[], &[10, 20, 30]), false);
     assert_eq!(response, queued(30));
     let job_state = &state.jobs[&job("a")];
-    // Only the newest `checkpoint.keep` checkpoints are adopted. They get the lowest history id.
+    // Only the newest `checkpoint.keep` checkpoints are imported. They get history id 0, which is
+    // below that of any run of the job.
     let steps: Vec<_> = job_state
         .manifests
         .iter()
-        .map(|job_state| (job_state.history.0, job_state.step.0))
+        .map(|manifest| (manifest.history.0, manifest.step.0))
         .collect();
     assert_eq!(steps, [(0, 20), (0, 30)]);
     start(&mut state, "a", true).unwrap();
@@ -263,7 +272,7 @@ fn use_legacy_rules(submission: &mut Submission) {
 }
 
 #[test]
-fn log_written_under_the_first_rules_replays_to_the_same_state() {
+fn log_written_under_legacy_rules_replays_to_the_same_state() {
     // The log contains a refused submission, followed by the fresh start that the refusal
     // suggested.
     let mut state = stopped_job(&[], OutcomeKind::Interrupted);
@@ -280,7 +289,7 @@ fn log_written_under_the_first_rules_replays_to_the_same_state() {
     let job_state = &state.jobs[&job("a")];
     let manifests = job_state.manifests.iter();
     let steps: Vec<_> = manifests
-        .map(|submission| (submission.history, submission.step))
+        .map(|manifest| (manifest.history, manifest.step))
         .collect();
     assert_eq!(steps, [(History(2), Step(20))]);
     assert_eq!(

@@ -1,10 +1,8 @@
 //! Properties that hold after any sequence of events: every decision is valid for its state, no
-//! device is assigned twice, every world is complete, recovery neither loses nor repeats computed
-//! work, and every waiting job has a reason. [`super::ranks`] generates the ranks' reports.
-//!
-//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
-//! training state. A standby is a process that is waiting to join a job's ranks. An incarnation is
-//! one lifetime of a worker daemon.
+//! device is assigned twice, recovery neither loses nor repeats computed work, and every waiting
+//! job has a reason. Every world (process group) covers all logical shards (slices of the batch)
+//! and segments (slices of the optimizer state). A standby is a process that waits to join a world.
+//! [`super::ranks`] generates the ranks' reports.
 
 mod devices;
 mod interrupted_step;
@@ -194,7 +192,7 @@ impl Cluster {
         };
         let rank = RankId(random % u32::try_from(world.ranks.len()).unwrap());
         match kind {
-            21 => drop(observations.gone.insert(rank, "signal 9".to_owned())),
+            21 => drop(observations.exits.insert(rank, "signal 9".to_owned())),
             26 if random.is_multiple_of(2) => {
                 let processes = world.ranks.iter().map(|rank| rank.process);
                 let us = (0u32..).map(|rank| 100 + (random >> rank) % 400);
@@ -208,34 +206,24 @@ impl Cluster {
                     .extend(processes.zip(us.map(timing)));
                 observations.speed.num_steps += random % 64;
             }
-            22 => observations.broken = random.is_multiple_of(4).then(|| "it is broken".to_owned()),
+            22 => {
+                observations.unrecoverable_reason =
+                    random.is_multiple_of(4).then(|| "it is broken".to_owned())
+            }
             23..=25 => {
-                let is_closed = !observations.closed.is_empty() || !observations.gone.is_empty();
+                let is_closed =
+                    !observations.close_reports.is_empty() || !observations.exits.is_empty();
                 if !is_closed && self.ranks.run(name, job_state, random) {
                     observations.progressed = true;
                 }
             }
             26 => self.ranks.compute(name, job_state, rank, random),
-            27 | 28 => report(
-                observations,
-                &self.ranks,
-                self.now_ms,
-                name,
-                job_state,
-                rank,
-                random,
-            ),
             _ => {
-                for rank in (0u32..).map(RankId).take(world.ranks.len()) {
-                    report(
-                        observations,
-                        &self.ranks,
-                        self.now_ms,
-                        name,
-                        job_state,
-                        rank,
-                        random,
-                    );
+                // Kinds 27 and 28 close one rank, and later kinds close all of them.
+                let all_ranks = (0u32..).map(RankId).take(world.ranks.len());
+                let (ranks, now_ms) = (&self.ranks, self.now_ms);
+                for rank in all_ranks.filter(|other| kind > 28 || *other == rank) {
+                    record_close_report(observations, ranks, now_ms, name, job_state, rank, random);
                 }
             }
         }
@@ -312,7 +300,8 @@ impl Cluster {
             Command::StartWorld { job, world, .. } => {
                 let job_state = &self.state.jobs[job];
                 let observations = self.observed.worlds.entry(job.clone()).or_default();
-                *observations = observations.follow(job_state.world.as_ref(), world, self.now_ms);
+                *observations =
+                    observations.for_next_world(job_state.world.as_ref(), world, self.now_ms);
                 self.ranks.start_world(job, world);
             }
             Command::EndStandby { job, process, .. } => {
@@ -324,7 +313,7 @@ impl Cluster {
     }
 
     /// Checks that a planned reconfiguration changes the ranks or shards. Otherwise the leader
-    /// would close the world (process group) again after every step.
+    /// would close the world again after every step.
     fn check_close_has_effect(&self, name: &JobName, reason: &str) -> Result<(), TestCaseError> {
         let job_state = &self.state.jobs[name];
         let world = job_state
@@ -337,14 +326,14 @@ impl Cluster {
             .get_mut(name)
             .expect("the world is observed");
         for rank in (0u32..).map(RankId).take(world.ranks.len()) {
-            let closed = CloseReport {
+            let report = CloseReport {
                 reason: reason.to_owned(),
                 paused: true,
                 step: Some(world.first_step.next()),
                 segments: segments_assigned_to(world, rank),
                 ..CloseReport::default()
             };
-            observations.closed.insert(rank, closed);
+            observations.close_reports.insert(rank, report);
         }
         let decisions = plan(&self.state, &observed, Timeouts::default(), self.now_ms);
         let next = decisions.commands.iter().find_map(|command| match command {
@@ -379,8 +368,8 @@ impl Cluster {
         };
         // If all ranks must leave, one stays until another rank has its state.
         let mut ranks = world.ranks.iter();
-        let drains = ranks.any(|rank| self.state.draining.contains(&rank.location.worker));
-        let max = workers.max.max(if drains { 2 } else { 1 }) as usize;
+        let is_draining = ranks.any(|rank| self.state.draining.contains(&rank.location.worker));
+        let max = workers.max.max(if is_draining { 2 } else { 1 }) as usize;
         let size = world.ranks.len();
         // Leaving ranks may stay for one more world to hand over segments that only they have.
         let is_holder = |rank: RankId| world.segments.iter().any(|holders| holders.has(rank));
@@ -413,7 +402,7 @@ impl Cluster {
             let current = self.observed.connected.get(worker);
             prop_assert_eq!(current, Some(incarnation), "{} is not connected", worker);
             prop_assert!(!self.state.draining.contains(worker));
-            let class = self.state.nodes[worker].class_on(*device);
+            let class = self.state.nodes[worker].numerics_class(*device);
             prop_assert!(class.is_some());
             prop_assert_eq!(class, self.state.class_of(world));
         }
@@ -445,7 +434,7 @@ impl Cluster {
 }
 
 /// Reports that a rank closed its world, unless it has already closed or exited.
-fn report(
+fn record_close_report(
     observations: &mut ObservedWorld,
     ranks: &Ranks,
     now_ms: u64,
@@ -454,18 +443,18 @@ fn report(
     rank: RankId,
     random: u32,
 ) {
-    if observations.gone.contains_key(&rank) || observations.closed.contains_key(&rank) {
+    if observations.exits.contains_key(&rank) || observations.close_reports.contains_key(&rank) {
         return;
     }
-    let mut closed = ranks.close_report(name, job_state, rank);
-    closed.paused = random.is_multiple_of(3);
+    let mut report = ranks.close_report(name, job_state, rank);
+    report.paused = random.is_multiple_of(3);
     if random.is_multiple_of(5) {
-        closed.lost = vec![RankId(random / 5 % 7)];
+        report.lost = vec![RankId(random / 5 % 7)];
     }
     if random.is_multiple_of(7) {
-        closed.suspects = vec![RankId(random / 7 % 5)];
+        report.suspects = vec![RankId(random / 7 % 5)];
     }
-    observations.closed.insert(rank, closed);
+    observations.close_reports.insert(rank, report);
     observations.closing_since_ms.get_or_insert(now_ms);
 }
 
@@ -477,8 +466,8 @@ fn find_report<'a>(
 ) -> Option<&'a CloseReport> {
     let mut ranks = (0u32..).map(RankId).zip(&job_state.world.as_ref()?.ranks);
     let (rank, _) = ranks.find(|(_, placement)| placement.process == process)?;
-    let report = observations.closed.get(&rank);
-    report.filter(|_| !observations.gone.contains_key(&rank))
+    let report = observations.close_reports.get(&rank);
+    report.filter(|_| !observations.exits.contains_key(&rank))
 }
 
 fn events(max: usize) -> impl Strategy<Value = Vec<Event>> {

@@ -1,9 +1,8 @@
 //! A small model of a job's ranks: each rank's step and the gradients that it has computed for that
-//! step. The ranks of a world (process group) differ by at most one step, and compute only their
-//! assigned shards.
+//! step.
 //!
-//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
-//! training state.
+//! The ranks of a world (process group) differ by at most one step. Each computes only its assigned
+//! logical shards (fixed slices of the global batch).
 
 use std::collections::BTreeMap;
 
@@ -25,7 +24,7 @@ struct ProcessState {
     shards: Vec<IndexRange>,
     has_reduced: bool,
     evaluated: bool,
-    /// The process's segments of a sharded optimizer state.
+    /// The process's segments (fixed slices) of a sharded optimizer state.
     segments: Vec<IndexRange>,
     /// Whether the process is missing some parameters of its step.
     is_partial: bool,
@@ -145,7 +144,7 @@ impl Ranks {
         }
     }
 
-    /// Returns the report of a rank that closes its world.
+    /// Returns the report of a rank that stops training in its world.
     pub(super) fn close_report(&self, name: &JobName, job: &Job, rank: RankId) -> CloseReport {
         let world = job.world.as_ref().expect("the job has a world");
         let process = world.ranks[rank.0 as usize].process;

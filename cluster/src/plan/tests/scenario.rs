@@ -4,7 +4,7 @@
 //! then the planner's decisions. Decisions are applied immediately, until the planner has no more.
 //! The interpreter stands in for the leader's observations: it tracks which workers are silent, how
 //! long a job has waited for more workers, and how long ranks have taken to report. A world is a
-//! job's current process group.
+//! job's process group; a standby waits to join one.
 //!
 //! ```text
 //! at 500                              sets the leader's clock to 500 ms
@@ -158,12 +158,13 @@ impl Scenario {
             ),
             "gone" => {
                 let rank = line.rank();
-                self.observed_world(name).gone.insert(rank, line.reason());
+                self.observed_world(name).exits.insert(rank, line.reason());
             }
             "closed" => {
-                let observations = self.observed_world(name);
-                observations.closed.insert(line.rank(), line.closed());
-                observations.closing_since_ms.get_or_insert(now_ms);
+                let observed = self.observed_world(name);
+                let (rank, report) = (line.rank(), line.close_report());
+                observed.close_reports.insert(rank, report);
+                observed.closing_since_ms.get_or_insert(now_ms);
             }
             "ready" => {
                 let standbys = &mut self.observed_world(name).standbys;
@@ -196,18 +197,19 @@ impl Scenario {
                     .unusable_hosts
                     .insert(host, reason);
             }
-            "broken" => self.observed_world(name).broken = Some(line.reason()),
+            "broken" => self.observed_world(name).unrecoverable_reason = Some(line.reason()),
             "failed" => self.fail(name, &line, out),
             "progress" => {
-                let observations = self.observed_world(name);
-                observations.progressed = true;
-                observations.applied = line.number("step").map(Step).or(observations.applied);
+                let observed = self.observed_world(name);
+                observed.progressed = true;
+                observed.applied_steps = line.number("step").map(Step).or(observed.applied_steps);
             }
             "samples" => {
                 let rows = line.find("rows").unwrap().split(',');
                 let rows = rows.map(|row| row.parse().unwrap()).collect();
                 let shard = line.required_number("shard").try_into().unwrap();
-                let suspect = self.observed_world(name).suspect.get_or_insert_default();
+                let observed = self.observed_world(name);
+                let suspect = observed.suspect_samples.get_or_insert_default();
                 suspect.step = Step(line.required_number("step"));
                 suspect.rows.insert(shard, rows);
             }
@@ -248,13 +250,13 @@ impl Scenario {
             }
             "damaged" => {
                 let step = Step(line.required_number("step"));
-                let job_state = self.state.jobs[&job(name)]
+                let manifest = self.state.jobs[&job(name)]
                     .manifests
                     .iter()
-                    .find(|job_state| job_state.step == step);
+                    .find(|manifest| manifest.step == step);
                 let history = line
                     .number("history")
-                    .map_or(job_state.unwrap().history, History);
+                    .map_or(manifest.unwrap().history, History);
                 let reason = "a file's hash is wrong".to_owned();
                 self.command(
                     Command::RejectManifest {
@@ -301,8 +303,7 @@ impl Scenario {
             .for_each(|since| *since = now_ms);
     }
 
-    /// Switches to a new leader, which knows the worlds from the log but has no observations of
-    /// them.
+    /// Switches to a new leader, which knows the worlds from the log but has no observations.
     fn switch_leader(&mut self) {
         let worlds = self.state.jobs.iter().filter(|(_, job)| job.has_world());
         let worlds = worlds.map(|(name, job)| {
@@ -435,12 +436,9 @@ impl Scenario {
                 .map_or(reason, |wait| &wait.reason);
             writeln!(out, "{name} closes {timing}    ({reason})").unwrap();
         }
-        for (name, stuck) in &decisions.stuck {
-            let stuck: Vec<String> = stuck
-                .iter()
-                .map(|process| format!("p{}", process.0))
-                .collect();
-            writeln!(out, "{name} kills {}", stuck.join(", ")).unwrap();
+        for (name, processes) in &decisions.unresponsive {
+            let names: Vec<String> = processes.iter().map(ToString::to_string).collect();
+            writeln!(out, "{name} kills {}", names.join(", ")).unwrap();
         }
         let waits = decisions.waits.iter();
         for (name, wait) in waits.filter(|(name, _)| !decisions.closing.contains_key(name)) {
@@ -465,7 +463,7 @@ impl Scenario {
                 let suspects = suspect_shards.iter().map(format_suspect_shards);
                 let suspects: String = suspects.collect();
                 writeln!(out, "{job} {world_text}    ({reason}){suspects}").unwrap();
-                self.follow(job, world);
+                self.track_next_world(job, world);
             }
             Command::StartStandby {
                 job,
@@ -499,10 +497,10 @@ impl Scenario {
             .expect("a decision is valid for the state that it was made from");
     }
 
-    fn follow(&mut self, name: &JobName, world: &World) {
+    fn track_next_world(&mut self, name: &JobName, world: &World) {
         let old = self.state.jobs[name].world.as_ref();
         let observations = self.observed.worlds.entry(name.clone()).or_default();
-        *observations = observations.follow(old, world, self.now_ms);
+        *observations = observations.for_next_world(old, world, self.now_ms);
     }
 
     fn assert_phases(&self) {

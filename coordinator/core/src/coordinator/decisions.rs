@@ -1,13 +1,9 @@
-//! Commands that the leader proposes to the Raft log: starting a world (a job's process group),
-//! committing checkpoints, ending jobs and registering workers.
+//! Commands that the leader proposes to the Raft log: starting a world (a job's process group,
+//! numbered by its generation), committing checkpoints, ending jobs and registering workers.
 //!
 //! Each command is derived from the replicated state and the leader's observations. A command is
 //! not proposed again while its previous proposal is in flight. The planner
 //! (`muster_cluster::plan`) decides where a job's ranks run.
-//!
-//! A generation is the number of a world. An incarnation is one lifetime of a worker daemon. A
-//! job's history is an id that increases at each rollback or resubmission. `arena_hash` is the hash
-//! of all parameters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -60,7 +56,7 @@ impl Coordinator {
         }
         let names = self.state.open_jobs().map(|(name, _)| name);
         for name in names.filter(|name| !deferred.contains(*name)) {
-            // A job without a world is watched only while it waits for more workers to join.
+            // A job without a world is tracked only while it waits for more workers to join.
             let is_waiting_for_workers = plan
                 .waits
                 .get(name)
@@ -71,7 +67,7 @@ impl Coordinator {
             }
         }
         self.waits = plan.waits;
-        self.stuck = plan.stuck;
+        self.unresponsive = plan.unresponsive;
         self.closing.clear();
         for (name, closing) in plan.closing {
             if let Some(world) = self.worlds.get(&name) {
@@ -141,7 +137,7 @@ impl Coordinator {
             // Forget the files of a refused checkpoint, or it would be proposed forever.
             ProposalKind::Commit(job) => {
                 if let Some(world) = self.worlds.get_mut(&job) {
-                    world.parts.clear();
+                    world.checkpoint_parts.clear();
                 }
             }
             _ => {}
@@ -202,9 +198,9 @@ impl Coordinator {
         let leaving = links.filter(is_unavailable);
         self.observed.leaving = leaving.map(|link| link.worker.clone()).collect();
         let open = self.state.open_jobs();
-        let watched = open.filter_map(|(job, _)| self.worlds.get_key_value(job));
-        let watched = watched.map(|(job, world)| (job.clone(), world.observed.clone()));
-        self.observed.worlds = watched.collect();
+        let tracked = open.filter_map(|(job, _)| self.worlds.get_key_value(job));
+        let tracked = tracked.map(|(job, world)| (job.clone(), world.observed.clone()));
+        self.observed.worlds = tracked.collect();
     }
 
     fn register_workers(&mut self, outputs: &mut Vec<Output>) {
@@ -253,15 +249,15 @@ impl Coordinator {
                 };
                 proposals.push((ProposalKind::Commit(name.clone()), command));
             }
-            if let Some((history, step, reason)) = &tracker.damaged {
+            if let Some((history, step, reason)) = &tracker.damaged_checkpoint {
                 let is_match =
                     |manifest: &Manifest| (manifest.history, manifest.step) == (*history, *step);
                 if !job.manifests.iter().any(is_match) {
-                    tracker.observed.broken =
+                    tracker.observed.unrecoverable_reason =
                         Some(format!("the checkpoint at step {step} is damaged"));
                 } else if job.manifests.len() == 1 {
                     let message = only_checkpoint_damaged_reason(*step, reason);
-                    tracker.failed.get_or_insert(message);
+                    tracker.failure_reason.get_or_insert(message);
                 } else {
                     let command = Command::RejectManifest {
                         job: name.clone(),
@@ -277,7 +273,7 @@ impl Coordinator {
                 && let Some(reason) =
                     cluster_wide_failure_reason(&tracker.observed.unusable_hosts, &hosts)
             {
-                tracker.failed.get_or_insert(reason);
+                tracker.failure_reason.get_or_insert(reason);
             }
             if is_terminating_scripts(job, tracker, world, &self.observed.connected) {
                 continue;
@@ -336,8 +332,8 @@ fn cluster_wide_failure_reason(
         .cloned()
 }
 
-/// Whether a script has failed the job at its start, and the scripts of other ranks may still be
-/// handling their termination signal. Ending the job would kill them.
+/// Whether a torchrun script has failed the job at its start, and the scripts of other ranks may
+/// still be handling their termination signal. Ending the job would kill them.
 fn is_terminating_scripts(
     job: &Job,
     tracker: &WorldTracker,
@@ -347,24 +343,27 @@ fn is_terminating_scripts(
     let observed = &tracker.observed;
     let mut ranks = (0u32..).map(RankId).zip(&world.ranks);
     job.spec.restarts.is_some()
-        && tracker.failed_program.is_some()
+        && tracker.program_failure.is_some()
         && world.recovery.is_none()
         && ranks.any(|(rank, placement)| {
             connected.get(&placement.location.worker) == Some(&placement.location.incarnation)
-                && !observed.closed.contains_key(&rank)
-                && !observed.gone.contains_key(&rank)
+                && !observed.close_reports.contains_key(&rank)
+                && !observed.exits.contains_key(&rank)
         })
 }
 
 /// Returns the job's outcome according to its ranks' reports, or `None` while it is still running.
 fn job_outcome(job: &Job, tracker: &WorldTracker, world: &World) -> Option<Outcome> {
-    let reason = match (&tracker.failed, tracker.final_report(world.ranks.len())) {
+    let reason = match (
+        &tracker.failure_reason,
+        tracker.final_report(world.ranks.len()),
+    ) {
         (Some(message), _) => message.clone(),
         (None, Some(Err(disagreement))) => disagreement,
         (None, Some(Ok(mut done))) => {
             // Scripts exit independently. The job is complete only if none of them was stopped.
-            done.stopped |=
-                job.spec.restarts.is_some() && tracker.done.values().any(|done| done.stopped);
+            done.stopped |= job.spec.restarts.is_some()
+                && tracker.final_reports.values().any(|done| done.stopped);
             let outcome = done_outcome(job, done, tracker.peak_memory_bytes(world));
             return Some(outcome);
         }
@@ -380,7 +379,7 @@ fn job_outcome(job: &Job, tracker: &WorldTracker, world: &World) -> Option<Outco
             });
         }
     };
-    Some(job.failed(reason, tracker.failed_program))
+    Some(job.failed(reason, tracker.program_failure))
 }
 
 fn done_outcome(job: &Job, done: v1::Done, peak_memory_bytes: Vec<u64>) -> Outcome {

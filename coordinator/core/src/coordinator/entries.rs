@@ -1,7 +1,8 @@
 //! Applies committed Raft log entries to the cluster state. The result is identical on every
 //! replica.
 //!
-//! A world is a job's set of ranks at one time.
+//! The leader also updates its observations when an entry starts a new world (a job's process
+//! group).
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use muster_proto::convert::{BadMessage, LogEntry};
 
 use super::{Coordinator, Output, PendingReply, Reply, ReplyTo};
 
-/// With at least this many open jobs, a submission does not trigger an immediate decision.
+/// With at least this many unfinished jobs, a submission does not trigger an immediate decision.
 const LONG_QUEUE_THRESHOLD: usize = 100;
 
 impl Coordinator {
@@ -50,8 +51,8 @@ impl Coordinator {
         if let Command::Submit { submission, spec } = &mut stamped.command
             && spec.is_none()
         {
-            // The first release (commit 1d10ca6) logged only the job file's text, so parse it here.
-            // An invalid job is refused when the command is applied.
+            // The first release logged only the job file's text, so parse it here. An invalid job
+            // is refused when the command is applied.
             *spec = self.resolve_submission(submission, None).ok();
         }
         if let Some(id) = stamped.request
@@ -140,12 +141,12 @@ impl Coordinator {
         let Some(proposal) = request else { return };
         self.complete_leader_proposal(proposal, &response, outputs);
         if let Some(PendingReply::Command(reply_to)) = self.pending_replies.remove(&proposal) {
-            self.send_answer(reply_to, response, outputs);
+            self.send_response(reply_to, response, outputs);
         }
     }
 
     /// Sends a client the response to its command.
-    pub(super) fn send_answer(
+    pub(super) fn send_response(
         &self,
         reply_to: ReplyTo,
         response: CommandResult,

@@ -1,8 +1,8 @@
 //! The coordinator's role in its Raft group: handling replica outputs, leader changes and
-//! membership changes. The `admission` module decides which peers are accepted, and the `snapshots`
-//! module handles snapshots.
+//! membership changes.
 //!
-//! A world is a job's set of ranks at one time.
+//! The `admission` module decides which peers are accepted, and the `snapshots` module handles
+//! snapshots.
 
 use std::sync::Arc;
 
@@ -315,8 +315,12 @@ impl Coordinator {
                 ReplicaOutput::Dropped { request, reason } => {
                     self.on_proposal_dropped(request, reason, outputs);
                 }
-                ReplicaOutput::Leader { leader, is_me, .. } => {
-                    self.on_leader_changed(leader, is_me, outputs);
+                ReplicaOutput::Leader {
+                    leader,
+                    is_ready_leader,
+                    ..
+                } => {
+                    self.on_leader_changed(leader, is_ready_leader, outputs);
                 }
                 ReplicaOutput::Broken { reason } => outputs.push(Output::Broken { reason }),
             }
@@ -372,29 +376,29 @@ impl Coordinator {
     fn on_leader_changed(
         &mut self,
         leader: Option<ReplicaId>,
-        is_me: bool,
+        is_ready_leader: bool,
         outputs: &mut Vec<Output>,
     ) {
         self.leader = leader;
-        if self.is_leader == is_me {
+        if self.is_leader == is_ready_leader {
             return;
         }
-        self.is_leader = is_me;
+        self.is_leader = is_ready_leader;
         self.needs_decision = true;
         self.observed = muster_cluster::plan::Observed::default();
         self.links.clear();
         self.worlds.clear();
         self.waits.clear();
         self.closing.clear();
-        self.stuck.clear();
+        self.unresponsive.clear();
         self.in_flight.clear();
         self.observations.clear();
         for pending in std::mem::take(&mut self.pending_replies).into_values() {
             let (reply_to, reply) = (pending.reply_to(), Reply::NotLeading(leader));
             outputs.push(Output::Reply { reply_to, reply });
         }
-        outputs.push(Output::LeadershipChanged(is_me));
-        if is_me {
+        outputs.push(Output::LeadershipChanged(is_ready_leader));
+        if is_ready_leader {
             // A new leader knows nothing about the ranks of running jobs, so start tracking them.
             let running = self.state.open_jobs().filter(|(_, job)| job.has_world());
             let tracker = |(name, job): (&JobName, &Arc<Job>)| {

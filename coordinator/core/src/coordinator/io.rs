@@ -33,7 +33,7 @@ pub enum Input {
         /// The request to answer with an [`Output::Reply`].
         reply_to: ReplyTo,
         /// The client's idempotency key, if any. A retry with the same key gets the original
-        /// answer.
+        /// response.
         request: Option<RequestId>,
         /// The command, which is proposed to the log unless it is refused immediately.
         command: Command,

@@ -3,9 +3,8 @@
 //! Replaying the log must reproduce each stream byte for byte. Every string generated here is
 //! therefore part of the on-disk format and must not change.
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number. A job's history
-//! is an id that increases at each rollback or resubmission. `arena_hash` is the hash of all
-//! parameters.
+//! A `Generation` event announces a new world (process group). Every event carries the job's
+//! history id, which increases at each rollback or resubmission.
 
 use std::sync::Arc;
 
@@ -34,11 +33,11 @@ impl Coordinator {
         let Some(job) = self.state.jobs.get(name) else {
             return;
         };
-        let mut adopted = Vec::new();
+        let mut imported = Vec::new();
         let payload = match (effect, command) {
             (Effect::Queued { from, .. }, _) => {
                 self.worlds.remove(name);
-                adopted = self.adopted_checkpoint_events(name, job);
+                imported = self.imported_checkpoint_events(name, job);
                 EventKind::Submitted {
                     from_step: from.0,
                     workers: Some(job.spec.workers.max),
@@ -89,9 +88,9 @@ impl Coordinator {
             what: payload,
         };
         let current_event = event(job.history, payload);
-        let adopted = adopted.into_iter();
-        let adopted_events = adopted.map(|(history, payload)| event(history, payload));
-        for event in adopted_events.chain([current_event]).collect::<Vec<_>>() {
+        let imported = imported.into_iter();
+        let imported_events = imported.map(|(history, payload)| event(history, payload));
+        for event in imported_events.chain([current_event]).collect::<Vec<_>>() {
             self.publish(event, outputs);
         }
     }
@@ -115,16 +114,18 @@ impl Coordinator {
 
     /// Returns events for the checkpoints that a job imported at submission. Such checkpoints were
     /// not committed through this log, so they have no event yet.
-    fn adopted_checkpoint_events(&self, name: &JobName, job: &Job) -> Vec<(History, EventKind)> {
-        let published = self.job_progress(name).map(|progress| &progress.committed);
+    fn imported_checkpoint_events(&self, name: &JobName, job: &Job) -> Vec<(History, EventKind)> {
+        let published = self
+            .job_progress(name)
+            .map(|progress| &progress.manifest_hashes);
         let is_published = |manifest: &Manifest| {
             let key = (manifest.history.0, manifest.step.0);
             published.is_some_and(|published| published.get(&key) == Some(&manifest.hash()))
         };
-        let adopted = job.manifests.iter();
-        let adopted = adopted.filter(|manifest| manifest.generation == Generation(0));
-        let adopted = adopted.filter(|manifest| !is_published(manifest));
-        adopted
+        let imported = job.manifests.iter();
+        let imported = imported.filter(|manifest| manifest.generation == Generation(0));
+        let imported = imported.filter(|manifest| !is_published(manifest));
+        imported
             .map(|manifest| (manifest.history, checkpoint_event(manifest)))
             .collect()
     }
@@ -134,6 +135,8 @@ impl Coordinator {
         ms_to_seconds(self.state.stamp_ms)
     }
 
+    /// Builds a job's last event. `arena_hash` is the hash of the parameters, and `trace` is the
+    /// hash of the samples that were read.
     fn finished_event(&self, name: &JobName, job: &Job, outcome: &Outcome) -> EventKind {
         let progress = self.job_progress(name).cloned();
         let mut progress = progress.unwrap_or_default();

@@ -60,7 +60,7 @@ impl fmt::Debug for Options {
             .field("address", address)
             .field("store_id", store_id)
             .field("cluster_id", cluster_id)
-            .field("founders", initial_members)
+            .field("initial_members", initial_members)
             .field("moved", moved)
             .field("checkpoints", checkpoints)
             .finish_non_exhaustive()

@@ -1,11 +1,10 @@
-//! Directives from the leader to the workers. After every decision, the leader works out which
-//! directives the replicated state requires. It sends those that the worker's current stream has
-//! not carried yet.
+//! Directives from the leader to the workers.
 //!
-//! A job's *world* is its current process group. A *standby* is a process waiting to join a world.
+//! After every decision, the leader works out which directives the replicated state requires. It
+//! sends those that the worker's current stream has not carried yet.
 //!
-//! A generation is the number of a world. An incarnation is one lifetime of a worker daemon. A
-//! job's history is an id that increases at each rollback or resubmission.
+//! A directive goes to a rank of a job's world (its current process group), or to a standby (a
+//! process waiting to join). Most are sent once per generation, which is the number of the world.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,9 +44,9 @@ impl Coordinator {
                     .get(name)
                     .filter(|(generation, _)| *generation == world.generation)
                     .map(|(_, closing)| closing),
-                stuck: self.stuck.get(name).cloned().unwrap_or_default(),
-                gone: tracker
-                    .map(|tracker| tracker.observed.gone.keys().copied().collect())
+                unresponsive: self.unresponsive.get(name).cloned().unwrap_or_default(),
+                exited_ranks: tracker
+                    .map(|tracker| tracker.observed.exits.keys().copied().collect())
                     .unwrap_or_default(),
                 cluster_id: &self.options.cluster_id,
                 checkpoints: &self.options.checkpoints,
@@ -91,8 +90,8 @@ impl Coordinator {
         self.terminate_processes(outputs);
     }
 
-    /// Dismisses ranks that have finished their job, and terminates processes that belong to no
-    /// job. Neither receives any further directives.
+    /// Instructs ranks that have finished their job to exit, and terminates processes that belong
+    /// to no job. Neither receives any further directives.
     fn terminate_processes(&mut self, outputs: &mut Vec<Output>) {
         let mut processes = BTreeMap::new();
         // Caches the rank keys of finished processes, by job. Most of these jobs are archived, and
@@ -112,7 +111,7 @@ impl Coordinator {
                 let is_done = self
                     .worlds
                     .get(name)
-                    .is_some_and(|tracker| tracker.done.contains_key(process));
+                    .is_some_and(|tracker| tracker.final_reports.contains_key(process));
                 if is_done && !finished_keys.contains_key(name) {
                     let archived_job = || {
                         let archived_job = self.archive.get(name, &self.options.resolve_job);
@@ -157,7 +156,7 @@ impl Coordinator {
             let with_directives: BTreeSet<&JobName> = sent.map(|(job, _)| job).collect();
             let jobs = &self.state.jobs;
             self.worlds.retain(|name, _| {
-                with_directives.contains(name) || jobs.get(name).is_some_and(|job| !job.is_over())
+                with_directives.contains(name) || jobs.get(name).is_some_and(|job| !job.has_ended())
             });
         }
     }
@@ -207,9 +206,9 @@ struct Reconciler<'a> {
     assignment: OnceCell<(v1::Assignment, usize)>,
     closing: Option<&'a CloseDirective>,
     /// Unresponsive processes that must be killed.
-    stuck: BTreeSet<ProcessId>,
+    unresponsive: BTreeSet<ProcessId>,
     /// The ranks whose processes have exited.
-    gone: Vec<RankId>,
+    exited_ranks: Vec<RankId>,
     cluster_id: &'a [u8; 16],
     checkpoints: &'a str,
     collective_timeout_ms: u64,
@@ -265,7 +264,10 @@ impl Reconciler<'_> {
                 Directive::Stop(v1::StopDirective { reason }),
             ));
         }
-        match self.closing.filter(|_| !self.gone.contains(&RankId(rank))) {
+        match self
+            .closing
+            .filter(|_| !self.exited_ranks.contains(&RankId(rank)))
+        {
             Some(CloseDirective::Now(reason)) if is_new(&mut sent.close) => {
                 let reason = reason.clone();
                 messages.push(directive_message(
@@ -282,21 +284,21 @@ impl Reconciler<'_> {
             }
             _ => {}
         }
-        if self.stuck.contains(&placement.process) && is_new(&mut sent.kill) {
+        if self.unresponsive.contains(&placement.process) && is_new(&mut sent.kill) {
             messages.push(terminate_directive(self.name, placement.process, true));
         }
         let committed = self.job.latest_manifest();
         let committed = committed.filter(|manifest| manifest.history == self.world.history);
         // The lowest surviving rank writes the checkpoint's metadata file.
-        let writes_description =
-            (0..rank).all(|lower_rank| self.gone.contains(&RankId(lower_rank)));
+        let writes_metadata =
+            (0..rank).all(|lower_rank| self.exited_ranks.contains(&RankId(lower_rank)));
         if let Some(manifest) = committed
-            && sent.committed < Some((manifest.step, writes_description))
+            && sent.committed < Some((manifest.step, writes_metadata))
         {
-            sent.committed = Some((manifest.step, writes_description));
+            sent.committed = Some((manifest.step, writes_metadata));
             let mut committed = committed_directive(self.job, manifest);
             committed.metadata =
-                writes_description.then(|| checkpoint_description(self.name, self.job, manifest));
+                writes_metadata.then(|| checkpoint_metadata(self.name, self.job, manifest));
             messages.push(directive_message(&key, Directive::Committed(committed)));
         }
     }
@@ -396,7 +398,8 @@ impl Reconciler<'_> {
     }
 }
 
-/// Returns the key that identifies a rank of a world in messages.
+/// Returns the key that identifies a rank of a world in messages. Its history id increases at each
+/// rollback or resubmission.
 pub(super) fn rank_key(job: &JobName, world: &World, rank: u32, process: ProcessId) -> v1::RankKey {
     v1::RankKey {
         job: job.to_string(),
@@ -436,11 +439,7 @@ fn committed_directive(job: &Job, manifest: &Manifest) -> v1::CheckpointCommitte
 
 /// Builds the metadata that is stored next to a checkpoint's files. The result does not depend on
 /// when this function is called.
-fn checkpoint_description(
-    name: &JobName,
-    job: &Job,
-    manifest: &Manifest,
-) -> v1::CheckpointMetadata {
+fn checkpoint_metadata(name: &JobName, job: &Job, manifest: &Manifest) -> v1::CheckpointMetadata {
     let mut worlds = job.ledger.iter().rev();
     let world = worlds.find(|world| world.generation == manifest.generation);
     v1::CheckpointMetadata {
@@ -470,7 +469,7 @@ fn checkpoint_folder(
     format!("{folder}/{name}-{cluster:08x}")
 }
 
-/// Returns the trace ID of one submission of a job.
+/// Returns the OpenTelemetry trace ID of one submission of a job.
 fn trace_id(cluster_id: &[u8; 16], job: &str, submitted_ms: u64) -> Vec<u8> {
     derive_token(cluster_id, &submitted_ms.to_le_bytes(), job)
 }

@@ -1,13 +1,13 @@
 //! Turns the leader's observations into job events. An observation is a fact about a rank, such as
-//! its start, its failure or a completed step. Observations go through the Raft log, so that every
-//! replica publishes the same events at the same positions.
+//! its start, its failure or a completed step.
 //!
-//! Only one batch of observations is in flight at a time. This preserves their order even if a
-//! batch is dropped and proposed again. Observations that arrive in the meantime join the next
-//! batch.
+//! Observations go through the Raft log, so that every replica publishes the same events at the
+//! same positions. Only one batch of observations is in flight at a time. This preserves their
+//! order even if a batch is dropped and proposed again. Observations that arrive in the meantime
+//! join the next batch.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. An arrangement
-//! is a parallel layout: the layers and micro-batches that each rank computes.
+//! Each observation names the world (process group) that it comes from by its number, the
+//! generation.
 
 use std::collections::BTreeSet;
 
@@ -69,6 +69,7 @@ impl Coordinator {
         self.observations.push(Observed::Lost(lost));
     }
 
+    /// Records the parallel layout that the ranks of a partitioned model chose.
     pub(super) fn observe_arrangement(&mut self, key: v1::RankKey, arrangement: v1::Arrangement) {
         self.observations
             .push(Observed::Arrangement(v1::ArrangementChosen {
@@ -96,8 +97,8 @@ impl Coordinator {
             .push(Observed::WriteFailure(write_failure));
     }
 
-    /// Records the ranks of a new world (process group) whose processes are already running. This
-    /// happens when the new world reuses processes from the previous one.
+    /// Records the ranks of a new world whose processes are already running. This happens when the
+    /// new world reuses processes from the previous one.
     pub(super) fn observe_ranks(&mut self, job: &JobName, world: &World) {
         let pids = self.worlds.get(job).map(|tracker| tracker.pids.clone());
         let pids = pids.unwrap_or_default();
@@ -114,12 +115,12 @@ impl Coordinator {
     /// produces no event.
     pub(super) fn observe_missing_ranks(&mut self, job: &JobName, next: &World) {
         let world = self.state.jobs.get(job).and_then(|job| job.world.clone());
-        let tracker = self.worlds.get(job).map(|world| &world.observed);
-        let (Some(previous), Some(tracker)) = (world, tracker) else {
+        let observed = self.worlds.get(job).map(|world| &world.observed);
+        let (Some(previous), Some(observed)) = (world, observed) else {
             return;
         };
         let progress = self.job_progress(job);
-        if tracker.generation != previous.generation
+        if observed.generation != previous.generation
             || self.jobs_with_pending_events().contains(job)
         {
             return;
@@ -127,12 +128,12 @@ impl Coordinator {
         let ranks = (0u32..).zip(&previous.ranks);
         let missing = ranks.filter(|(rank, placement)| {
             !next.has(placement.process)
-                && !tracker.closed.contains_key(&RankId(*rank))
+                && !observed.close_reports.contains_key(&RankId(*rank))
                 && !progress.is_some_and(|progress| progress.has_published_loss(*rank))
         });
         let missing: Vec<_> = missing
             .map(|(rank, placement)| {
-                let reason = tracker.gone.get(&RankId(rank)).cloned();
+                let reason = observed.exits.get(&RankId(rank)).cloned();
                 let reason = reason.unwrap_or_else(|| "it stopped responding".to_owned());
                 let key = rank_key(job, &previous, rank, placement.process);
                 (key, placement.location.worker.to_string(), reason)

@@ -1,14 +1,9 @@
-//! The leader's handling of worker messages, including the rank reports that workers forward.
+//! The leader's handling of worker messages, including the reports that workers forward from ranks
+//! and standbys (processes waiting to join a job).
 //!
 //! A report is counted as stale and ignored if it comes from the wrong worker. Reports from an
-//! earlier world (process group) are also ignored, except for those that stay valid until the next
-//! rollback, such as a report that a checkpoint file is durable.
-//!
-//! A generation is the number of a world. A shard is one micro-batch of a training step. A standby
-//! is a process that is waiting to join a job's ranks. An incarnation is one lifetime of a worker
-//! daemon.
-//!
-//! An arrangement is a parallel layout: the layers and micro-batches that each rank computes.
+//! earlier world (process group, numbered by its generation) are also ignored. The exceptions stay
+//! valid until the next rollback, such as a report that a checkpoint file is durable.
 
 use muster_cluster::apply::Refusal;
 use muster_cluster::ids::{Generation, History, JobName, ProcessId, RankId, Step, WorkerName};
@@ -31,6 +26,7 @@ const MAX_REASON_BYTES: usize = 4 << 10;
 
 impl Coordinator {
     /// Handles the first message on a worker's stream, which identifies the worker and its ranks.
+    /// The worker is refused if a newer incarnation (lifetime of the daemon) has its name.
     pub(super) fn handle_hello(
         &mut self,
         session: Session,
@@ -224,8 +220,8 @@ impl Coordinator {
         }
         let process = ProcessId(key.process);
         let is_current = Generation(key.generation) == self.state.jobs[&job].generation;
-        if let Report::HostUnusable(unusable_hosts) = report {
-            return self.on_host_failure(&job, &worker, role, key, unusable_hosts.reason, now);
+        if let Report::HostUnusable(failure) = report {
+            return self.on_host_failure(&job, &worker, role, key, failure.reason, now);
         }
         let workers = match &report {
             Report::Failed(failed) => self.describe_workers(&job, &failed.ranks),
@@ -251,21 +247,22 @@ impl Coordinator {
             // A checkpoint file stays valid even if an earlier world wrote it.
             Report::CheckpointPart(part) => {
                 if let Err(disagreement) = tracker.record_part(part) {
-                    tracker.failed.get_or_insert(disagreement);
+                    tracker.failure_reason.get_or_insert(disagreement);
                 }
             }
             // A fatal error fails the job even if an earlier world reported it.
             Report::Failed(failed) => {
-                if tracker.failed.is_none() {
-                    tracker.failed = Some(format!("rank {rank}: {}{workers}", failed.message));
-                    tracker.failed_program = ProgramFailure::new(rank, failed.program_exit_code);
+                if tracker.failure_reason.is_none() {
+                    tracker.failure_reason =
+                        Some(format!("rank {rank}: {}{workers}", failed.message));
+                    tracker.program_failure = ProgramFailure::new(rank, failed.program_exit_code);
                 }
             }
             Report::Exiting(exiting) => self.on_rank_lost(&job, &worker, rank, key, exiting.reason),
             _ if !is_current => self.num_stale_reports += 1,
             Report::SuspectSamples(samples) => {
                 let shards = samples.shards.into_iter();
-                tracker.observed.suspect = Some(SuspectSamples {
+                tracker.observed.suspect_samples = Some(SuspectSamples {
                     step: Step(samples.step),
                     rows: shards.map(|shard| (shard.shard, shard.rows)).collect(),
                 });
@@ -280,12 +277,14 @@ impl Coordinator {
             }
             Report::CheckpointDamaged(damaged) => {
                 let history = History(damaged.history);
-                tracker
-                    .damaged
-                    .get_or_insert((history, Step(damaged.step), damaged.reason));
+                tracker.damaged_checkpoint.get_or_insert((
+                    history,
+                    Step(damaged.step),
+                    damaged.reason,
+                ));
             }
             Report::Done(done) => {
-                tracker.done.insert(process, done);
+                tracker.final_reports.insert(process, done);
             }
             Report::Arrangement(arrangement) => {
                 if tracker.record_arrangement(&arrangement) {
@@ -381,7 +380,7 @@ impl Coordinator {
                 // Codes up to 128 mean that the rank itself failed, not the user's program.
                 let exit_code = Some(exited.exit_code).filter(|code| *code > 128);
                 let observed = &mut self.tracker_mut(&job).observed;
-                if observed.gone.is_empty() {
+                if observed.exits.is_empty() {
                     // A lost rank is a more likely root cause than the programs that failed after
                     // losing it.
                     observed.program_failure = ProgramFailure::new(rank, exit_code.unwrap_or(0));
@@ -403,8 +402,8 @@ impl Coordinator {
     ) {
         let observed = &mut self.tracker_mut(job).observed;
         // The gradients that the rank reported holding are lost with it.
-        observed.closed.remove(&rank);
-        let is_new = observed.gone.insert(rank, reason.clone()).is_none();
+        observed.close_reports.remove(&rank);
+        let is_new = observed.exits.insert(rank, reason.clone()).is_none();
         if is_new && let Some(job) = self.state.jobs.get(job) {
             let key = v1::RankKey {
                 rank: rank.0,
@@ -464,7 +463,7 @@ impl Coordinator {
         let is_latest_generation = observed.generation.0 == key.generation;
         observed.progressed |= is_latest_generation;
         if let v1::step_record::Record::Applied(applied) = record {
-            observed.applied = observed.applied.max(Some(Step(applied.step)));
+            observed.applied_steps = observed.applied_steps.max(Some(Step(applied.step)));
             if is_latest_generation {
                 timings.record(world, applied, &mut observed.speed);
             }

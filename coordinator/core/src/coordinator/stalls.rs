@@ -1,8 +1,7 @@
-//! The leader's response to a rank that reports a long-running activity. A stalled step is
-//! published as an event, and the stacks of the blocking rank go to the job's log. A slow step
-//! looks the same as a hang, so no process is killed.
+//! The leader's response to a rank that reports a long-running activity.
 //!
-//! A world is a job's set of ranks at one time.
+//! A stalled step is published as an event, and the stack traces of the blocking rank go to the
+//! job's log. A slow step looks the same as a hang, so no process is killed.
 
 use muster_cluster::ids::{JobName, ProcessId};
 use muster_proto::v1;
@@ -11,8 +10,9 @@ use v1::to_worker::Message as ToWorker;
 
 use super::{Coordinator, Output, Session, wall_seconds};
 
-/// A stall is published only if it is this many times as long as the world's last published one. A
-/// hang is thus repeated at growing intervals, and a recurring slow evaluation is not.
+/// A stall is published only if it is this many times as long as the last published stall of the
+/// same world (process group). A hang is thus reported at growing intervals, but a recurring slow
+/// evaluation is reported only once.
 const REPEAT_FACTOR: u64 = 3;
 
 /// The minimum duration of a stall that a waiting rank reports. The blocking rank's report names
@@ -37,9 +37,12 @@ impl Coordinator {
             busy.is_waiting,
         );
         let tracker = self.tracker_mut(name);
-        tracker.busy.insert(ProcessId(key.process), (busy, now_ms));
+        tracker
+            .busy_reports
+            .insert(ProcessId(key.process), (busy, now_ms));
         if let Some(since) = &mut tracker.observed.closing_since_ms {
-            // This rank is responsive. It reports the close once its script has exited.
+            // This rank is responsive. It reports that it has stopped once its torchrun script has
+            // exited.
             if is_script {
                 *since = now_ms;
             }

@@ -1,10 +1,9 @@
 //! Tests of a leader with two workers: its directives, its events, and the messages that each side
 //! resends after a restart.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A standby is a
-//! process that is waiting to join a job's ranks. A feed is the stream that replicates a rank's
-//! state to a joining process. A job's history is an id that increases at each rollback or
-//! resubmission.
+//! A job runs as a series of worlds (process groups), numbered by generation. A failed rank is
+//! replaced by a standby, a process that waits to join. The job's history id increases only if it
+//! rolls back to a checkpoint or is submitted again.
 
 mod audits;
 mod checkpoints;
@@ -38,7 +37,7 @@ use harness::{
 
 const JOB: &str = "digits-mlp";
 
-/// Starts a job on workers `a` and `b`, and returns the ranks of its first world (process group).
+/// Starts a job on workers `a` and `b`, and returns the ranks of its first world.
 fn start_running_job() -> (Harness, [(Session, v1::RankKey); 2]) {
     let mut harness = Harness::new();
     let (a, b) = (
@@ -110,7 +109,7 @@ fn kill_all_ranks(
 }
 
 #[test]
-fn job_runs_from_submission_to_dismissal_of_its_ranks() {
+fn job_runs_from_submission_until_its_ranks_exit() {
     let (mut harness, ranks) = start_running_job();
     let addresses: Vec<String> = ranks.iter().map(|(_, key)| fake_address(key)).collect();
     let peers = convert::peers(addresses.iter().map(String::as_str));
@@ -132,9 +131,9 @@ fn job_runs_from_submission_to_dismissal_of_its_ranks() {
         assert_eq!((committed.step, &committed.keep), (2, &retained_files));
         // Only rank 0 writes the checkpoint's metadata file.
         let metadata = committed.metadata.as_ref();
-        let described_step = metadata.and_then(|metadata| metadata.manifest.as_ref());
-        let described_step = described_step.map(|manifest| manifest.step);
-        assert_eq!(described_step, (key.rank == 0).then_some(2));
+        let metadata_step = metadata.and_then(|metadata| metadata.manifest.as_ref());
+        let metadata_step = metadata_step.map(|manifest| manifest.step);
+        assert_eq!(metadata_step, (key.rank == 0).then_some(2));
         harness.report(*session, key, done_report(2, false));
     }
     for (session, _) in &ranks {
@@ -403,7 +402,7 @@ fn stopped_job_resumes_when_resubmitted() {
 }
 
 #[test]
-fn retried_request_gets_the_original_answer() {
+fn retried_request_gets_the_original_response() {
     let mut harness = Harness::new();
     let first = harness.request(1, submit());
     assert_eq!(harness.request(1, submit()), first);
@@ -416,7 +415,7 @@ fn retried_request_gets_the_original_answer() {
 }
 
 #[test]
-fn request_retried_before_its_answer_publishes_one_event() {
+fn request_retried_before_its_response_publishes_one_event() {
     let mut harness = Harness::new();
     let stop = Command::Stop {
         job: JobName::new(JOB).unwrap(),

@@ -1,8 +1,6 @@
 //! Converts goodput accounting (how a job's ranks spent their time) to and from the protobuf
-//! messages stored in snapshots.
-//!
-//! A world is a job's set of ranks at one time, and its generation is its number. A job's history
-//! is an id that increases at each rollback or resubmission.
+//! messages stored in snapshots. The accounting has one timeline for each world (process group) of
+//! the job.
 
 use muster_proto::v1;
 

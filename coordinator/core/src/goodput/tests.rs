@@ -1,7 +1,7 @@
-//! Tests of goodput accounting (how a job's ranks spent their time). The events are scripted, and
-//! the expected totals are calculated independently.
+//! Tests of goodput accounting (how a job's ranks spent their time).
 //!
-//! A world is a job's set of ranks at one time, and its generation is its number.
+//! The events are scripted, and the expected totals are calculated independently. A `Generation`
+//! event starts a new world (process group) with that number.
 
 use super::*;
 

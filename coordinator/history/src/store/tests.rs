@@ -1,6 +1,7 @@
 //! Tests for the metrics store, using event logs in the format that coordinators write.
 //!
-//! A world is a job's set of ranks at one time.
+//! A curve is a metric's time series, and a mark is an annotation on its timeline. An event's
+//! `history` increases at each rollback, and a `generation` event starts a new set of ranks.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap should fail the test")]
 

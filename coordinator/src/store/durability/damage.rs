@@ -54,7 +54,7 @@ fn write_store(seed: u64, num_ops: u64, is_closed: bool) -> WrittenStore {
 /// The outcome of opening a store with one corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
-    Same,
+    Intact,
     Refused,
     /// Opened with contents that differ from the acknowledged writes.
     Altered,
@@ -92,7 +92,7 @@ fn open_damaged(
                 &actual,
             );
             match result {
-                Ok(_) => (Outcome::Same, String::new()),
+                Ok(_) => (Outcome::Intact, String::new()),
                 Err(difference) => (Outcome::Altered, difference),
             }
         }

@@ -1,7 +1,7 @@
 //! Repeatedly kills a writer process and checks that every acknowledged write survives.
 //!
 //! A kill leaves the page cache intact, so these tests catch premature acknowledgements within the
-//! process and torn batches. `power` also simulates losing the cache.
+//! process and torn batches. The `power` module also simulates losing the cache.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;

@@ -24,7 +24,7 @@ pub(super) enum Event {
         inode: u64,
         name: PathBuf,
     },
-    Folder,
+    CreateFolder,
     Write {
         inode: u64,
         offset: usize,
@@ -94,7 +94,7 @@ pub(super) fn read(path: &Path) -> Vec<Event> {
         let name = path(name);
         events.push(match head[0] {
             b'c' => Event::Create { inode, name },
-            b'm' => Event::Folder,
+            b'm' => Event::CreateFolder,
             b'w' => Event::Write {
                 inode,
                 offset: number,
@@ -259,7 +259,7 @@ impl SimulatedDisk {
                 self.pending_names
                     .push(DirectoryOp::Unlink { name: name.clone() });
             }
-            Event::Folder | Event::Output(_) => {}
+            Event::CreateFolder | Event::Output(_) => {}
         }
     }
 
@@ -382,18 +382,18 @@ fn write_at(bytes: &mut Vec<u8>, offset: usize, data: &[u8]) {
 /// files.
 fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, Vec<u8>)> {
     use std::os::unix::fs::MetadataExt as _;
-    let mut actual = BTreeMap::new();
+    let mut files = BTreeMap::new();
     for part in ["", ENTRIES_DIR] {
         for file in fs::read_dir(folder.join(part)).into_iter().flatten() {
             let path = file.unwrap().path();
             let metadata = fs::metadata(&path).unwrap();
             if metadata.is_file() {
                 let name = path.strip_prefix(folder).unwrap().to_owned();
-                actual.insert(name, (metadata.ino(), fs::read(&path).unwrap()));
+                files.insert(name, (metadata.ino(), fs::read(&path).unwrap()));
             }
         }
     }
-    actual
+    files
 }
 
 /// Reads a store's directory into an image.

@@ -47,14 +47,14 @@ fn group_stays_consistent_under_network_and_disk_faults() {
 
 #[test]
 fn same_seed_produces_the_same_run() {
-    let trace = |seed| {
-        let trace = Some(seed);
+    let output_hash = |seed| {
+        let output_hash = Some(seed);
         run(Simulation {
-            trace,
+            output_hash,
             ..Simulation::new(seed)
         })
-        .trace
+        .output_hash
     };
-    assert_eq!(trace(7), trace(7));
-    assert_ne!(trace(7), trace(8));
+    assert_eq!(output_hash(7), output_hash(7));
+    assert_ne!(output_hash(7), output_hash(8));
 }

@@ -1,7 +1,5 @@
-//! Checks that every device has at most one process, and that a job gets the kind of device that it
-//! requests.
-//!
-//! A world is a job's set of ranks at one time. An incarnation is one lifetime of a worker daemon.
+//! Checks that every device has at most one process, and that the ranks of a job's world (process
+//! group) get the kind of device that the job requests.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +13,8 @@ use crate::plan::ObservedWorld;
 use crate::state::{DeviceLocation, Job, World};
 
 impl Cluster {
-    /// Checks the device assignments after a command that starts ranks or a standby.
+    /// Checks the device assignments after a command that starts ranks or a standby (a process that
+    /// waits to join).
     pub(super) fn check_devices(&self, command: &Command) -> Result<(), TestCaseError> {
         if !matches!(
             command,
@@ -36,7 +35,10 @@ impl Cluster {
                     Device::Cpu => num_slots += 1,
                     Device::Cuda(index) => {
                         prop_assert!(gpus.insert(index), "{worker} has two processes on {device}");
-                        prop_assert!(node.class_on(device).is_some(), "{worker} has no {device}");
+                        prop_assert!(
+                            node.numerics_class(device).is_some(),
+                            "{worker} has no {device}"
+                        );
                     }
                 }
             }
@@ -82,12 +84,13 @@ impl Cluster {
             .ledger
             .last()
             .and_then(|entry| entry.class.as_ref());
-        prop_assert_eq!(node.class_on(location.device), class);
+        prop_assert_eq!(node.numerics_class(location.device), class);
         Ok(())
     }
 }
 
-/// Returns the devices that a job's live processes occupy on one incarnation of a worker.
+/// Returns the devices that a job's live processes occupy during the `current` lifetime of a worker
+/// daemon.
 fn live_devices(
     job: &Job,
     observations: Option<&ObservedWorld>,
@@ -97,7 +100,7 @@ fn live_devices(
     let observations =
         observations.filter(|observations| observations.generation == job.generation);
     let is_gone = |rank| {
-        observations.is_some_and(|observations| observations.gone.contains_key(&RankId(rank)))
+        observations.is_some_and(|observations| observations.exits.contains_key(&RankId(rank)))
     };
     let ranks = (0u32..).zip(job.world.iter().flat_map(|world| &world.ranks));
     let ranks = ranks.filter(|(rank, _)| !is_gone(*rank));

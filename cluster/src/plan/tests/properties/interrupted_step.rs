@@ -1,8 +1,5 @@
 //! Checks the recovery plan of a new world (process group) against arbitrary reports from the
 //! previous world's ranks.
-//!
-//! A shard is one micro-batch of a training step. A segment is one of 32 fixed slices of the
-//! training state. A contribution is the gradient and metrics computed from one micro-batch.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +11,8 @@ use crate::segments::Move;
 use crate::state::{CatchUp, RankRecovery, RecoveryPlan, World};
 use crate::tree::{self, IndexRange};
 
-/// Checks that no shard's gradient is lost or repeated, and that each rank receives its state from
-/// a rank that has it.
+/// Checks that the gradient of each logical shard (a fixed slice of the global batch) is used
+/// exactly once, and that each rank receives its state from a rank that has it.
 pub(super) fn check_recovery_plan(
     step: Step,
     reports: &[CloseReport],
@@ -26,7 +23,7 @@ pub(super) fn check_recovery_plan(
     } = recovery;
     prop_assert_eq!(parts.len(), reports.len());
     prop_assert!(reports[0].step.is_some(), "rank 0 has no state");
-    let is_at_step = |closed: &CloseReport| closed.step == Some(step);
+    let is_at_step = |report: &CloseReport| report.step == Some(step);
     let newest = reports.iter().filter_map(|report| report.step).max();
     prop_assert_eq!(newest, Some(step));
     prop_assert!(!evaluated || reports.iter().all(|report| report.evaluated));
@@ -67,7 +64,8 @@ pub(super) fn check_recovery_plan(
     Ok(())
 }
 
-/// Checks that every holder of a segment either has it or receives it from a rank that does.
+/// Checks that every holder of a segment (a fixed slice of the optimizer state) either has it or
+/// receives it from a rank that does.
 pub(super) fn check_segments(
     world: &World,
     reports: &[CloseReport],
@@ -75,11 +73,11 @@ pub(super) fn check_segments(
 ) -> Result<(), TestCaseError> {
     let has = |rank: RankId, segment: u32| {
         let rank = rank.0 as usize;
-        let held = reports[rank].segments.iter();
+        let segments = reports[rank].segments.iter();
         let retains_segments =
             !matches!(recovery.parts[rank].catch_up, Some(CatchUp::State { .. }));
         retains_segments
-            && held
+            && segments
                 .into_iter()
                 .any(|range| range.start <= segment && segment < range.end)
     };
@@ -99,10 +97,10 @@ pub(super) fn check_segments(
     let has_current_parameters = |(report, part): (&CloseReport, &RankRecovery)| {
         part.catch_up.is_none() && report.has_current_parameters
     };
-    let all_are_whole = reports
+    let all_have_parameters = reports
         .iter()
         .zip(&recovery.parts)
         .all(has_current_parameters);
-    prop_assert!(world.segments.is_empty() || recovery.gather || all_are_whole);
+    prop_assert!(world.segments.is_empty() || recovery.gather || all_have_parameters);
     Ok(())
 }

@@ -1,6 +1,5 @@
-//! Checks which standbys (waiting processes) join a recovering world, and generates their progress.
-//!
-//! A world is a job's set of ranks at one time.
+//! Checks which standbys (waiting processes) join a job's next world (process group) during a
+//! recovery, and generates their progress.
 
 use std::collections::BTreeSet;
 
@@ -41,23 +40,29 @@ pub(super) fn check(
         let standby = observations.standbys.get(&placement.process);
         matches!(standby, Some(Standby::Following { reached }) if reached.contains(&other.process))
     };
-    let drains = |placement: &&Placement| {
+    let must_leave = |placement: &&Placement| {
         let worker = &placement.location.worker;
         draining.contains(worker) || job_state.distrusted.contains_key(worker)
     };
-    let mut staying = world.ranks.iter().filter(|placement| !drains(placement));
+    let mut staying = world
+        .ranks
+        .iter()
+        .filter(|placement| !must_leave(placement));
     // After a rank failure, standbys with unknown connectivity may join too.
     let mut old = job_state.world.iter().flat_map(|old| &old.ranks);
     let has_failed = old.any(|placement| !world.has(placement.process));
-    let is_unproven = |placement: &Placement| {
+    let has_unknown_connectivity = |placement: &Placement| {
         has_failed && observations.standbys.get(&placement.process) == Some(&Standby::Ready)
     };
-    let follows = staying.clone().all(|other| {
+    let reaches_all = staying.clone().all(|other| {
         let reach = || reaches(rank, other) || reaches(other, rank);
-        other == rank || is_unproven(rank) || is_unproven(other) || reach()
+        other == rank
+            || has_unknown_connectivity(rank)
+            || has_unknown_connectivity(other)
+            || reach()
     });
     // A standby that would delay the other ranks joins only if there are too few ranks without it.
     let is_needed = staying.by_ref().count() <= job_state.spec.workers.min as usize;
-    prop_assert!(follows || is_needed);
+    prop_assert!(reaches_all || is_needed);
     Ok(())
 }

@@ -46,8 +46,8 @@ impl<'a> Line<'a> {
         ProcessId(number.and_then(|number| number.parse().ok()).unwrap())
     }
 
-    /// Parses the report of a rank that closed its world. Flags are not part of the reason.
-    pub(super) fn closed(&self) -> CloseReport {
+    /// Parses the report of a rank that has stopped training. Flags are not part of the reason.
+    pub(super) fn close_report(&self) -> CloseReport {
         const FLAGS: [&str; 4] = ["reduced", "evaluated", "paused", "partial"];
         let numbers = |key| self.find(key).into_iter().flat_map(|list| list.split(','));
         let ranges = |key| {

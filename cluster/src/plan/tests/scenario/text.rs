@@ -1,8 +1,4 @@
-//! Formats decisions for the scenario files.
-//!
-//! A world is a job's set of ranks at one time. A shard is one micro-batch of a training step. A
-//! segment is one of 32 fixed slices of the training state. A contribution is the gradient and
-//! metrics computed from one micro-batch.
+//! Formats the planner's decisions for the scenario files.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +7,8 @@ use crate::ids::RankId;
 use crate::segments::Holders;
 use crate::state::{CatchUp, RankRecovery, RecoveryPlan, SuspectShards, World};
 
+/// Formats a world (process group): its number, its first step, and each rank's logical shards
+/// (fixed slices of the global batch).
 pub(super) fn describe(world: &World) -> String {
     let World {
         history,
@@ -50,7 +48,8 @@ pub(super) fn describe(world: &World) -> String {
     format!("{generation} {history} {verb} {first_step}:{ranks}{holders}")
 }
 
-/// Formats the number of segments that each rank holds as owner and as shadow, and the transfers.
+/// Formats the number of optimizer state segments that each rank holds as owner and as shadow
+/// (replica), and the transfers.
 fn format_segments(size: usize, segments: &[Holders], recovery: Option<&RecoveryPlan>) -> String {
     let count = |rank: usize| {
         let is_owner = |holders: &&Holders| holders.owner.0 as usize == rank;

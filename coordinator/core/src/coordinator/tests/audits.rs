@@ -1,16 +1,14 @@
-//! Tests in which ranks compute different results for the same shard. The faulty worker can be
-//! identified in one test, but not in the other.
-//!
-//! A shard is one micro-batch of a training step.
+//! Tests in which ranks compute different results for the same logical shard (a fixed slice of the
+//! global batch). The faulty worker can be identified in one test, but not in the other.
 
 use super::*;
 
 /// Builds the report of a rank that stopped training because rank `suspect` computed a wrong
-/// result.
+/// result. The report's `holdings` list the shards whose gradients the rank has.
 fn mismatch_report(suspect: u32, held_shards: &[v1::Shards]) -> Report {
     let reason = format!("the results of rank {suspect} differ from those of the other ranks");
     let Report::Closed(mut report) = closed_report(Some(1), &[], &reason) else {
-        unreachable!("`closed` returns `Report::Closed`")
+        unreachable!("`closed_report` returns `Report::Closed`")
     };
     report.suspects = vec![suspect];
     if let Some(holdings) = &mut report.holdings {
@@ -19,7 +17,7 @@ fn mismatch_report(suspect: u32, held_shards: &[v1::Shards]) -> Report {
     Report::Closed(report)
 }
 
-fn distrusted_workers(harness: &Harness) -> Vec<(String, String)> {
+fn excluded_workers(harness: &Harness) -> Vec<(String, String)> {
     let view = harness.coordinator.job_view(JOB).unwrap();
     let views = view.distrusted.into_iter();
     views.map(|view| (view.worker, view.reason)).collect()
@@ -40,9 +38,9 @@ fn faulty_worker_is_reported_once_and_stays_excluded_after_a_restart() {
         "b".to_owned(),
         "rank 0: the results of rank 1 differ from those of the other ranks".to_owned(),
     )];
-    assert_eq!(distrusted_workers(&harness), expected);
-    let is_distrust = |kind: &&String| *kind == "distrusted";
-    assert_eq!(harness.event_kinds().iter().filter(is_distrust).count(), 1);
+    assert_eq!(excluded_workers(&harness), expected);
+    let is_exclusion = |kind: &&String| *kind == "distrusted";
+    assert_eq!(harness.event_kinds().iter().filter(is_exclusion).count(), 1);
     let reason = harness.coordinator.job_view(JOB).unwrap().reason;
     assert!(
         reason.contains("1 of 2 required ranks are available"),
@@ -59,12 +57,12 @@ fn faulty_worker_is_reported_once_and_stays_excluded_after_a_restart() {
 
     let mut harness = harness.restart();
     assert_eq!(
-        distrusted_workers(&harness),
+        excluded_workers(&harness),
         expected,
         "the exclusion is in the log"
     );
-    assert_eq!(harness.event_kinds().iter().filter(is_distrust).count(), 1);
-    // A new submission trusts all workers again.
+    assert_eq!(harness.event_kinds().iter().filter(is_exclusion).count(), 1);
+    // A new submission clears all exclusions.
     let reason = StopReason::Cancelled;
     let job = muster_cluster::ids::JobName::new(JOB).unwrap();
     harness.request(2, Command::Stop { job, reason });
@@ -74,7 +72,7 @@ fn faulty_worker_is_reported_once_and_stays_excluded_after_a_restart() {
     let state = harness.coordinator.job_view(JOB).unwrap().state;
     assert_eq!(state, "cancelled", "both workers restarted");
     harness.request(3, submit());
-    assert_eq!(distrusted_workers(&harness), []);
+    assert_eq!(excluded_workers(&harness), []);
     harness.advance(3_000, &[a, b]);
     assert!(harness.take_assignment(b).is_some());
 }
@@ -95,5 +93,5 @@ fn unattributable_mismatch_fails_the_job_and_names_both_workers() {
         view.reason,
         "rank 0: two ranks have different results (rank 0 on a, rank 1 on b)"
     );
-    assert_eq!(distrusted_workers(&harness), []);
+    assert_eq!(excluded_workers(&harness), []);
 }

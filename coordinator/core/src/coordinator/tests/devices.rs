@@ -1,4 +1,5 @@
-//! Tests of ranks on GPUs: the device in a rank's assignment, and the devices shown in views.
+//! Tests of ranks on GPUs: the device in a rank's assignment, and the devices shown to users. A
+//! GPU's numerics class identifies the GPUs that compute bitwise-identical results.
 
 use super::*;
 

@@ -1,6 +1,7 @@
 //! Tests of the exit codes and reasons that are published when a rank fails, exits or pauses.
 //!
-//! A world is a job's set of ranks at one time.
+//! After such an event, the ranks close their world (process group): they stop training and report
+//! their holdings, the parts of the training state that they have.
 
 use super::*;
 
@@ -102,6 +103,6 @@ fn close_reason_names_the_rank_unless_it_paused() {
         };
         let mut world = WorldTracker::new(Generation(1));
         world.record_closed(rank, closed, 0).unwrap();
-        assert_eq!(world.observed.closed[&rank].reason, expected);
+        assert_eq!(world.observed.close_reports[&rank].reason, expected);
     }
 }

@@ -1,8 +1,5 @@
 //! The test harness: a coordinator with an in-memory log, whose worker messages are scripted by the
 //! tests.
-//!
-//! A segment is one of 32 fixed slices of the training state. An incarnation is one lifetime of a
-//! worker daemon.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -180,6 +177,7 @@ impl Harness {
         self.replies.pop().unwrap()
     }
 
+    /// Connects a worker. A higher `incarnation` simulates a restart of its daemon.
     pub(super) fn hello(
         &mut self,
         worker: &str,
@@ -327,6 +325,8 @@ pub(super) fn fake_replication_address(process: u64) -> String {
     format!("127.0.0.1:{}", 5000 + process)
 }
 
+/// Builds the report of one durable checkpoint file, with a digest for each segment (fixed slice)
+/// of the optimizer state.
 pub(super) fn checkpoint_part(step: u64, file: &str, params_hash: &str) -> v1::CheckpointPart {
     let digests = (0..NUM_SEGMENTS).map(|segment| (segment, vec![7; 32]));
     v1::CheckpointPart {

@@ -82,8 +82,8 @@ impl Pair {
                     let delivered = true;
                     inputs.push_back((id, Input::SnapshotSent { to, delivered }));
                 }
-                Output::Snapshot(captured) => {
-                    let MarkedSnapshot { mark, snapshot } = *captured;
+                Output::Snapshot(snapshot_with_meta) => {
+                    let MarkedSnapshot { mark, snapshot } = *snapshot_with_meta;
                     self.snapshots.insert(mark.index, snapshot);
                     let num_bytes = 1;
                     inputs.push_back((id, Input::Snapshotted { mark, num_bytes }));

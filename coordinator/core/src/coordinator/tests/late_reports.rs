@@ -1,8 +1,8 @@
 //! Tests of reports that arrive after a job's world (process group) has been replaced, and of ranks
 //! that never become ready or stop responding.
 //!
-//! A generation is the number of a world. A standby is a process that is waiting to join a job's
-//! ranks.
+//! Worlds are numbered by generation, from 1. A standby (a replacement process waiting to join) is
+//! assigned generation 0.
 
 use super::*;
 

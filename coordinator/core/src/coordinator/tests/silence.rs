@@ -1,7 +1,8 @@
 //! Tests that missed heartbeats alone do not fail a job's ranks. The tests cover both a silent
 //! worker and a stalled coordinator.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes.
+//! A failure replaces the job's world (process group), which increases its generation number. A
+//! standby is a replacement process that waits to join.
 
 use super::*;
 

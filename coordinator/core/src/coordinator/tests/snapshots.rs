@@ -1,5 +1,5 @@
 //! Tests that snapshots restore the entire replicated state, including snapshots written by the
-//! first release (commit 1d10ca6).
+//! first release.
 
 use muster_cluster::command::Submission;
 use muster_cluster::ids::Step;
@@ -113,7 +113,7 @@ fn decode_and_check(bytes: &[u8]) -> Snapshot {
     assert!(recorded.state.draining.contains(&worker("b")));
     assert_eq!(recorded.members().iter().count(), 1);
     let ended_job = JobName::new("over").unwrap();
-    assert!(archived_job(&recorded, &ended_job).0.is_over());
+    assert!(archived_job(&recorded, &ended_job).0.has_ended());
     let restored = decode(&recorded.encode());
     assert_eq!(
         format!("{:?}", restored.state.jobs),
@@ -163,17 +163,17 @@ fn archived_job_can_be_viewed_and_resubmitted() {
 fn restoring_a_snapshot_matches_replaying_the_log() {
     let harness = populated_cluster();
     let view = harness.coordinator.job_view(JOB).unwrap();
-    let captured = harness.coordinator.marked_snapshot();
+    let snapshot_with_meta = harness.coordinator.marked_snapshot();
     let recovered = Recovered {
         hard_state: muster_consensus::HardState {
-            term: captured.mark.term,
+            term: snapshot_with_meta.mark.term,
             vote: 1,
-            commit: captured.mark.index,
+            commit: snapshot_with_meta.mark.index,
         },
-        start: captured.mark,
+        start: snapshot_with_meta.mark,
         entries: Vec::new(),
     };
-    let snapshot = decode(&captured.snapshot.encode());
+    let snapshot = decode(&snapshot_with_meta.snapshot.encode());
     let options = harness.coordinator.options().clone();
     let coordinator =
         Coordinator::new(options, recovered, Some(snapshot), &mut Vec::new()).unwrap();

@@ -4,15 +4,15 @@
 
 use super::*;
 
-fn following_report(step: Option<u64>, reached: &[u64], unreachable_peers: Option<u64>) -> Report {
-    let unreachable_peers = unreachable_peers.map(|process| v1::UnreachablePeer {
+fn following_report(step: Option<u64>, reached: &[u64], unreachable_peer: Option<u64>) -> Report {
+    let unreachable_peer = unreachable_peer.map(|process| v1::UnreachablePeer {
         process,
         reason: "no response".to_owned(),
     });
     Report::Following(v1::Following {
         step,
         reached: reached.to_vec(),
-        unreachable_peers: unreachable_peers.into_iter().collect(),
+        unreachable_peers: unreachable_peer.into_iter().collect(),
         bytes_taken: 12,
         bytes_total: 48,
     })
