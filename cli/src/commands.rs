@@ -1,6 +1,4 @@
 //! The list of subcommands and their dispatch. The implementations are grouped by area.
-//!
-//! The ledger is a job's record of which ranks ran which steps.
 
 mod cluster;
 mod help;
@@ -53,7 +51,7 @@ pub(crate) enum Command {
     Worker(daemons::Worker),
     #[command(hide = true)]
     Rank(daemons::Rank),
-    /// Supervise the program of a rank (started by ranks)
+    /// Run the keeper, the process that supervises a rank's program (started by ranks)
     #[command(hide = true)]
     Keep,
     Submit(submit::Submit),
@@ -70,6 +68,7 @@ pub(crate) enum Command {
     Scale(scale::Scale),
     Drain(drain::Drain),
     Job(job::Job),
+    // Prints a job's ledger, the record of which ranks ran which steps.
     Ledger(ledger::Ledger),
     Chaos(chaos::Chaos),
     #[command(visible_alias = "workers")]

@@ -156,6 +156,7 @@ impl CoordinatorGroup {
         let name = member_folder_name(id, self.num_members);
         let listen = SocketAddr::new(self.host, port).to_string();
         let data = self.folder.join(&name).display().to_string();
+        // With `--tree`, the child exits when this process does.
         let mut arguments: Vec<String> = [
             "coordinator",
             "--tree",
@@ -169,6 +170,8 @@ impl CoordinatorGroup {
         .to_vec();
         if self.num_members > 1 {
             let id = id.to_string();
+            // `--moved` replaces the stored member addresses, because the ports may differ from the
+            // last run.
             arguments.extend(["--id", &id, "--peers", peers, "--moved"].map(str::to_owned));
         }
         arguments.extend(self.arguments.iter().cloned());

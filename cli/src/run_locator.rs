@@ -123,8 +123,8 @@ impl RunLocator {
         })
     }
 
-    /// Fetches a job's ledger, which lists its checkpoints. Uses a separate thread, because the
-    /// synchronous callers may or may not be inside an async runtime.
+    /// Fetches a job's ledger, the record of its steps and checkpoints. Uses a separate thread,
+    /// because the synchronous callers may or may not be inside an async runtime.
     fn fetch_ledger(&self, job: &str) -> Result<v1::LedgerReply, Failure> {
         let fetch = || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -147,6 +147,7 @@ pub(crate) async fn fetch_settings(client: &Client, job: &str) -> Option<Setting
         .table?
         .entries
         .into_iter();
+    // `decides` is the part of the job that a setting affects.
     let result_affecting = entries.filter(|(_, entry)| entry.decides() != v1::Decides::Nothing);
     Some(
         result_affecting

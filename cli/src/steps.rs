@@ -39,6 +39,7 @@ pub(crate) struct Steps {
     pub(crate) job: String,
     pub(crate) names: Vec<String>,
     pub(crate) rows: Vec<Row>,
+    /// The job's latest history id, which increases at each rollback or resubmission.
     history: u64,
 }
 
@@ -130,8 +131,8 @@ impl Steps {
             EventKind::Submitted { from_step, .. } | EventKind::Generation { from_step, .. }
                 if event.history > self.history =>
             {
-                // The history id increases at each rollback or resubmission. Discard all steps
-                // after the point from which the job resumes.
+                // The job was rolled back or resubmitted. Discard all steps after the point from
+                // which the job resumes.
                 self.history = event.history;
                 self.rows.retain(|row| row.step <= *from_step);
             }
@@ -193,7 +194,7 @@ mod tests {
     #[test]
     fn rolled_back_steps_are_excluded() {
         let mut steps = Steps::new("a");
-        let mut feed = |history: u64, fields: String| {
+        let mut record_event = |history: u64, fields: String| {
             let event = format!(r#"{{"time":1.5,"job":"a","history":{history},{fields}}}"#);
             steps.record(&serde_json::from_str(&event).unwrap());
         };
@@ -201,13 +202,13 @@ mod tests {
             format!(r#""event":"evaluated","step":{step},"metrics":{{"loss":0.{step}}}"#)
         };
         let from = |step: u64| format!(r#""event":"submitted","from_step":{step}"#);
-        feed(1, from(0));
+        record_event(1, from(0));
         for step in 1..=3 {
-            feed(1, evaluated(step));
+            record_event(1, evaluated(step));
         }
-        feed(2, from(1));
-        feed(1, evaluated(4));
-        feed(2, evaluated(2));
+        record_event(2, from(1));
+        record_event(1, evaluated(4));
+        record_event(2, evaluated(2));
         assert_eq!(steps.curve("held_out_loss"), [(1.0, 0.1), (2.0, 0.2)]);
         assert_eq!(steps.curve("loss"), []);
     }

@@ -2,7 +2,8 @@
 //! that retries are idempotent. [`coordinators`](crate::coordinators) chooses which coordinator to
 //! call and how long to retry.
 //!
-//! The ledger is a job's record of which ranks ran which steps.
+//! A world is a job's set of ranks at one time. The job's ledger records which worlds ran which
+//! steps.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -136,11 +137,11 @@ impl Client {
             .await
     }
 
-    /// Drains a worker of ranks, or returns it to service if `drains` is false.
-    pub async fn drain(&self, worker: &str, drains: bool) -> Result<v1::DrainReply, Error> {
+    /// Drains a worker of ranks, or returns it to service if `should_drain` is false.
+    pub async fn drain(&self, worker: &str, should_drain: bool) -> Result<v1::DrainReply, Error> {
         let drain = v1::Drain {
             worker: worker.to_owned(),
-            drains,
+            drains: should_drain,
         };
         let request = v1::DrainRequest {
             request_id: random_id()?,
@@ -172,8 +173,7 @@ impl Client {
             .await
     }
 
-    /// Returns a job's checkpoints and its ledger. The ledger records the steps that each world
-    /// (process group) ran.
+    /// Returns a job's checkpoints and its ledger.
     pub async fn ledger(&self, job: &str) -> Result<v1::LedgerReply, Error> {
         let request = || {
             let job = job.to_owned();
@@ -208,6 +208,7 @@ impl Client {
         loop {
             let request = v1::ListJobsRequest {
                 limit: JOBS_PER_PAGE,
+                // Continue after the last job of the previous page.
                 behind: jobs.last().map(|job| job.job.clone()).unwrap_or_default(),
                 whole: with_details,
             };

@@ -32,7 +32,7 @@ pub(crate) struct Coordinators {
 /// The leader resolver, and a connection to one coordinator.
 #[derive(Clone, Debug)]
 struct Connection {
-    route: LeaderResolver,
+    resolver: LeaderResolver,
     /// The most recent channel and its address.
     open: Option<(String, Channel)>,
 }
@@ -40,7 +40,7 @@ struct Connection {
 impl Connection {
     /// Returns a channel to the address that the resolver currently selects.
     fn channel(&mut self) -> Result<Channel, Status> {
-        let address = self.route.current();
+        let address = self.resolver.current();
         if let Some((_, channel)) = self
             .open
             .as_ref()
@@ -48,7 +48,7 @@ impl Connection {
         {
             return Ok(channel.clone());
         }
-        let endpoint = self.route.endpoint().map_err(Status::unavailable)?;
+        let endpoint = self.resolver.endpoint().map_err(Status::unavailable)?;
         let channel = endpoint.connect_lazy();
         self.open = Some((address.to_owned(), channel.clone()));
         Ok(channel)
@@ -66,9 +66,12 @@ impl Coordinators {
         timeout: Duration,
         hint: String,
     ) -> Result<Self, Error> {
-        let route = LeaderResolver::new(addresses).map_err(Error::BadAddress)?;
+        let resolver = LeaderResolver::new(addresses).map_err(Error::BadAddress)?;
         Ok(Self {
-            connection: Arc::new(Mutex::new(Connection { route, open: None })),
+            connection: Arc::new(Mutex::new(Connection {
+                resolver,
+                open: None,
+            })),
             timeout,
             hint,
         })
@@ -82,7 +85,7 @@ impl Coordinators {
 
     /// Whether the coordinator that last responded runs on this machine.
     pub(crate) async fn is_on_this_machine(&self) -> bool {
-        let address = self.connection().route.current().to_owned();
+        let address = self.connection().resolver.current().to_owned();
         let resolved = tokio::net::lookup_host(address).await;
         resolved.is_ok_and(|mut resolved| resolved.all(|address| is_local(address.ip())))
     }
@@ -115,17 +118,17 @@ impl Coordinators {
         let mut reasons = Vec::new();
         loop {
             let remaining = self.timeout.saturating_sub(start.elapsed());
-            let attempt_timeout = if connection.route.has_fallback() {
+            let attempt_timeout = if connection.resolver.has_fallback() {
                 remaining.min(longest_attempt)
             } else {
                 remaining
             };
-            let address = connection.route.current().to_owned();
+            let address = connection.resolver.current().to_owned();
             let response = async { call(connection.channel()?).await };
             let mut was_timeout_shortened = false;
             let status = match tokio::time::timeout(attempt_timeout, response).await {
                 Ok(Ok(response)) => {
-                    connection.route.record_success();
+                    connection.resolver.record_success();
                     *self.connection() = connection;
                     return Ok(response);
                 }
@@ -149,7 +152,7 @@ impl Coordinators {
                 reasons.retain(|(other, _)| *other != address);
                 reasons.push((address, root_cause(&status)));
             }
-            let delay = match connection.route.record_error(&status) {
+            let delay = match connection.resolver.record_error(&status) {
                 Retry::Immediately => Duration::ZERO,
                 Retry::AfterDelay => RETRY_DELAY,
             };
@@ -166,14 +169,14 @@ impl Coordinators {
 
     /// Returns the error message for a rejection by the coordinator that last responded.
     pub(crate) fn rejection_message(&self, status: &Status) -> String {
-        rejection_message(self.connection().route.current(), status)
+        rejection_message(self.connection().resolver.current(), status)
     }
 
     /// Records that a stream from the current coordinator broke with this status, so that the
     /// resolver can choose the address for the next call.
     pub(crate) fn record_stream_error(&self, status: &Status) {
         // The caller always waits, so the suggested delay is ignored.
-        let _ = self.connection().route.record_error(status);
+        let _ = self.connection().resolver.record_error(status);
     }
 }
 

@@ -83,6 +83,7 @@ impl Curves {
         let mut changes = CurveChanges::default();
         for curve in reply.curves {
             let points = self.curves.entry(curve.name.clone()).or_default();
+            // `adds` means that the reply is incremental. `at` holds the positions of its points.
             let num_unchanged = match (reply.adds, curve.at.first()) {
                 (true, Some(first)) => points.partition_point(|(position, _)| position < first),
                 // The response came from another coordinator that is lagging.

@@ -1,11 +1,9 @@
 //! JSON representations of events and views, as `muster` prints them for scripts. They contain the
 //! same information as the human-readable output, without truncation. Fields are only ever added.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
-//! micro-batch of a training step. The ledger is a job's record of which ranks ran which steps. A
-//! job's history is an id that increases at each rollback or resubmission.
-//!
-//! An incarnation is one lifetime of a worker daemon.
+//! The generation is a number that increases whenever a job's set of ranks changes. A logical shard
+//! is a fixed slice of the global batch. The ledger is a job's record of which ranks ran which
+//! steps. A job's history is an id that increases at each rollback or resubmission.
 
 use muster_proto::event::{Event, RankTime};
 use muster_proto::v1;
@@ -50,7 +48,9 @@ fn gpu(view: &v1::GpuView) -> Value {
     })
 }
 
-/// Converts a worker to JSON.
+/// Converts a worker to JSON. Its incarnation identifies one lifetime of its daemon. Its numerics
+/// class lists the build and hardware properties that affect results, including the canary (the
+/// hash of a small fixed computation).
 #[must_use]
 pub fn node(node: &v1::NodeView) -> Value {
     let class = node.class.clone().unwrap_or_default();
@@ -114,6 +114,8 @@ pub fn job(job: &v1::JobView) -> Value {
             "bytes": [standby.bytes_taken, standby.bytes_total],
         })
     };
+    // `arena_hash` is the hash of all parameters, and `trace` is a running hash of the samples that
+    // the job has read.
     let manifest = |manifest: &v1::Manifest| {
         let file = |file: &v1::FileRef| json!({ "name": file.name, "bytes": file.bytes, "hash": file.hash });
         json!({
@@ -131,6 +133,7 @@ pub fn job(job: &v1::JobView) -> Value {
     let rank_time: RankTime = job.rank_time.unwrap_or_default().into();
     let outcome = job.outcome.as_ref();
     let peaks = outcome.map(|outcome| outcome.peak_memory_bytes.clone());
+    // A distrusted worker produced incorrect results, and is excluded from the job.
     let distrusted =
         |view: &v1::DistrustedView| json!({ "worker": view.worker, "reason": view.reason });
     json!({
@@ -162,7 +165,8 @@ pub fn job(job: &v1::JobView) -> Value {
 
 /// Converts the parallel layout of a partitioned model to JSON.
 fn arrangement(arrangement: &v1::Arrangement) -> Value {
-    // Each of an arrangement's `fields` is the workload of one rank.
+    // Each of an arrangement's `fields` is the workload of one rank: its model sections (groups of
+    // layers) and shards.
     let workload = |workload: &v1::Field| {
         json!({
             "sections": workload.sections, "shards": [workload.shards_start, workload.shards_end],
@@ -191,6 +195,8 @@ fn world(world: &v1::WorldRecord, span: Span) -> Value {
             "process": rank.process, "shards": [rank.shards_start, rank.shards_end],
         })
     };
+    // The steps from `counts_to` to `last` were either rolled back (void) or run again by a later
+    // world.
     let discarded = (span.last > span.counts_to).then_some([span.counts_to, span.last]);
     json!({
         "history": world.history,

@@ -3,7 +3,7 @@
 //! worlds and checkpoints for consistency. A history is one timeline of the job: each rollback or
 //! resubmission starts a new one with a higher id.
 //!
-//! A generation is the number of a world. A shard is one micro-batch of a training step.
+//! A generation is the number of a world. A logical shard is a fixed slice of the global batch.
 
 use std::collections::BTreeMap;
 
@@ -147,7 +147,8 @@ pub fn faults(ledger: &v1::LedgerReply) -> Vec<String> {
     errors
 }
 
-/// Checks each world against the hash in the event that was written when it started.
+/// Checks each world against `told_hash`, the hash in the event that was written when the world
+/// started.
 fn hash_errors(worlds: &[v1::WorldRecord]) -> Vec<String> {
     let mut last_hash = String::new();
     let mut errors = Vec::new();

@@ -26,8 +26,6 @@
 //!
 //! `examples/submit_and_follow.rs` submits a job file and prints the job's events until it ends:
 //! `cargo run -p muster-client --example submit_and_follow -- examples/digits/job.toml 127.0.0.1:4600`.
-//!
-//! The ledger is a job's record of which ranks ran which steps.
 
 mod client;
 mod coordinators;

@@ -141,6 +141,7 @@ fn command_to_proto(stamped: &Stamped) -> v1::StampedCommand {
             worker: worker.to_string(),
             drains: *drains,
         }),
+        // Excludes a worker that produces incorrect results from a job.
         Command::Distrust {
             job,
             generation,

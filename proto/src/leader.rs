@@ -166,107 +166,107 @@ impl LeaderResolver {
 mod tests {
     use super::*;
 
-    fn route(configured: &[&str]) -> LeaderResolver {
+    fn resolver(configured: &[&str]) -> LeaderResolver {
         LeaderResolver::new(configured.iter().map(ToString::to_string).collect()).unwrap()
     }
 
     #[test]
     fn failing_coordinators_are_tried_in_turn() {
-        let mut route = route(&["a:1", "b:1", "c:1"]);
+        let mut resolver = resolver(&["a:1", "b:1", "c:1"]);
         let mut tried = Vec::new();
         for _ in 0..4 {
-            tried.push(route.current().to_owned());
-            assert_eq!(route.record_failure(), Retry::AfterDelay);
+            tried.push(resolver.current().to_owned());
+            assert_eq!(resolver.record_failure(), Retry::AfterDelay);
         }
         assert_eq!(tried, ["a:1", "b:1", "c:1", "a:1"]);
-        assert_eq!(route.record_rejection(None), Retry::AfterDelay);
-        assert_eq!(route.current(), "c:1");
+        assert_eq!(resolver.record_rejection(None), Retry::AfterDelay);
+        assert_eq!(resolver.current(), "c:1");
     }
 
     #[test]
     fn redirect_is_followed_immediately_and_kept() {
-        let mut route = route(&["a:1", "b:1", "c:1"]);
-        assert_eq!(route.record_rejection(Some("c:1")), Retry::Immediately);
-        assert_eq!(route.current(), "c:1");
-        route.record_success();
-        assert_eq!(route.current(), "c:1");
-        assert_eq!(route.record_failure(), Retry::AfterDelay);
-        assert_eq!(route.current(), "b:1");
+        let mut resolver = resolver(&["a:1", "b:1", "c:1"]);
+        assert_eq!(resolver.record_rejection(Some("c:1")), Retry::Immediately);
+        assert_eq!(resolver.current(), "c:1");
+        resolver.record_success();
+        assert_eq!(resolver.current(), "c:1");
+        assert_eq!(resolver.record_failure(), Retry::AfterDelay);
+        assert_eq!(resolver.current(), "b:1");
     }
 
     #[test]
     fn redirect_to_unlisted_address_keeps_configured_ones() {
-        let mut route = route(&["a:1", "b:1"]);
-        assert_eq!(route.record_rejection(Some("x:1")), Retry::Immediately);
-        assert_eq!(route.current(), "x:1");
-        assert_eq!(route.record_failure(), Retry::AfterDelay);
-        assert_eq!(route.current(), "b:1");
-        assert_eq!(route.record_rejection(Some("x:1")), Retry::Immediately);
-        assert_eq!(route.record_rejection(Some("y:1")), Retry::Immediately);
-        assert_eq!(route.current(), "y:1");
-        assert_eq!(route.record_rejection(None), Retry::AfterDelay);
-        assert_eq!(route.current(), "a:1");
+        let mut resolver = resolver(&["a:1", "b:1"]);
+        assert_eq!(resolver.record_rejection(Some("x:1")), Retry::Immediately);
+        assert_eq!(resolver.current(), "x:1");
+        assert_eq!(resolver.record_failure(), Retry::AfterDelay);
+        assert_eq!(resolver.current(), "b:1");
+        assert_eq!(resolver.record_rejection(Some("x:1")), Retry::Immediately);
+        assert_eq!(resolver.record_rejection(Some("y:1")), Retry::Immediately);
+        assert_eq!(resolver.current(), "y:1");
+        assert_eq!(resolver.record_rejection(None), Retry::AfterDelay);
+        assert_eq!(resolver.current(), "a:1");
     }
 
     #[test]
     fn redirect_to_dead_leader_does_not_starve_other_addresses() {
-        let mut route = route(&["a:1", "b:1", "c:1"]);
+        let mut resolver = resolver(&["a:1", "b:1", "c:1"]);
         let mut tried = Vec::new();
         for _ in 0..4 {
-            tried.push(route.current().to_owned());
-            assert_eq!(route.record_rejection(Some("b:1")), Retry::Immediately);
-            assert_eq!(route.record_failure(), Retry::AfterDelay);
+            tried.push(resolver.current().to_owned());
+            assert_eq!(resolver.record_rejection(Some("b:1")), Retry::Immediately);
+            assert_eq!(resolver.record_failure(), Retry::AfterDelay);
         }
         assert_eq!(tried, ["a:1", "c:1", "a:1", "c:1"]);
     }
 
     #[test]
     fn redirect_loop_moves_on_to_third_coordinator() {
-        let mut route = route(&["a:1", "b:1", "c:1"]);
-        assert_eq!(route.record_rejection(Some("b:1")), Retry::Immediately);
-        assert_eq!(route.record_rejection(Some("a:1")), Retry::AfterDelay);
-        assert_eq!(route.current(), "c:1");
+        let mut resolver = resolver(&["a:1", "b:1", "c:1"]);
+        assert_eq!(resolver.record_rejection(Some("b:1")), Retry::Immediately);
+        assert_eq!(resolver.record_rejection(Some("a:1")), Retry::AfterDelay);
+        assert_eq!(resolver.current(), "c:1");
     }
 
     #[test]
     fn self_redirect_is_retried_after_a_delay() {
-        let mut route = route(&["a:1"]);
-        assert_eq!(route.record_rejection(Some("a:1")), Retry::AfterDelay);
-        assert_eq!(route.current(), "a:1");
+        let mut resolver = resolver(&["a:1"]);
+        assert_eq!(resolver.record_rejection(Some("a:1")), Retry::AfterDelay);
+        assert_eq!(resolver.current(), "a:1");
     }
 
     #[test]
     fn redirect_to_earlier_address_is_followed_after_a_delay_has_passed() {
-        let mut route = route(&["a:1", "b:1"]);
-        assert_eq!(route.record_rejection(None), Retry::AfterDelay);
-        assert_eq!(route.current(), "b:1");
-        assert_eq!(route.record_rejection(Some("a:1")), Retry::Immediately);
-        route.record_success();
-        assert_eq!(route.record_rejection(Some("b:1")), Retry::Immediately);
+        let mut resolver = resolver(&["a:1", "b:1"]);
+        assert_eq!(resolver.record_rejection(None), Retry::AfterDelay);
+        assert_eq!(resolver.current(), "b:1");
+        assert_eq!(resolver.record_rejection(Some("a:1")), Retry::Immediately);
+        resolver.record_success();
+        assert_eq!(resolver.record_rejection(Some("b:1")), Retry::Immediately);
     }
 
     #[test]
     fn status_distinguishes_redirect_from_failure() {
-        let mut route = route(&["a:1", "b:1", "c:1"]);
+        let mut resolver = resolver(&["a:1", "b:1", "c:1"]);
         assert_eq!(
-            route.record_error(&not_leader(Some("c:1"))),
+            resolver.record_error(&not_leader(Some("c:1"))),
             Retry::Immediately
         );
-        assert_eq!(route.current(), "c:1");
+        assert_eq!(resolver.current(), "c:1");
         assert_eq!(
-            route.record_error(&Status::unavailable("shutting down")),
+            resolver.record_error(&Status::unavailable("shutting down")),
             Retry::AfterDelay
         );
-        assert_eq!(route.current(), "b:1");
+        assert_eq!(resolver.current(), "b:1");
     }
 
     #[test]
     fn has_fallback_with_several_addresses_or_a_redirect() {
-        assert!(route(&["a:1", "b:1"]).has_fallback());
-        let mut route = route(&["a:1"]);
-        assert!(!route.has_fallback());
-        let _ = route.record_rejection(Some("no address"));
-        assert!(route.has_fallback() && route.endpoint().is_err());
+        assert!(resolver(&["a:1", "b:1"]).has_fallback());
+        let mut resolver = resolver(&["a:1"]);
+        assert!(!resolver.has_fallback());
+        let _ = resolver.record_rejection(Some("no address"));
+        assert!(resolver.has_fallback() && resolver.endpoint().is_err());
     }
 
     #[test]

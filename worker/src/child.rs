@@ -65,7 +65,7 @@ pub(crate) struct LaunchOptions {
 /// Supervises one process: starts or adopts it, reads its log and reports its exit to the event
 /// loop.
 pub(crate) struct Supervisor {
-    /// The current world and rank of the process.
+    /// The process's current key: its job, generation (membership version) and rank.
     pub(crate) key: watch::Receiver<v1::RankKey>,
     /// Cancelled to ask the process to exit as soon as it can without losing a step.
     pub(crate) leave: CancellationToken,
@@ -128,11 +128,11 @@ impl RankProcess {
 pub(crate) async fn run(
     supervisor: Supervisor,
     token: String,
-    cuda: Option<u32>,
+    gpu_index: Option<u32>,
     launch: LaunchOptions,
 ) -> Exit {
     let key = supervisor.key.borrow().clone();
-    let exit = match spawn(&key, &token, cuda, &launch) {
+    let exit = match spawn(&key, &token, gpu_index, &launch) {
         Ok((child, tail)) => {
             if let Some(pid) = child.id() {
                 let key = key.clone();
@@ -211,7 +211,7 @@ pub(crate) async fn adopt(
 fn spawn(
     key: &v1::RankKey,
     token: &str,
-    cuda: Option<u32>,
+    gpu_index: Option<u32>,
     launch: &LaunchOptions,
 ) -> io::Result<(Child, LogTail)> {
     // The job name is used as a directory name.
@@ -249,7 +249,7 @@ fn spawn(
         // the rank.
         .process_group(0)
         .kill_on_drop(false);
-    if let Some(index) = cuda {
+    if let Some(index) = gpu_index {
         let uuid = launch.gpus.get(index as usize).ok_or_else(|| {
             let num_gpus = launch.gpus.len();
             io::Error::other(format!(

@@ -39,7 +39,7 @@ const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// Stays connected to the leader until `cancel` is cancelled.
 pub(crate) async fn maintain_connection(
-    mut route: LeaderResolver,
+    mut resolver: LeaderResolver,
     host: HostOptions,
     events: EventSender,
     cancel: CancellationToken,
@@ -48,11 +48,11 @@ pub(crate) async fn maintain_connection(
     let mut disconnected_since = Instant::now();
     let mut last_warning = None::<Instant>;
     loop {
-        let address = route.current().to_owned();
+        let address = resolver.current().to_owned();
         let start = Instant::now();
         let outcome = tokio::select! {
             () = cancel.cancelled() => return,
-            outcome = connect(&route, &host, &events) => outcome,
+            outcome = connect(&resolver, &host, &events) => outcome,
         };
         let status = match outcome {
             // The worker was connected, so retry soon.
@@ -63,7 +63,7 @@ pub(crate) async fn maintain_connection(
                     let now = Instant::now();
                     // Warn again only if no coordinator responds for a while.
                     (backoff, disconnected_since, last_warning) = (MIN_BACKOFF, now, Some(now));
-                    route.record_success();
+                    resolver.record_success();
                     tracing::warn!("the stream to {address} closed: {}", status.message());
                 }
                 status
@@ -75,10 +75,10 @@ pub(crate) async fn maintain_connection(
             // the port while this worker's coordinator was down.
             let _ = events.send(TaskEvent::PermissionDenied(status.message().to_owned()));
         }
-        if route.record_error(&status) == Retry::Immediately {
+        if resolver.record_error(&status) == Retry::Immediately {
             tracing::info!(
                 "connecting to {}, which {address} reports as the leader",
-                route.current()
+                resolver.current()
             );
             continue;
         }
@@ -102,15 +102,15 @@ pub(crate) async fn maintain_connection(
 /// Opens both connections and returns when one of them closes. Returns `Err` if they could not be
 /// opened. In both cases the status contains the reason.
 async fn connect(
-    route: &LeaderResolver,
+    resolver: &LeaderResolver,
     host: &HostOptions,
     events: &EventSender,
 ) -> Result<Status, Status> {
-    let endpoint = route.endpoint().map_err(Status::unavailable)?;
+    let endpoint = resolver.endpoint().map_err(Status::unavailable)?;
     let clients = Clients {
         control: client(&endpoint).await?,
         bulk: client(&endpoint).await?,
-        accept_timeout: if route.has_fallback() {
+        accept_timeout: if resolver.has_fallback() {
             leader::ATTEMPT_TIMEOUT
         } else {
             ACCEPT_TIMEOUT
@@ -122,8 +122,8 @@ async fn connect(
             .send(TaskEvent::HostAddress(address))
             .map_err(|_| shutting_down())?;
     }
-    let (control, from_hub) = mpsc::unbounded_channel();
-    let (records, records_from_hub) = mpsc::unbounded_channel();
+    let (control, control_receiver) = mpsc::unbounded_channel();
+    let (records, records_receiver) = mpsc::unbounded_channel();
     let control_sender = control.downgrade();
     let is_closed_by_worker = move || control_sender.strong_count() == 0;
     let connected = TaskEvent::Connected { control, records };
@@ -131,8 +131,8 @@ async fn connect(
     let outcome = run_streams(
         clients,
         events,
-        from_hub,
-        records_from_hub,
+        control_receiver,
+        records_receiver,
         is_closed_by_worker,
     )
     .await;

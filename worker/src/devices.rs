@@ -24,7 +24,7 @@ mod visible;
 
 pub use inventory::Inventory;
 pub use libraries::{Libdevice, Library, libdevice, libraries};
-pub use offer::{Choice, offered};
+pub use offer::{GpuChoice, offered_gpus};
 pub use source::{Driver, Gpu, GpuList, GpuSource, SourceError};
 pub use visible::Environment;
 

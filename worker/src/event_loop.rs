@@ -2,7 +2,8 @@
 //! agent (the worker's state machine) and executes the agent's outputs. It also buffers
 //! unacknowledged step records and updates the process registry (the on-disk list of processes).
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes.
+//! A world is a job's set of ranks at one time, and its generation is its number. A standby is a
+//! process that is waiting to join a world.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -365,10 +366,10 @@ impl EventLoop {
 
     fn handle_input(&mut self, input: Input) {
         let mut outputs = Vec::new();
-        let num_refused = self.agent.num_refused();
+        let num_rejected = self.agent.num_rejected();
         self.agent.handle(input, &mut outputs);
-        if self.agent.num_refused() != num_refused {
-            let count = self.agent.num_refused();
+        if self.agent.num_rejected() != num_rejected {
+            let count = self.agent.num_rejected();
             tracing::warn!(
                 "ignored a message to or from a rank that is not running here or is in \
                  another world; {count} so far"
@@ -384,7 +385,7 @@ impl EventLoop {
 
     fn execute(&mut self, output: Output) {
         match output {
-            Output::Start(key, cuda) => self.start_rank(key, cuda),
+            Output::Start(key, gpu_index) => self.start_rank(key, gpu_index),
             Output::Kill(key) => {
                 if let Some(process) = self.processes.get(&process_key(&key)) {
                     process.kill.cancel();

@@ -21,7 +21,8 @@
 //! - Ranks keep running while the coordinator or the daemon is down.
 //! - Before registering with a coordinator, a daemon adopts or kills each of its predecessor's
 //!   processes. The reason for a kill is logged.
-//! - Within one incarnation, a process is never treated as lost without proof that it exited.
+//! - Within one incarnation (numbered run of the worker), a process is never treated as lost
+//!   without proof that it exited.
 //! - On a graceful shutdown, the ranks leave first and no step is lost. The worker exits after the
 //!   coordinator has stored their output.
 

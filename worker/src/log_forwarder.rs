@@ -21,7 +21,7 @@ const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Reads a process's log and sends its lines in order.
 pub(crate) struct LogForwarder {
     tail: LogTail,
-    /// The current world and rank of the process.
+    /// The key that identifies the process and its current rank.
     key: watch::Receiver<v1::RankKey>,
     /// The destination of the lines; `None` while no coordinator accepts them.
     sender: watch::Receiver<Option<LogSender>>,
@@ -99,12 +99,12 @@ impl LogForwarder {
     pub(crate) async fn send_unsent(&mut self) {
         while self.has_unsent() {
             let sender = self.sender.borrow_and_update().clone();
-            let room = async { sender?.0.reserve_owned().await.ok() };
+            let reservation = async { sender?.0.reserve_owned().await.ok() };
             tokio::select! {
                 biased;
                 // Dropping the previous sender lets its stream close.
                 Ok(()) = self.sender.changed() => {}
-                Some(permit) = room => {
+                Some(permit) = reservation => {
                     let text = self.unsent.pop_front().expect("a line is unsent");
                     permit.send(v1::LogLine { text, ..self.template.clone() });
                 }

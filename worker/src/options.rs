@@ -18,7 +18,7 @@ pub struct Options {
     /// The number of ranks that the worker can run concurrently on its CPUs.
     pub devices: u32,
     /// The GPUs that the worker offers in addition to its CPUs.
-    pub gpus: devices::Choice,
+    pub gpus: devices::GpuChoice,
     /// Whether other workers on this machine offer the same GPUs.
     pub shares_gpus: bool,
     /// The host name or address at which other machines reach the ranks. `None` selects the address
@@ -35,9 +35,9 @@ pub struct Options {
     pub program: PathBuf,
     /// Whether the whole process tree exits when standard input closes. The ranks inherit standard
     /// input.
-    pub tree: bool,
+    pub exits_on_stdin_close: bool,
     /// The time that ranks keep running without a daemon before they exit.
-    pub orphan: Duration,
+    pub orphan_timeout: Duration,
     /// Receives the machine's resource utilization every few seconds.
     pub machine: watch::Sender<MachineUse>,
 }

@@ -84,6 +84,7 @@ pub(crate) async fn probe(program: &Path) -> Result<ProbeResult, Error> {
     };
     let class = v1::NumericsClass {
         build: field("build")?,
+        // The hash of the results of a small fixed computation.
         canary: field("canary")?,
         libc: field("libc")?,
         cpu: field("cpu")?,

@@ -71,7 +71,7 @@ async fn serve(stream: TcpStream, events: EventSender) {
         return reject("its hello does not identify a rank".to_owned());
     };
     let (sender, messages) = mpsc::unbounded_channel();
-    let (admitted, verdict) = oneshot::channel();
+    let (admitted, admission) = oneshot::channel();
     let rank_hello = TaskEvent::RankHello {
         key: key.clone(),
         token: hello.token,
@@ -80,15 +80,15 @@ async fn serve(stream: TcpStream, events: EventSender) {
         sender,
         admitted,
     };
-    if events.send(rank_hello).is_err() || !verdict.await.unwrap_or(false) {
+    if events.send(rank_hello).is_err() || !admission.await.unwrap_or(false) {
         return reject(format!(
             "no process {} of job {} with this token was started here",
             key.process, key.job
         ));
     }
     tokio::spawn(write(writer, messages));
-    // The generation and rank can change during a connection, so compare only the job and process
-    // number.
+    // The other fields of the key change when the job's ranks change, so compare only the job and
+    // process number.
     let is_own_key = |other: Option<&v1::RankKey>| {
         other.is_some_and(|other| process_key(other) == process_key(&key))
     };

@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn next_daemon_reads_the_roster_of_the_previous_one() {
+    fn next_daemon_reads_the_records_of_the_previous_one() {
         let folder = std::env::temp_dir().join(format!("muster-registry-{}", std::process::id()));
         let registry = ProcessRegistry::load(&folder).unwrap();
         registry.add(&key("job", 7), "secret").unwrap();

@@ -35,7 +35,7 @@ use crate::{coordinator_link, host, rank_listener};
 /// # Errors
 /// Returns an error if the worker cannot start or is rejected.
 pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
-    let route = LeaderResolver::new(options.join.clone()).map_err(Error::BadAddress)?;
+    let resolver = LeaderResolver::new(options.join.clone()).map_err(Error::BadAddress)?;
     let state = options.state.display();
     let folder = StateFolder::open(&options.state)
         .await
@@ -104,8 +104,8 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         threads: options
             .threads
             .unwrap_or_else(|| cores_per_rank(options.devices)),
-        inherits_stdin: options.tree,
-        orphan_timeout: options.orphan,
+        inherits_stdin: options.exits_on_stdin_close,
+        orphan_timeout: options.orphan_timeout,
         gpus: offer.uuids,
         shares_gpus: options.shares_gpus,
         logs: folder.logs(),
@@ -143,7 +143,8 @@ pub async fn run(options: Options, shutdown: Shutdown) -> Result<(), Error> {
         tokio::select! {
             () = cancel.cancelled() => {}
             () = ready_to_register.cancelled() => {
-                coordinator_link::maintain_connection(route, host_options, events, cancel.clone()).await;
+                coordinator_link::maintain_connection(resolver, host_options, events, cancel.clone())
+                    .await;
             }
         }
     });
@@ -165,11 +166,11 @@ struct GpuOffer {
 /// Finds and claims the GPUs to offer. If there are none, logs the reason once.
 fn claim_gpus(options: &Options) -> Result<GpuOffer, Error> {
     let mut offer = GpuOffer::default();
-    if options.gpus == devices::Choice::None {
+    if options.gpus == devices::GpuChoice::None {
         return Ok(offer);
     }
     let inventory = Inventory::of_this_machine();
-    let offered = devices::offered(&inventory, &options.gpus).map_err(Error::Gpus)?;
+    let offered = devices::offered_gpus(&inventory, &options.gpus).map_err(Error::Gpus)?;
     if let Some(reason) = &inventory.unavailable_reason {
         tracing::info!("offering no GPUs: {reason}");
     }
@@ -185,7 +186,7 @@ fn claim_gpus(options: &Options) -> Result<GpuOffer, Error> {
                 offer.gpus.push((index, gpu));
             }
             // With `--gpus all`, offer the GPUs that are still unclaimed.
-            Err(reason) if options.gpus == devices::Choice::All => {
+            Err(reason) if options.gpus == devices::GpuChoice::All => {
                 tracing::warn!("not offering every GPU: {reason}");
             }
             Err(reason) => return Err(Error::Gpus(reason)),
@@ -208,8 +209,10 @@ struct Inherited {
     adopted: Vec<(Entry, Option<ProcessHandle>)>,
 }
 
-/// Takes over from the previous daemon. If possible, continues its incarnation and adopts its
-/// processes. Otherwise kills the processes, waits for them to exit and starts a new incarnation.
+/// Takes over from the previous daemon. `class` is the numerics class (the build and hardware
+/// properties that affect results) of new ranks. If possible, continues its incarnation and adopts
+/// its processes. Otherwise kills the processes, waits for them to exit and starts a new
+/// incarnation.
 async fn take_over(folder: &StateFolder, class: &v1::NumericsClass) -> io::Result<Inherited> {
     let registry = Arc::new(ProcessRegistry::load(&folder.ranks())?);
     let entries = registry.entries().into_iter().map(|entry| {

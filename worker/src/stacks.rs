@@ -21,7 +21,8 @@ const MAX_PROCESSES: usize = 16;
 /// The command line of the keeper, the process that supervises a rank's program. Dumps omit it.
 const KEEPER_COMMAND: &str = "muster keep";
 
-/// The end of the `-c` argument of a preloaded interpreter, and of the programs forked from it.
+/// The end of the `-c` argument of a preloaded interpreter, and of the programs forked from it. A
+/// preloaded interpreter imports slow modules once, and then forks the program at each start.
 const PRELOAD_CODE_SUFFIX: &str = "{'__name__': 'muster'})";
 
 /// The link target of the file to which a Python program dumps its stacks on SIGURG.

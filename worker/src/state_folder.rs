@@ -34,7 +34,8 @@ pub(crate) struct StateFolder {
 pub(crate) struct Incarnation {
     /// A number higher than that of every earlier incarnation.
     pub(crate) number: u64,
-    /// The numerics class of its ranks: the machine properties that affect their results.
+    /// The numerics class of its ranks: the machine properties that affect their results, including
+    /// the canary (the hash of a small fixed computation).
     pub(crate) class: v1::NumericsClass,
     /// The address at which other machines reach its ranks; `None` in files from older releases.
     pub(crate) host: Option<IpAddr>,

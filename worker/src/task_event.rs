@@ -14,8 +14,9 @@ use crate::probe::ProbeResult;
 #[derive(Clone, Debug)]
 pub(crate) struct LogSender(pub(crate) mpsc::Sender<v1::LogLine>);
 
-/// Sends events from the other tasks to the event loop. The channel needs no bound: directives are
-/// rare, and a rank stops producing records when too many are unacknowledged.
+/// Sends events from the other tasks to the event loop. The channel needs no bound: directives from
+/// the coordinator are rare, and a rank stops producing step records when too many are
+/// unacknowledged.
 pub(crate) type EventSender = mpsc::UnboundedSender<TaskEvent>;
 
 /// An event that another task reports to the event loop.

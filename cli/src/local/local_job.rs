@@ -121,6 +121,7 @@ impl LocalJob<'_> {
             muster_rank::exit_with_tree_root()?;
         }
         let request = &self.request;
+        // Only a program that manages its own checkpoints has a restart limit.
         let has_managed_state = request.job.spec.restarts.is_none();
         let folder = self.options.runs_dir(has_managed_state)?;
         let folder = folder.join(request.job.spec.name.to_string());
@@ -157,7 +158,7 @@ impl LocalJob<'_> {
             request,
             folder: &folder,
             checkpoints: has_managed_state.then_some(&checkpoints),
-            offered: None,
+            served_checkpoints: None,
             node: self.node.as_ref(),
             workers: self.workers,
             gpus: &self.gpus,
@@ -171,8 +172,8 @@ impl LocalJob<'_> {
             final_event: None,
             failure: None,
             previous,
-            removal: None,
-            has_stepped: false,
+            cleanup_task: None,
+            has_completed_step: false,
             is_force_stopped: false,
         };
         let outcome = run.run_to_completion(&mut supervisor, &mut signals).await;
@@ -203,16 +204,16 @@ impl LocalJob<'_> {
             () = supervisor.shutdown() => {}
             () = signals.wait_for_immediate() => return outcome,
         }
-        if let Some(removal) = run.removal.take() {
-            // The removal logs its own errors, and the next run removes any leftovers.
+        if let Some(cleanup_task) = run.cleanup_task.take() {
+            // The task logs its own errors, and the next run removes any leftovers.
             tokio::select! {
-                _ = removal => {}
+                _ = cleanup_task => {}
                 () = signals.wait_for_immediate() => {}
             }
         }
         if let Some(previous) = run
             .previous
-            .take_if(|_| request.is_fresh && !run.has_stepped)
+            .take_if(|_| request.is_fresh && !run.has_completed_step)
         {
             previous.restore()?;
             run.reporter

@@ -45,13 +45,13 @@ mod tests {
         let schema = muster_models::schema();
         let draft = JobDraft::parse(schema, text, "job.toml", "digits", &[]).unwrap();
         let mut spec = muster_models::check(&draft, Path::new("/"), "d1be57").unwrap();
-        let estimate_rank_memory = muster_models::estimate_rank_memory(&spec);
+        let rank_bytes = muster_models::estimate_rank_memory(&spec);
         let free = |bytes: u64| Memory {
             available_bytes: Some(bytes),
             ..Memory::default()
         };
         assert_eq!(
-            limit_by_memory(&spec, 4, &free(100 * estimate_rank_memory)),
+            limit_by_memory(&spec, 4, &free(100 * rank_bytes)),
             (4, None)
         );
         assert_eq!(
@@ -59,7 +59,7 @@ mod tests {
             (4, None),
             "unknown memory imposes no limit"
         );
-        let (num_ranks, warning) = limit_by_memory(&spec, 4, &free(2 * estimate_rank_memory + 1));
+        let (num_ranks, warning) = limit_by_memory(&spec, 4, &free(2 * rank_bytes + 1));
         assert_eq!(num_ranks, 2);
         assert!(warning.unwrap().ends_with("training with 2 ranks"));
         assert_eq!(limit_by_memory(&spec, 4, &free(0)).0, 1);

@@ -29,7 +29,7 @@ pub(crate) struct JobFailure {
 
 /// The part of a worker's name before its number, on the machine that drives the run. Every other
 /// machine has a single worker.
-pub(super) const WORKER_NAME: &str = "worker-";
+pub(super) const WORKER_NAME_PREFIX: &str = "worker-";
 
 /// The ranks whose output is shown.
 #[derive(Clone, Debug, Default)]
@@ -45,7 +45,7 @@ pub(crate) struct RankFilter {
 /// Returns the part of a worker's name that identifies its machine.
 fn node_of(worker: &str) -> &str {
     let node = worker.trim_end_matches(|c: char| c.is_ascii_digit());
-    node.strip_suffix(WORKER_NAME).unwrap_or(worker)
+    node.strip_suffix(WORKER_NAME_PREFIX).unwrap_or(worker)
 }
 
 impl RankFilter {
@@ -54,9 +54,9 @@ impl RankFilter {
     }
 
     /// Whether a rank is shown. `workers` has the worker of each rank, or is empty if unknown.
-    fn shows(&self, rank: u32, workers: &[String]) -> bool {
+    fn is_shown(&self, rank: u32, workers: &[String]) -> bool {
         let is_listed = |list: &[u32], rank| list.is_empty() || list.contains(&rank);
-        let is_placed = workers.get(rank as usize).is_none_or(|worker| {
+        let matches_node = workers.get(rank as usize).is_none_or(|worker| {
             let lower = workers[..rank as usize].iter();
             let local_rank = lower
                 .filter(|other| node_of(other) == node_of(worker))
@@ -69,14 +69,14 @@ impl RankFilter {
                     u32::try_from(local_rank).unwrap_or(u32::MAX),
                 )
         });
-        is_placed && is_listed(&self.ranks, rank)
+        matches_node && is_listed(&self.ranks, rank)
     }
 }
 
 /// The output of a job's ranks.
 pub(crate) struct Output {
     lines: Arc<Mutex<OutputState>>,
-    follower: Option<(AbortOnDropHandle<()>, Client, String)>,
+    log_task: Option<(AbortOnDropHandle<()>, Client, String)>,
 }
 
 #[derive(Debug, Default)]
@@ -110,13 +110,13 @@ impl Output {
         };
         Self {
             lines: Arc::new(Mutex::new(lines)),
-            follower: None,
+            log_task: None,
         }
     }
 
     /// Skips the output of earlier runs and starts printing new lines.
     pub(crate) async fn follow(&mut self, client: &Client, job: &str) {
-        if self.follower.is_some() {
+        if self.log_task.is_some() {
             return;
         }
         let mut existing = client.logs(request(job, 0, false));
@@ -132,14 +132,14 @@ impl Output {
                 print(&lines, &line, &task_client, &task_job).await;
             }
         });
-        self.follower = Some((AbortOnDropHandle::new(task), client.clone(), job.to_owned()));
+        self.log_task = Some((AbortOnDropHandle::new(task), client.clone(), job.to_owned()));
     }
 
     /// Prints the remaining output. If a job with several ranks failed, also repeats one traceback.
     /// Prefers the traceback of the rank that failed first, because the other ranks may only report
     /// a lost peer. Falls back to the lowest rank that has a traceback.
     pub(crate) async fn finish(mut self, failure: Option<JobFailure>) {
-        let Some((task, client, job)) = self.follower.take() else {
+        let Some((task, client, job)) = self.log_task.take() else {
             return;
         };
         // The task is cancelled only at an await point, so no received line is lost.
@@ -180,9 +180,11 @@ async fn print(lines: &Mutex<OutputState>, line: &v1::LogRecord, client: &Client
         lines.filter.depends_on_workers() && !lines.workers.contains_key(&line.generation)
     };
     if needs_workers {
+        // The job's ledger lists the ranks of each world.
         let ledger = client.ledger(job).await.unwrap_or_default();
         let mut worlds = ledger.worlds.into_iter();
-        // A standby belongs to no world, so every launcher shows its output.
+        // A standby (a process that is waiting to join) belongs to no world, so every launcher
+        // shows its output.
         let world = worlds.rfind(|world| world.generation == line.generation);
         let workers = world
             .unwrap_or_default()
@@ -229,7 +231,7 @@ impl OutputState {
         let workers = self.workers.get(&line.generation);
         if !self
             .filter
-            .shows(line.rank, workers.map_or(&[], Vec::as_slice))
+            .is_shown(line.rank, workers.map_or(&[], Vec::as_slice))
         {
             return;
         }

@@ -1,5 +1,5 @@
 //! Drives one local run: starts the cluster, submits the job, reports its events and forwards stop
-//! requests. Restarting child processes is the supervisor's task.
+//! requests. The supervisor restarts any child process that exits.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -14,12 +14,12 @@ use muster_proto::v1;
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::output::{JobFailure, Output, WORKER_NAME};
+use super::output::{JobFailure, Output, WORKER_NAME_PREFIX};
 use super::previous_run::PreviousRun;
 use crate::failure::{Failure, INTERRUPTED, Outcome, exit_code_for_state};
 use crate::jobfile::JobRequest;
 use crate::local::signals::{Signals, StopRequest};
-use crate::local::tasks::{OfferedCheckpoints, Rendezvous, WorkerSettings};
+use crate::local::tasks::{Rendezvous, ServedCheckpoints, WorkerSettings};
 use crate::local::{CoordinatorGroup, Supervisor, addresses, worker_spec};
 use crate::render::output::eprint_line;
 use crate::render::report::Reporter;
@@ -34,8 +34,8 @@ pub(super) struct Run<'a> {
     pub(super) folder: &'a Path,
     /// The directory for checkpoints, if Muster writes them.
     pub(super) checkpoints: Option<&'a Path>,
-    /// That directory, once it is offered to the other machines.
-    pub(super) offered: Option<OfferedCheckpoints>,
+    /// The server that gives the other machines access to that directory, once it has started.
+    pub(super) served_checkpoints: Option<ServedCheckpoints>,
     /// The settings that `muster run` gives to this machine's ranks.
     pub(super) node: Option<&'a Node>,
     pub(super) workers: u32,
@@ -60,9 +60,9 @@ pub(super) struct Run<'a> {
     /// The backup of the previous run. It is kept until the current run has a checkpoint.
     pub(super) previous: Option<PreviousRun>,
     /// The task that deletes the previous run after the current run's first checkpoint.
-    pub(super) removal: Option<JoinHandle<()>>,
+    pub(super) cleanup_task: Option<JoinHandle<()>>,
     /// Whether this run has completed a step.
-    pub(super) has_stepped: bool,
+    pub(super) has_completed_step: bool,
     /// Whether this run received a second stop request.
     pub(super) is_force_stopped: bool,
 }
@@ -99,16 +99,20 @@ impl Run<'_> {
         let client = Client::new(join.clone(), options)?;
         let job = self.request.job.spec.name.to_string();
         if let Some((rendezvous, folder)) = self.rendezvous.zip(self.checkpoints) {
-            self.offered = Some(OfferedCheckpoints::new(rendezvous.host().await?, folder)?);
+            self.served_checkpoints =
+                Some(ServedCheckpoints::new(rendezvous.host().await?, folder)?);
         }
-        let _explanations = self.rendezvous.map(|_| {
-            AbortOnDropHandle::new(tokio::spawn(explain_queueing(client.clone(), job.clone())))
+        let _queue_reporter = self.rendezvous.map(|_| {
+            AbortOnDropHandle::new(tokio::spawn(report_queue_reason(
+                client.clone(),
+                job.clone(),
+            )))
         });
         let mut has_workers = false;
         loop {
             let submit = v1::Submit {
-                // This run holds the directory lock, so no process of the job can be alive before
-                // this run starts its workers.
+                // `alone` guarantees that no process of the job is running. That is true until this
+                // run starts its workers, because it holds the directory lock.
                 alone: !has_workers,
                 ..self.request.to_proto()
             };
@@ -174,7 +178,7 @@ impl Run<'_> {
             if self.shares_gpus {
                 extra_arguments.push("--share-gpus");
             }
-            let name = format!("{prefix}{WORKER_NAME}{index}");
+            let name = format!("{prefix}{WORKER_NAME_PREFIX}{index}");
             let mut spec = worker_spec(self.folder, &name, join, &extra_arguments);
             spec.variables
                 .extend(self.node.map(Node::to_variable).transpose()?);
@@ -204,7 +208,7 @@ impl Run<'_> {
                         self.reporter.event(&event, &record.json);
                     }
                     match event.what {
-                        EventKind::Step { .. } => self.has_stepped = true,
+                        EventKind::Step { .. } => self.has_completed_step = true,
                         EventKind::Checkpoint { path, .. } => self.remove_previous(path),
                         EventKind::Unwritten { out_of_space: true, .. } => self.print_disk_space_hint(),
                         EventKind::Finished { state, path, failed_rank, exit_code, reason, .. } => {
@@ -250,14 +254,14 @@ impl Run<'_> {
         if let Some(previous) = self.previous.take_if(|_| !path.is_empty()) {
             // Deleting many gigabytes must not delay event reporting.
             let remove = move || previous.remove(path.as_ref());
-            self.removal = Some(tokio::task::spawn_blocking(remove));
+            self.cleanup_task = Some(tokio::task::spawn_blocking(remove));
         }
     }
 
     /// Prints how to free disk space after a checkpoint failed on a full disk. The previous run
     /// takes up space and is deleted only after a checkpoint succeeds.
     fn print_disk_space_hint(&self) {
-        let previous = self.previous.as_ref().filter(|_| self.has_stepped);
+        let previous = self.previous.as_ref().filter(|_| self.has_completed_step);
         if let Some(text) = previous.and_then(PreviousRun::disk_space_hint) {
             self.reporter.print_message(&text);
         }
@@ -323,7 +327,10 @@ impl Run<'_> {
             threads: self.threads,
             has_gpus: !self.gpus.is_empty(),
             node: self.node.cloned(),
-            checkpoints: self.offered.as_ref().map(OfferedCheckpoints::access),
+            checkpoints: self
+                .served_checkpoints
+                .as_ref()
+                .map(ServedCheckpoints::access),
         }
     }
 
@@ -356,8 +363,8 @@ impl Run<'_> {
     }
 }
 
-/// Prints the reason while a job does not start, for example because its machines differ.
-async fn explain_queueing(client: Client, job: String) {
+/// While a job is queued, prints the reason, such as a mismatch between its machines.
+async fn report_queue_reason(client: Client, job: String) {
     const INTERVAL: Duration = Duration::from_secs(5);
     let mut printed = String::new();
     loop {

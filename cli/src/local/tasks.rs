@@ -29,7 +29,7 @@ use crate::startup::machine_name;
 use follower::Follower;
 use task::Task;
 
-pub(crate) use checkpoints::OfferedCheckpoints;
+pub(crate) use checkpoints::ServedCheckpoints;
 pub(crate) use connection::WorkerSettings;
 pub(crate) use rendezvous::Rendezvous;
 
@@ -111,7 +111,7 @@ async fn provide_worker(task: &Task, state: &Path) -> Outcome {
     let follower = Follower {
         connection,
         name,
-        run: task.step.clone(),
+        run_name: task.step.clone(),
         local: None,
     };
     follower.run(state, signals).await

@@ -2,7 +2,7 @@
 //! JSON and the final summary go to stdout, everything else to stderr.
 //!
 //! The generation is a number that increases whenever a job's set of ranks changes. `arena_hash` is
-//! the hash of all parameters.
+//! the hash of all parameters, and `trace` is a running hash of the samples that the job has read.
 
 mod learning_check;
 mod progress;
@@ -49,7 +49,7 @@ impl OutputFormat {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EventFormatter {
     progress: Progress,
-    learning: LearningCheck,
+    learning_check: LearningCheck,
     /// The number of ranks lost since the job was submitted.
     num_lost: u64,
     /// The step of the newest evaluation.
@@ -65,7 +65,7 @@ impl EventFormatter {
     /// Creates a formatter for a model with this many classes, or 0 if unknown.
     pub(crate) fn with_classes(num_classes: u32) -> Self {
         Self {
-            learning: LearningCheck::with_classes(num_classes),
+            learning_check: LearningCheck::with_classes(num_classes),
             ..Self::default()
         }
     }
@@ -98,7 +98,7 @@ impl EventFormatter {
 
     /// Returns the lines for an event, without progress lines.
     fn message_lines(&mut self, event: &Event) -> Vec<String> {
-        self.learning.record(&event.what);
+        self.learning_check.record(&event.what);
         if let EventKind::Submitted { .. } = event.what {
             // Earlier progress belongs to another submission, which may have reached a later step.
             self.progress = Progress::default();
@@ -299,8 +299,8 @@ impl EventFormatter {
             format!(": {reason}")
         };
         // A failed run usually got a few steps past its last saved state.
-        let reached = self.progress.step.max(*step);
-        let mut lines = vec![format!("{} {state} at step {reached}{detail}", event.job)];
+        let last_step = self.progress.step.max(*step);
+        let mut lines = vec![format!("{} {state} at step {last_step}{detail}", event.job)];
         let (mut metrics, mut best) = (metrics.clone(), BTreeMap::new());
         let best_step = metrics.remove("best_step");
         for name in ["accuracy", "loss"]
@@ -317,7 +317,7 @@ impl EventFormatter {
             // An interrupted run was usually last evaluated at an earlier step.
             let step_suffix = self
                 .last_evaluated_step
-                .filter(|evaluated| *evaluated != reached);
+                .filter(|evaluated| *evaluated != last_step);
             let step_suffix =
                 step_suffix.map_or_else(String::new, |step| format!(", at step {step}"));
             lines.push(format!(
@@ -333,7 +333,7 @@ impl EventFormatter {
             metrics = best;
         }
         if state == "completed"
-            && let Some(problem) = self.learning.diagnose(&metrics)
+            && let Some(problem) = self.learning_check.diagnose(&metrics)
         {
             lines.push(format!("warning     {problem}"));
         }
@@ -363,7 +363,7 @@ impl EventFormatter {
                 short(trace)
             ));
         }
-        match (path.is_empty(), reached == *step) {
+        match (path.is_empty(), last_step == *step) {
             (false, true) => lines.push(format!("checkpoint  {path}")),
             (false, false) => lines.push(format!("checkpoint  {path} (step {step})")),
             (true, false) => {

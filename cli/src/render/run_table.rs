@@ -76,7 +76,8 @@ pub(crate) fn differing_keys<'a>(
 pub(crate) fn cell(settings: &Settings, key: &str) -> String {
     let value = escape_control_chars(settings.get(key).map_or("", String::as_str));
     match value.chars().count() > MAX_VALUE_LEN {
-        // `data.reading` values share a long prefix, so show a hash instead.
+        // `data.reading` holds the detected parse settings. Its values share a long prefix, so show
+        // a hash instead.
         true if key == "data.reading" => format!("#{:08x}", crc32c::crc32c(value.as_bytes())),
         true => value
             .chars()

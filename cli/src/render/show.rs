@@ -1,8 +1,8 @@
 //! Formats job and worker views as aligned text. `muster-client` formats them as JSON.
 //!
-//! The generation is a number that increases whenever a job's set of ranks changes. A shard is one
-//! micro-batch of a training step. A job's history is an id that increases at each rollback or
-//! resubmission.
+//! The generation is a number that increases whenever a job's set of ranks changes. A logical shard
+//! is a fixed slice of the global batch. A job's history is an id that increases at each rollback
+//! or resubmission.
 
 use muster_cluster::partition::format_bytes;
 use muster_proto::event::RankTime;
@@ -114,7 +114,8 @@ fn millis(micros: u32) -> String {
 }
 
 /// Formats one job with its ranks, standbys (processes waiting to join), checkpoints and membership
-/// changes.
+/// changes (its ledger). The job's identity is a fingerprint of the settings that affect its
+/// results.
 pub(crate) fn job(job: &v1::JobView) -> String {
     let mut text = format!(
         "job {}: {}{}\nstep {}, history {}, generation {}, ranks {}\nidentity {}",
@@ -138,6 +139,7 @@ pub(crate) fn job(job: &v1::JobView) -> String {
     if let Some(time) = job.rank_time {
         text += &format!("\nrank time {}", rank_time(&time.into()));
     }
+    // A distrusted worker is one that produced incorrect results.
     for distrusted in &job.distrusted {
         let v1::DistrustedView { worker, reason } = distrusted;
         text += &format!("\nworker {worker} is excluded from the job: {reason}");
@@ -232,8 +234,8 @@ pub(crate) fn job(job: &v1::JobView) -> String {
     text
 }
 
-/// Formats the parallel layout of a partitioned model: the layers on each rank, and the reason that
-/// this layout was chosen.
+/// Formats the parallel layout of a partitioned model: the sections (groups of layers) on each
+/// rank, and the reason that this layout was chosen.
 fn arrangement(arrangement: &v1::Arrangement) -> String {
     // Each of an arrangement's `fields` is the workload of one rank.
     let row = |(rank, workload): (usize, &v1::Field)| {
@@ -299,7 +301,8 @@ pub(crate) fn short(hash: &str) -> String {
     hash.chars().take(12).collect()
 }
 
-/// Formats the list of workers.
+/// Formats the list of workers. The canary is the hash of a small fixed computation, which differs
+/// between machines that round differently.
 pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
     if nodes.is_empty() {
         return "no workers; start one with `muster worker --join ADDRESS`".to_owned();

@@ -144,10 +144,10 @@ async fn drain(
     Path(worker): Path<String>,
     Json(body): Json<Value>,
 ) -> Result<Json<Value>, ApiError> {
-    let drains = body["drains"].as_bool();
-    let drains = drains.ok_or_else(|| {
+    let should_drain = body["drains"].as_bool();
+    let should_drain = should_drain.ok_or_else(|| {
         bad_request("drains is missing: expected true to drain the worker, or false to return it to service")
     })?;
-    app.client.drain(&worker, drains).await?;
-    Ok(Json(json!({ "draining": drains })))
+    app.client.drain(&worker, should_drain).await?;
+    Ok(Json(json!({ "draining": should_drain })))
 }

@@ -1,7 +1,7 @@
 //! Cluster metrics in the Prometheus text format. Cardinality is bounded: finished jobs have no
 //! per-job series.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is a job's set of ranks at one time, and its generation is its number.
 
 use muster_client::event::RankTime;
 use muster_client::group::GroupStatus;

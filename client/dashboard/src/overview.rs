@@ -184,6 +184,7 @@ pub async fn timeline(client: &Client) -> Result<Value, Error> {
         let Ok(curves) = client.curves(request).await else {
             continue;
         };
+        // Marks are the job's notable events, such as checkpoints and lost ranks.
         let marks = curves.marks.into_iter();
         events.extend(marks.map(|mark| (mark, job.job.clone())));
     }

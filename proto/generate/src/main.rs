@@ -24,15 +24,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .out_dir(&out)
         .btree_map(".")
-        // `Bytes` lets the messages to all ranks of a world share this field without copying.
+        // `Bytes` lets the messages to all ranks of a job share this field without copying.
         .bytes(".muster.v1.Peers.addresses")
         .compile_fds(protox::compile(&files, [&root])?)?;
     // Descriptors for gRPC server reflection.
-    let mut described = protox::compile(&files, [&root])?;
-    for file in &mut described.file {
+    let mut descriptors = protox::compile(&files, [&root])?;
+    for file in &mut descriptors.file {
         file.source_code_info = None;
     }
-    fs::write(out.join("muster.v1.bin"), described.encode_to_vec())?;
+    fs::write(out.join("muster.v1.bin"), descriptors.encode_to_vec())?;
 
     let file = out.join("muster.v1.rs");
     let code = fs::read_to_string(&file)?.replace(

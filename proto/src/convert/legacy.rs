@@ -2,7 +2,7 @@
 //! the submitted job file and the old build's resolved job. The job file is parsed again. The old
 //! resolved job supplies only the settings that may have changed since submission.
 //!
-//! A shard is one micro-batch of a training step.
+//! A logical shard is a fixed slice of the global batch.
 
 use muster_cluster::command::Submission;
 use muster_cluster::job::spec::StopSpec;

@@ -3,8 +3,8 @@
 //! once, and every other build reads the result. See [`super::legacy`] for jobs stored by older
 //! builds.
 //!
-//! A shard is one micro-batch of a training step. A job's identity is a fingerprint of the settings
-//! that affect its results.
+//! A logical shard is a fixed slice of the global batch. A job's identity is a fingerprint of the
+//! settings that affect its results.
 
 use std::path::PathBuf;
 
@@ -109,8 +109,8 @@ pub fn table_to_proto(table: &Table) -> v1::Table {
 #[must_use]
 pub fn table_from_proto(message: v1::Table) -> Table {
     let entry = |(key, entry): (String, v1::Entry)| {
-        // `Affects` describes what changing the key affects. An unknown value decodes as the first
-        // variant, `State`.
+        // `decides` is the part of the job that a change to the key affects. An unknown value
+        // decodes as the first variant, `State`.
         let affects = match entry.decides() {
             v1::Decides::State => Affects::State,
             v1::Decides::Steps => Affects::Steps,

@@ -124,6 +124,7 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
         incarnation: location.incarnation.0,
         cuda: location.device.cuda(),
     };
+    // The workers that the job has excluded for producing incorrect results.
     let distrusted = job.distrusted.iter();
     let distrusted = distrusted.map(|(worker, reason)| v1::DistrustedView {
         worker: worker.to_string(),

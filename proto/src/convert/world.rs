@@ -1,9 +1,9 @@
 //! Protobuf conversions of a world (a job's current process group) and its parts: ranks, shards,
 //! segments (slices of the optimizer state), and the plan for completing an interrupted step.
 //!
-//! A generation is the number of a world. A shard is one micro-batch of a training step. An
+//! A generation is the number of a world. A logical shard is a fixed slice of the global batch. An
 //! incarnation is one lifetime of a worker daemon. A job's history is an id that increases at each
-//! rollback or resubmission.
+//! rollback or resubmission. Its ledger is the list of its worlds.
 
 use muster_cluster::Device;
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, RankId, Step};
@@ -243,7 +243,8 @@ fn placements_from_proto(ranks: Vec<v1::Placement>) -> Result<Vec<Placement>, Ba
 impl TryFrom<v1::WorldRecord> for LedgerEntry {
     type Error = BadMessage;
 
-    /// Converts the record, keeping the hash that was reported when its world was created.
+    /// Converts the record, keeping `told_hash`, the hash that was reported when its world was
+    /// created.
     fn try_from(message: v1::WorldRecord) -> Result<Self, BadMessage> {
         Ok(Self {
             history: History(message.history),

@@ -89,7 +89,8 @@ struct Process {
     /// Messages queued until the process connects, starting with its latest assignment. `None` once
     /// the process has connected.
     pending: Option<Vec<ToRank>>,
-    /// The addresses on which the process accepts connections from other ranks and from standbys.
+    /// The addresses on which the process accepts connections from other ranks and from standbys
+    /// (processes that are waiting to join the job).
     ready: v1::Ready,
     outbox: ReportOutbox,
     /// Checkpoint files written in the current history and not yet known to be committed.
@@ -177,8 +178,9 @@ impl Process {
                 | Report::Busy(_)
                 | Report::Exiting(_)
         ) {
-            // No need to store these. Rank 0 of the next world reports suspect samples again, the
-            // exit itself is stored, and the other two reports are informational.
+            // No need to store these. Rank 0 of the next world reports the samples that are
+            // suspected of causing crashes again. The exit itself is stored, and the other two
+            // reports are informational.
         } else if key.generation == self.key.generation
             || key.history == self.key.history && matches!(report, Report::Failed(_))
         {
@@ -195,7 +197,7 @@ pub struct Agent {
     /// Whether this worker has sent its list of processes to a coordinator.
     was_registered: bool,
     processes: BTreeMap<ProcessKey, Process>,
-    num_refused: u64,
+    num_rejected: u64,
 }
 
 impl Agent {
@@ -207,15 +209,15 @@ impl Agent {
             is_connected: false,
             was_registered: false,
             processes: BTreeMap::new(),
-            num_refused: 0,
+            num_rejected: 0,
         }
     }
 
     /// Returns the number of messages rejected because their process is not running here or is in
     /// another world.
     #[must_use]
-    pub fn num_refused(&self) -> u64 {
-        self.num_refused
+    pub fn num_rejected(&self) -> u64 {
+        self.num_rejected
     }
 
     /// Whether the process is still tracked, because the coordinator may need reports about it.
@@ -266,7 +268,7 @@ impl Agent {
             .get_mut(&process_key(key))
             .filter(|process| process.exited.is_none());
         if process.is_none() {
-            self.num_refused += 1;
+            self.num_rejected += 1;
         }
         process
     }
@@ -422,12 +424,12 @@ impl Agent {
 
     fn on_directive(&mut self, directive: v1::RankDirective, outputs: &mut Vec<Output>) {
         let (Some(key), Some(kind)) = (&directive.key, &directive.directive) else {
-            self.num_refused += 1;
+            self.num_rejected += 1;
             return;
         };
         let process = self.processes.get_mut(&process_key(key));
         let Some(process) = process.filter(|process| process.accepts(key, kind)) else {
-            self.num_refused += 1;
+            self.num_rejected += 1;
             return;
         };
         match kind {
@@ -475,7 +477,7 @@ impl Agent {
     /// Forwards a report from any world; the coordinator decides whether it is still relevant.
     fn on_report(&mut self, report: v1::RankReport, outputs: &mut Vec<Output>) {
         let (Some(key), Some(kind)) = (&report.key, &report.report) else {
-            self.num_refused += 1;
+            self.num_rejected += 1;
             return;
         };
         let Some(process) = self.live_process_mut(key) else {

@@ -113,9 +113,9 @@ impl Group {
         let addresses = addresses.iter().map(ToString::to_string).collect();
         let (events, receiver) = mpsc::unbounded_channel();
         self.events = Some(receiver);
-        let route = LeaderResolver::new(addresses).unwrap();
+        let resolver = LeaderResolver::new(addresses).unwrap();
         tokio::spawn(maintain_connection(
-            route,
+            resolver,
             HostOptions::default(),
             events,
             self.cancel.clone(),

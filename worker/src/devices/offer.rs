@@ -9,7 +9,7 @@ use super::source::{Driver, Gpu};
 
 /// The GPUs that a worker is configured to offer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Choice {
+pub enum GpuChoice {
     /// No GPUs, even if the machine has some.
     None,
     /// All usable GPUs. On a machine without any, the worker offers only CPUs.
@@ -19,7 +19,7 @@ pub enum Choice {
     Only(Vec<u32>),
 }
 
-impl FromStr for Choice {
+impl FromStr for GpuChoice {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -45,12 +45,12 @@ impl FromStr for Choice {
 ///
 /// # Errors
 /// Returns an error message if the choice includes a GPU that cannot be used.
-pub fn offered(inventory: &Inventory, choice: &Choice) -> Result<Vec<(u32, Gpu)>, String> {
+pub fn offered_gpus(inventory: &Inventory, choice: &GpuChoice) -> Result<Vec<(u32, Gpu)>, String> {
     let usable = (0u32..).zip(inventory.usable().iter().cloned());
     let indices = match choice {
-        Choice::None => return Ok(Vec::new()),
-        Choice::All => return Ok(usable.collect()),
-        Choice::Only(indices) => indices,
+        GpuChoice::None => return Ok(Vec::new()),
+        GpuChoice::All => return Ok(usable.collect()),
+        GpuChoice::Only(indices) => indices,
     };
     if let Some(reason) = &inventory.unavailable_reason {
         return Err(format!("cannot offer any GPU: {reason}"));
@@ -85,7 +85,7 @@ pub(crate) fn gpus_to_proto(
     } else {
         version
     };
-    let register = |(index, gpu): &(u32, Gpu)| {
+    let to_proto = |(index, gpu): &(u32, Gpu)| {
         let (major, minor) = gpu.compute;
         let class = v1::NumericsClass {
             build: build.to_owned(),
@@ -103,7 +103,7 @@ pub(crate) fn gpus_to_proto(
             class: Some(class),
         }
     };
-    gpus.iter().map(register).collect()
+    gpus.iter().map(to_proto).collect()
 }
 
 /// Returns, for each GPU index, the `CUDA_VISIBLE_DEVICES` value that exposes only that GPU to a

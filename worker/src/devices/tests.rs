@@ -221,8 +221,8 @@ fn worker_offers_the_configured_gpus() {
         &Environment::default(),
     );
     let selected = |text: &str| {
-        let choice: Choice = text.parse().unwrap();
-        let selected = offered(&inventory, &choice)?;
+        let choice: GpuChoice = text.parse().unwrap();
+        let selected = offered_gpus(&inventory, &choice)?;
         Ok::<_, String>(
             selected
                 .iter()
@@ -238,7 +238,7 @@ fn worker_offers_the_configured_gpus() {
         Err("there is no GPU 3: this worker sees 3 (indices start at 0)".to_owned())
     );
     for text in ["", "some", "0,0", "-1", "0;1"] {
-        assert!(text.parse::<Choice>().is_err(), "{text:?}");
+        assert!(text.parse::<GpuChoice>().is_err(), "{text:?}");
     }
 }
 
@@ -247,11 +247,13 @@ fn requesting_unavailable_gpus_fails_with_a_reason() {
     let none = Err(SourceError::NoLibrary(String::new()));
     let inventory =
         Inventory::from_sources(&none, &Err(SourceError::NotBuilt), &Environment::default());
-    assert_eq!(offered(&inventory, &Choice::All), Ok(Vec::new()));
-    let error = offered(&inventory, &Choice::Only(vec![0])).unwrap_err();
+    assert_eq!(offered_gpus(&inventory, &GpuChoice::All), Ok(Vec::new()));
+    let error = offered_gpus(&inventory, &GpuChoice::Only(vec![0])).unwrap_err();
     assert!(error.contains("no NVIDIA driver"), "{error}");
 }
 
+/// A numerics class lists the properties that affect results. Only CPUs have a canary (the hash of
+/// a small fixed computation).
 #[test]
 fn gpu_numerics_class_contains_model_driver_and_build() {
     let all = nvml_result(&["GPU-a"]);
@@ -260,7 +262,7 @@ fn gpu_numerics_class_contains_model_driver_and_build() {
         &Ok(cuda_result(&["GPU-a"])),
         &Environment::default(),
     );
-    let selected = offered(&inventory, &Choice::All).unwrap();
+    let selected = offered_gpus(&inventory, &GpuChoice::All).unwrap();
     let registered = gpus_to_proto(&selected, Some(&all.driver), "b1d");
     let class = registered[0].class.clone().unwrap();
     assert_eq!((class.build.as_str(), class.canary.as_str()), ("b1d", ""));

@@ -39,7 +39,7 @@ impl ProbeBackoff {
 }
 
 impl EventLoop {
-    pub(super) fn start_rank(&mut self, key: v1::RankKey, cuda: Option<u32>) {
+    pub(super) fn start_rank(&mut self, key: v1::RankKey, gpu_index: Option<u32>) {
         if let Some(graceful_shutdown) = &mut self.graceful_shutdown {
             graceful_shutdown.unstarted.push(key);
             return;
@@ -65,10 +65,15 @@ impl EventLoop {
             }
         };
         let mut process = Process::new(key.clone(), token);
-        process.gpus.extend(cuda);
+        process.gpus.extend(gpu_index);
         let supervisor = self.supervisor(&process);
         let trace = self.traces.get(&key.job).copied();
-        let run = child::run(supervisor, process.token.clone(), cuda, self.launch.clone());
+        let run = child::run(
+            supervisor,
+            process.token.clone(),
+            gpu_index,
+            self.launch.clone(),
+        );
         let run = child::with_span(run, key.clone(), trace);
         self.processes.insert(process_key(&key), process);
         tokio::spawn(run);

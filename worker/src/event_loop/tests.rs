@@ -1,8 +1,8 @@
 //! Tests of the event loop. They cover registration changes, and a process that keeps its
 //! connections and log when it moves to a new world (process group).
 //!
-//! A generation is the number of a world. A job's history is an id that increases at each rollback
-//! or resubmission.
+//! A generation is the number of a world. A standby, which is waiting to join one, has generation
+//! 0. A job's history is an id that increases at each rollback or resubmission.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -114,12 +114,12 @@ async fn wait_for(path: &Path) -> String {
 }
 
 /// Creates a fake rank executable. It writes its environment to a file and prints a line once the
-/// file `speak` exists.
+/// file `proceed` exists.
 fn fake_program(folder: &Path) -> PathBuf {
     let program = folder.join("program");
     let script = format!(
-        "#!/bin/sh\ncd {}\necho waits\nenv > new && mv new environment\n\
-         while [ ! -e speak ]; do sleep 0.01; done\necho works\nexec sleep 1000\n",
+        "#!/bin/sh\ncd {}\necho waiting\nenv > new && mv new environment\n\
+         while [ ! -e proceed ]; do sleep 0.01; done\necho running\nexec sleep 1000\n",
         folder.display()
     );
     std::fs::write(&program, script).unwrap();
@@ -327,7 +327,7 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
     let mut bulk = connect_rank(address, token.as_bytes(), true);
     assert_eq!(receive(&mut control), Some(ToRank::Assignment(standby)));
     let line = recv_in_time(received_lines.recv()).await;
-    assert_eq!((line.text.as_str(), line.key), ("waits", Some(key(0, 0))));
+    assert_eq!((line.text.as_str(), line.key), ("waiting", Some(key(0, 0))));
 
     let rank_assignment = assignment(&key(1, 2));
     report(TaskEvent::FromCoordinator(FromCoordinator::Assignment(
@@ -337,9 +337,9 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
         receive(&mut control),
         Some(ToRank::Assignment(rank_assignment))
     );
-    std::fs::write(folder.join("speak"), "").unwrap();
+    std::fs::write(folder.join("proceed"), "").unwrap();
     let line = recv_in_time(received_lines.recv()).await;
-    assert_eq!((line.text.as_str(), line.key), ("works", Some(key(1, 2))));
+    assert_eq!((line.text.as_str(), line.key), ("running", Some(key(1, 2))));
 
     // A process may report for any of its own worlds, but not for another process.
     let rank_report = |key| v1::RankReport {
@@ -383,6 +383,6 @@ async fn process_keeps_its_connections_and_log_across_worlds() {
     shutdown.graceful.cancel();
     event_loop.await.unwrap().unwrap();
     let log = std::fs::read_to_string(folder.join("logs/job/p7.log")).unwrap();
-    assert_eq!(log, "waits\nworks\n");
+    assert_eq!(log, "waiting\nrunning\n");
     std::fs::remove_dir_all(&folder).unwrap();
 }

@@ -106,7 +106,7 @@ struct Coordinator {
     /// Print one JSON line with the address and process id when ready
     #[arg(long)]
     ready_json: bool,
-    /// Exit when standard input is closed
+    /// Run as a child of `muster train` or `muster up`, and exit when standard input is closed
     #[arg(long, hide = true)]
     tree: bool,
 }
@@ -221,7 +221,7 @@ pub(crate) struct Worker {
     devices: u32,
     /// GPUs to offer in addition: none, all, or a list of indices
     #[arg(long, value_name = "none|all|0,2", default_value = "all")]
-    gpus: muster_worker::devices::Choice,
+    gpus: muster_worker::devices::GpuChoice,
     /// Share GPUs with other local workers that also pass this flag. For single-machine tests:
     /// ranks that share a GPU are no faster than one rank, and communicate over the loopback
     /// interface
@@ -248,7 +248,7 @@ pub(crate) struct Worker {
     /// Time that ranks keep running after they lose their worker
     #[arg(long, value_name = "MS", default_value_t = 30_000, hide = true)]
     orphan_ms: u64,
-    /// Exit when standard input is closed
+    /// Run as a child of `muster train` or `muster up`, and exit when standard input is closed
     #[arg(long, hide = true)]
     tree: bool,
 }
@@ -283,8 +283,8 @@ impl Worker {
             state,
             threads: self.threads.map(std::num::NonZero::get),
             program: CURRENT_EXE.into(),
-            tree: self.tree,
-            orphan: Duration::from_millis(self.orphan_ms),
+            exits_on_stdin_close: self.tree,
+            orphan_timeout: Duration::from_millis(self.orphan_ms),
             machine,
         };
         let result = muster_worker::run(options, signals::shutdown(self.tree)?).await;
@@ -304,7 +304,8 @@ impl Worker {
 /// Run one rank of a job (started by workers)
 #[derive(Debug, Args)]
 pub(crate) struct Rank {
-    /// Print this binary's numerics class and exit
+    /// Print this binary's numerics class (the build and hardware properties that affect results)
+    /// and exit
     #[arg(long)]
     probe: bool,
 }
@@ -320,6 +321,8 @@ impl Rank {
             if let Err(failure) = signals::listen_in_rank(muster_rank::leave) {
                 return failure.exit();
             }
+            // The canary is the hash of a small fixed computation. It detects machines that round
+            // differently.
             return muster_rank::rank_main(
                 muster_models::build,
                 crate::heap::HEAP,

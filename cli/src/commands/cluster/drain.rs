@@ -47,13 +47,14 @@ impl Drain {
             print_lines([reply.message.clone()]);
         }
         let has_waited = self.wait && !jobs.is_empty();
-        let mut last_reason = String::new();
+        let mut last_progress = String::new();
         while self.wait && !jobs.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
             let node = self.node(&client).await?;
-            if node.drains != last_reason && !node.jobs.is_empty() && !self.json {
-                eprint_line(&format!("still waiting: {}", node.drains));
-                last_reason = node.drains;
+            let progress = node.drains;
+            if progress != last_progress && !node.jobs.is_empty() && !self.json {
+                eprint_line(&format!("still waiting: {progress}"));
+                last_progress = progress;
             }
             jobs = node.jobs;
         }

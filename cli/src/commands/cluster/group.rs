@@ -130,7 +130,7 @@ pub(crate) struct Transfer {
     cluster: ClusterArguments,
 }
 
-/// Back up the group's state: jobs, worlds, checkpoint manifests and events
+/// Back up the group's state: jobs, their rank assignments, checkpoint manifests and events
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example: muster coordinator backup /backup/2026-11-25\n\nCheckpoint files are not \
@@ -228,7 +228,7 @@ impl Status {
             print_lines([json::group(&status).to_string()]);
             return Ok(code);
         }
-        let mut lines = vec![headline(&status)];
+        let mut lines = vec![summary_line(&status)];
         for (member, reply) in &status.members {
             lines.extend(member_lines(&status, member, reply.as_ref()));
         }
@@ -237,8 +237,8 @@ impl Status {
     }
 }
 
-fn headline(status: &GroupStatus) -> String {
-    let best = status.best_answer();
+fn summary_line(status: &GroupStatus) -> String {
+    let reply = status.best_answer();
     let cluster = status.cluster_id();
     let leader = match status.leader_id() {
         Some(leader) if status.leader.is_some() => format!("member {leader} is the leader"),
@@ -248,8 +248,8 @@ fn headline(status: &GroupStatus) -> String {
     format!(
         "cluster {}: {leader}, term {}, {} entries committed",
         &cluster[..8.min(cluster.len())],
-        best.term,
-        best.committed
+        reply.term,
+        reply.committed
     )
 }
 

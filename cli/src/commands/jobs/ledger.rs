@@ -2,8 +2,8 @@
 //! ran. `--verify` checks that the ledger, the checkpoints and the data agree: `muster-client`
 //! validates the list of worlds, and `muster-rank` reads the data and checkpoint files.
 //!
-//! A shard is one micro-batch of a training step. A job's history is an id that increases at each
-//! rollback or resubmission.
+//! A logical shard is a fixed slice of the global batch. A generation is the number of a world. A
+//! job's history is an id that increases at each rollback or resubmission.
 
 use std::process::ExitCode;
 
@@ -107,12 +107,14 @@ fn row(world: &v1::WorldRecord, span: Span) -> Vec<String> {
         format!("{} {}..{}", rank.worker, rank.shards_start, rank.shards_end)
     };
     let ranks: Vec<String> = world.ranks.iter().map(rank).collect();
+    // The steps from `counts_to` to `last` did not take effect. They were either rolled back (void)
+    // or run again by a later world.
     let mut steps = format!("{}..{}", span.first, span.counts_to);
-    let excess_steps = format!("{}..{}", span.counts_to, span.last);
+    let discarded_steps = format!("{}..{}", span.counts_to, span.last);
     if span.last > span.counts_to && span.is_void {
-        steps += &format!(" ({excess_steps} void)");
+        steps += &format!(" ({discarded_steps} void)");
     } else if span.last > span.counts_to {
-        steps += &format!(" ({excess_steps} reapplied)");
+        steps += &format!(" ({discarded_steps} reapplied)");
     }
     vec![
         world.history.to_string(),
@@ -144,9 +146,9 @@ fn to_text(verified: &Verified) -> String {
             .to_owned();
     }
     let steps: Vec<String> = verified.checkpoints.iter().map(u64::to_string).collect();
-    let rest = match verified.num_partial_epoch_samples {
+    let partial_epoch = match verified.num_partial_epoch_samples {
         0 => String::new(),
-        rest => format!(", and {rest} of the next epoch once"),
+        count => format!(", and {count} of the next epoch once"),
     };
     let num_epochs = verified.num_whole_epochs;
     let samples = match verified.num_samples_read {
@@ -155,8 +157,8 @@ fn to_text(verified: &Verified) -> String {
              order, so the trace was not recomputed"
         ),
         None => format!(
-            "each of {} exactly once in each of {num_epochs} epochs{rest} (a batch may span two \
-             epochs; no sample is dropped)",
+            "each of {} exactly once in each of {num_epochs} epochs{partial_epoch} (a batch \
+             may span two epochs; no sample is dropped)",
             verified.num_samples
         ),
     };

@@ -75,10 +75,10 @@ impl Evaluate {
                 .unwrap_or(0);
             // Write a data error to the result file instead of failing, because restarting the rank
             // would not fix the error.
-            let share = evaluate_rank(rank).map_err(|failure| failure.text);
+            let result = evaluate_rank(rank).map_err(|failure| failure.text);
             fs::write(
                 folder.join(rank.to_string()),
-                serde_json::json!(share).to_string(),
+                serde_json::json!(result).to_string(),
             )?;
             return Ok(ExitCode::SUCCESS);
         }
@@ -142,9 +142,9 @@ impl Evaluate {
         }
         let read = |rank: usize| {
             let bytes = fs::read(folder.path().join(rank.to_string()))?;
-            let share: Result<Evaluation, String> =
+            let result: Result<Evaluation, String> =
                 serde_json::from_slice(&bytes).map_err(std::io::Error::from)?;
-            share.map_err(Failure::bad_input)
+            result.map_err(Failure::bad_input)
         };
         self.report(
             model,
@@ -153,8 +153,13 @@ impl Evaluate {
         )
     }
 
-    fn report(&self, model: &Model, samples: Samples<'_>, shares: Vec<Evaluation>) -> Outcome {
-        let (evaluation, card) = (Evaluation::merge(shares, self.worst), model.card());
+    fn report(
+        &self,
+        model: &Model,
+        samples: Samples<'_>,
+        partial_results: Vec<Evaluation>,
+    ) -> Outcome {
+        let (evaluation, card) = (Evaluation::merge(partial_results, self.worst), model.card());
         for warning in &evaluation.warnings {
             eprint_line(&format!("warning: {warning}"));
         }

@@ -98,7 +98,7 @@ impl Sample {
         ignore_broken_pipe(self.write(text, Generator::new(&model, &prompt, options)?))
     }
 
-    fn write(&self, text: &[u8], mut writer: Generator<'_>) -> Result<(), Error> {
+    fn write(&self, text: &[u8], mut generator: Generator<'_>) -> Result<(), Error> {
         let mut out = ModelOutput::new();
         if !self.json {
             out.write_all(text)?;
@@ -113,7 +113,7 @@ impl Sample {
             )?;
         }
         for _ in 0..self.tokens {
-            let (token, probability) = writer.write()?;
+            let (token, probability) = generator.write()?;
             match u8::try_from(token) {
                 _ if self.json => writeln!(
                     out,

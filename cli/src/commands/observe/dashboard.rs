@@ -66,12 +66,12 @@ impl DashboardCommand {
             key,
             parse_job: Arc::new(resolve_job),
         };
-        let admits = Arc::new(|stream: &_| {
+        let connection_filter = Arc::new(|stream: &_| {
             muster_coordinator::check_user(AllowedUsers::CurrentUser, stream)
         });
         let mut signals = Signals::new()?;
         tokio::select! {
-            result = muster_dashboard::serve(listener, client, admits, Some(write_access)) => result?,
+            result = muster_dashboard::serve(listener, client, connection_filter, Some(write_access)) => result?,
             _ = signals.next() => {}
         }
         Ok(ExitCode::SUCCESS)
@@ -180,9 +180,12 @@ impl Dashboard {
             ..Options::default()
         };
         let client = Client::new(vec![connect_address.to_string()], options).ok()?;
-        let admits = Arc::new(move |stream: &_| muster_coordinator::check_user(users, stream));
+        let connection_filter =
+            Arc::new(move |stream: &_| muster_coordinator::check_user(users, stream));
         tokio::spawn(async move {
-            if let Err(error) = muster_dashboard::serve(listener, client, admits, None).await {
+            if let Err(error) =
+                muster_dashboard::serve(listener, client, connection_filter, None).await
+            {
                 tracing::warn!("the dashboard server stopped: {error}");
             }
         });
@@ -209,9 +212,11 @@ pub(crate) async fn serve_metrics(
     // The metric names are fixed and valid, so encoding is not expected to fail.
     let encode_metrics =
         move || metrics::render_worker(&worker, &machine.borrow()).unwrap_or_default();
-    let admits = Arc::new(|stream: &_| muster_coordinator::check_user(AllowedUsers::All, stream));
+    let connection_filter =
+        Arc::new(|stream: &_| muster_coordinator::check_user(AllowedUsers::All, stream));
     tokio::spawn(async move {
-        if let Err(error) = muster_dashboard::serve_metrics(listener, admits, encode_metrics).await
+        if let Err(error) =
+            muster_dashboard::serve_metrics(listener, connection_filter, encode_metrics).await
         {
             tracing::warn!("the metrics server stopped: {error}");
         }

@@ -1,4 +1,5 @@
-//! `muster logs`: prints a job's events and the output of its ranks.
+//! `muster logs`: prints a job's events and the output of its ranks. Rank output is labelled with
+//! its generation, a number that increases whenever the job's set of ranks changes.
 
 mod merged_log;
 

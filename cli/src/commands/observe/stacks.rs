@@ -42,6 +42,7 @@ impl Stacks {
             from = line.seq + 1;
         }
         let reply = client.dump_stacks(&self.job).await?;
+        // `silent` lists the ranks whose worker is unreachable.
         for rank in &reply.silent {
             eprint_line(&format!("rank {rank}: its worker is not responding"));
         }
@@ -53,7 +54,7 @@ impl Stacks {
             follow: true,
             ..request
         });
-        let received = timeout(TIMEOUT, async {
+        let result = timeout(TIMEOUT, async {
             while !pending.is_empty() {
                 let Some(line) = lines.next().await? else {
                     break;
@@ -72,8 +73,8 @@ impl Stacks {
             }
             Ok::<(), muster_client::Error>(())
         });
-        match received.await {
-            Ok(received) => received?,
+        match result.await {
+            Ok(result) => result?,
             Err(_) => {
                 let ranks: Vec<String> = pending.keys().map(ToString::to_string).collect();
                 print_lines(pending.into_values().flatten());

@@ -186,7 +186,7 @@ impl Screen {
             Constraint::Length(1),
         ];
         let [top, middle, bottom] = Layout::vertical(parts).areas(frame.area());
-        frame.render_widget(Paragraph::new(self.headline()), top);
+        frame.render_widget(Paragraph::new(self.summary_line()), top);
         let key_hints = if self.open_job.is_some() {
             self.draw_job(frame, middle);
             "Esc back  q quit"
@@ -197,7 +197,7 @@ impl Screen {
         frame.render_widget(Line::from(key_hints).dim(), bottom);
     }
 
-    fn headline(&self) -> Line<'static> {
+    fn summary_line(&self) -> Line<'static> {
         if let Some(error) = self.cluster["error"].as_str() {
             return Line::from(error.to_owned()).red();
         }
@@ -220,7 +220,7 @@ impl Screen {
             .iter()
             .filter(|member| member["answers"] == true)
             .count();
-        let part = |name: &str, number: usize, total: usize| {
+        let count_span = |name: &str, number: usize, total: usize| {
             let text = format!("  {name} {number}/{total}");
             if number < total {
                 Span::from(text).red()
@@ -236,8 +236,8 @@ impl Screen {
                 count("queued")
             )),
             Span::from(format!("  devices {}/{}", sum("busy"), sum("devices"))),
-            part("workers", connected, workers.len()),
-            part("coordinators", responding, members.len()),
+            count_span("workers", connected, workers.len()),
+            count_span("coordinators", responding, members.len()),
         ])
     }
 
@@ -380,10 +380,12 @@ impl Screen {
             ));
         frame.render_widget(plot, chart);
 
+        // Marks are the job's notable events, such as checkpoints and lost ranks.
         let marks = curves.marks().iter().rev().take(usize::from(events.height));
         let lines: Vec<Line<'_>> = marks
             .map(|mark| {
-                // The reason for a new world already names its step.
+                // The text of a `world` mark (a change in the job's set of ranks) already names its
+                // step.
                 let line = Line::from(match mark.kind.as_str() {
                     "world" => mark.text.clone(),
                     _ => format!("step {}: {}", mark.step, mark.text),

@@ -1,8 +1,8 @@
 //! `muster plan`: estimates how a model would be partitioned across ranks, without training it. The
 //! command line describes the number of ranks, their memory and their network bandwidth.
 //!
-//! A shard is one micro-batch of a training step. An arrangement is a parallel layout: the layers
-//! and micro-batches that each rank computes.
+//! A logical shard is a fixed slice of the global batch. An arrangement is a parallel layout: the
+//! model sections (groups of layers) and shards that each rank computes.
 
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -221,7 +221,10 @@ impl PlanReport<'_> {
                 } else {
                     "not measured".to_owned()
                 },
-                memory(peak(|need| need.host_bytes), peak(|need| need.device_bytes)),
+                memory(
+                    peak(|estimate| estimate.host_bytes),
+                    peak(|estimate| estimate.device_bytes),
+                ),
                 format!("{:.0} %", 100.0 * candidate.utilization),
             ]
         });
@@ -236,13 +239,13 @@ impl PlanReport<'_> {
                 .iter()
                 .zip(&best.memory_estimates)
                 .enumerate();
-            let ranks = ranks.map(|(rank, (workload, need))| {
+            let ranks = ranks.map(|(rank, (workload, estimate))| {
                 vec![
                     rank.to_string(),
                     model.names(&workload.sections),
                     workload.shards.to_string(),
-                    memory(need.host_bytes, need.device_bytes),
-                    if need.waits_for_checkpoints {
+                    memory(estimate.host_bytes, estimate.device_bytes),
+                    if estimate.waits_for_checkpoints {
                         "between steps"
                     } else {
                         "in background"
@@ -260,10 +263,10 @@ impl PlanReport<'_> {
     }
 
     fn json(&self, candidate: &Candidate) -> Value {
-        let ranks = candidate.arrangement.workloads.iter().zip(&candidate.memory_estimates).map(|(workload, need)| {
+        let ranks = candidate.arrangement.workloads.iter().zip(&candidate.memory_estimates).map(|(workload, estimate)| {
             json!({
                 "sections": self.model.names(&workload.sections), "shards": [workload.shards.start, workload.shards.end],
-                "need_bytes": need.host_bytes, "gpu_need_bytes": need.device_bytes,
+                "need_bytes": estimate.host_bytes, "gpu_need_bytes": estimate.device_bytes,
             })
         });
         json!({

@@ -5,7 +5,7 @@
 //! 2. `program` and `ranks`: the command, and the number of its copies.
 //! 3. `launch`: the job.
 //!
-//! A shard is one micro-batch of a training step.
+//! A logical shard is a fixed slice of the global batch.
 
 mod flags;
 mod launch;
@@ -91,7 +91,8 @@ pub(crate) struct Run {
 impl Run {
     pub(crate) async fn run(mut self) -> Outcome {
         raise_open_file_limit();
-        // The variables describe the user's job, not one that another command starts internally.
+        // torchrun's `PET_*` variables apply to the user's job. Ignore them in a run that another
+        // `muster` command started internally.
         if !self.local.is_child() {
             self.flags.read_defaults(&|name| std::env::var(name).ok());
         }

@@ -1,5 +1,5 @@
-//! Serves the first task's checkpoint directory to the other tasks, which may be on another file
-//! system.
+//! Serves the checkpoint directory of a multi-machine run. The directory belongs to the first task
+//! (`muster` process), and the other tasks may be on another file system.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -12,12 +12,14 @@ use crate::failure::Failure;
 use crate::startup::secret;
 
 /// A directory that is being served. Dropping it stops the server.
-pub(crate) struct OfferedCheckpoints {
+pub(crate) struct ServedCheckpoints {
+    /// A file in the directory. A task that can see it shares the file system, and does not need
+    /// the server.
     probe: NamedTempFile,
     server: CheckpointServer,
 }
 
-impl OfferedCheckpoints {
+impl ServedCheckpoints {
     /// Serves `folder` at an address of `host`.
     pub(crate) fn new(host: IpAddr, folder: &Path) -> Result<Self, Failure> {
         let probe = std::fs::create_dir_all(folder)

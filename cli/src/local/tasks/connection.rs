@@ -1,6 +1,6 @@
-//! The connection between the first task of a multi-machine run and one of the others. After a
-//! handshake, the first task sends the [`RunState`] whenever it changes. Each message is one line of
-//! JSON.
+//! The connection between the first task (`muster` process) of a multi-machine run and one of the
+//! others. After a handshake, the first task sends the [`RunState`] whenever it changes. Each
+//! message is one line of JSON.
 
 use std::io;
 use std::path::PathBuf;
@@ -61,14 +61,14 @@ pub(crate) struct WorkerSettings {
 pub(crate) struct CheckpointAccess {
     /// A file in the directory. A task that sees it shares the directory.
     pub(crate) probe: PathBuf,
-    /// The server through which the ranks of the other tasks reach it.
+    /// The server through which the ranks of the other tasks reach the directory.
     pub(crate) server: String,
 }
 
 /// A stream of messages.
 pub(super) struct Connection {
     stream: BufReader<TcpStream>,
-    /// The start of the next line.
+    /// The bytes received so far of an incomplete line.
     pending: Vec<u8>,
 }
 

@@ -1,5 +1,5 @@
-//! Every task of a multi-machine run except the first. It provides a worker for the first task's
-//! job, and exits with that job's exit code.
+//! A follower: any task (`muster` process) of a multi-machine run except the first. It provides a
+//! worker for the first task's job, and exits with that job's exit code.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -18,11 +18,15 @@ use crate::local::signals::StopRequest;
 use crate::local::{OUTPUT_TIMEOUT, SHUTDOWN_TIMEOUT, Signals, Supervisor, worker_spec};
 use crate::render::output::eprint_line;
 
-/// The time that a signalled launcher waits to learn that the first one was signalled too.
+/// The time that a launcher waits after a stop signal before it leaves the job. If the first
+/// launcher received the signal too, the whole job stops instead.
 const SIGNAL_DELAY: Duration = Duration::from_secs(1);
 
 /// The time limit for a launcher's worker to shut down. Its ranks may still be saving their state.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The subdirectory of the state directory that holds the followers' worker directories.
+const WORKERS_DIR: &str = "lent";
 
 /// The settings of a node that has its own launcher.
 pub(crate) struct LocalNode {
@@ -45,7 +49,7 @@ pub(super) struct Follower {
     /// The worker's name.
     pub(super) name: String,
     /// A name for the run that is unique on this machine.
-    pub(super) run: String,
+    pub(super) run_name: String,
     /// The task's own settings. Without them, it uses those of the first task, which also prints
     /// all output and handles all signals.
     pub(super) local: Option<LocalNode>,
@@ -61,9 +65,9 @@ impl Follower {
     /// Provides a worker until the run ends. `state` is the state directory.
     pub(super) async fn run(mut self, state: &Path, mut signals: Signals) -> Outcome {
         // Use one directory per run, because another run may also have a worker on this machine.
-        let workers_dir = state.join("lent");
+        let workers_dir = state.join(WORKERS_DIR);
         remove_expired_folders(&workers_dir);
-        let folder = workers_dir.join(&self.run);
+        let folder = workers_dir.join(&self.run_name);
         let (mut current, mut worker) = (RunState::default(), None::<Worker>);
         let mut leave_at = None;
         let code = loop {
@@ -176,7 +180,8 @@ impl Follower {
             return Ok(None);
         };
         let Some(local) = &self.local else {
-            // Local ranks repeat on each machine, and the directory may be shared.
+            // Use one subdirectory per worker: every machine has the same local rank numbers, and
+            // the machines may share the log directory.
             if let Some(files) = &mut first.log_files {
                 files.folder.push(&self.name);
             }
@@ -185,7 +190,7 @@ impl Follower {
         if let Some(difference) = command_difference(&local.node.command, &first.command) {
             if settings.checkpoints.is_some() {
                 return Err(Failure::bad_input(format!(
-                    "{difference}; {SAME_ARGUMENTS}"
+                    "{difference}; {SAME_ARGUMENTS_HINT}"
                 )));
             }
             eprint_line(&format!("warning: {difference}"));
@@ -198,7 +203,7 @@ impl Follower {
 }
 
 /// The advice for a `muster.Run` program whose arguments differ between nodes.
-pub(super) const SAME_ARGUMENTS: &str = "muster.Run needs the same arguments on every node";
+pub(super) const SAME_ARGUMENTS_HINT: &str = "muster.Run needs the same arguments on every node";
 
 /// Describes how a node's program arguments differ from the first node's, if they do. The
 /// interpreter and the script's directory may differ.

@@ -20,7 +20,7 @@ const FORWARDED_VARIABLES: [&str; 5] = [
     "CUDA_HOME",
 ];
 
-/// The prefixes of further forwarded variables, which configure libraries. `CUDA_` is missing
+/// The prefixes of further forwarded variables, which configure libraries. `CUDA_` is excluded
 /// because `CUDA_VISIBLE_DEVICES` describes one machine.
 const FORWARDED_PREFIXES: [&str; 11] = [
     "MUSTER_", "PYTHON", "TORCH_", "PYTORCH_", "NCCL_", "GLOO_", "CUBLAS_", "OMP_", "MKL_",
@@ -133,8 +133,8 @@ pub(super) fn start(
             ..first.clone()
         };
         let task = shell_quote(&serde_json::json!(task).to_string());
-        // The script goes to standard input, because a command line would show tokens among the
-        // variables to other users.
+        // Send the script on standard input. The variables may contain access tokens, and other
+        // users can read a command line.
         let script =
             format!("{variables}export {TASK_ENV_VAR}={task}\nexec {program} run -- true\n");
         let ssh = Command::new("ssh")
@@ -169,7 +169,7 @@ pub(super) fn start(
 /// Sends a host its script, waits for the ssh session to exit, and describes that as a failure.
 async fn wait_for_ssh_exit(host: String, mut ssh: Child, script: String) -> Failure {
     if let Some(mut input) = ssh.stdin.take() {
-        // The exit status explains a failure.
+        // Ignore a write error, because the exit status of ssh describes the failure.
         let _ = input.write_all(script.as_bytes()).await;
     }
     let status = match ssh.wait().await {

@@ -1,6 +1,6 @@
-//! Runs with one launcher per node, as under torchrun. The launchers start in any order and meet at
-//! one address. The one that listens there is the first node, which drives the run. A node may
-//! leave or join at any time, except for the first.
+//! Multi-machine runs with one launcher per node, as under torchrun. The launchers start in any
+//! order and meet at one address. The one that listens there is the first node, which drives the
+//! run. A node may leave or join at any time, except for the first.
 
 mod admission;
 mod first;
@@ -113,11 +113,12 @@ pub(crate) async fn run_on_nodes(
     };
     local.node.index = Some(index);
     local.address = address;
-    // A node that replaces a failed one needs another name, which the coordinator accepts at once.
+    // Add a random suffix. A node that replaces a failed one needs a new worker name, so that the
+    // coordinator accepts it immediately.
     let name = options.worker_prefix(index) + &secret()?[..6];
     let follower = Follower {
         connection,
-        run: name.clone(),
+        run_name: name.clone(),
         name,
         local: Some(local),
     };
@@ -169,7 +170,7 @@ async fn find_role(options: &NodeOptions, hello: &Hello) -> Result<Role, Failure
         }
         for address in addresses {
             let address = SocketAddr::new(address, options.port);
-            match timeout(CONNECT_TIMEOUT, send_hello(address, hello)).await {
+            match timeout(CONNECT_TIMEOUT, request_admission(address, hello)).await {
                 Ok(Ok((connection, Reply::Admitted(index)))) => {
                     return Ok(Role::Follower(connection, index));
                 }
@@ -205,7 +206,7 @@ async fn listen(addresses: &[IpAddr], port: u16) -> io::Result<TcpListener> {
     }
 }
 
-async fn send_hello(address: SocketAddr, hello: &Hello) -> io::Result<(Connection, Reply)> {
+async fn request_admission(address: SocketAddr, hello: &Hello) -> io::Result<(Connection, Reply)> {
     let mut connection = Connection::new(TcpStream::connect(address).await?);
     connection.send(hello).await?;
     let reply = connection.receive().await?;

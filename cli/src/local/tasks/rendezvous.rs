@@ -24,7 +24,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rendezvous {
     pub(crate) num_tasks: u32,
-    /// The start of this machine's worker names, if each node has its own launcher.
+    /// The prefix of this machine's worker names, if each node has its own launcher.
     pub(crate) worker_prefix: String,
     /// The time that the job waits for more nodes once it has its minimum, if not the default.
     pub(crate) last_call_timeout: Option<Duration>,
@@ -33,7 +33,7 @@ pub(crate) struct Rendezvous {
     /// The run's state. Each connected task has a receiver.
     pub(super) state: watch::Sender<RunState>,
     /// An error message, once too few nodes have been connected for too long.
-    pub(super) shortage: watch::Sender<Option<String>>,
+    pub(super) too_few_nodes: watch::Sender<Option<String>>,
     /// Whether all tasks of a Slurm step or of `--hosts` have connected.
     pub(super) all_connected: watch::Sender<bool>,
 }
@@ -127,9 +127,9 @@ impl Rendezvous {
         let _ = all_connected.wait_for(|connected| *connected).await;
     }
 
-    /// Waits until lost nodes have not been replaced in time.
-    pub(crate) async fn wait_for_shortage(&self) -> Failure {
-        Failure::failed(wait_for_value(&self.shortage).await)
+    /// Completes with an error once the job has had too few nodes for too long.
+    pub(crate) async fn wait_for_too_few_nodes(&self) -> Failure {
+        Failure::failed(wait_for_value(&self.too_few_nodes).await)
     }
 
     /// Returns one task's share of `number` processes.

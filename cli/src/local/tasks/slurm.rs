@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_host_of_a_list_is_found() {
+    fn first_host_is_parsed_from_a_node_list() {
         for (list, first) in [
             ("n1", Some("n1")),
             ("gpu[07-12,20],login", Some("gpu07")),
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_multi_task_step_forms_a_run() {
+    fn task_is_returned_only_in_a_multi_task_step() {
         let task_from = |variables: &[(&str, &str)]| {
             task(&|name| {
                 let entry = variables.iter().find(|(key, _)| *key == name);

@@ -1,8 +1,8 @@
 //! Tests of how the agent tracks processes as they start, exit and move between worlds (a job's
 //! successive process groups).
 //!
-//! A generation is the number of a world. A job's history is an id that increases at each rollback
-//! or resubmission.
+//! A generation is the number of a world. A standby is a process that is waiting to join a world,
+//! and has generation 0. A job's history is an id that increases at each rollback or resubmission.
 
 mod adoption;
 mod streams;
@@ -115,14 +115,15 @@ fn ready(address: &str) -> Report {
     })
 }
 
-fn closed() -> Report {
+/// Returns the report of a rank that has stopped training in its world.
+fn closed_report() -> Report {
     Report::Closed(v1::Closed {
         lost: vec![1],
         ..Default::default()
     })
 }
 
-fn part(step: u64) -> Report {
+fn checkpoint_part(step: u64) -> Report {
     Report::CheckpointPart(v1::CheckpointPart {
         step,
         ..Default::default()
@@ -283,23 +284,23 @@ fn directive_for_another_world_is_rejected_unless_it_applies_to_the_history() {
     last_outputs(&mut agent, [assignment(key(2, 0))]);
     let peers = Directive::Peers(v1::Peers::default());
     let pause = Directive::Pause(v1::Pause::default());
-    for refused in [close(), peers, pause] {
-        let before = agent.num_refused();
+    for stale_directive in [close(), peers, pause] {
+        let before = agent.num_rejected();
         assert_eq!(
-            last_outputs(&mut agent, [directive(key(1, 2), refused.clone())]),
+            last_outputs(&mut agent, [directive(key(1, 2), stale_directive.clone())]),
             [],
-            "{refused:?}"
+            "{stale_directive:?}"
         );
-        assert_eq!(agent.num_refused(), before + 1, "{refused:?}");
+        assert_eq!(agent.num_rejected(), before + 1, "{stale_directive:?}");
     }
     for history_directive in [stop(), committed(3), exit_directive()] {
         let other = with_history(9, key(1, 2));
-        let before = agent.num_refused();
+        let before = agent.num_rejected();
         assert_eq!(
             last_outputs(&mut agent, [directive(other, history_directive.clone())]),
             []
         );
-        assert_eq!(agent.num_refused(), before + 1, "{history_directive:?}");
+        assert_eq!(agent.num_rejected(), before + 1, "{history_directive:?}");
         let message = ToRank::Directive(directive_message(key(1, 2), history_directive.clone()));
         assert_eq!(
             last_outputs(&mut agent, [directive(key(1, 2), history_directive)]),
@@ -329,7 +330,7 @@ fn exit_is_reported_with_latest_key_until_coordinator_ends_the_process() {
 }
 
 #[test]
-fn ended_standby_is_killed_without_a_report() {
+fn standby_that_the_coordinator_ends_is_killed_without_a_report() {
     let mut agent = running_agent(key(0, 0));
     assert_eq!(
         last_outputs(&mut agent, [end_process(7)]),
@@ -338,7 +339,7 @@ fn ended_standby_is_killed_without_a_report() {
     assert_eq!(reconnect(&mut agent), (vec![], vec![]));
     for late in [
         assignment(key(1, 0)),
-        report(key(0, 0), closed()),
+        report(key(0, 0), closed_report()),
         exited_input(key(0, 0)),
     ] {
         assert_eq!(last_outputs(&mut agent, [late]), []);
@@ -388,14 +389,14 @@ fn messages_for_unknown_processes_are_counted_and_dropped() {
     let unknown = with_process(9, key(1, 0));
     let keyless = v1::RankReport {
         key: None,
-        report: Some(part(1)),
+        report: Some(checkpoint_part(1)),
     };
     let empty = v1::RankDirective {
         key: Some(key(1, 0)),
         directive: None,
     };
     let unknown_inputs = [
-        report(unknown.clone(), part(1)),
+        report(unknown.clone(), checkpoint_part(1)),
         Input::FromRank(keyless),
         directive(unknown.clone(), stop()),
         Input::FromCoordinator(FromCoordinator::Directive(empty)),
@@ -407,16 +408,16 @@ fn messages_for_unknown_processes_are_counted_and_dropped() {
     for input in unknown_inputs {
         assert_eq!(last_outputs(&mut agent, [input]), []);
     }
-    assert_eq!(agent.num_refused(), count as u64);
+    assert_eq!(agent.num_rejected(), count as u64);
 }
 
 #[test]
-fn dismissed_process_exits_without_a_report() {
+fn requested_exit_is_not_reported() {
     let mut agent = running_agent(key(1, 0));
     last_outputs(&mut agent, [directive(key(1, 0), exit_directive())]);
     assert_eq!(last_outputs(&mut agent, [exited_input(key(1, 0))]), []);
     assert_eq!(agent.running().count(), 0);
-    // The process exits just before it is dismissed.
+    // The process exits just before the `Exit` directive arrives.
     let mut agent = running_agent(key(1, 0));
     last_outputs(&mut agent, [exited_input(key(1, 0))]);
     assert_eq!(

@@ -212,6 +212,7 @@ fn is_muster(command: &str, role: &str) -> bool {
 
 /// Returns the process id of a rank's current worker daemon. The daemon may have restarted since it
 /// launched the rank, so the id is read from the file that the rank uses to find its daemon.
+/// `MUSTER_RANK_DOOR` holds the path of that file.
 fn daemon_pid(rank: u32) -> Option<u32> {
     let environment = read_proc_file(rank, "environ")?;
     let mut variables = split_at_nul(&environment);

@@ -7,17 +7,17 @@ use std::str::FromStr;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
-use Support::{Ignored, Refused, Supported};
+use Support::{Ignored, Supported, Unsupported};
 
-/// The handling of a flag.
+/// How Muster handles a torchrun flag.
 #[derive(Clone, Copy)]
 enum Support {
     /// The flag works, and has this help text.
     Supported(&'static str),
-    /// The flag is accepted with this note.
+    /// The flag has no effect, and this note is printed.
     Ignored(&'static str),
-    /// The flag is an error, with this advice.
-    Refused(&'static str),
+    /// The flag is rejected, with this advice.
+    Unsupported(&'static str),
 }
 
 /// The value name of a flag that takes no value.
@@ -55,8 +55,8 @@ const FLAGS: [(&str, &str, Support); 31] = [
     ("log-line-prefix-template", "TEXT", Ignored("lines are prefixed with their rank")),
     ("duplicate-stdout-filters", "TEXTS", Ignored("no filtered copy is written; search the files of --tee")),
     ("duplicate-stderr-filters", "TEXTS", Ignored("no filtered copy is written; search the files of --tee")),
-    ("logs-specs", "NAME", Refused("use --log-dir, --redirects and --tee")),
-    ("virtual-local-rank", SWITCH, Refused("select the GPU by LOCAL_RANK in the script")),
+    ("logs-specs", "NAME", Unsupported("use --log-dir, --redirects and --tee")),
+    ("virtual-local-rank", SWITCH, Unsupported("select the GPU by LOCAL_RANK in the script")),
 ];
 
 /// The torchrun flags on a command line, and the environment's defaults for the others.
@@ -87,7 +87,7 @@ impl Args for Flags {
             };
             match support {
                 Supported(help) => flag.action(ArgAction::Set).help(help),
-                Ignored(_) | Refused(_) => flag.action(ArgAction::Set).hide(true),
+                Ignored(_) | Unsupported(_) => flag.action(ArgAction::Set).hide(true),
             }
         }))
     }
@@ -166,7 +166,7 @@ impl Flags {
         value.map_err(|error| self.invalid(name, error))
     }
 
-    /// Parses a flag's value as a number of at most `max`.
+    /// Parses a flag's value as an integer from 0 to `max`.
     pub(super) fn number(&self, name: &str, max: u32) -> Result<Option<u32>, String> {
         let number = self.value::<u32>(name).ok();
         let number = number.filter(|number| number.is_none_or(|number| number <= max));
@@ -174,7 +174,7 @@ impl Flags {
     }
 
     /// Whether a flag that takes no value is set.
-    pub(super) fn is_on(&self, name: &str) -> Result<bool, String> {
+    pub(super) fn is_enabled(&self, name: &str) -> Result<bool, String> {
         Ok(self.number(name, 1)? == Some(1))
     }
 
@@ -183,13 +183,13 @@ impl Flags {
         let mut notes = Vec::new();
         for (name, value_name, support) in FLAGS {
             let is_set = match value_name {
-                SWITCH => self.is_on(name)?,
+                SWITCH => self.is_enabled(name)?,
                 _ => self.text(name).is_some(),
             };
             let source = self.source(name);
             match support {
                 Ignored(note) if is_set => notes.push(format!("{source} has no effect: {note}")),
-                Refused(advice) if is_set => {
+                Unsupported(advice) if is_set => {
                     return Err(format!("{source} is not supported: {advice}"));
                 }
                 _ => {}

@@ -2,7 +2,7 @@
 //! script. If it then reports that it trains with `muster.Run`, that job is discarded, and the
 //! program starts again with the reported number of shards.
 //!
-//! A shard is one micro-batch of a training step.
+//! A logical shard is a fixed slice of the global batch.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -24,7 +24,7 @@ use crate::local::tasks::nodes::{LocalNode, NodeOptions, run_on_nodes};
 use crate::render::output::eprint_line;
 use crate::startup::secret;
 
-/// The interval for checking whether the program has reported its shards.
+/// The interval for checking whether the program has reported its number of shards.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Muster's own options; see [`super::Run`].
@@ -55,7 +55,7 @@ pub(super) struct Launch<'a> {
 }
 
 impl<'a> Launch<'a> {
-    /// Prepares a job on `num_tasks` machines like this one.
+    /// Prepares a job for `num_tasks` machines that each have the same devices as this one.
     pub(super) fn new(
         options: &'a JobOptions,
         torchrun: &'a Torchrun,
@@ -64,10 +64,10 @@ impl<'a> Launch<'a> {
         let folder = std::env::current_dir()?;
         let command = resolve_command(&options.command_line, torchrun.kind, &folder)?;
         let request = options.nproc.or(torchrun.nproc_per_node);
-        let ranks = request.unwrap_or(NumRanks::Number(1)).resolve()?;
+        let ranks = request.unwrap_or(NumRanks::Exact(1)).resolve()?;
         let ranks = match options.nproc {
-            Some(NumRanks::Number(_) | NumRanks::Range(..)) => ranks,
-            _ => ranks.times(num_tasks),
+            Some(NumRanks::Exact(_) | NumRanks::Range(..)) => ranks,
+            _ => ranks.on_identical_nodes(num_tasks),
         };
         let num_local_ranks = ranks.max.div_ceil(num_tasks);
         let env_threads = std::env::var("OMP_NUM_THREADS").ok();
@@ -113,9 +113,9 @@ impl<'a> Launch<'a> {
             address: None,
             state: self.options.local.state().map(Path::to_owned),
         };
-        run_on_nodes(nodes, local, async |rendezvous, sizes| {
+        run_on_nodes(nodes, local, async |rendezvous, ranks_per_node| {
             self.node.index = Some(0);
-            self.ranks = self.ranks.on_nodes(sizes, (nodes.min, nodes.max));
+            self.ranks = self.ranks.on_nodes(ranks_per_node, (nodes.min, nodes.max));
             self.run(Some(rendezvous)).await
         })
         .await
@@ -133,7 +133,7 @@ impl<'a> Launch<'a> {
         let job = self.job(&name, self.ranks, None, rendezvous)?;
         let report = tokio::select! {
             outcome = job.run() => return outcome,
-            Some(failure) = async { Some(rendezvous?.wait_for_shortage().await) } => return Err(failure),
+            Some(failure) = async { Some(rendezvous?.wait_for_too_few_nodes().await) } => return Err(failure),
             // Dropping the job kills its processes.
             report = wait_for_report(&file) => report,
         };

@@ -9,7 +9,7 @@ use crate::failure::Failure;
 /// The requested number of ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NumRanks {
-    Number(u32),
+    Exact(u32),
     Range(u32, u32),
     /// One per core.
     Cores,
@@ -35,7 +35,7 @@ impl FromStr for NumRanks {
             ("gpu", _) => Ok(Self::Gpus),
             ("auto", _) => Ok(Self::Auto),
             (_, Some((min, max))) if text.contains(':') => Ok(Self::Range(min, max)),
-            (_, Some((number, _))) => Ok(Self::Number(number)),
+            (_, Some((number, _))) => Ok(Self::Exact(number)),
             (_, None) => Err("expected a number such as 4, MIN:MAX, cpu, gpu or auto"),
         }
     }
@@ -55,11 +55,11 @@ impl NumRanks {
     pub(super) fn resolve(self) -> Result<Ranks, Failure> {
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let (min, max, num_gpus) = match self {
-            Self::Number(number) => (number, number, 0),
+            Self::Exact(number) => (number, number, 0),
             Self::Range(min, max) => (min, max, 0),
             Self::Cores => {
                 let cores = std::thread::available_parallelism();
-                return Self::Number(count(cores.map_or(1, std::num::NonZero::get))).resolve();
+                return Self::Exact(count(cores.map_or(1, std::num::NonZero::get))).resolve();
             }
             Self::Gpus | Self::Auto => {
                 let inventory = Inventory::of_this_machine();
@@ -80,28 +80,32 @@ impl NumRanks {
 }
 
 impl Ranks {
-    /// Returns the ranks of `number` nodes like this one.
-    pub(super) fn times(self, number: u32) -> Self {
+    /// Returns the total for `num_nodes` nodes that each have these ranks.
+    pub(super) fn on_identical_nodes(self, num_nodes: u32) -> Self {
         Self {
-            min: self.min.saturating_mul(number),
-            max: self.max.saturating_mul(number),
+            min: self.min.saturating_mul(num_nodes),
+            max: self.max.saturating_mul(num_nodes),
             ..self
         }
     }
 
-    /// Returns the ranks of a job on `min` to `max` nodes. `sizes` has the number of ranks on each
-    /// node that has joined, including this one. Missing nodes are assumed to be like the largest.
-    pub(super) fn on_nodes(self, sizes: &[u32], (min, max): (u32, u32)) -> Self {
-        let mut sizes = sizes.to_vec();
-        sizes.sort_unstable();
-        sizes.resize(max as usize, sizes.last().copied().unwrap_or(self.max));
+    /// Returns the total for a job on `min` to `max` nodes. `ranks_per_node` has the number of
+    /// ranks on each node that has joined, including this one. Each node that has not joined is
+    /// assumed to have as many ranks as the largest one.
+    pub(super) fn on_nodes(self, ranks_per_node: &[u32], (min, max): (u32, u32)) -> Self {
+        let mut ranks_per_node = ranks_per_node.to_vec();
+        ranks_per_node.sort_unstable();
+        ranks_per_node.resize(
+            max as usize,
+            ranks_per_node.last().copied().unwrap_or(self.max),
+        );
         let sum = |count: u32| {
-            let sizes = sizes.iter().take(count as usize);
-            sizes.fold(0u32, |sum, size| sum.saturating_add(*size))
+            let ranks_per_node = ranks_per_node.iter().take(count as usize);
+            ranks_per_node.fold(0u32, |sum, size| sum.saturating_add(*size))
         };
         Self {
             min: match self.min < self.max {
-                true => self.times(min).min.min(sum(min)),
+                true => self.on_identical_nodes(min).min.min(sum(min)),
                 false => sum(min),
             },
             max: sum(max),
@@ -116,12 +120,12 @@ mod tests {
 
     #[test]
     fn nodes_may_have_different_numbers_of_ranks() {
-        let total = |request: NumRanks, sizes: &[u32], nodes| {
-            let ranks = request.resolve().unwrap().on_nodes(sizes, nodes);
+        let total = |request: NumRanks, ranks_per_node: &[u32], nodes| {
+            let ranks = request.resolve().unwrap().on_nodes(ranks_per_node, nodes);
             (ranks.min, ranks.max)
         };
-        assert_eq!(total(NumRanks::Number(4), &[4, 2], (2, 2)), (6, 6));
-        assert_eq!(total(NumRanks::Number(4), &[4, 2], (1, 3)), (2, 10));
+        assert_eq!(total(NumRanks::Exact(4), &[4, 2], (2, 2)), (6, 6));
+        assert_eq!(total(NumRanks::Exact(4), &[4, 2], (1, 3)), (2, 10));
         assert_eq!(total(NumRanks::Range(1, 4), &[4, 4], (2, 2)), (2, 8));
     }
 }

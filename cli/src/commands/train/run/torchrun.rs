@@ -49,7 +49,7 @@ impl Torchrun {
         if has_hosts || flags.is_given("nnodes") {
             flags.discard_default("standalone");
         }
-        if has_hosts || flags.is_on("standalone")? {
+        if has_hosts || flags.is_enabled("standalone")? {
             flags.discard_default("nnodes");
         }
         let mut notes = flags.notes()?;
@@ -58,7 +58,7 @@ impl Torchrun {
             let message = "--hosts starts the other nodes itself; remove --nnodes and --standalone";
             return Err(message.to_owned());
         }
-        let kind = match ["run-path", "module", "no-python"].map(|name| flags.is_on(name)) {
+        let kind = match ["run-path", "module", "no-python"].map(|name| flags.is_enabled(name)) {
             [Ok(true), ..] => ProgramKind::Script,
             [_, Ok(true), Ok(true)] => {
                 return Err("--module needs Python; remove --no-python".to_owned());
@@ -124,7 +124,7 @@ fn launchers(flags: &Flags, notes: &mut Vec<String>) -> Result<Launchers, String
     });
     let nnodes = nnodes.transpose()?;
     let (min, max) = nnodes.unwrap_or((1, 1));
-    if flags.is_on("standalone")? {
+    if flags.is_enabled("standalone")? {
         return match max {
             1 => Ok(Launchers::Single),
             _ => Err(flags.invalid("nnodes", "--standalone runs on one node; remove it")),

@@ -1,12 +1,13 @@
-//! The first node's decision whether another node may join, and with which number.
+//! Admission control for a multi-node run: the first node decides whether another node may join,
+//! and assigns its number.
 //!
-//! A shard is one micro-batch of a training step.
+//! A logical shard is a fixed slice of the global batch.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::local::tasks::follower::{SAME_ARGUMENTS, command_difference};
+use crate::local::tasks::follower::{SAME_ARGUMENTS_HINT, command_difference};
 
 /// The first message of a node that wants to join.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +82,7 @@ pub(super) fn admit(hello: &Hello, first: &Hello, members: &BTreeMap<u32, Hello>
     }
     let difference = command_difference(&hello.command, &first.command);
     if let Some(difference) = difference.filter(|_| first.shards.is_some()) {
-        return Reply::Refused(format!("{difference}; {SAME_ARGUMENTS}"));
+        return Reply::Refused(format!("{difference}; {SAME_ARGUMENTS_HINT}"));
     }
     let (_, max) = first.num_nodes;
     let free = (0..max).find(|index| !members.contains_key(index));
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn mismatched_options_are_refused_by_name() {
+    fn refusal_names_the_mismatched_option() {
         let first = Hello {
             shards: Some(8),
             ..hello(None)

@@ -31,7 +31,7 @@ pub(super) struct FirstNode {
     rendezvous: Rendezvous,
     /// The connected nodes by number, including this one.
     members: watch::Sender<BTreeMap<u32, Hello>>,
-    /// Whether the address of this node is final, because the job starts with it.
+    /// Whether the job has started. After that, this node's address cannot change.
     has_started: AtomicBool,
 }
 
@@ -44,8 +44,8 @@ impl FirstNode {
             last_call_timeout: Some(options.last_call_timeout.min(MAX_LAST_CALL_TIMEOUT)),
             ..Rendezvous::default()
         };
-        // Many machines resolve their own name to a loopback address, so one is used only if the
-        // user specified it.
+        // Many machines resolve their own name to a loopback address. Use a loopback address only
+        // if the user specified one.
         let is_literal = options.host == "localhost" || options.host.parse::<IpAddr>().is_ok();
         let own = own_address(&options.host).await;
         let own = own.filter(|own| is_literal || !own.is_loopback());
@@ -80,19 +80,19 @@ impl FirstNode {
             _ = signals.next() => Err(Ok(ExitCode::from(INTERRUPTED))),
         };
         let outcome = match joined {
-            Ok(sizes) => {
-                let announce_stop = async {
+            Ok(ranks_per_node) => {
+                let forward_stop_signal = async {
                     signals.next().await;
                     rendezvous
                         .state
                         .send_modify(|state| state.is_stopping = true);
                 };
                 let monitor = async {
-                    tokio::join!(announce_stop, first.report_shortage());
+                    tokio::join!(forward_stop_signal, first.monitor_node_count());
                     std::future::pending().await
                 };
                 tokio::select! {
-                    outcome = run(rendezvous, &sizes) => outcome,
+                    outcome = run(rendezvous, &ranks_per_node) => outcome,
                     outcome = monitor => outcome,
                 }
             }
@@ -136,9 +136,9 @@ impl FirstNode {
         ))
     }
 
-    /// Waits until the time limit for replacing lost nodes expires, and then notifies the
-    /// rendezvous.
-    async fn report_shortage(&self) {
+    /// Waits until the job has had too few nodes for longer than `join_timeout`, and then reports
+    /// an error through the rendezvous.
+    async fn monitor_node_count(&self) {
         let NodeOptions {
             min, join_timeout, ..
         } = self.options;
@@ -153,7 +153,7 @@ impl FirstNode {
             }
         }
         if self.rendezvous.state.borrow().code.is_none() {
-            self.rendezvous.shortage.send_replace(Some(format!(
+            self.rendezvous.too_few_nodes.send_replace(Some(format!(
                 "the job needs {min} nodes, and a lost node was not replaced within {} s; use \
                  --nnodes MIN:MAX to continue with fewer, or raise join_timeout in --rdzv-conf",
                 join_timeout.as_secs()
@@ -161,17 +161,17 @@ impl FirstNode {
         }
     }
 
-    /// Returns the part of a message that announces the wait for a lost node, if the job needs that
-    /// node.
-    fn wait_notice(&self) -> String {
-        let is_short = self.members.borrow().len() < self.options.min as usize;
+    /// Returns a suffix for the message that a node has left. It is empty unless the job must wait
+    /// for a replacement.
+    fn replacement_notice(&self) -> String {
+        let has_too_few_nodes = self.members.borrow().len() < self.options.min as usize;
         let state = self.rendezvous.state.borrow();
-        let is_script = state
+        let is_torchrun_script = state
             .settings
             .as_ref()
             .is_some_and(|settings| settings.checkpoints.is_none());
         let seconds = self.options.join_timeout.as_secs();
-        match is_short && is_script {
+        match has_too_few_nodes && is_torchrun_script {
             true => format!("; waiting up to {seconds} s for a replacement"),
             false => String::new(),
         }
@@ -187,10 +187,10 @@ impl FirstNode {
         self.members.send_modify(|members| {
             reply = admit(&hello, &self.hello, members);
             let Reply::Admitted(index) = reply else { return };
-            let known = *rendezvous.host.borrow();
+            let current_host = *rendezvous.host.borrow();
             let is_final = self.options.local_address.is_some() || self.has_started.load(Ordering::SeqCst);
             let is_remote = host.is_some_and(|host| !host.is_loopback());
-            if known.is_none_or(|known| known.is_loopback() && is_remote) {
+            if current_host.is_none_or(|current_host| current_host.is_loopback() && is_remote) {
                 if is_final {
                     let reason = "the job has started on a loopback address; give the first node a --local-addr that other nodes can reach";
                     reply = Reply::Refused(reason.to_owned());
@@ -219,7 +219,7 @@ impl FirstNode {
                 if is_running() {
                     eprint_line(&format!(
                         "node {index} ({machine}) left{}",
-                        self.wait_notice()
+                        self.replacement_notice()
                     ));
                 }
             }

@@ -1,4 +1,6 @@
 //! Tests of adopting an earlier daemon's processes and reporting them to the coordinator.
+//! `key(generation, rank)` identifies a process. The generation increases whenever the job's set of
+//! ranks changes.
 
 use super::*;
 
@@ -15,7 +17,7 @@ fn reconnected_process_is_registered_with_its_resent_reports() {
     let inputs = [
         Input::RankReconnected(key(2, 0)),
         report(key(2, 0), ready("127.0.0.1:4000")),
-        report(key(2, 0), part(5)),
+        report(key(2, 0), checkpoint_part(5)),
     ];
     assert_eq!(
         last_outputs(&mut agent, inputs),
@@ -24,7 +26,7 @@ fn reconnected_process_is_registered_with_its_resent_reports() {
     );
     let (ranks, resent) = reconnect(&mut agent);
     assert_eq!(ranks, [running_rank(key(2, 0), "127.0.0.1:4000")]);
-    assert_eq!(resent, [report_output(key(2, 0), part(5))]);
+    assert_eq!(resent, [report_output(key(2, 0), checkpoint_part(5))]);
     assert_eq!(
         last_outputs(&mut agent, [assignment(key(2, 0))]),
         [],

@@ -1,6 +1,8 @@
 //! Tests of the reports that the agent resends after it reconnects to the coordinator.
 //!
-//! A world is a job's set of ranks at one time.
+//! A world is a job's set of ranks at one time, and its generation is its number. A rank sends a
+//! `Closed` report when it stops training in its world. A job's history is an id that increases at
+//! each rollback or resubmission.
 
 use super::*;
 
@@ -25,7 +27,7 @@ fn superseded_stream_does_not_stop_the_worker() {
 #[test]
 fn closed_report_is_resent_until_the_process_enters_another_world() {
     let mut agent = running_agent(key(1, 2));
-    let outcome = closed();
+    let outcome = closed_report();
     // An informational report does not replace the one that must be resent.
     let informational = Report::CheckpointWriteFailed(v1::CheckpointWriteFailed::default());
     let reports = [&outcome, &informational].map(|outcome| report(key(1, 2), outcome.clone()));
@@ -45,9 +47,9 @@ fn closed_report_is_resent_until_the_process_enters_another_world() {
 }
 
 #[test]
-fn holdings_of_an_exited_process_are_not_resent() {
+fn closed_report_of_an_exited_process_is_not_resent() {
     let mut agent = running_agent(key(1, 2));
-    let inputs = [report(key(1, 2), closed()), exited_input(key(1, 2))];
+    let inputs = [report(key(1, 2), closed_report()), exited_input(key(1, 2))];
     last_outputs(&mut agent, inputs);
     assert_eq!(
         reconnect(&mut agent),
@@ -60,7 +62,7 @@ fn reports_from_an_older_world_are_forwarded_but_not_stored() {
     let mut agent = running_agent(key(1, 2));
     last_outputs(&mut agent, [assignment(key(2, 0))]);
     for late in [
-        closed(),
+        closed_report(),
         done(4),
         Report::CheckpointDamaged(v1::CheckpointDamaged::default()),
     ] {
@@ -90,9 +92,9 @@ fn address_reported_in_an_earlier_world_is_kept() {
 fn reports_that_may_have_been_lost_are_resent_on_a_new_stream() {
     let mut agent = running_agent(key(1, 0));
     let inputs = [
-        report(key(1, 0), part(1)),
-        report(key(1, 0), part(2)),
-        report(key(1, 0), part(2)),
+        report(key(1, 0), checkpoint_part(1)),
+        report(key(1, 0), checkpoint_part(2)),
+        report(key(1, 0), checkpoint_part(2)),
         directive(key(1, 0), committed(1)),
         Input::Disconnected,
     ];
@@ -107,7 +109,7 @@ fn reports_that_may_have_been_lost_are_resent_on_a_new_stream() {
     assert_eq!(
         resent,
         [
-            report_output(key(1, 0), part(2)),
+            report_output(key(1, 0), checkpoint_part(2)),
             report_output(key(1, 0), done(2))
         ]
     );
@@ -116,11 +118,11 @@ fn reports_that_may_have_been_lost_are_resent_on_a_new_stream() {
 #[test]
 fn checkpoint_parts_survive_a_new_world_but_not_a_new_history() {
     let mut agent = running_agent(key(1, 2));
-    let late = report(key(1, 2), part(8));
+    let late = report(key(1, 2), checkpoint_part(8));
     last_outputs(
         &mut agent,
         [
-            report(key(1, 2), part(4)),
+            report(key(1, 2), checkpoint_part(4)),
             assignment(key(2, 0)),
             late.clone(),
         ],
@@ -129,14 +131,14 @@ fn checkpoint_parts_survive_a_new_world_but_not_a_new_history() {
     assert_eq!(
         resent,
         [
-            report_output(key(2, 0), part(4)),
-            report_output(key(2, 0), part(8))
+            report_output(key(2, 0), checkpoint_part(4)),
+            report_output(key(2, 0), checkpoint_part(8))
         ]
     );
     // This directive stays valid until the next rollback, so it may name an older generation.
     last_outputs(&mut agent, [directive(key(1, 2), committed(4))]);
     let (_, resent) = reconnect(&mut agent);
-    assert_eq!(resent, [report_output(key(2, 0), part(8))]);
+    assert_eq!(resent, [report_output(key(2, 0), checkpoint_part(8))]);
     let rolled_back = with_history(2, key(3, 0));
     last_outputs(&mut agent, [assignment(rolled_back), late]);
     assert_eq!(reconnect(&mut agent).1, []);

@@ -33,29 +33,29 @@ fn nodes(line: &str) -> NodeOptions {
 }
 
 #[test]
-fn both_spellings_and_variables_mean_the_same() {
+fn both_flag_spellings_and_variables_are_equivalent() {
     let flags = "nproc-per-node=4 nnodes=2:3 node-rank=1 master-addr=a master-port=9 \
         rdzv-backend=static rdzv-endpoint=b:7 rdzv-id=x rdzv-conf=timeout=5 local-addr=c \
         max-restarts=0 shutdown-timeout=9 role=r log-dir=d redirects=0:1 tee=2 local-ranks-filter=0,1";
-    let spelled = |spell: &dyn Fn(&str) -> String| {
+    let parse_with_spelling = |spell: &dyn Fn(&str) -> String| {
         let command_line = flags.split_whitespace().map(|flag| {
             let (name, value) = flag.split_once('=').unwrap();
             spell(name) + value
         });
         options(&command_line.collect::<Vec<_>>().join(" "))
     };
-    let dashes = spelled(&|name| format!("--{name} "));
-    assert_eq!(dashes.nproc_per_node, Some(NumRanks::Number(4)));
+    let dashes = parse_with_spelling(&|name| format!("--{name} "));
+    assert_eq!(dashes.nproc_per_node, Some(NumRanks::Exact(4)));
     assert_eq!(
         (dashes.max_restarts, dashes.shutdown_timeout_s),
         (0, Some(9))
     );
     assert_eq!(
-        spelled(&|name| format!("--{}=", name.replace('-', "_"))),
+        parse_with_spelling(&|name| format!("--{}=", name.replace('-', "_"))),
         dashes
     );
     let variable = |name: &str| format!("PET_{}=", name.replace('-', "_").to_uppercase());
-    assert_eq!(spelled(&variable), dashes);
+    assert_eq!(parse_with_spelling(&variable), dashes);
     assert_eq!(
         options("-r3 -t 1 -m"),
         options("--redirects 3 --tee 1 PET_MODULE=1")
@@ -134,7 +134,7 @@ fn flags_without_effect_get_a_note() {
 }
 
 #[test]
-fn invalid_values_are_refused_by_name() {
+fn error_names_the_invalid_flag_or_variable() {
     for (line, start) in [
         ("--nnodes 3:2", "--nnodes is \"3:2\": expected a number"),
         ("PET_NNODES=0", "PET_NNODES is \"0\""),
