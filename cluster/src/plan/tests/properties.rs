@@ -208,7 +208,7 @@ impl Cluster {
             }
             22 => {
                 observations.unrecoverable_reason =
-                    random.is_multiple_of(4).then(|| "it is broken".to_owned())
+                    random.is_multiple_of(4).then(|| "it is broken".to_owned());
             }
             23..=25 => {
                 let is_closed =
