@@ -11,18 +11,16 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
 
+use crate::large_state;
 use crate::run::{median, number};
 
 const JOB: &str = "digits-mlp";
 
 /// The number of steps measured before the worker joins, and again after it has joined.
-const NUM_MEASURED_STEPS: usize = 20;
+const NUM_MEASURED_STEPS: usize = 8;
 
 /// The timeout of each wait.
 const TIMEOUT: Duration = Duration::from_secs(300);
-
-/// State values per parameter: the parameter and its two AdamW moments.
-const VALUES_PER_PARAMETER: f64 = 3.0;
 
 /// A coordinator and its workers, which are terminated on drop.
 struct Cluster {
@@ -190,26 +188,15 @@ fn longest(gaps: impl Iterator<Item = f64>) -> f64 {
 
 /// Measures one worker joining a two-rank job that has `megabytes` of training state.
 pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
-    // Solve for the width of two hidden layers between 64 inputs and 10 classes.
-    let parameters = megabytes as f64 * 1e6 / 4.0 / VALUES_PER_PARAMETER;
-    let width = (parameters + 37.0 * 37.0).sqrt() - 37.0;
-    let hidden = format!("model.hidden=[{width:.0}, {width:.0}]");
+    let copy_s = large_state::time_tcp_copy(megabytes).map_err(|error| error.to_string())?;
     let mut cluster = Cluster::start(muster)?;
     cluster.join("a")?;
     cluster.join("b")?;
     let job = format!("{}/../examples/digits/mlp.toml", env!("CARGO_MANIFEST_DIR"));
+    let settings = large_state::arguments(megabytes);
     let mut arguments = vec!["submit", &job];
-    for setting in [
-        hidden.as_str(),
-        "train.epochs=100000",
-        "train.logical_shards=4",
-        "train.evaluate_every_steps=1000000",
-        "checkpoint.every_steps=1000000",
-        "workers.min=2",
-        "workers.max=3",
-    ] {
-        arguments.extend(["--set", setting]);
-    }
+    arguments.extend(["--set", "workers.min=2", "--set", "workers.max=3"]);
+    arguments.extend(settings.iter().map(String::as_str));
     cluster.run_cli(&arguments)?;
     let mut stream = cluster.follow()?;
     stream.wait_for(2, NUM_MEASURED_STEPS)?;
@@ -235,10 +222,7 @@ pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
         return Err("no steps were recorded before or after the join".to_owned());
     };
     Ok([
-        format!(
-            "A third rank joins two, with {megabytes} MB of state (AdamW, width \
-             {width:.0}). Times in seconds."
-        ),
+        format!("A third rank joins two, with {megabytes} MB of state. Times in seconds."),
         "| | |".to_owned(),
         "|---|---|".to_owned(),
         format!(
@@ -265,6 +249,7 @@ pub(crate) fn run(muster: &Path, megabytes: u64) -> Result<String, String> {
             "| from `muster worker --join` to the first step with three ranks | {:.3} |",
             first - join_time
         ),
+        format!("| a plain TCP copy of the state | {copy_s:.3} |"),
     ]
     .join("\n"))
 }

@@ -6,6 +6,7 @@
 //! - `faults`: the cost of repeated rank failures.
 //! - `pause`: how long the surviving ranks stall after a failure.
 //! - `join`: how long a new rank takes to join.
+//! - `stop`: how long a job with a large state takes to stop.
 //! - `memory`: memory per rank with sharded optimizer state.
 //! - `control`: the coordinator group, compared with etcd if it is installed.
 //! - `peers`: all-reduce compared with Open MPI, and step time compared with PyTorch.
@@ -18,11 +19,13 @@
 mod control;
 mod faults;
 mod join;
+mod large_state;
 mod memory;
 mod overhead;
 mod peers;
 mod run;
 mod scale;
+mod stop;
 
 use std::process::ExitCode;
 
@@ -30,7 +33,7 @@ use crate::run::muster;
 
 const USAGE: &str = "usage: cargo run --release -p muster-bench -- overhead [ROUNDS=5] \
 | faults [STEPS=200] [\"0.3 s\" | \"2 s\"] | pause [KILLS=50] \
-| join [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | large | hosts] \
+| join [STATE_MB=100] | stop [STATE_MB=100] | memory | peers [ROUNDS=3] [reductions | steps | large | hosts] \
 | scale [ROUNDS=3] | scale-kills [KILLS=100] \
 | control [commits | failover | steps | submit | workers | jobs | pages] [NUMBER]";
 
@@ -90,6 +93,10 @@ fn measure(arguments: &[&str]) -> Option<Result<String, String>> {
         "join" => {
             let megabytes = number(100)?;
             muster().and_then(|muster| join::run(&muster, megabytes))
+        }
+        "stop" => {
+            let megabytes = number(100)?;
+            muster().and_then(|muster| stop::run(&muster, megabytes))
         }
         "control" => {
             let selection = control::Selection::parse(rest)?;

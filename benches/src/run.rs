@@ -144,15 +144,22 @@ impl Run {
 }
 
 impl Run {
-    /// Sends SIGINT, and waits for the run to stop.
-    pub(crate) fn interrupt(mut self) -> Result<Vec<Value>, String> {
-        let pid = rustix::process::Pid::from_child(&self.child);
+    /// Sends SIGINT, and returns the time that the run takes to save a checkpoint and exit.
+    pub(crate) fn interrupt(mut self) -> Result<Duration, String> {
+        let (pid, start) = (
+            rustix::process::Pid::from_child(&self.child),
+            Instant::now(),
+        );
         rustix::process::kill_process(pid, rustix::process::Signal::INT)
             .map_err(|error| error.to_string())?;
         while let WaitOutcome::Event(_) = self.wait(None)? {}
-        let events = std::mem::take(&mut self.events);
+        self.child.wait().map_err(|error| error.to_string())?;
+        let (elapsed, events) = (start.elapsed(), std::mem::take(&mut self.events));
         self.abort();
-        Ok(events)
+        match events.iter().any(|event| event["state"] == "interrupted") {
+            true => Ok(elapsed),
+            false => Err(format!("the run did not stop cleanly: {:?}", events.last())),
+        }
     }
 
     /// Kills a run that would not finish by itself.

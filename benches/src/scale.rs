@@ -66,12 +66,7 @@ fn measure(muster: &Path, num_ranks: usize, rng: &mut Rng) -> Result<[f64; 4], S
     let steps = (0..NUM_TIMED_STEPS).map(|_| number(&next(&mut run, "step")?, "wall_ms"));
     let step_ms = median(steps.collect::<Result<Vec<_>, _>>()?.into_iter());
     let recovery = kill_and_recover(&mut run, rng)?;
-    let interrupted_at = now_s();
-    let events = run.interrupt()?;
-    if !events.iter().any(|event| event["state"] == "interrupted") {
-        return Err(format!("the run did not stop cleanly: {:?}", events.last()));
-    }
-    Ok([step_ms, start_up, recovery, now_s() - interrupted_at])
+    Ok([step_ms, start_up, recovery, run.interrupt()?.as_secs_f64()])
 }
 
 /// Measures every world size in each round.

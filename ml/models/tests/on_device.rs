@@ -120,7 +120,8 @@ fn state_round_trips_between_device_and_host() {
     losses(&mut sender, num_shards, 1, 2);
     let values = sender
         .values(0..sender.num_state_values())
-        .expect("readable");
+        .expect("readable")
+        .concat();
     let mut receiver = trainer(&spec, &Device::Host);
     receiver
         .load_state(sender.progress(), std::slice::from_ref(&values))

@@ -41,8 +41,9 @@ pub struct State {
     /// one value per parameter. The values for buffers (untrained tensors) are zero.
     pub vector_names: &'static [&'static str],
     /// The state values, keyed by segment index. Each entry stores that segment's slice of every
-    /// state vector, one after another.
-    pub segments: BTreeMap<u32, Vec<f32>>,
+    /// state vector, one after another. Entries are copy-on-write: an update copies a segment only
+    /// if a checkpoint or a state transfer is still reading it.
+    pub segments: BTreeMap<u32, Arc<Vec<f32>>>,
 }
 
 impl State {
@@ -65,7 +66,7 @@ impl State {
     /// The number of state values that this rank holds.
     #[must_use]
     pub fn num_values(&self) -> usize {
-        self.segments.values().map(Vec::len).sum()
+        self.segments.values().map(|values| values.len()).sum()
     }
 }
 
@@ -88,11 +89,8 @@ impl Optimizer {
     pub fn new(spec: &OptimizerSpec, layout: &Layout) -> Self {
         let mut optimizer = Self::new_unallocated(spec, layout);
         for (segment, values) in &mut optimizer.state.segments {
-            *values = vec![
-                0.0;
-                spec.rule.vectors().len()
-                    * optimizer.segment_layout.range(*segment).len()
-            ];
+            let len = optimizer.segment_layout.range(*segment).len();
+            *values = Arc::new(vec![0.0; spec.rule.vectors().len() * len]);
         }
         optimizer
     }
@@ -110,7 +108,7 @@ impl Optimizer {
             state: State {
                 vector_names,
                 segments: segments::all()
-                    .map(|segment| (segment, Vec::new()))
+                    .map(|segment| (segment, Arc::default()))
                     .collect(),
             },
         }
@@ -138,7 +136,9 @@ impl Optimizer {
             values.len() == expected && *segment < NUM_SEGMENTS
         });
         if is_valid {
-            self.state.segments.extend(values);
+            for (segment, values) in values {
+                self.state.segments.insert(segment, Arc::new(values));
+            }
         }
         is_valid
     }
@@ -183,7 +183,7 @@ impl Optimizer {
         );
         assert!(t > 0, "update numbers start at 1");
         let state = self.state.segments.get_mut(&segment);
-        let state = state.expect("only segments held by this rank are updated");
+        let state = Arc::make_mut(state.expect("only segments held by this rank are updated"));
         let update = Update {
             learning_rate,
             decay: self.weight_decay,

@@ -1,7 +1,8 @@
 //! Read-only f32 values that several threads can hold without copying them.
 
+use std::borrow::Borrow;
 use std::fmt;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 /// A reference-counted slice of host memory. It is backed either by a vector or by borrowed memory,
@@ -13,6 +14,17 @@ impl SharedValues {
     /// Shares the values of `owner`.
     pub fn new(owner: impl AsRef<[f32]> + Send + Sync + 'static) -> Self {
         Self(Arc::new(owner))
+    }
+
+    /// Shares `range` of a copy-on-write vector.
+    pub(crate) fn slice(values: Arc<Vec<f32>>, range: Range<usize>) -> Self {
+        struct Slice(Arc<Vec<f32>>, Range<usize>);
+        impl AsRef<[f32]> for Slice {
+            fn as_ref(&self) -> &[f32] {
+                &self.0[self.1.clone()]
+            }
+        }
+        Self::new(Slice(values, range))
     }
 
     /// Returns the BLAKE3 hash of the little-endian values, in hex.
@@ -32,6 +44,12 @@ impl Deref for SharedValues {
 
 impl AsRef<[f32]> for SharedValues {
     fn as_ref(&self) -> &[f32] {
+        self
+    }
+}
+
+impl Borrow<[f32]> for SharedValues {
+    fn borrow(&self) -> &[f32] {
         self
     }
 }

@@ -4,6 +4,7 @@
 //! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use muster_cluster::Step;
 use muster_data::table::TableStats;
@@ -60,7 +61,7 @@ impl Snapshot {
         layout: Layout,
         flat_params: Option<SharedValues>,
     ) -> Self {
-        let segments = segments::all().map(|segment| (segment, Vec::new()));
+        let segments = segments::all().map(|segment| (segment, Arc::default()));
         Self {
             step: progress.step,
             trace: progress.trace,

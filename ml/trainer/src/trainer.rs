@@ -139,6 +139,25 @@ impl Trainer {
         Self::with_state(recipe, learner, dataset, layout, state)
     }
 
+    /// Like [`Self::new`], but skips the initialization and leaves the parameters zero. The caller
+    /// must replace the state, for example with [`Self::restore`] or [`Self::load_state`].
+    ///
+    /// # Errors
+    /// Returns [`Error::Incompatible`] if the data or model does not match the job.
+    pub fn uninitialized(
+        recipe: &Recipe,
+        learner: Box<dyn Learner>,
+        dataset: Dataset,
+    ) -> Result<Self, Error> {
+        let layout = learner.layout();
+        check_names(&layout)?;
+        let values = vec![0.0; layout.len()];
+        let (flat_params, optimizer) =
+            init_state(learner.device(), values, &recipe.optimizer, &layout)?;
+        let state = (Storage::Full(flat_params), optimizer);
+        Self::with_state(recipe, learner, dataset, layout, state)
+    }
+
     /// Like [`Self::new`], for parameters that are sharded across ranks. The trainer starts without
     /// parameters. Select its segments (slices of the state) with [`Self::retain_segments`], then
     /// fill them with [`Self::begin`] or [`Self::restore`].

@@ -143,7 +143,7 @@ pub trait Training: std::fmt::Debug {
     fn resume(&mut self) {}
 
     fn num_state_values(&self) -> usize;
-    fn values(&self, range: Range<usize>) -> Result<Vec<f32>, DeviceError>;
+    fn values(&self, range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError>;
     fn load_state(&mut self, progress: Progress, parts: &[Vec<f32>]) -> Result<(), Error>;
     fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError>;
     fn partial_snapshot(
@@ -281,7 +281,7 @@ impl Training for Trainer {
             fn tracks_best() -> bool;
             fn best_status() -> BestStatus;
             fn num_state_values() -> usize;
-            fn values(range: Range<usize>) -> Result<Vec<f32>, DeviceError>;
+            fn values(range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError>;
             fn partial_snapshot(with_parameters: bool, requested: &BTreeSet<u32>) -> Result<Snapshot, DeviceError>;
             fn arena_hash() -> Result<String, DeviceError>;
             fn optimizer_hash() -> Result<Option<String>, DeviceError>;

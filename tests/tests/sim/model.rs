@@ -20,7 +20,7 @@ use muster_trainer::shard_pass::ShardSamples;
 use muster_trainer::sums::SegmentSums;
 use muster_trainer::{
     Batch, Dataset, DeviceError, Error, Metrics, Progress, SectionProfile, ShardId, ShardMetadata,
-    Snapshot, Step, StepReport, Trainer, Training, Vector, View, schedule,
+    SharedValues, Snapshot, Step, StepReport, Trainer, Training, Vector, View, schedule,
 };
 
 use super::hash_model::{HashModel, NUM_ELEMENTS};
@@ -65,7 +65,7 @@ pub(crate) fn recipe() -> &'static Recipe {
     &JOB.0
 }
 
-fn trainer(is_partitioned: bool, stops_early: bool) -> Trainer {
+fn trainer(is_partitioned: bool, is_initialized: bool, stops_early: bool) -> Trainer {
     let (mut recipe, dataset) = JOB.clone();
     if stops_early {
         recipe
@@ -76,10 +76,10 @@ fn trainer(is_partitioned: bool, stops_early: bool) -> Trainer {
             .set("train.patience", PATIENCE, Affects::StopOrReports);
         recipe = Recipe::read(&recipe.table).unwrap();
     }
-    let constructor = if is_partitioned {
-        Trainer::partitioned
-    } else {
-        Trainer::new
+    let constructor = match (is_partitioned, is_initialized) {
+        (true, _) => Trainer::partitioned,
+        (false, true) => Trainer::new,
+        (false, false) => Trainer::uninitialized,
     };
     constructor(&recipe, Box::new(HashModel::new()), dataset).unwrap()
 }
@@ -138,7 +138,7 @@ pub(crate) static REFERENCE_STATES: LazyLock<Vec<State>> = LazyLock::new(|| refe
 static REFERENCE_STATES_WITH_BEST: LazyLock<Vec<State>> = LazyLock::new(|| reference_run(true));
 
 fn reference_run(stops_early: bool) -> Vec<State> {
-    let mut trainer = trainer(false, stops_early);
+    let mut trainer = trainer(false, true, stops_early);
     let mut states = vec![State::from_trainer(&trainer)];
     for _ in 0..TOTAL_STEPS {
         let mut sums = Accumulator::new(NUM_SHARDS, NUM_ELEMENTS, Pool::default());
@@ -194,11 +194,17 @@ impl<T> std::fmt::Debug for CheckedTrainer<T> {
 }
 
 impl<T: Fn(u64, Change)> CheckedTrainer<T> {
-    pub(crate) fn new(on_change: T, spec: &JobSpec, drops_parameters: bool) -> Self {
+    pub(crate) fn new(
+        on_change: T,
+        spec: &JobSpec,
+        is_initialized: bool,
+        drops_parameters: bool,
+    ) -> Self {
         let is_partitioned = spec.workers.partition.is_partitioned();
         Self {
             trainer: trainer(
                 is_partitioned,
+                is_initialized,
                 spec.work.table.get("train.patience").is_some(),
             ),
             is_partitioned,
@@ -283,7 +289,7 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         fn tracks_best() -> bool;
         fn best_status() -> BestStatus;
         fn num_state_values() -> usize;
-        fn values(range: Range<usize>) -> Result<Vec<f32>, DeviceError>;
+        fn values(range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError>;
         fn arena_hash() -> Result<String, DeviceError>;
         fn optimizer_hash() -> Result<Option<String>, DeviceError>;
         fn held_segments() -> Vec<u32>;

@@ -86,9 +86,15 @@ async fn run(process: RankProcess, assignment: v1::Assignment, address: String, 
     let on_change = move |step, change| observer.request(Request::Change(step, change));
     let spec = convert::job_from_proto(job).unwrap();
     let drops_parameters = bug == PlantedBug::CopyWithoutParameters;
+    let is_initialized = muster_rank_engine::starts_from_initial_values(&assignment);
     let job = Job {
         train: recipe().train.clone(),
-        trainer: Box::new(CheckedTrainer::new(on_change, &spec, drops_parameters)),
+        trainer: Box::new(CheckedTrainer::new(
+            on_change,
+            &spec,
+            is_initialized,
+            drops_parameters,
+        )),
         spec,
     };
     let ready = v1::Ready {

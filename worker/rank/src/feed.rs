@@ -193,12 +193,15 @@ impl FeedServer {
                     let header = PartHeader {
                         attempt: part.attempt,
                         progress: part.progress,
-                        num_values: part.values.len() as u64,
+                        num_values: part.values.iter().map(|slice| slice.len() as u64).sum(),
                         acked: part.acked,
                         records: part.records,
                     };
                     Frame::Part(header).write(&mut stream)?;
-                    wire::write_values(&mut stream, &part.values)?;
+                    // Each slice is dropped once it is sent, so that the next update need not copy it.
+                    for slice in part.values {
+                        wire::write_values(&mut stream, &slice)?;
+                    }
                 }
                 Some(Item::Step(applied)) => {
                     Frame::Step(StepHeader::from_step(&applied)).write(&mut stream)?;

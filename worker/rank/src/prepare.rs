@@ -14,7 +14,7 @@ use muster_program::attached::ProgramTrainer;
 use muster_program::jobs::ProgramSpec;
 use muster_program::node::Node;
 use muster_proto::{convert, v1};
-use muster_rank_engine::{RankError, rank_error};
+use muster_rank_engine::{RankError, rank_error, starts_from_initial_values};
 use muster_trainer::checkpoint::{self, Bytes, CheckpointError, FileRef};
 use muster_trainer::recipe::{NotFinitePolicy, Precision, Recipe, Recompute, Reduction, TrainSpec};
 use muster_trainer::{Dataset, Learner, LearnerError, Trainer, Training};
@@ -86,12 +86,14 @@ pub(crate) fn new_trainer(
     assignment: &v1::Assignment,
     build: Build,
     partition: Partition,
+    needs_initial_values: bool,
 ) -> Result<Trainer, RankError> {
     let dataset = Dataset::load(&recipe.data).map_err(|error| fatal(error_chain(&error)))?;
     let device = Device::from_cuda_index(gpu(assignment)?);
     let learner = build(recipe, device).map_err(|error| fatal(error.to_string()))?;
     let trainer = match partition.is_partitioned() {
-        false => Trainer::new(recipe, learner, dataset),
+        false if needs_initial_values => Trainer::new(recipe, learner, dataset),
+        false => Trainer::uninitialized(recipe, learner, dataset),
         true => Trainer::partitioned(recipe, learner, dataset),
     };
     trainer.map_err(|error| fatal(error_chain(&error)))
@@ -115,7 +117,9 @@ pub(crate) fn build_trainer(
             Ok((program_train_spec(spec, &attached), Box::new(attached)))
         }
         Job::Model(recipe) => {
-            let trainer = new_trainer(&recipe, assignment, build, spec.workers.partition)?;
+            let needs_initial_values = starts_from_initial_values(assignment);
+            let partition = spec.workers.partition;
+            let trainer = new_trainer(&recipe, assignment, build, partition, needs_initial_values)?;
             let train = TrainSpec {
                 evaluate_every_steps: trainer.evaluate_every(),
                 ..recipe.train

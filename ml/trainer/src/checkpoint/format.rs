@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use super::{File, FileKind, ModelCard, NamedTensor, tensors};
 use crate::best::Score;
 use crate::flat_params::{Entry, Group, Layout};
-use crate::segments::{self, SegmentLayout};
+use crate::segments::SegmentLayout;
 use crate::snapshot::Snapshot;
 
 pub(super) const VERSION: u32 = 1;
@@ -92,13 +92,8 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: FileKind, meta: &Meta) -> Fil
         FileKind::Optimizer => {
             let tensors = vectors.iter().enumerate().flat_map(|(index, vector)| {
                 entries_with_state(layout).map(move |entry| {
-                    let values = Cow::Owned(gather_entry(
-                        layout,
-                        &snapshot.optimizer.segments,
-                        index,
-                        entry,
-                    ));
-                    NamedTensor::new(state_name(vector, entry), entry.shape.clone(), values)
+                    let segment = |segment| &snapshot.optimizer.segments[&segment][..];
+                    entry_tensor(layout, entry, (vector, index), segment)
                 })
             });
             tensors.collect()
@@ -145,13 +140,8 @@ fn best_tensors(snapshot: &Snapshot, content: FileKind) -> Vec<NamedTensor<'_>> 
     match content {
         FileKind::Params | FileKind::Head => Vec::new(),
         FileKind::Optimizer => {
-            let tensor = |entry| {
-                NamedTensor::new(
-                    state_name(BEST_VECTOR, entry),
-                    entry.shape.clone(),
-                    gather_entry(layout, segments, 0, entry).into(),
-                )
-            };
+            let segment = |segment| &segments[&segment][..];
+            let tensor = |entry| entry_tensor(layout, entry, (BEST_VECTOR, 0), segment);
             layout.entries().iter().map(tensor).collect()
         }
         FileKind::Segment(segment) | FileKind::Partitioned(segment) => split_into_tensors(
@@ -253,25 +243,19 @@ impl TensorSlice<'_> {
     }
 }
 
-/// Gathers an entry's values in one optimizer state vector from all segments.
-fn gather_entry(
+/// Returns an entry's values in one optimizer state vector, which is given by its name and its
+/// index within a segment. The tensor borrows the values from every segment that the entry spans.
+fn entry_tensor<'a>(
     layout: &Layout,
-    values: &BTreeMap<u32, Vec<f32>>,
-    vector: usize,
     entry: &Entry,
-) -> Vec<f32> {
+    (vector, index): (&str, usize),
+    segment_values: impl Fn(u32) -> &'a [f32],
+) -> NamedTensor<'a> {
     let segment_layout = SegmentLayout::new(layout.len());
-    let parts = segments::all().flat_map(|segment| {
-        let segment_range = segment_layout.range(segment);
-        let overlap =
-            segment_range.start.max(entry.range().start)..segment_range.end.min(entry.range().end);
-        let offset = vector * segment_range.len();
-        let overlap = overlap.start.saturating_sub(segment_range.start)
-            ..overlap.end.saturating_sub(segment_range.start);
-        match overlap.is_empty() {
-            true => &[],
-            false => &values[&segment][offset + overlap.start..offset + overlap.end],
-        }
+    let slices = segment_layout.parts(entry.range()).map(|(segment, part)| {
+        let range = segment_layout.range(segment);
+        let start = index * range.len() + part.start - range.start;
+        Cow::Borrowed(&segment_values(segment)[start..start + part.len()])
     });
-    parts.copied().collect()
+    NamedTensor::from_slices(state_name(vector, entry), entry.shape.clone(), slices)
 }

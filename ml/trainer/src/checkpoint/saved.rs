@@ -367,11 +367,9 @@ pub fn export(
     let card = card.to_json();
     let mut hasher = ModelHasher::new(&card);
     for tensor in &tensors {
-        hasher.add(
-            &tensor.name,
-            &tensor.shape,
-            &[bytemuck::cast_slice::<f32, u8>(&tensor.values)],
-        );
+        let slices = tensor.slices.iter();
+        let bytes: Vec<&[u8]> = slices.map(|slice| bytemuck::cast_slice(slice)).collect();
+        hasher.add(&tensor.name, &tensor.shape, &bytes);
     }
     files::replace(
         path,

@@ -13,18 +13,32 @@ use super::File;
 pub struct NamedTensor<'a> {
     pub(super) name: String,
     pub(super) shape: Vec<usize>,
-    pub(super) values: Cow<'a, [f32]>,
+    /// The values, as consecutive slices.
+    pub(super) slices: Vec<Cow<'a, [f32]>>,
 }
 
 impl<'a> NamedTensor<'a> {
     /// Creates a tensor from `values` in row-major order.
     #[must_use]
     pub fn new(name: String, shape: Vec<usize>, values: Cow<'a, [f32]>) -> Self {
+        Self::from_slices(name, shape, [values])
+    }
+
+    /// Like [`Self::new`], for values that are not contiguous in memory.
+    pub(super) fn from_slices(
+        name: String,
+        shape: Vec<usize>,
+        slices: impl IntoIterator<Item = Cow<'a, [f32]>>,
+    ) -> Self {
         Self {
             name,
             shape,
-            values,
+            slices: slices.into_iter().collect(),
         }
+    }
+
+    fn num_bytes(&self) -> usize {
+        self.slices.iter().map(|slice| size_of_val(&**slice)).sum()
     }
 }
 
@@ -39,7 +53,7 @@ pub(super) fn file<'a>(
         let (name, shape, end) = (
             json!(tensor.name),
             json!(tensor.shape),
-            start + size_of_val(&*tensor.values),
+            start + tensor.num_bytes(),
         );
         members.push(format!(
             r#"{name}:{{"dtype":"F32","shape":{shape},"data_offsets":[{start},{end}]}}"#
@@ -49,7 +63,8 @@ pub(super) fn file<'a>(
     let mut text = format!("{{{}}}", members.join(",")).into_bytes();
     text.resize(text.len().next_multiple_of(8), b' ');
     let header = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
-    let values = tensors.into_iter().map(|tensor| match tensor.values {
+    let slices = tensors.into_iter().flat_map(|tensor| tensor.slices);
+    let values = slices.map(|slice| match slice {
         Cow::Borrowed(values) => Cow::Borrowed(bytemuck::cast_slice(values)),
         Cow::Owned(values) => Cow::Owned(bytemuck::cast_slice(&values).to_vec()),
     });

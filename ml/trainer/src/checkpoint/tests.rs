@@ -10,6 +10,7 @@ mod partitioned;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
 use muster_cluster::Step;
 use muster_cluster::ids::{History, JobName};
@@ -76,7 +77,7 @@ fn build_state(layout: &Layout, numbers: impl Fn(f32) -> Vec<f32>) -> State {
         let parts = vectors
             .iter()
             .flat_map(|vector| &vector[segment_layout.range(segment)]);
-        (segment, parts.copied().collect())
+        (segment, Arc::new(parts.copied().collect()))
     };
     State {
         vector_names: &VECTORS,
@@ -107,7 +108,7 @@ fn files() -> [Vec<u8>; 2] {
 struct RestoredState {
     progress: Progress,
     flat_params: Vec<f32>,
-    segments: BTreeMap<u32, Vec<f32>>,
+    segments: BTreeMap<u32, Arc<Vec<f32>>>,
 }
 
 fn decode(params: &[u8], optimizer: &[u8]) -> Result<RestoredState, CheckpointError> {
@@ -153,6 +154,7 @@ fn decode_segments(
         segments: reader
             .segments(state.vector_names, &indices)?
             .into_iter()
+            .map(|(segment, values)| (segment, Arc::new(values)))
             .collect(),
     })
 }

@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 #[cfg(feature = "cube")]
 use super::DeviceOptimizer;
@@ -57,6 +58,18 @@ impl AnyOptimizer {
             }
             #[cfg(feature = "cube")]
             AnyOptimizer::Device(optimizer) => Ok(optimizer.segment(segment)?.map(Cow::Owned)),
+        }
+    }
+
+    /// Like [`Self::segment`], but the values can outlive later updates.
+    pub(crate) fn shared_segment(
+        &self,
+        segment: u32,
+    ) -> Result<Option<Arc<Vec<f32>>>, DeviceError> {
+        match self {
+            AnyOptimizer::Host(optimizer) => Ok(optimizer.state().segments.get(&segment).cloned()),
+            #[cfg(feature = "cube")]
+            AnyOptimizer::Device(optimizer) => Ok(optimizer.segment(segment)?.map(Arc::new)),
         }
     }
 

@@ -110,7 +110,7 @@ impl DeviceOptimizer {
     pub(crate) fn state(&self) -> Result<State, DeviceError> {
         let mut segments = BTreeMap::new();
         for segment in self.segment_indices() {
-            segments.insert(segment, self.segment(segment)?.unwrap_or_default());
+            segments.insert(segment, self.segment(segment)?.unwrap_or_default().into());
         }
         Ok(State {
             vector_names: self.vector_names,

@@ -63,7 +63,7 @@ fn transferred_segment_keeps_its_state() {
     receiver.retain_segments(&BTreeSet::from([3]));
     let mut flat_params = vec![0.25; layout.len()];
     sender.step(&mut flat_params, &vec![0.5; layout.len()], LEARNING_RATE, 1);
-    assert!(receiver.insert_segments(vec![(7, sender.state().segments[&7].clone())]));
+    assert!(receiver.insert_segments(vec![(7, sender.state().segments[&7].to_vec())]));
     assert!(
         !receiver.insert_segments(vec![(8, vec![0.0; 5])]),
         "no segment has five values"

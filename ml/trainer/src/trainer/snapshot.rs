@@ -5,7 +5,6 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 use super::Trainer;
 use super::parameters::Storage;
@@ -43,8 +42,8 @@ impl Trainer {
             if let Storage::Partitioned(_) = self.flat_params {
                 partitioned.insert(segment, self.parameters(segment)?.into_owned());
             }
-            if let Some(values) = self.optimizer.segment(segment)? {
-                segments.insert(segment, values.into_owned());
+            if let Some(values) = self.optimizer.shared_segment(segment)? {
+                segments.insert(segment, values);
             }
         }
         let flat_params = match with_parameters {
@@ -123,20 +122,4 @@ impl Trainer {
         self.set_progress(reader.progress());
         Ok(())
     }
-}
-
-/// Returns the elements in `range` of the concatenation of `parts`.
-pub(super) fn slice_concatenated<'a>(
-    parts: impl Iterator<Item = &'a [f32]>,
-    range: Range<usize>,
-) -> Vec<f32> {
-    let mut values = Vec::with_capacity(range.len());
-    let mut start = 0;
-    for part in parts {
-        let end = start + part.len();
-        let (from, to) = (range.start.clamp(start, end), range.end.clamp(start, end));
-        values.extend_from_slice(&part[from - start..to - start]);
-        start = end;
-    }
-    values
 }

@@ -5,8 +5,8 @@
 
 use std::ops::Range;
 
-use super::snapshot::slice_concatenated;
 use super::{Error, Progress, Trainer};
+use crate::shared_values::SharedValues;
 use crate::vector::DeviceError;
 
 impl Trainer {
@@ -20,29 +20,41 @@ impl Trainer {
         }
     }
 
-    /// Copies the elements in `range` of the state, viewed as the parameter buffer followed by the
-    /// optimizer state segments that this rank holds.
+    /// Returns the elements in `range` of the state as consecutive slices, which later steps leave
+    /// unchanged. The state is viewed as the parameter buffer followed by the segments that this
+    /// rank holds, each as in [`Self::segment`]. Optimizer state on the host is not copied.
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
-    pub fn values(&self, range: Range<usize>) -> Result<Vec<f32>, DeviceError> {
-        if range.is_empty() {
-            return Ok(Vec::new());
+    pub fn values(&self, range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError> {
+        let (mut slices, mut start) = (Vec::new(), 0);
+        // Returns the requested elements of the state's next vector, if there are any.
+        let mut next_overlap = |len: usize| {
+            let local = |index: usize| index.saturating_sub(start).min(len);
+            let overlap = local(range.start)..local(range.end);
+            start += len;
+            (!overlap.is_empty()).then_some(overlap)
+        };
+        if let Some(overlap) = next_overlap(self.layout.len()) {
+            let values = self.flat_params.full()?.part(overlap)?;
+            slices.push(SharedValues::new(values.into_owned()));
         }
-        let (flat_params, len) = (self.flat_params.full()?, self.layout.len());
-        let values = flat_params.part(range.start.min(len)..range.end.min(len))?;
-        let mut values = values.into_owned();
-        let mut start = len;
         for segment in self.optimizer.segment_indices() {
-            let end = start + self.num_segment_values(segment);
-            let overlap = range.start.clamp(start, end)..range.end.clamp(start, end);
-            if !overlap.is_empty() {
-                let segment = self.segment(segment)?.unwrap_or_default();
-                values.extend_from_slice(&segment[overlap.start - start..overlap.end - start]);
+            let len = self.num_parameters(segment);
+            if let Some(overlap) = next_overlap(len * self.optimizer.vector_names().len()) {
+                let values = self.optimizer.shared_segment(segment)?.unwrap_or_default();
+                slices.push(SharedValues::slice(values, overlap));
             }
-            start = end;
+            if let Some(overlap) = next_overlap(len * usize::from(self.tracks_best())) {
+                slices.push(SharedValues::new(
+                    match self.evaluations.parameters.get(&segment) {
+                        Some(best) => best[overlap].to_vec(),
+                        None => vec![0.0; overlap.len()],
+                    },
+                ));
+            }
         }
-        Ok(values)
+        Ok(slices)
     }
 
     /// Replaces this rank's state with one received from other ranks of the same job. `parts` are
@@ -75,4 +87,17 @@ impl Trainer {
         self.set_progress(progress);
         Ok(())
     }
+}
+
+/// Returns the elements in `range` of the concatenation of `parts`.
+fn slice_concatenated<'a>(parts: impl Iterator<Item = &'a [f32]>, range: Range<usize>) -> Vec<f32> {
+    let mut values = Vec::with_capacity(range.len());
+    let mut start = 0;
+    for part in parts {
+        let end = start + part.len();
+        let (from, to) = (range.start.clamp(start, end), range.end.clamp(start, end));
+        values.extend_from_slice(&part[from - start..to - start]);
+        start = end;
+    }
+    values
 }

@@ -376,7 +376,7 @@ fn state_transfer_works_for_any_split_into_parts() {
     for first in 0..=len {
         for second in first..=len {
             let parts = [0..first, first..second, second..len];
-            let parts = parts.map(|range| sender.values(range).expect("readable"));
+            let parts = parts.map(|range| sender.values(range).expect("readable").concat());
             let mut receiver = trainer(&spec);
             receiver
                 .load_state(sender.progress(), &parts)
@@ -390,13 +390,34 @@ fn state_transfer_works_for_any_split_into_parts() {
     }
     let mut receiver = trainer(&spec);
     let before = state(&receiver);
-    let all = sender.values(0..len).expect("readable");
+    let all = sender.values(0..len).expect("readable").concat();
     assert!(
         receiver
             .load_state(sender.progress(), &[all[1..].to_vec()])
             .is_err()
     );
     assert_eq!(state(&receiver), before);
+}
+
+#[test]
+fn snapshots_and_state_slices_share_memory_but_do_not_see_later_steps() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let spec = job(folder.path(), ADAMW);
+    let [mut source, mut reference] = [(); 2].map(|()| trainer(&spec));
+    run(&mut source, 2);
+    run(&mut reference, 2);
+    let all = 0..source.num_state_values();
+    let slices = source.values(all.clone()).expect("readable");
+    let snapshot = source.snapshot().expect("readable");
+    let segment = source.held_segments().pop().expect("a segment");
+    let address = source.segment(segment).unwrap().unwrap().as_ptr();
+    assert_eq!(slices.last().unwrap().as_ptr(), address);
+    assert_eq!(snapshot.optimizer().segments[&segment].as_ptr(), address);
+
+    run(&mut source, 1);
+    assert_ne!(source.optimizer_hash(), reference.optimizer_hash());
+    assert_eq!(slices, reference.values(all).expect("readable"));
+    assert_eq!(snapshot, reference.snapshot().expect("readable"));
 }
 
 #[test]

@@ -68,7 +68,8 @@ impl Rank {
         match message {
             Message::FeedWelcome => self.enqueue(Event::Reached(from), env),
             Message::FeedPart(part) => {
-                let bytes = (part.values.len() * size_of::<f32>()) as u64;
+                let values = part.values.concat();
+                let bytes = (values.len() * size_of::<f32>()) as u64;
                 let (attempt, progress) = (part.attempt, part.progress);
                 let start_event = Event::Part {
                     from,
@@ -78,7 +79,7 @@ impl Rank {
                 };
                 self.enqueue(start_event, env);
                 let part = ReceivedPart {
-                    values: part.values,
+                    values,
                     records: part.records,
                     acked: part.acked,
                 };

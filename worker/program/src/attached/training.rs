@@ -361,8 +361,10 @@ impl Training for ProgramTrainer {
         self.layout.len()
     }
 
-    fn values(&self, range: Range<usize>) -> Result<Vec<f32>, DeviceError> {
-        Ok(self.memory.read_range(self.state_range(range)))
+    fn values(&self, range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError> {
+        // The program updates its state in place, so the values must be copied.
+        let values = self.memory.read_range(self.state_range(range));
+        Ok(vec![SharedValues::new(values)])
     }
 
     fn load_state(&mut self, progress: Progress, parts: &[Vec<f32>]) -> Result<(), Error> {

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use muster_cluster::ids::ProcessId;
 use muster_proto::v1;
-use muster_trainer::Progress;
+use muster_trainer::{Progress, SharedValues};
 
 /// The maximum number of ranks that a follower fetches a state from at once.
 pub const MAX_PARTS: u8 = 4;
@@ -67,8 +67,8 @@ pub struct OutgoingPart {
     pub attempt: u64,
     /// Identifies the state that the part belongs to.
     pub progress: Progress,
-    /// The values of the part.
-    pub values: Vec<f32>,
+    /// The values of the part, as consecutive slices.
+    pub values: Vec<SharedValues>,
     /// The records up to the state's step that are not known to be durable.
     pub records: Vec<v1::StepRecord>,
     /// The position of the newest record that is known to be durable.

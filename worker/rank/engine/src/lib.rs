@@ -58,4 +58,4 @@ pub use feed::OutgoingPart;
 pub use lifecycle::{Job, run_lifecycle};
 pub use partial_sums::{DeviceSummand, PartialSums, ReducedVector};
 pub use process::{Connector, Links, Process, Task};
-pub use restore::checkpoint_identity;
+pub use restore::{checkpoint_identity, starts_from_initial_values};

@@ -27,8 +27,7 @@ pub(crate) async fn restore<P: Process>(
     workers: &WorkersSpec,
     trainer: &mut dyn Training,
 ) -> Result<bool, RankError> {
-    // A process that joins a running job receives its state from the other ranks.
-    let has_state = assignment.generation > 0 && assignment.finish.is_none();
+    let has_state = !joins_running_job(assignment);
     let is_partitioned = workers.partition.is_partitioned();
     if workers.redundancy.is_sharded() {
         let plan = if has_state {
@@ -61,7 +60,7 @@ pub(crate) async fn restore<P: Process>(
         trainer
             .restore(&files, &identity)
             .map_err(|error| fatal(&error))?;
-    } else if has_state {
+    } else if starts_from_initial_values(assignment) {
         trainer.begin().map_err(|error| fatal(&error))?;
     }
     if has_state && trainer.step().0 != assignment.first_step {
@@ -71,6 +70,18 @@ pub(crate) async fn restore<P: Process>(
         )));
     }
     Ok(has_state)
+}
+
+/// Whether the process receives its state from the other ranks.
+fn joins_running_job(assignment: &v1::Assignment) -> bool {
+    assignment.generation == 0 || assignment.finish.is_some()
+}
+
+/// Whether the process trains from the model's initial values. Otherwise a checkpoint or another
+/// rank's state replaces them, so they need not be computed.
+#[must_use]
+pub fn starts_from_initial_values(assignment: &v1::Assignment) -> bool {
+    assignment.source.is_none() && !joins_running_job(assignment)
 }
 
 /// Rejects a state that is too large for the available memory. Otherwise the process would be

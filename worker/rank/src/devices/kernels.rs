@@ -66,7 +66,12 @@ pub(super) fn select(
         ""
     };
     let job = format!("{} {recompute}{partitioned}", recipe.identity);
-    let warm_up = || run_warm_up(spec, new_trainer(recipe, assignment, build, partition)?);
+    let warm_up = || {
+        run_warm_up(
+            spec,
+            new_trainer(recipe, assignment, build, partition, true)?,
+        )
+    };
     let mut folder = match root().map(|root| Folder::open(cache_dir(&root, assignment, class))) {
         Some(Ok(folder)) => folder,
         unavailable => {

@@ -62,6 +62,6 @@ fn version_1_golden_segment_files_are_read_and_reproduced() {
     assert_eq!(reader.best(&VECTORS, &[segment]).expect("readable"), best);
     assert_eq!(
         reader.segments(&VECTORS, &[segment]).expect("readable")[0].1,
-        snapshot.optimizer.segments[&segment]
+        *snapshot.optimizer.segments[&segment]
     );
 }

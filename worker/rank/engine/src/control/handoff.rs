@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use muster_proto::v1;
-use muster_trainer::Progress;
+use muster_trainer::{Progress, SharedValues};
 
 use super::Control;
 use crate::applied_step::AppliedStep;
@@ -48,7 +48,7 @@ pub(super) struct Handoff<L> {
     /// The number of the process group being connected, or 0 if there is none.
     generation: u64,
     requested_range: Option<Range<usize>>,
-    provided_part: Option<(Progress, Vec<f32>)>,
+    provided_part: Option<(Progress, Vec<SharedValues>)>,
     outcome: Option<RendezvousResult<L>>,
 }
 
@@ -84,7 +84,7 @@ impl<L> Control<L> {
     pub(crate) fn poll_state_part(
         &mut self,
         generation: u64,
-    ) -> Option<Option<(Progress, Vec<f32>)>> {
+    ) -> Option<Option<(Progress, Vec<SharedValues>)>> {
         if self.handoff.generation != generation || self.check().is_err() {
             return Some(None);
         }
@@ -97,7 +97,7 @@ impl<L> Control<L> {
     }
 
     /// Provides the requested part to the rendezvous task.
-    pub(crate) fn provide_state_part(&mut self, progress: Progress, values: Vec<f32>) {
+    pub(crate) fn provide_state_part(&mut self, progress: Progress, values: Vec<SharedValues>) {
         self.handoff.provided_part = Some((progress, values));
     }
 

@@ -197,7 +197,8 @@ impl<P: Process> Exchange<'_, P> {
         let part = self
             .process
             .wait(|control| control.poll_state_part(self.generation));
-        part.await.ok_or(RankError::Closed)
+        let (progress, slices) = part.await.ok_or(RankError::Closed)?;
+        Ok((progress, slices.concat()))
     }
 
     async fn request_missing(
