@@ -124,7 +124,7 @@ fn state_round_trips_between_device_and_host() {
         .concat();
     let mut receiver = trainer(&spec, &Device::Host);
     receiver
-        .load_state(sender.progress(), std::slice::from_ref(&values))
+        .load_state(sender.progress(), vec![values.clone()])
         .expect("a complete state");
     let hashes = |trainer: &Trainer| {
         let parameter_hash = trainer.arena_hash().expect("readable");
@@ -137,9 +137,9 @@ fn state_round_trips_between_device_and_host() {
     assert_eq!(hashes(&receiver), hashes(&sender));
     let mut restored_trainer = trainer(&spec, &Device::cube_cpu());
     let third = values.len() / 3;
-    let parts = [values[..third].to_vec(), values[third..].to_vec()];
+    let parts = vec![values[..third].to_vec(), values[third..].to_vec()];
     restored_trainer
-        .load_state(receiver.progress(), &parts)
+        .load_state(receiver.progress(), parts)
         .expect("a complete state");
     assert_eq!(hashes(&restored_trainer), hashes(&sender));
     // The optimizer state is divided into 32 segments. Drop four of them, then restore one.

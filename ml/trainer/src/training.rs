@@ -144,7 +144,7 @@ pub trait Training: std::fmt::Debug {
 
     fn num_state_values(&self) -> usize;
     fn values(&self, range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError>;
-    fn load_state(&mut self, progress: Progress, parts: &[Vec<f32>]) -> Result<(), Error>;
+    fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error>;
     fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError>;
     fn partial_snapshot(
         &self,
@@ -302,7 +302,7 @@ impl Training for Trainer {
             fn apply(reduced: View<'_>, metadata: &[ShardMetadata]) -> Result<StepReport, Error>;
             fn take_data_loading_time() -> Duration;
             fn evaluate_chunk(chunk: u32) -> Result<Metrics, Error>;
-            fn load_state(progress: Progress, parts: &[Vec<f32>]) -> Result<(), Error>;
+            fn load_state(progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error>;
             fn restore(files: &Files, identity: &str) -> Result<(), CheckpointError>;
             fn retain_segments(retained: &BTreeSet<u32>);
             fn set_progress(progress: Progress);

@@ -374,7 +374,7 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
             .on_evaluation(&scripted_evaluation(self.trainer.step()))
     }
 
-    fn load_state(&mut self, progress: Progress, parts: &[Vec<f32>]) -> Result<(), Error> {
+    fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error> {
         self.trainer.load_state(progress, parts)?;
         self.check_held_state();
         self.notify(Change::Received);

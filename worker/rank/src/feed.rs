@@ -200,7 +200,7 @@ impl FeedServer {
                     Frame::Part(header).write(&mut stream)?;
                     // Each slice is dropped once it is sent, so that the next update need not copy it.
                     for slice in part.values {
-                        wire::write_values(&mut stream, &slice)?;
+                        wire::write_slice(&mut stream, &slice)?;
                     }
                 }
                 Some(Item::Step(applied)) => {

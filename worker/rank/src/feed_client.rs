@@ -212,7 +212,7 @@ impl FeedClient {
                         progress,
                         bytes: bytes(num_values),
                     });
-                    let values = wire::read_values(stream, num_values, |num_received| {
+                    let values = wire::read_slices(stream, follower, num_values, |num_received| {
                         // Progress is not reported for the last chunk; the completion event covers
                         // it.
                         if num_received < num_values {
@@ -243,7 +243,7 @@ impl FeedClient {
                     let applied_step = header.with_vector(vector);
                     Event::Step { from, applied_step }
                 }
-                Frame::Request(_) => return Err(WireError::Malformed.into()),
+                Frame::Request(_) | Frame::Slice { .. } => return Err(WireError::Malformed.into()),
             };
             is_open = shared.offer(event);
         }

@@ -3,6 +3,7 @@
 //!
 //! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::{Error, Progress, Trainer};
@@ -57,13 +58,13 @@ impl Trainer {
         Ok(slices)
     }
 
-    /// Replaces this rank's state with one received from other ranks of the same job. `parts` are
-    /// results of [`Self::values`], and together must cover all values in order. The senders must
-    /// hold the same optimizer state segments as this rank.
+    /// Replaces this rank's state with one received from other ranks of the same job, which must
+    /// hold the same segments. `parts` must cover all values in order. A part with the same bounds as
+    /// a whole slice of [`Self::values`] is adopted without a copy.
     ///
     /// # Errors
     /// Returns [`Error::WrongLength`] if the total length is wrong. The state is then unchanged.
-    pub fn load_state(&mut self, progress: Progress, parts: &[Vec<f32>]) -> Result<(), Error> {
+    pub fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error> {
         let (expected, found) = (self.num_state_values(), parts.iter().map(Vec::len).sum());
         if found != expected {
             return Err(Error::WrongLength {
@@ -72,32 +73,53 @@ impl Trainer {
                 found,
             });
         }
-        let parts = || parts.iter().map(|part| &part[..]);
-        let mut start = self.layout.len();
+        let mut parts = Parts {
+            remaining: parts.into(),
+            offset: 0,
+        };
         let flat_params = self.flat_params.full_mut()?;
-        flat_params.set(slice_concatenated(parts(), 0..start));
-        let segments = self.optimizer.segment_indices().into_iter().map(|segment| {
-            let end = start + self.num_segment_values(segment);
-            let values = slice_concatenated(parts(), start..end);
-            start = end;
-            self.split_segment(segment, values)
-        });
-        let segments = segments.collect();
-        self.optimizer.insert_segments(segments);
+        flat_params.set(parts.take(self.layout.len()));
+        for segment in self.optimizer.segment_indices() {
+            let len = self.num_parameters(segment);
+            let state = parts.take(len * self.optimizer.vector_names().len());
+            self.optimizer.insert_segments(vec![(segment, state)]);
+            if self.tracks_best() {
+                self.evaluations.parameters.insert(segment, parts.take(len));
+            }
+        }
         self.set_progress(progress);
         Ok(())
     }
 }
 
-/// Returns the elements in `range` of the concatenation of `parts`.
-fn slice_concatenated<'a>(parts: impl Iterator<Item = &'a [f32]>, range: Range<usize>) -> Vec<f32> {
-    let mut values = Vec::with_capacity(range.len());
-    let mut start = 0;
-    for part in parts {
-        let end = start + part.len();
-        let (from, to) = (range.start.clamp(start, end), range.end.clamp(start, end));
-        values.extend_from_slice(&part[from - start..to - start]);
-        start = end;
+/// Consecutive parts of a state, which are freed as they are consumed.
+struct Parts {
+    remaining: VecDeque<Vec<f32>>,
+    /// The number of values consumed from the first part.
+    offset: usize,
+}
+
+impl Parts {
+    /// Takes the next `len` values, without a copy if they are exactly the next part.
+    fn take(&mut self, len: usize) -> Vec<f32> {
+        let is_next_part = self.offset == 0 && self.remaining.front().map(Vec::len) == Some(len);
+        if is_next_part {
+            return self.remaining.pop_front().unwrap_or_default();
+        }
+        let mut values = Vec::with_capacity(len);
+        while values.len() < len {
+            let part = self
+                .remaining
+                .front()
+                .expect("the total length was checked");
+            let end = part.len().min(self.offset + len - values.len());
+            values.extend_from_slice(&part[self.offset..end]);
+            self.offset = end;
+            if end == part.len() {
+                self.remaining.pop_front();
+                self.offset = 0;
+            }
+        }
+        values
     }
-    values
 }

@@ -376,10 +376,15 @@ fn state_transfer_works_for_any_split_into_parts() {
     for first in 0..=len {
         for second in first..=len {
             let parts = [0..first, first..second, second..len];
-            let parts = parts.map(|range| sender.values(range).expect("readable").concat());
+            let slices = parts.map(|range| sender.values(range).expect("readable"));
+            let parts = slices
+                .iter()
+                .flatten()
+                .map(|slice| slice.to_vec())
+                .collect();
             let mut receiver = trainer(&spec);
             receiver
-                .load_state(sender.progress(), &parts)
+                .load_state(sender.progress(), parts)
                 .expect("complete state");
             assert_eq!(
                 state(&receiver),
@@ -393,7 +398,7 @@ fn state_transfer_works_for_any_split_into_parts() {
     let all = sender.values(0..len).expect("readable").concat();
     assert!(
         receiver
-            .load_state(sender.progress(), &[all[1..].to_vec()])
+            .load_state(sender.progress(), vec![all[1..].to_vec()])
             .is_err()
     );
     assert_eq!(state(&receiver), before);

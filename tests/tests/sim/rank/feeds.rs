@@ -68,8 +68,11 @@ impl Rank {
         match message {
             Message::FeedWelcome => self.enqueue(Event::Reached(from), env),
             Message::FeedPart(part) => {
-                let values = part.values.concat();
-                let bytes = (values.len() * size_of::<f32>()) as u64;
+                let values: Vec<_> = part.values.iter().map(|slice| slice.to_vec()).collect();
+                let bytes = values
+                    .iter()
+                    .map(|slice| size_of_val(&slice[..]) as u64)
+                    .sum();
                 let (attempt, progress) = (part.attempt, part.progress);
                 let start_event = Event::Part {
                     from,

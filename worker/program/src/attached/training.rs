@@ -367,7 +367,7 @@ impl Training for ProgramTrainer {
         Ok(vec![SharedValues::new(values)])
     }
 
-    fn load_state(&mut self, progress: Progress, parts: &[Vec<f32>]) -> Result<(), Error> {
+    fn load_state(&mut self, progress: Progress, parts: Vec<Vec<f32>>) -> Result<(), Error> {
         let (expected, found) = (self.num_state_values(), parts.iter().map(Vec::len).sum());
         if found != expected {
             return Err(Error::WrongLength {
@@ -378,7 +378,7 @@ impl Training for ProgramTrainer {
         }
         let mut offset = self.state_start();
         for part in parts {
-            self.memory.write(offset, part);
+            self.memory.write(offset, &part);
             offset += part.len();
         }
         self.adopt_state(progress)

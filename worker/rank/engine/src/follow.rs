@@ -125,7 +125,8 @@ impl<P: Process> FollowerTask<'_, P> {
                 attempt,
                 part,
             } => {
-                let bytes = (part.values.len() * size_of::<f32>()) as u64;
+                let slices = part.values.iter();
+                let bytes = slices.map(|slice| size_of_val(&slice[..]) as u64).sum();
                 self.parts.insert(from, (attempt, part));
                 Input::Arrived {
                     from,
@@ -209,7 +210,7 @@ impl<P: Process> FollowerTask<'_, P> {
         senders: &[ProcessId],
         attempt: u64,
     ) -> Result<bool, RankError> {
-        let mut parts = Vec::new();
+        let mut slices = Vec::new();
         let mut reported = Vec::new();
         let mut acked = (0, false);
         let mut records = Vec::new();
@@ -226,7 +227,7 @@ impl<P: Process> FollowerTask<'_, P> {
                 return Ok(false);
             };
             reported.push(*progress);
-            parts.push(part.values);
+            slices.extend(part.values);
             // The senders' records differ only by those acknowledged in the meantime.
             acked = acked.max(part.acked);
             if part.records.len() > records.len() {
@@ -243,7 +244,7 @@ impl<P: Process> FollowerTask<'_, P> {
         let training = &mut *self.training;
         training
             .trainer
-            .load_state(progress, &parts)
+            .load_state(progress, slices)
             .map_err(|error| fatal(&error))?;
         training.last_step = None;
         training.process.feed(|feed| feed.reset_to(progress.step.0));

@@ -233,7 +233,7 @@ impl<P: Process> TrainingLoop<P> {
                     self.trainer.set_progress(progress);
                 } else {
                     self.trainer
-                        .load_state(progress, &parts)
+                        .load_state(progress, parts)
                         .map_err(|error| fatal(&error))?;
                 }
                 self.process.feed(|feed| feed.reset_to(progress.step.0));

@@ -19,13 +19,16 @@
 //! 1 state request     attempt: u64, part: u8, parts: u8
 //! 2 steps request     from: u64
 //! 3 refused           the kind (u8) and payload of the refused request
-//! 4 state part        a PartHeader; piece frames follow
+//! 4 state part        a PartHeader; slice frames follow, until they add up to its length
 //! 5 piece             f32 values
 //! 6 step              a StepHeader; piece frames follow
 //! 7 caught up         step: u64
 //! 8 heartbeat         empty
+//! 9 slice             num_values: u64; piece frames follow
 //! ```
-//! [`PartHeader`] and [`StepHeader`] are defined in [`muster_rank_engine::wire`].
+//! [`PartHeader`] and [`StepHeader`] are defined in [`muster_rank_engine::wire`]. A slice is one of
+//! the trainer's buffers, or a range of it. The follower reads it into a buffer of its own, which its
+//! trainer can adopt without a copy.
 
 use std::io::{self, Read, Write};
 
@@ -43,7 +46,7 @@ const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 
 const HANDSHAKE_CODEC: HandshakeCodec = HandshakeCodec {
     magic: *b"MSTRFEED",
-    version: 2,
+    version: 3,
     context: "muster feed handshake v1",
 };
 
@@ -145,6 +148,9 @@ pub(crate) enum Frame {
         step: u64,
     },
     Heartbeat,
+    Slice {
+        num_values: u64,
+    },
 }
 
 impl Frame {
@@ -174,6 +180,7 @@ impl Frame {
                 7
             }
             Frame::Heartbeat => 8,
+            Frame::Slice { num_values } => return (9, num_values.to_le_bytes().to_vec()),
         };
         (kind, payload)
     }
@@ -206,10 +213,42 @@ impl Frame {
                 step: read_u64(&mut rest)?,
             },
             8 => Frame::Heartbeat,
+            9 => Frame::Slice {
+                num_values: read_u64(&mut rest)?,
+            },
             _ => return None,
         };
         rest.is_empty().then_some(frame)
     }
+}
+
+/// Sends one slice of a state part.
+pub(crate) fn write_slice(stream: &mut impl Write, values: &[f32]) -> io::Result<()> {
+    let num_values = values.len() as u64;
+    Frame::Slice { num_values }.write(stream)?;
+    write_values(stream, values)
+}
+
+/// Reads the slices of a state part with `num_values` values. Reports progress like
+/// [`read_values`].
+pub(crate) fn read_slices(
+    stream: &mut impl Read,
+    follower: ProcessId,
+    num_values: usize,
+    mut on_progress: impl FnMut(usize),
+) -> io::Result<Vec<Vec<f32>>> {
+    let (mut slices, mut start) = (Vec::new(), 0);
+    while start < num_values {
+        let len = match Frame::read(stream, follower)? {
+            Frame::Slice { num_values } => usize::try_from(num_values).ok(),
+            _ => None,
+        };
+        let len = len.filter(|len| (1..=num_values - start).contains(len));
+        let len = len.ok_or(WireError::Malformed)?;
+        slices.push(read_values(stream, len, |end| on_progress(start + end))?);
+        start += len;
+    }
+    Ok(slices)
 }
 
 /// Sends a vector as a sequence of piece frames.

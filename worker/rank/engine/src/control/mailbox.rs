@@ -76,8 +76,8 @@ pub enum Event {
 /// A part of the state received from another process.
 #[derive(Debug)]
 pub struct ReceivedPart {
-    /// The values of the part.
-    pub values: Vec<f32>,
+    /// The values of the part, as consecutive slices.
+    pub values: Vec<Vec<f32>>,
     /// The records up to the state's step that are not known to be durable.
     pub records: Vec<v1::StepRecord>,
     /// The position of the newest record that is known to be durable.

@@ -74,6 +74,7 @@ fn frames() -> Vec<Frame> {
         }),
         Frame::CaughtUp { step: 71 },
         Frame::Heartbeat,
+        Frame::Slice { num_values: 3 },
     ]
 }
 
@@ -88,8 +89,8 @@ fn encode_fixture() -> Vec<u8> {
 }
 
 #[test]
-fn recorded_version_2_feed_round_trips() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/feed-v2.bin");
+fn recorded_version_3_feed_round_trips() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/feed-v3.bin");
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(path, encode_fixture()).expect("write the fixture");
     }
@@ -133,6 +134,21 @@ fn unknown_peers_and_corrupt_bytes_are_rejected() {
     bytes[41] ^= 1;
     assert!(read_values(&mut &bytes[..], 2, |_| {}).is_err());
     assert!(read_values(&mut &bytes[..], 1, |_| {}).is_err());
+}
+
+#[test]
+fn slices_keep_their_bounds_and_must_fit_their_part() {
+    let slices = [vec![1.0, 2.0], vec![3.0]];
+    let mut bytes = Vec::new();
+    for slice in &slices {
+        write_slice(&mut bytes, slice).unwrap();
+    }
+    let mut progress = Vec::new();
+    let read = read_slices(&mut &bytes[..], ProcessId(9), 3, |end| progress.push(end));
+    assert_eq!((read.unwrap(), progress), (slices.to_vec(), vec![2, 3]));
+    for num_values in [1, 4] {
+        assert!(read_slices(&mut &bytes[..], ProcessId(9), num_values, |_| {}).is_err());
+    }
 }
 
 #[test]
