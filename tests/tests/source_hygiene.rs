@@ -141,3 +141,22 @@ fn machine_path_is_distinguished_from_part_of_a_longer_path() {
         assert!(!has_path(&text, folder), "{text}");
     }
 }
+
+#[test]
+fn dist_profile_raises_every_package_that_the_release_profile_lowers() {
+    let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let overrides = |profile: &str| -> Vec<(&str, bool)> {
+        let header = format!("[profile.{profile}.package]");
+        let lines = manifest.lines().skip_while(|line| *line != header);
+        let entries = lines.take_while(|line| !line.is_empty());
+        let entries = entries.filter_map(|line| line.split_once(" = { opt-level = "));
+        entries
+            .map(|(package, level)| (package, level.starts_with('3')))
+            .collect()
+    };
+    let mut lowered = overrides("release");
+    lowered.retain(|(_, is_optimized)| !is_optimized);
+    let raised: Vec<_> = lowered.iter().map(|(package, _)| (*package, true)).collect();
+    assert!(!raised.is_empty());
+    assert_eq!(overrides("dist"), raised);
+}
