@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use self::stored_text::{STOPPED_WHILE_QUEUED, with_changes};
-use crate::command::{Command, Stamped};
+use crate::command::{Command, StampedCommand};
 use crate::device::{Device, NumericsClass};
 use crate::ids::{Generation, JobName, ProcessId, RequestId, WorkerName};
 use crate::state::{
@@ -27,7 +27,7 @@ pub use crate::response::{CommandResult, Effect, Refusal};
 impl ClusterState {
     /// Applies one command. If its request was already answered, returns the same response and
     /// changes nothing.
-    pub fn apply(&mut self, stamped: Stamped) -> CommandResult {
+    pub fn apply(&mut self, stamped: StampedCommand) -> CommandResult {
         self.advance_clock(stamped.stamp_ms);
         if let Some(request) = stamped.request
             && let Some(response) = self.response_to(request)
@@ -113,23 +113,29 @@ impl ClusterState {
                 Ok(Effect::StandbyEnded)
             }
             Command::Scale { job, max } => self.scale(job, max),
-            Command::Drain { worker, drains } => {
+            Command::Drain {
+                worker,
+                is_draining,
+            } => {
                 if !self.nodes.contains_key(&worker) {
                     return Err(Refusal::UnknownWorker(worker));
                 }
-                if drains {
+                if is_draining {
                     self.draining.insert(worker.clone());
                 } else {
                     self.draining.remove(&worker);
                 }
-                Ok(Effect::Drained { worker, drains })
+                Ok(Effect::Drained {
+                    worker,
+                    is_draining,
+                })
             }
-            Command::Distrust {
+            Command::ExcludeWorker {
                 job,
                 generation,
                 worker,
                 reason,
-            } => self.distrust(job, generation, worker, reason),
+            } => self.exclude_worker(job, generation, worker, reason),
             Command::AbandonState { job } => {
                 let job_state = self.job_mut(&job)?;
                 if !job_state.has_world() {
@@ -305,7 +311,7 @@ impl ClusterState {
         Ok(Effect::Scaled { job: name, max })
     }
 
-    fn distrust(
+    fn exclude_worker(
         &mut self,
         name: JobName,
         generation: Generation,
@@ -321,8 +327,8 @@ impl ClusterState {
                 current: job.generation,
             });
         }
-        job.distrusted.entry(worker.clone()).or_insert(reason);
-        Ok(Effect::Distrusted { job: name, worker })
+        job.excluded_workers.entry(worker.clone()).or_insert(reason);
+        Ok(Effect::WorkerExcluded { job: name, worker })
     }
 
     fn commit_manifest(&mut self, name: &JobName, manifest: Manifest) -> CommandResult {

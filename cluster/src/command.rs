@@ -17,7 +17,7 @@ pub use crate::state::{FoundCheckpoints, Node, Outcome, OutcomeKind, StopReason}
 
 /// A command with its timestamp and request id.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Stamped {
+pub struct StampedCommand {
     /// Milliseconds since the epoch on the proposing leader's clock.
     pub stamp_ms: u64,
     /// Chosen by a client, so that a retry is applied once; `None` for the leader's own commands.
@@ -98,10 +98,10 @@ pub enum Command {
         /// A worker that has registered at some point.
         worker: WorkerName,
         /// Whether the node's ranks must leave; `false` returns it to service.
-        drains: bool,
+        is_draining: bool,
     },
     /// Excludes a worker from a job because it computes incorrect results.
-    Distrust {
+    ExcludeWorker {
         /// The job whose ranks detected the problem. Other jobs continue to use the worker.
         job: JobName,
         /// The generation that detected the problem. The command is refused for an older one.
@@ -167,7 +167,7 @@ impl Command {
             | Command::StartStandby { job, .. }
             | Command::EndStandby { job, .. }
             | Command::Scale { job, .. }
-            | Command::Distrust { job, .. }
+            | Command::ExcludeWorker { job, .. }
             | Command::AbandonState { job }
             | Command::CommitManifest { job, .. }
             | Command::RejectManifest { job, .. }
@@ -202,7 +202,7 @@ pub struct Submission {
     pub found: Option<Box<FoundCheckpoints>>,
     /// The version of the rules that apply to the submission: [`SUBMISSION_RULES_VERSION`], or 0
     /// for those of the first released build.
-    pub rules: u32,
+    pub rules_version: u32,
 }
 
 /// A function that parses a submission into a spec. It is injected because the control plane knows

@@ -62,10 +62,10 @@ pub enum Effect {
         /// The node's worker.
         worker: WorkerName,
         /// Whether the node is draining; `false` if it returned to service.
-        drains: bool,
+        is_draining: bool,
     },
     /// A job excluded a worker that computes incorrect results.
-    Distrusted {
+    WorkerExcluded {
         /// The job whose ranks detected the incorrect results.
         job: JobName,
         /// The worker, which other jobs may continue to use.

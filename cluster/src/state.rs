@@ -92,7 +92,7 @@ pub struct Job {
     /// The number of the newest process; 0 before the first.
     pub newest_process: ProcessId,
     /// The workers that are excluded until the job is submitted again, each with the reason.
-    pub distrusted: BTreeMap<WorkerName, String>,
+    pub excluded_workers: BTreeMap<WorkerName, String>,
     /// The logical shards (fixed slices of the global batch) suspected of repeatedly crashing ranks
     /// at one step, if any.
     pub suspect_shards: Option<SuspectShards>,
@@ -252,7 +252,7 @@ impl Job {
     fn has_valid_holders(&self, world: &World) -> bool {
         let size = world.ranks.len();
         let is_rank = |rank: RankId| (rank.0 as usize) < size;
-        let num_segments = if self.spec.workers.redundancy.is_sharded() {
+        let num_segments = if self.spec.workers.redundancy.shards_optimizer_state() {
             NUM_SEGMENTS as usize
         } else {
             0

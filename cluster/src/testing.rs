@@ -86,7 +86,7 @@ pub(crate) fn submit_with(
     change: impl FnOnce(&mut Submission),
 ) -> Command {
     let mut submission = Submission {
-        rules: SUBMISSION_RULES_VERSION,
+        rules_version: SUBMISSION_RULES_VERSION,
         ..Submission::default()
     };
     change(&mut submission);

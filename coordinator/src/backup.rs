@@ -15,7 +15,7 @@ use muster_cluster::command::ResolveJob;
 use muster_coordinator_core::consensus::{
     HardState, Membership, Recovered, ReplicaId, SnapshotMeta,
 };
-use muster_coordinator_core::{MarkedSnapshot, Snapshot};
+use muster_coordinator_core::{Snapshot, SnapshotWithMeta};
 use muster_proto::v1;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -103,7 +103,7 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
 
 /// Streams a snapshot and the events that it covers, followed by an end marker.
 pub(crate) async fn send(
-    snapshot_with_meta: MarkedSnapshot,
+    snapshot_with_meta: SnapshotWithMeta,
     event_files: &EventFiles,
     sender: &mpsc::Sender<Result<v1::SnapshotPiece, Status>>,
 ) -> Result<(), Status> {
@@ -114,12 +114,15 @@ pub(crate) async fn send(
     };
     let read_error =
         |error: io::Error| Status::internal(format!("cannot read the events: {error}"));
-    let MarkedSnapshot { mark, snapshot } = snapshot_with_meta;
+    let SnapshotWithMeta {
+        snapshot_meta,
+        snapshot,
+    } = snapshot_with_meta;
     let lengths = event_lengths(&snapshot);
     send_chunk(Piece::Head(v1::SnapshotHead {
         hello: None,
-        index: mark.index,
-        term: mark.term,
+        index: snapshot_meta.index,
+        term: snapshot_meta.term,
     }))
     .await?;
     let bytes = tokio::task::spawn_blocking(move || snapshots::encode(&snapshot)).await;
@@ -256,19 +259,19 @@ pub fn restore(
     let initial_members: Vec<ReplicaId> = identity.initial_members.keys().copied().collect();
     let snapshot = snapshot.for_new_group(identity.cluster_id, &identity.initial_members);
     snapshots::write(&snapshots, info.index, &snapshot)?;
-    let mark = SnapshotMeta {
+    let snapshot_meta = SnapshotMeta {
         index: info.index,
         term: info.term,
         membership: Membership::from_voters(initial_members),
     };
     let hard_state = HardState {
-        term: mark.term,
+        term: snapshot_meta.term,
         vote: 0,
-        commit: mark.index,
+        commit: snapshot_meta.index,
     };
     let result = File::open(data).and_then(|folder| Ok(rustix::fs::syncfs(folder)?));
     result.map_err(io_error(data))?;
-    store.append(&[], Some(hard_state), Some(&mark))?;
+    store.append(&[], Some(hard_state), Some(&snapshot_meta))?;
     store.sync()?;
     // Written last: a directory without an identity is rejected, so a partial restore is never
     // used.

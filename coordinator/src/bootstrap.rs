@@ -168,7 +168,7 @@ pub(crate) async fn member_options(
         }
     };
     let peers = to_replica_map(&group.peers);
-    let moved = if group.have_moved {
+    let moved = if group.replaces_addresses {
         peers
     } else {
         BTreeMap::new()
@@ -192,7 +192,7 @@ pub(crate) async fn member_options(
         initial_members: identity.initial_members,
         moved,
         checkpoints: String::new(),
-        resolve_job: Arc::clone(&options.understand),
+        resolve_job: Arc::clone(&options.resolve_job),
     })
 }
 
@@ -219,7 +219,7 @@ fn check_options(
         });
     }
     let peers = to_replica_map(&group.peers);
-    let peers_match = if group.have_moved {
+    let peers_match = if group.replaces_addresses {
         peers.keys().eq(identity.initial_members.keys())
     } else {
         peers == identity.initial_members

@@ -116,7 +116,7 @@ impl Clients for ClientsService {
             return Err(Status::invalid_argument("the request contains no job"));
         };
         let submission = Submission {
-            rules: SUBMISSION_RULES_VERSION,
+            rules_version: SUBMISSION_RULES_VERSION,
             ..Submission::from(submit)
         };
         // Parse the job here, so that parsing does not block the task that runs the state machine.
@@ -213,10 +213,10 @@ impl Clients for ClientsService {
             .drain
             .ok_or_else(|| Status::invalid_argument("the request does not specify a node"))?;
         let worker = convert::worker_name(&drain.worker).map_err(invalid_argument)?;
-        let drains = drain.drains;
+        let is_draining = drain.drains;
         let command = Command::Drain {
             worker: worker.clone(),
-            drains,
+            is_draining,
         };
         self.apply(&request.request_id, command).await?;
         let reply = self
@@ -226,7 +226,7 @@ impl Clients for ClientsService {
                 let views = jobs.iter().filter_map(|job| coordinator.job_view(job));
                 let views: Vec<v1::JobView> = views.collect();
                 v1::DrainReply {
-                    message: replies::drain_reply(&drain.worker, drains, &views),
+                    message: replies::drain_reply(&drain.worker, is_draining, &views),
                     jobs,
                 }
             })

@@ -221,23 +221,34 @@ impl Driver {
     fn handle_report(&mut self, report: BackgroundReport) -> Result<(), DriverError> {
         let input = match report {
             BackgroundReport::Store(StoreReport::Durable { batch }) => Input::Persisted { batch },
-            BackgroundReport::Store(StoreReport::SnapshotSet { mark }) => {
-                self.components.snapshotter.remove_below(mark.index);
-                let num_bytes = self.snapshots.remove(&mark.index).unwrap_or_default();
-                Input::Snapshotted { mark, num_bytes }
+            BackgroundReport::Store(StoreReport::SnapshotSet { snapshot_meta }) => {
+                self.components
+                    .snapshotter
+                    .remove_below(snapshot_meta.index);
+                let num_bytes = self
+                    .snapshots
+                    .remove(&snapshot_meta.index)
+                    .unwrap_or_default();
+                Input::Snapshotted {
+                    snapshot_meta,
+                    num_bytes,
+                }
             }
             BackgroundReport::Store(StoreReport::Failed(error)) => return Err(error.into()),
             BackgroundReport::EventFilesFailed(error) => return Err(error.into()),
             BackgroundReport::SnapshotWritten(written) => {
-                let (mark, num_bytes) = written?;
-                if mark.index <= self.restored_index {
+                let (snapshot_meta, num_bytes) = written?;
+                if snapshot_meta.index <= self.restored_index {
                     // A newer snapshot has been received from the leader in the meantime.
-                    self.inputs.push(Input::Snapshotted { mark, num_bytes });
+                    self.inputs.push(Input::Snapshotted {
+                        snapshot_meta,
+                        num_bytes,
+                    });
                     return Ok(());
                 }
-                self.snapshots.insert(mark.index, num_bytes);
+                self.snapshots.insert(snapshot_meta.index, num_bytes);
                 // If the store thread has exited, its last report contains the error.
-                let _ = self.components.store.set_snapshot(mark);
+                let _ = self.components.store.set_snapshot(snapshot_meta);
                 return Ok(());
             }
             BackgroundReport::Unreachable(peer) => Input::Unreachable(peer),

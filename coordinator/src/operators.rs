@@ -107,7 +107,7 @@ impl Operators for OperatorsService {
     ) -> Result<Response<Self::BackupStream>, Status> {
         let snapshot_with_meta = self
             .driver
-            .read(false, |coordinator, _| coordinator.marked_snapshot());
+            .read(false, |coordinator, _| coordinator.snapshot_with_meta());
         let snapshot_with_meta = snapshot_with_meta.await?;
         self.event_files.wait_written().await;
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);

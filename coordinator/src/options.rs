@@ -32,7 +32,7 @@ pub struct Options {
     pub hooks: Vec<Hook>,
     /// Parses the jobs that clients submit. The coordinator itself knows nothing about models.
     // Other binaries construct this struct, so the field keeps its released name.
-    pub understand: ResolveJob,
+    pub resolve_job: ResolveJob,
 }
 
 impl fmt::Debug for Options {
@@ -45,7 +45,7 @@ impl fmt::Debug for Options {
             checkpoints,
             timeouts,
             hooks,
-            understand: _,
+            resolve_job: _,
         } = self;
         f.debug_struct("Options")
             .field("data", data)
@@ -70,5 +70,5 @@ pub struct Group {
     pub join: Vec<String>,
     /// Whether `peers` holds new addresses for the founding members, overriding those in the data
     /// directory.
-    pub have_moved: bool,
+    pub replaces_addresses: bool,
 }

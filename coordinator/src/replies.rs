@@ -96,8 +96,8 @@ pub(crate) fn scale_reply(job: &v1::JobView, max: u32) -> String {
 
 /// Returns the reply to a request to drain a worker or return it to service. `jobs` lists the jobs
 /// that have a process on that worker.
-pub(crate) fn drain_reply(worker: &str, drains: bool, jobs: &[v1::JobView]) -> String {
-    if !drains {
+pub(crate) fn drain_reply(worker: &str, is_draining: bool, jobs: &[v1::JobView]) -> String {
+    if !is_draining {
         return format!("worker {worker} is back in service; jobs may use it again");
     }
     if jobs.is_empty() {

@@ -162,10 +162,10 @@ pub async fn serve_users(
         event_files.clone(),
         logs.clone(),
         storage.snapshots.clone(),
-        Arc::clone(&options.understand),
+        Arc::clone(&options.resolve_job),
     );
     let workers = WorkersService::new(handle.clone(), logs.clone(), refusals.clone());
-    let resolve_job = Arc::clone(&options.understand);
+    let resolve_job = Arc::clone(&options.resolve_job);
     let clients = ClientsService::new(
         handle.clone(),
         event_files.clone(),
@@ -289,7 +289,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Resources, Error
     let recovered = write_genesis(&mut store, recovered, &member)?;
     let start = recovered.start.index;
     let has_snapshot = start > GENESIS_INDEX;
-    let load = || snapshots::load(&snapshot_folder, start, &options.understand);
+    let load = || snapshots::load(&snapshot_folder, start, &options.resolve_job);
     let snapshot = has_snapshot.then(load);
     let snapshot = snapshot.transpose()?;
     let lengths = snapshot.as_ref().map(event_lengths).unwrap_or_default();
@@ -336,7 +336,7 @@ async fn open(options: &Options, address: SocketAddr) -> Result<Resources, Error
         event_files.clone(),
         logs.clone(),
         snapshot_folder,
-        Arc::clone(&options.understand),
+        Arc::clone(&options.resolve_job),
     );
     let components = Components {
         coordinator,

@@ -13,7 +13,7 @@ use std::thread;
 
 use muster_cluster::command::ResolveJob;
 use muster_coordinator_core::consensus::SnapshotMeta;
-use muster_coordinator_core::{MarkedSnapshot, Snapshot};
+use muster_coordinator_core::{Snapshot, SnapshotWithMeta};
 
 use crate::event_files::EventFiles;
 use crate::identity::write_parts_durably;
@@ -136,7 +136,7 @@ pub(crate) struct Snapshotter(Sender<SnapshotRequest>);
 
 #[derive(Debug)]
 enum SnapshotRequest {
-    Write(Box<MarkedSnapshot>),
+    Write(Box<SnapshotWithMeta>),
     /// Remove snapshots older than the log's base snapshot at this index.
     RemoveBelow(u64),
 }
@@ -168,7 +168,7 @@ impl Snapshotter {
     }
 
     /// Queues a snapshot for writing.
-    pub(crate) fn write(&self, snapshot_with_meta: Box<MarkedSnapshot>) {
+    pub(crate) fn write(&self, snapshot_with_meta: Box<SnapshotWithMeta>) {
         // The thread exits only if writing the events fails, which the event writer thread reports.
         let _ = self.0.send(SnapshotRequest::Write(snapshot_with_meta));
     }
@@ -198,13 +198,16 @@ fn run(
                 continue;
             }
         };
-        let MarkedSnapshot { mark, snapshot } = *snapshot_with_meta;
+        let SnapshotWithMeta {
+            snapshot_meta,
+            snapshot,
+        } = *snapshot_with_meta;
         // The events that a snapshot covers must be durable before the snapshot is.
         if !event_files.sync() {
             return;
         }
-        let result = write(folder, mark.index, &snapshot);
+        let result = write(folder, snapshot_meta.index, &snapshot);
         drop(snapshot);
-        on_written(result.map(|num_bytes| (mark, num_bytes)));
+        on_written(result.map(|num_bytes| (snapshot_meta, num_bytes)));
     }
 }

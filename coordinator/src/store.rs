@@ -171,7 +171,7 @@ impl Store {
         restore: Option<&SnapshotMeta>,
     ) -> Result<(), StoreError> {
         let (last, start) = match restore {
-            Some(mark) => (mark.index, mark.index),
+            Some(snapshot_meta) => (snapshot_meta.index, snapshot_meta.index),
             None => (self.head.last, self.head.start.index),
         };
         let first = entries.first().map_or(last + 1, |entry| entry.index);
@@ -186,15 +186,15 @@ impl Store {
             }
             expected += 1;
         }
-        if let Some(mark) = restore {
+        if let Some(snapshot_meta) = restore {
             // Old entries after the snapshot remain until they are overwritten. They are past
             // `last`, so they are never read.
-            let index = mark.index + 1;
+            let index = snapshot_meta.index + 1;
             self.batch
                 .add_command(RAFT_GROUP_ID, Command::Compact { index });
             self.has_discarded = true;
-            self.head.start = mark.clone();
-            self.head.last = mark.index;
+            self.head.start = snapshot_meta.clone();
+            self.head.last = snapshot_meta.index;
         }
         if !entries.is_empty() {
             let values: Vec<_> = entries.iter().map(format::encode_entry).collect();
@@ -214,10 +214,10 @@ impl Store {
     /// Sets the snapshot that the log starts from. The snapshot must already be durable and cover
     /// entries in the log. Those entries remain until [`Store::discard`]. The change is durable
     /// after [`Store::sync`].
-    pub fn set_snapshot(&mut self, mark: &SnapshotMeta) {
+    pub fn set_snapshot(&mut self, snapshot_meta: &SnapshotMeta) {
         // A newer snapshot may have been received in the meantime.
-        if mark.index > self.head.start.index {
-            self.head.start = mark.clone();
+        if snapshot_meta.index > self.head.start.index {
+            self.head.start = snapshot_meta.clone();
             self.is_dirty = true;
         }
     }

@@ -13,7 +13,7 @@ use muster_telemetry::{Attribute, Span, SpanKey, Trace};
 
 /// Exports the spans that an event completes.
 pub(crate) fn export(coordinator: &Coordinator, event: &Event) {
-    if !muster_telemetry::is_on()
+    if !muster_telemetry::is_enabled()
         || matches!(event.what, EventKind::Step { .. } | EventKind::Rank { .. })
     {
         return;
@@ -41,19 +41,19 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
         .filter(|world| world.stamp_ms >= job.submitted_ms)
         .collect();
     let instant_span = |name: String, parent: SpanKey| Span {
-        part: SpanKey::Leaf,
+        key: SpanKey::Leaf,
         parent,
         name,
         begin: now,
         end: now,
         attributes: Vec::new(),
-        failed: None,
+        error: None,
     };
     let current_parent = worlds
         .last()
         .map_or(SpanKey::Job, |world| SpanKey::World(world.generation));
     let world_span = |world: &LedgerView| Span {
-        part: SpanKey::World(world.generation),
+        key: SpanKey::World(world.generation),
         parent: SpanKey::Job,
         name: format!("world {}", world.generation),
         begin: ms_to_time(world.stamp_ms),
@@ -63,7 +63,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
             ("muster.first_step", Attribute::Integer(world.first_step)),
             ("muster.reason", Attribute::Text(world.reason.clone())),
         ],
-        failed: None,
+        error: None,
     };
     match &event.what {
         EventKind::Generation { generation, .. } => {
@@ -87,7 +87,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
             )
         }],
         EventKind::Lost { rank, reason, .. } => vec![Span {
-            failed: Some(reason),
+            error: Some(reason),
             ..instant_span(format!("rank {rank} is lost"), current_parent)
         }],
         EventKind::Partition { name, .. } => {
@@ -98,7 +98,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
         | EventKind::Stalled { reason, .. }
         | EventKind::Distrusted { reason, .. } => {
             vec![Span {
-                failed: Some(reason),
+                error: Some(reason),
                 ..instant_span("fault".to_owned(), current_parent)
             }]
         }
@@ -110,7 +110,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
             ..
         } => {
             let job_span = Span {
-                part: SpanKey::Job,
+                key: SpanKey::Job,
                 begin: submitted,
                 attributes: vec![
                     ("muster.state", Attribute::Text(state.clone())),
@@ -118,7 +118,7 @@ fn spans<'a>(event: &'a Event, job: &JobView) -> Vec<Span<'a>> {
                     ("muster.goodput", Attribute::Number(*goodput)),
                     ("muster.owner", Attribute::Text(job.owner.clone())),
                 ],
-                failed: (state == "failed").then_some(reason),
+                error: (state == "failed").then_some(reason),
                 ..instant_span(format!("job {}", event.job), SpanKey::Job)
             };
             worlds

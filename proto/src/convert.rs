@@ -21,7 +21,7 @@ mod world;
 use std::path::PathBuf;
 
 use muster_cluster::Device;
-use muster_cluster::command::{Command, Stamped, Submission};
+use muster_cluster::command::{Command, StampedCommand, Submission};
 use muster_cluster::ids::{Generation, History, Incarnation, ProcessId, Step};
 use muster_cluster::state::{DeviceLocation, FileRef, FoundCheckpoints, Manifest};
 use prost::Message;
@@ -44,7 +44,7 @@ pub use world::{placements, ranges_from_proto, ranges_to_proto};
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogEntry {
     /// A change to the replicated state.
-    Command(Stamped),
+    Command(StampedCommand),
     /// The leader's observations of jobs, which become job events.
     Records(v1::Records),
     /// A group member that identified itself to the leader.
@@ -84,7 +84,7 @@ impl LogEntry {
     }
 }
 
-fn command_to_proto(stamped: &Stamped) -> v1::StampedCommand {
+fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
     use v1::stamped_command::Command as Wire;
     let mut job_spec = None;
     let command = match &stamped.command {
@@ -137,12 +137,15 @@ fn command_to_proto(stamped: &Stamped) -> v1::StampedCommand {
             job: job.to_string(),
             max: *max,
         }),
-        Command::Drain { worker, drains } => Wire::Drain(v1::Drain {
+        Command::Drain {
+            worker,
+            is_draining,
+        } => Wire::Drain(v1::Drain {
             worker: worker.to_string(),
-            drains: *drains,
+            drains: *is_draining,
         }),
         // Excludes a worker that produces incorrect results from a job.
-        Command::Distrust {
+        Command::ExcludeWorker {
             job,
             generation,
             worker,
@@ -190,7 +193,7 @@ fn command_to_proto(stamped: &Stamped) -> v1::StampedCommand {
     }
 }
 
-fn command_from_proto(message: v1::StampedCommand) -> Result<Stamped, BadMessage> {
+fn command_from_proto(message: v1::StampedCommand) -> Result<StampedCommand, BadMessage> {
     use v1::stamped_command::Command as Wire;
     let request = request_id(&message.request_id)?;
     let command = match message.command.ok_or(BadMessage::Missing("command"))? {
@@ -242,9 +245,9 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<Stamped, BadMessage
         },
         Wire::Drain(drain) => Command::Drain {
             worker: worker_name(&drain.worker)?,
-            drains: drain.drains,
+            is_draining: drain.drains,
         },
-        Wire::Distrust(distrust) => Command::Distrust {
+        Wire::Distrust(distrust) => Command::ExcludeWorker {
             job: job_name(&distrust.job)?,
             generation: Generation(distrust.generation),
             worker: worker_name(&distrust.worker)?,
@@ -272,7 +275,7 @@ fn command_from_proto(message: v1::StampedCommand) -> Result<Stamped, BadMessage
             outcome: outcome(finish)?,
         },
     };
-    Ok(Stamped {
+    Ok(StampedCommand {
         stamp_ms: message.stamp_ms,
         request,
         command,
@@ -298,7 +301,7 @@ fn without_text(submission: &Submission) -> v1::Submit {
         fresh: submission.fresh,
         alone: submission.has_no_processes,
         found: submission.found.as_deref().map(Into::into),
-        rules: submission.rules,
+        rules: submission.rules_version,
         ..v1::Submit::default()
     }
 }
@@ -313,7 +316,7 @@ impl From<v1::Submit> for Submission {
             fresh: message.fresh,
             has_no_processes: message.alone,
             found: message.found.map(|found| Box::new(found.into())),
-            rules: message.rules,
+            rules_version: message.rules,
         }
     }
 }

@@ -167,7 +167,7 @@ impl Drop for ExportGuard {
 
 /// Whether spans are exported. If not, callers can skip building them.
 #[must_use]
-pub fn is_on() -> bool {
+pub fn is_enabled() -> bool {
     PIPELINES
         .get()
         .is_some_and(|pipelines| pipelines.spans.is_some())

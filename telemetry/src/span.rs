@@ -56,7 +56,7 @@ impl From<Attribute> for Value {
 #[derive(Clone, Debug)]
 pub struct Span<'a> {
     /// The entity that the span represents.
-    pub part: SpanKey,
+    pub key: SpanKey,
     /// The parent span. Ignored for [`SpanKey::Job`], which is the root.
     pub parent: SpanKey,
     /// The display name.
@@ -68,7 +68,7 @@ pub struct Span<'a> {
     /// Additional key-value pairs.
     pub attributes: Vec<(&'static str, Attribute)>,
     /// The error message, if the operation failed.
-    pub failed: Option<&'a str>,
+    pub error: Option<&'a str>,
 }
 
 impl Trace {
@@ -79,8 +79,8 @@ impl Trace {
         id.try_into().ok().map(Self)
     }
 
-    fn span_id_for(&self, part: SpanKey) -> SpanId {
-        let (kind, first, second) = match part {
+    fn span_id_for(&self, key: SpanKey) -> SpanId {
+        let (kind, first, second) = match key {
             SpanKey::Job => (0, 0, 0),
             SpanKey::World(generation) => (1, generation, 0),
             SpanKey::Process(process) => (2, process, 0),
@@ -111,12 +111,12 @@ impl Trace {
     fn span_data(&self, span: Span<'_>) -> SpanData {
         let context = SpanContext::new(
             TraceId::from_bytes(self.0),
-            self.span_id_for(span.part),
+            self.span_id_for(span.key),
             TraceFlags::SAMPLED,
             false,
             TraceState::default(),
         );
-        let parent = match span.part {
+        let parent = match span.key {
             SpanKey::Job => SpanId::INVALID,
             _ => self.span_id_for(span.parent),
         };
@@ -136,7 +136,7 @@ impl Trace {
             events: SpanEvents::default(),
             links: SpanLinks::default(),
             status: span
-                .failed
+                .error
                 .map_or(Status::Unset, |message| Status::error(message.to_owned())),
             instrumentation_scope: InstrumentationScope::builder("muster").build(),
         }
@@ -155,14 +155,14 @@ mod tests {
 
     #[test]
     fn independent_processes_agree_on_span_parents() {
-        let span = |part, parent| Span {
-            part,
+        let span = |key, parent| Span {
+            key,
             parent,
             name: String::new(),
             begin: SystemTime::UNIX_EPOCH,
             end: SystemTime::UNIX_EPOCH,
             attributes: Vec::new(),
-            failed: None,
+            error: None,
         };
         let (coordinator, rank) = (Trace([7; 16]), Trace::from_id(&[7; 16]).unwrap());
         let world = coordinator.span_data(span(SpanKey::World(3), SpanKey::Job));

@@ -156,7 +156,10 @@ fn dist_profile_raises_every_package_that_the_release_profile_lowers() {
     };
     let mut lowered = overrides("release");
     lowered.retain(|(_, is_optimized)| !is_optimized);
-    let raised: Vec<_> = lowered.iter().map(|(package, _)| (*package, true)).collect();
+    let raised: Vec<_> = lowered
+        .iter()
+        .map(|(package, _)| (*package, true))
+        .collect();
     assert!(!raised.is_empty());
     assert_eq!(overrides("dist"), raised);
 }

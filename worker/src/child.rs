@@ -162,13 +162,13 @@ pub(crate) async fn with_span(
     let Some(trace) = trace else { return };
     let is_failed = exit_code != Some(0);
     trace.export(Span {
-        part: SpanKey::Process(key.process),
+        key: SpanKey::Process(key.process),
         parent: SpanKey::Job,
         name: format!("process {}", key.process),
         begin,
         end: SystemTime::now(),
         attributes: vec![("muster.ended", Attribute::Text(reason.clone()))],
-        failed: is_failed.then_some(&reason),
+        error: is_failed.then_some(&reason),
     });
 }
 

@@ -291,7 +291,7 @@ impl EventLoop {
                     self.heartbeat_interval = Duration::from_millis(welcome.heartbeat_ms.max(1));
                 }
                 if let FromCoordinator::Assignment(assignment) = &message
-                    && muster_telemetry::is_on()
+                    && muster_telemetry::is_enabled()
                     && let Some(trace) = Trace::from_id(&assignment.trace)
                 {
                     self.traces.insert(assignment.job.clone(), trace);

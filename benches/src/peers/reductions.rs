@@ -253,7 +253,7 @@ fn time_all_reduce(group: &mut Group, num_elements: usize, times: u32) -> Result
             .map(|shard| vec![IndexRange::new(shard, shard + 1)])
             .collect(),
         local_sums: vec![Subtree {
-            run: IndexRange::new(rank.0, rank.0 + 1),
+            range: IndexRange::new(rank.0, rank.0 + 1),
             values: Arc::new(vec![1.0; num_elements]),
         }],
         metadata: Vec::new(),

@@ -1,7 +1,7 @@
 //! The median step time of three models in Muster and PyTorch DDP, with AdamW and one thread and
 //! one shard per rank. Set `PYTHON` to an interpreter that has torch.
 //!
-//! A shard is one micro-batch of a training step.
+//! A shard is a fixed slice of the global batch.
 
 use std::path::Path;
 use std::process::Command;

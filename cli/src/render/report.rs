@@ -16,7 +16,7 @@ use muster_proto::event::{Event, EventKind};
 use self::learning_check::LearningCheck;
 use self::progress::Progress;
 use crate::render::output::{eprint_line, escape_control_chars, print_lines};
-use crate::render::show::{self, short};
+use crate::render::show::{self, short_hash};
 
 fn bar_style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
@@ -359,8 +359,8 @@ impl EventFormatter {
         if !arena_hash.is_empty() {
             lines.push(format!(
                 "hashes      parameters {}, samples {}",
-                short(arena_hash),
-                short(trace)
+                short_hash(arena_hash),
+                short_hash(trace)
             ));
         }
         match (path.is_empty(), last_step == *step) {

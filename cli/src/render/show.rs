@@ -202,7 +202,7 @@ pub(crate) fn job(job: &v1::JobView) -> String {
             vec![
                 manifest.step.to_string(),
                 bytes.to_string(),
-                short(&manifest.arena_hash),
+                short_hash(&manifest.arena_hash),
                 manifest.folder.clone(),
             ]
         };
@@ -297,7 +297,7 @@ fn standby_state(standby: &v1::StandbyView) -> String {
 }
 
 /// Abbreviates a hash.
-pub(crate) fn short(hash: &str) -> String {
+pub(crate) fn short_hash(hash: &str) -> String {
     hash.chars().take(12).collect()
 }
 
@@ -325,7 +325,7 @@ pub(crate) fn nodes(nodes: &[v1::NodeView]) -> String {
         let class = node
             .class
             .as_ref()
-            .map(|class| short(&class.canary))
+            .map(|class| short_hash(&class.canary))
             .unwrap_or_default();
         let devices = format!("{}/{}", node.num_busy, node.num_devices);
         vec![

@@ -43,11 +43,11 @@ pub enum Input {
         /// The intended leader. The request is ignored unless the target is a voter.
         to: ReplicaId,
     },
-    /// A snapshot of the applied entries through `mark` is durable. The log can be compacted up to
+    /// A snapshot of the applied entries through `snapshot_meta` is durable. The log can be compacted up to
     /// that point, except for the entries kept for replicas that lag slightly.
     Snapshotted {
-        /// The value of [`Replica::mark`](crate::Replica::mark) when the snapshot was taken.
-        mark: SnapshotMeta,
+        /// The value of [`Replica::snapshot_meta`](crate::Replica::snapshot_meta) when the snapshot was taken.
+        snapshot_meta: SnapshotMeta,
         /// The number of entries before the end of the snapshot to keep in the log.
         num_kept: u64,
     },
@@ -92,11 +92,11 @@ pub enum Output {
         /// The index of the last entry that can be deleted.
         through: u64,
     },
-    /// Replace the state with the received snapshot that ends at `mark`. Emitted once the batch
+    /// Replace the state with the received snapshot that ends at `snapshot_meta`. Emitted once the batch
     /// that replaced the log with this snapshot is durable.
     Restore {
         /// The end of the snapshot and the membership at that point.
-        mark: SnapshotMeta,
+        snapshot_meta: SnapshotMeta,
     },
     /// A peer lags too far to catch up from the log. Send it the latest snapshot, deliver the
     /// message, then report [`Input::SnapshotSent`].

@@ -45,7 +45,7 @@ impl Log {
     }
 
     /// Returns the end of the latest snapshot.
-    pub(crate) fn snapshot_mark(&self) -> &SnapshotMeta {
+    pub(crate) fn snapshot_metadata(&self) -> &SnapshotMeta {
         &self.snapshot
     }
 
@@ -66,20 +66,20 @@ impl Log {
     }
 
     /// Replaces the whole log with a received snapshot.
-    pub(crate) fn restore(&mut self, mark: SnapshotMeta) {
-        self.base = (mark.index, mark.term);
+    pub(crate) fn restore(&mut self, snapshot_meta: SnapshotMeta) {
+        self.base = (snapshot_meta.index, snapshot_meta.term);
         self.entries.clear();
-        self.snapshot = mark;
+        self.snapshot = snapshot_meta;
     }
 
     /// Drops the entries covered by a new snapshot, except for the last `num_kept`. Returns the
     /// index of the last dropped entry.
-    pub(crate) fn compact(&mut self, mark: SnapshotMeta, num_kept: u64) -> Option<u64> {
-        if mark.index <= self.snapshot.index {
+    pub(crate) fn compact(&mut self, snapshot_meta: SnapshotMeta, num_kept: u64) -> Option<u64> {
+        if snapshot_meta.index <= self.snapshot.index {
             return None;
         }
-        let through = mark.index.saturating_sub(num_kept);
-        self.snapshot = mark;
+        let through = snapshot_meta.index.saturating_sub(num_kept);
+        self.snapshot = snapshot_meta;
         let last = self.position(through)?;
         let term = self.entries.get(last)?.term;
         self.entries.drain(..=last);

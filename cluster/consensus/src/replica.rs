@@ -162,8 +162,11 @@ impl Replica {
                     self.node.transfer_leader(to.0);
                 }
             }
-            Input::Snapshotted { mark, num_kept } => {
-                self.on_snapshot_taken(mark, num_kept, outputs);
+            Input::Snapshotted {
+                snapshot_meta,
+                num_kept,
+            } => {
+                self.on_snapshot_taken(snapshot_meta, num_kept, outputs);
             }
             Input::SnapshotSent { to, delivered } => {
                 let status = if delivered {
@@ -202,9 +205,9 @@ impl Replica {
     }
 
     /// Returns the last applied entry and the membership at that point. A snapshot of the current
-    /// state ends at this mark.
+    /// state ends at this position.
     #[must_use]
-    pub fn mark(&self) -> &SnapshotMeta {
+    pub fn snapshot_meta(&self) -> &SnapshotMeta {
         &self.applied
     }
 
@@ -270,8 +273,8 @@ impl Replica {
         }
         while let Some(pending) = self.pending.pop_front_if(|pending| pending.batch <= batch) {
             self.node.on_persist_ready(pending.last_ready);
-            if let Some(mark) = pending.snapshot_to_restore {
-                self.restore(mark, outputs);
+            if let Some(snapshot_meta) = pending.snapshot_to_restore {
+                self.restore(snapshot_meta, outputs);
             }
             self.send(pending.messages, outputs);
         }
@@ -296,9 +299,9 @@ impl Replica {
         let mut ready = self.node.ready();
         let number = ready.number();
         let entries = ready.take_entries();
-        let snapshot_to_restore = self.snapshot_mark(ready.snapshot());
-        if let Some(mark) = &snapshot_to_restore {
-            self.node.mut_store().restore(mark.clone());
+        let snapshot_to_restore = self.snapshot_metadata(ready.snapshot());
+        if let Some(snapshot_meta) = &snapshot_to_restore {
+            self.node.mut_store().restore(snapshot_meta.clone());
         }
         self.node.mut_store().append(&entries);
         for state in ready.take_read_states() {

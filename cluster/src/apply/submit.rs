@@ -32,7 +32,7 @@ impl ClusterState {
             return Err(Refusal::BadJob(message.to_owned()));
         };
         let is_fresh = submission.fresh;
-        if submission.rules == 0 {
+        if submission.rules_version == 0 {
             return self.submit_by_legacy_rules(is_fresh, spec);
         }
         let name = spec.name.clone();
@@ -137,7 +137,7 @@ fn new_job(spec: JobSpec, submitted_ms: u64) -> Job {
         world: None,
         standbys: BTreeMap::new(),
         newest_process: ProcessId(0),
-        distrusted: BTreeMap::new(),
+        excluded_workers: BTreeMap::new(),
         suspect_shards: None,
         abandoned: None,
         manifests: Vec::new(),
@@ -192,7 +192,7 @@ impl Job {
         self.phase = Phase::Queued;
         self.num_worlds_without_progress = 0;
         self.suspect_shards = None;
-        self.distrusted.clear();
+        self.excluded_workers.clear();
         self.num_submissions += 1;
         self.submitted_ms = submitted_ms;
     }

@@ -11,7 +11,7 @@ mod submit;
 use std::sync::Arc;
 
 use super::{CommandResult, Effect, Refusal};
-use crate::command::{Command, Stamped};
+use crate::command::{Command, StampedCommand};
 use crate::ids::{Generation, History, JobName, ProcessId, Step};
 use crate::state::{
     ClusterState, Job, Manifest, OutcomeKind, Phase, RankRecovery, RecoveryPlan, StopReason,
@@ -23,7 +23,7 @@ use crate::testing::{
 use crate::tree::IndexRange;
 
 fn apply(state: &mut ClusterState, command: Command) -> CommandResult {
-    state.apply(Stamped {
+    state.apply(StampedCommand {
         stamp_ms: 0,
         request: None,
         command,

@@ -294,8 +294,8 @@ impl JobSpec {
     /// Returns whether standbys (processes waiting to join the job) replicate each step while they
     /// wait. This requires that every rank holds the entire state.
     #[must_use]
-    pub fn standbys_follow(&self) -> bool {
-        !self.workers.redundancy.is_sharded()
+    pub fn standbys_replicate_steps(&self) -> bool {
+        !self.workers.redundancy.shards_optimizer_state()
     }
 }
 
@@ -303,7 +303,7 @@ impl WorkersSpec {
     /// Returns an error message if the partition conflicts with the redundancy.
     fn partition_error(&self) -> Option<String> {
         let name = self.partition.name();
-        (self.partition.is_partitioned() && !self.redundancy.is_sharded()).then(|| {
+        (self.partition.is_partitioned() && !self.redundancy.shards_optimizer_state()).then(|| {
             format!(
                 "partition = {name:?} shards the model across ranks, but redundancy = \
                  \"full\" replicates all of its state on every rank; set redundancy = \
@@ -370,7 +370,7 @@ impl Redundancy {
 
     /// Returns whether the optimizer state is sharded into segments instead of replicated.
     #[must_use]
-    pub fn is_sharded(self) -> bool {
+    pub fn shards_optimizer_state(self) -> bool {
         self != Redundancy::Full
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn next(running: &RunningJob<'_>) -> Option<Command> {
         .find(|(placement, _)| {
             !running
                 .job
-                .distrusted
+                .excluded_workers
                 .contains_key(&placement.location.worker)
         })?;
     Some(exclude_command(running.name, world, placement, reason))
@@ -39,7 +39,7 @@ fn exclude_command(job: &JobName, world: &World, placement: &Placement, reason: 
         Device::Cpu => String::new(),
         gpu => format!(" (on {gpu})"),
     };
-    Command::Distrust {
+    Command::ExcludeWorker {
         job: job.clone(),
         generation: world.generation,
         worker: placement.location.worker.clone(),
@@ -49,6 +49,6 @@ fn exclude_command(job: &JobName, world: &World, placement: &Placement, reason: 
 
 /// Returns the reason why the job excludes this worker, if it does.
 pub(super) fn exclusion_reason(job: &Job, worker: &WorkerName) -> Option<String> {
-    let reason = job.distrusted.get(worker)?;
+    let reason = job.excluded_workers.get(worker)?;
     Some(format!("{worker} is excluded because {reason}"))
 }

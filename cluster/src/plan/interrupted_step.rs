@@ -23,7 +23,7 @@ pub(super) fn plan_recovery_step(
     spec: &JobSpec,
 ) -> RecoveryPlan {
     let num_shards = spec.num_shards;
-    let is_sharded = spec.workers.redundancy.is_sharded();
+    let is_sharded = spec.workers.redundancy.shards_optimizer_state();
     let size = survivors.len() + num_joining;
     let mut parts = reuse_computed(survivors, step, num_shards);
     parts.resize(size, RankRecovery::default());

@@ -199,7 +199,7 @@ impl<'a> NextWorld<'a> {
             false => job.spec.workers.redundancy,
         };
         let mut holders = Vec::new();
-        if redundancy.is_sharded() {
+        if redundancy.shards_optimizer_state() {
             let by_survivor = usable_segments(&reports, self.step)
                 .into_iter()
                 .zip(survivors);
@@ -270,7 +270,7 @@ impl<'a> NextWorld<'a> {
     /// of the optimizer state). Returns all ranks that stay only to hand over segments.
     fn hand_over(&self, selected: &mut Vec<Survivor<'a>>, num_joining: usize) -> Vec<RankId> {
         let redundancy = self.running.job.spec.workers.redundancy;
-        if !redundancy.is_sharded() {
+        if !redundancy.shards_optimizer_state() {
             return Vec::new();
         }
         let must_leave =

@@ -338,7 +338,7 @@ fn candidates<'a>(
         let Some((worker, node)) = state.nodes.get_key_value(worker) else {
             continue;
         };
-        if job.distrusted.contains_key(worker) {
+        if job.excluded_workers.contains_key(worker) {
             continue;
         }
         let mut add = |class, slots, gpus| {
@@ -378,10 +378,14 @@ fn candidates<'a>(
 
 /// Lists the workers that the job has excluded, as a trailing clause; empty if there are none.
 fn excluded_workers(job: &Job) -> String {
-    if job.distrusted.is_empty() {
+    if job.excluded_workers.is_empty() {
         return String::new();
     }
-    let names: Vec<&str> = job.distrusted.keys().map(WorkerName::as_str).collect();
+    let names: Vec<&str> = job
+        .excluded_workers
+        .keys()
+        .map(WorkerName::as_str)
+        .collect();
     format!("; excluded for incorrect results: {}", names.join(", "))
 }
 

@@ -88,7 +88,7 @@ impl<'a> RunningJob<'a> {
         if let Some(cause) = observed_world.and_then(|observations| observations.exits.get(&rank)) {
             return RankStatus::Gone(cause.clone());
         }
-        if let Some(reason) = self.job.distrusted.get(worker) {
+        if let Some(reason) = self.job.excluded_workers.get(worker) {
             return RankStatus::Gone(format!("its worker is excluded because {reason}"));
         }
         let any_rank_closed =
@@ -204,7 +204,7 @@ impl<'a> RunningJob<'a> {
     /// Returns the standbys that can join the `staying` ranks without delay, oldest first. They
     /// replicate the job's steps, and can reach those ranks and each other.
     pub(super) fn joinable_standbys(&self, staying: &BTreeSet<ProcessId>) -> Vec<ProcessId> {
-        if !self.job.spec.standbys_follow() {
+        if !self.job.spec.standbys_replicate_steps() {
             return self.ready_standbys();
         }
         let mut joining: Vec<(ProcessId, &BTreeSet<ProcessId>)> = Vec::new();
@@ -237,6 +237,6 @@ impl<'a> RunningJob<'a> {
 
     /// Returns whether the job must leave a worker, because it is draining or excluded.
     pub(super) fn must_leave(&self, worker: &WorkerName) -> bool {
-        self.state.draining.contains(worker) || self.job.distrusted.contains_key(worker)
+        self.state.draining.contains(worker) || self.job.excluded_workers.contains_key(worker)
     }
 }

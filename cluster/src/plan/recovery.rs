@@ -100,7 +100,7 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
 /// Returns a segment (fixed slice) of the optimizer state that no survivor has at `step`, if there
 /// is one.
 fn lost_segment(running: &RunningJob<'_>, survivors: &[Survivor<'_>], step: Step) -> Option<u32> {
-    if !running.job.spec.workers.redundancy.is_sharded() {
+    if !running.job.spec.workers.redundancy.shards_optimizer_state() {
         return None;
     }
     let reports: Vec<_> = survivors.iter().map(|survivor| survivor.report).collect();

@@ -95,7 +95,9 @@ impl<'a> Reservations<'a> {
         let mut unreserved = self.unreserved.take().unwrap_or_else(|| self.free.clone());
         let nodes = self.state.nodes.iter();
         let mut reserves_any = false;
-        for (worker, node) in nodes.filter(|(worker, _)| !job.distrusted.contains_key(*worker)) {
+        for (worker, node) in
+            nodes.filter(|(worker, _)| !job.excluded_workers.contains_key(*worker))
+        {
             reserves_any |= unreserved.reserve(worker, node, kind, fits);
         }
         self.unreserved = Some(unreserved);
@@ -160,7 +162,7 @@ impl<'a> Reservations<'a> {
     }
 
     fn capacity(&mut self, job: &Job, kind: Kind) -> Capacity<'a> {
-        let is_cacheable = job.distrusted.is_empty();
+        let is_cacheable = job.excluded_workers.is_empty();
         let cached = self
             .capacity_cache
             .iter()
@@ -173,7 +175,7 @@ impl<'a> Reservations<'a> {
         for (worker, node) in &state.nodes {
             let is_excluded = state.draining.contains(worker)
                 || self.observed.leaving.contains(worker)
-                || job.distrusted.contains_key(worker);
+                || job.excluded_workers.contains_key(worker);
             if is_excluded || !self.is_expected(worker, node) {
                 continue;
             }

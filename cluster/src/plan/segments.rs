@@ -29,7 +29,7 @@ pub(super) struct SegmentAssignment {
 /// Assigns the segments of a new optimizer, or of one restored from a checkpoint. No transfers are
 /// needed, because any rank can load any segment. Empty if the state is fully replicated.
 pub(crate) fn initial(redundancy: Redundancy, partition: Partition, size: usize) -> Vec<Holders> {
-    if !redundancy.is_sharded() {
+    if !redundancy.shards_optimizer_state() {
         return Vec::new();
     }
     let all_segments = RankSegments {

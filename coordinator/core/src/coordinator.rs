@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use muster_cluster::command::{Command, RequestId, Stamped};
+use muster_cluster::command::{Command, RequestId, StampedCommand};
 use muster_cluster::ids::{Generation, JobName, ProcessId, WorkerName};
 use muster_cluster::plan::{CloseDirective, Observed, Timeouts, Wait};
 use muster_cluster::state::{ClusterState, Job, World};
@@ -350,7 +350,7 @@ impl Coordinator {
                 if !self.is_leader =>
             {
                 let reply =
-                    Reply::NotLeading(self.leader.filter(|leader| *leader != self.options.id));
+                    Reply::NotLeader(self.leader.filter(|leader| *leader != self.options.id));
                 outputs.push(Output::Reply { reply_to, reply });
             }
             Input::Request {
@@ -387,8 +387,11 @@ impl Coordinator {
                 let sent = muster_consensus::Input::SnapshotSent { to, delivered };
                 self.step_replica(sent, outputs);
             }
-            Input::Snapshotted { mark, num_bytes } => {
-                self.on_snapshot_written(mark, num_bytes, outputs);
+            Input::Snapshotted {
+                snapshot_meta,
+                num_bytes,
+            } => {
+                self.on_snapshot_written(snapshot_meta, num_bytes, outputs);
             }
             Input::Transfer(to) => self.transfer_leadership(to, outputs),
         }
@@ -426,7 +429,7 @@ impl Coordinator {
         command: Command,
         outputs: &mut Vec<Output>,
     ) {
-        let stamped = Stamped {
+        let stamped = StampedCommand {
             stamp_ms: self.now.wall_ms,
             request,
             command,

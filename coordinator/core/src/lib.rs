@@ -44,5 +44,5 @@ pub use coordinator::{Coordinator, Input, Now, Output, Reply, ReplyTo};
 pub use links::Session;
 pub use members::{Member, Members};
 pub use muster_consensus as consensus;
-pub use snapshot::{MarkedSnapshot, Snapshot};
+pub use snapshot::{Snapshot, SnapshotWithMeta};
 pub use view::NameConflict;

@@ -31,9 +31,9 @@ pub struct Snapshot {
 
 /// A snapshot and its position in the log.
 #[derive(Clone, Debug)]
-pub struct MarkedSnapshot {
+pub struct SnapshotWithMeta {
     /// The last entry that the snapshot covers.
-    pub mark: SnapshotMeta,
+    pub snapshot_meta: SnapshotMeta,
     /// The state after that entry.
     pub snapshot: Snapshot,
 }

@@ -280,7 +280,7 @@ impl Coordinator {
             // down.
             rank_time: (job.spec.restarts.is_none())
                 .then(|| self.rank_time(name, job, progress).into()),
-            distrusted: distrusted_views(job),
+            distrusted: excluded_worker_views(job),
             standbys: self.standby_views(name, job),
             arrangement: self.arrangement(name, job).cloned(),
             owner: job.spec.owner.clone(),
@@ -402,12 +402,12 @@ fn applied_steps(job: &Job, progress: &JobProgress) -> u64 {
     }
 }
 
-fn distrusted_views(job: &Job) -> Vec<v1::DistrustedView> {
+fn excluded_worker_views(job: &Job) -> Vec<v1::DistrustedView> {
     let view = |(worker, reason): (&WorkerName, &String)| v1::DistrustedView {
         worker: worker.to_string(),
         reason: reason.clone(),
     };
-    job.distrusted.iter().map(view).collect()
+    job.excluded_workers.iter().map(view).collect()
 }
 
 /// Describes the workers that a standby cannot reach. Returns an empty string if all workers are

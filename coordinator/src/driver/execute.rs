@@ -24,7 +24,9 @@ impl Driver {
                     hard_state,
                     restore,
                 } => {
-                    let restored = restore.as_ref().map_or(0, |mark| mark.index);
+                    let restored = restore
+                        .as_ref()
+                        .map_or(0, |snapshot_meta| snapshot_meta.index);
                     self.restored_index = self.restored_index.max(restored);
                     // If the store thread has exited, its last report contains the error.
                     let _ = self.components.store.write(Batch {
@@ -66,15 +68,19 @@ impl Driver {
                     self.components.peers.send_snapshot(to, hello, index, bytes);
                 }
                 Output::Snapshot(snapshot_with_meta) => {
-                    self.components.snapshotter.write(snapshot_with_meta)
+                    self.components.snapshotter.write(snapshot_with_meta);
                 }
                 Output::Discard { through } => {
                     let _ = self.components.store.discard(through);
                 }
-                Output::Restored { mark } => {
+                Output::Restored { snapshot_meta } => {
                     let lengths = event_lengths(&self.components.coordinator.snapshot());
-                    self.components.event_files.install(mark.index, lengths);
-                    self.components.snapshotter.remove_below(mark.index);
+                    self.components
+                        .event_files
+                        .install(snapshot_meta.index, lengths);
+                    self.components
+                        .snapshotter
+                        .remove_below(snapshot_meta.index);
                 }
                 Output::LeadershipChanged(is_leader) => {
                     self.epoch += 1;
@@ -110,7 +116,7 @@ impl Driver {
 
     fn reply(&mut self, reply_to: ReplyTo, reply: Reply) {
         let result = match reply {
-            Reply::NotLeading(leader) => {
+            Reply::NotLeader(leader) => {
                 let address =
                     leader.and_then(|leader| self.components.peers.member_address(leader));
                 Err(leader::not_leader(address.as_deref()))

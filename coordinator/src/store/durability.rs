@@ -93,7 +93,7 @@ fn writer() {
     if uses_store_thread(seed) {
         let thread = StoreThread::spawn(store, move |report| match report {
             StoreReport::Durable { batch } => print_acknowledged(batch),
-            StoreReport::SnapshotSet { mark } => panic!("{mark:?}"),
+            StoreReport::SnapshotSet { snapshot_meta } => panic!("{snapshot_meta:?}"),
             StoreReport::Failed(error) => fail(&error),
         });
         let thread = thread.unwrap();

@@ -448,7 +448,7 @@ fn gated_thread(folder: &Path) -> (StoreThread, Sender<()>, Receiver<Reported>) 
         let num_syncs = num_syncs.load(Ordering::SeqCst);
         let report = match report {
             StoreReport::Durable { batch } => Ok(batch),
-            StoreReport::SnapshotSet { mark } => panic!("{mark:?}"),
+            StoreReport::SnapshotSet { snapshot_meta } => panic!("{snapshot_meta:?}"),
             StoreReport::Failed(error) => Err(error.to_string()),
         };
         sender.send((report, num_syncs)).unwrap();

@@ -52,7 +52,7 @@ pub enum StoreReport {
     /// The log's new base snapshot is durably recorded.
     SnapshotSet {
         /// The snapshot's log position.
-        mark: SnapshotMeta,
+        snapshot_meta: SnapshotMeta,
     },
     /// The store failed and the thread has exited. This is reported once. Only batches that were
     /// reported as durable can be relied on.
@@ -133,8 +133,8 @@ impl StoreThread {
     ///
     /// # Errors
     /// Returns an error if the thread has exited.
-    pub fn set_snapshot(&self, mark: SnapshotMeta) -> Result<(), Stopped> {
-        self.request(StoreRequest::SetSnapshot(mark))
+    pub fn set_snapshot(&self, snapshot_meta: SnapshotMeta) -> Result<(), Stopped> {
+        self.request(StoreRequest::SetSnapshot(snapshot_meta))
     }
 
     /// Queues the removal of entries covered by the snapshot; see [`Store::discard`].
@@ -217,9 +217,9 @@ fn write_all(
                 store.append(&entries, hard_state, restore.as_ref())?;
                 reports.push(StoreReport::Durable { batch });
             }
-            StoreRequest::SetSnapshot(mark) => {
-                store.set_snapshot(&mark);
-                reports.push(StoreReport::SnapshotSet { mark });
+            StoreRequest::SetSnapshot(snapshot_meta) => {
+                store.set_snapshot(&snapshot_meta);
+                reports.push(StoreReport::SnapshotSet { snapshot_meta });
             }
             StoreRequest::Discard(through) => store.discard(through),
         }

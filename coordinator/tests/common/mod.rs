@@ -117,12 +117,12 @@ impl Cluster {
                 id: Some(id),
                 peers: self.peers.get(&id).cloned().unwrap_or_default(),
                 join: self.joins.get(&id).cloned().unwrap_or_default(),
-                have_moved: false,
+                replaces_addresses: false,
             },
             checkpoints: None,
             timeouts: muster_cluster::plan::Timeouts::default(),
             hooks: Vec::new(),
-            understand: Arc::new(resolve_job),
+            resolve_job: Arc::new(resolve_job),
         };
         let shutdown = CancellationToken::new();
         let runtime = tokio::runtime::Builder::new_multi_thread()

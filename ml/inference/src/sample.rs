@@ -90,7 +90,7 @@ impl<'a> Generator<'a> {
     ///
     /// # Errors
     /// Returns an error if the model's output is not finite.
-    pub fn write(&mut self) -> Result<(u32, f32), Error> {
+    pub fn next_token(&mut self) -> Result<(u32, f32), Error> {
         let context = self.model.samples().num_features();
         if self.window.len() > context {
             // Cached keys and values are tied to their positions and cannot shift, so reprocess the

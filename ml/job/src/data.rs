@@ -18,7 +18,7 @@ use crate::error::Error;
 pub(crate) struct DataInfo {
     /// BLAKE3 of the file, in hex.
     pub(crate) digest: String,
-    /// The values to add to the draft. `Override::found` marks each one as detected rather than set
+    /// The values to add to the draft. `Override::inferred` marks each one as detected rather than set
     /// by the user.
     pub(crate) overrides: Vec<Override>,
     /// Notices for the user, one line each.
@@ -43,10 +43,10 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
         } else {
             "[1]"
         };
-        placeholders.push(Override::found("data.shape", shape));
+        placeholders.push(Override::inferred("data.shape", shape));
     }
     if hints.num_classes.is_none() {
-        placeholders.push(Override::found("data.num_classes", "2"));
+        placeholders.push(Override::inferred("data.num_classes", "2"));
     }
     placeholders
 }
@@ -66,7 +66,7 @@ pub(crate) fn format(draft: &JobDraft, base_dir: &Path) -> Option<Override> {
     let source = base_dir.join(draft.text("data.source").filter(|_| should_detect)?);
     // An unreadable file is reported later.
     let name = format_of(&source).map_or("text", |format| format.name);
-    (name != "csv").then(|| Override::found("data.format", name))
+    (name != "csv").then(|| Override::inferred("data.format", name))
 }
 
 /// Reads a job's data file and detects its contents.
@@ -123,11 +123,11 @@ fn overrides(
     if !hints.format.is_tokens() {
         if hints.num_features.is_none() {
             let shape = format!("{:?}", shape(draft, inspection.num_features, saved)?);
-            overrides.push(Override::found("data.shape", &shape));
+            overrides.push(Override::inferred("data.shape", &shape));
         }
         if hints.num_classes.is_none() {
             let number = inspection.num_classes.to_string();
-            overrides.push(Override::found("data.num_classes", &number));
+            overrides.push(Override::inferred("data.num_classes", &number));
         }
     }
     // `data.reading` records how the file is parsed. Set it even to an empty value if the job has
@@ -135,7 +135,10 @@ fn overrides(
     // file may have changed format.
     let has_parse_settings = draft.value("data.reading").is_some();
     if !inspection.parse_settings.is_empty() || has_hints(draft) || has_parse_settings {
-        overrides.push(Override::found("data.reading", &inspection.parse_settings));
+        overrides.push(Override::inferred(
+            "data.reading",
+            &inspection.parse_settings,
+        ));
     }
     Ok(overrides)
 }

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn segment_hashes_combine_into_the_arena_hash() {
+    fn segment_hashes_combine_into_the_hash_of_all_parameters() {
         for len in [
             1, 256, 257, 1024, 1025, 3072, 22_602, 32_768, 100_000, 777_777,
         ] {

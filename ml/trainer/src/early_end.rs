@@ -7,7 +7,7 @@ pub enum EarlyEnd {
     /// The program requested a stop, and still runs the final evaluation.
     Requested = 1,
     /// The program left its training loop, and has exited.
-    Left = 2,
+    LoopExited = 2,
 }
 
 /// One rank's vote on stopping at a step boundary. The ranks compare their votes before the job
@@ -33,7 +33,7 @@ impl EarlyEnd {
     /// Reverses [`Self::encode`].
     #[must_use]
     pub fn decode(code: u8) -> Option<Self> {
-        [Self::Requested, Self::Left]
+        [Self::Requested, Self::LoopExited]
             .into_iter()
             .find(|end| *end as u8 == code)
     }

@@ -27,7 +27,7 @@ use crate::sequential::{
 
 /// The number of evaluation chunks that a rank processes each time it fetches a section's
 /// parameters from other ranks.
-pub const CHUNKS_AT_ONCE: usize = 4;
+pub const EVAL_CHUNKS_PER_FETCH: usize = 4;
 
 /// The inputs for computing one shard.
 #[derive(Debug)]

@@ -44,7 +44,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Creates a snapshot of state that is stored as a single vector. With `flat_params = None`, it
-    /// records only the position.
+    /// records only the progress.
     #[must_use]
     pub fn from_flat_params(
         progress: Progress,
@@ -136,7 +136,8 @@ impl Progress {
         }
     }
 
-    /// Returns the progress after the next step, given that step's sample digests in shard order.
+    /// Returns the progress after the next step, given that step's sample digests, one per slice of
+    /// the global batch, in order.
     #[must_use]
     pub fn next(&self, digests: impl IntoIterator<Item = [u8; 32]>) -> Self {
         Self {

@@ -14,7 +14,8 @@ use crate::finite::{NonFiniteKind, NotFinite, VectorStats};
 use crate::flat_params::Layout;
 use crate::segments::SegmentLayout;
 
-/// Collects the sum over all shards of a step as its parts arrive.
+/// Collects the sum of the gradients of all shards (fixed slices of the global batch) as its parts
+/// arrive.
 #[derive(Debug)]
 pub struct IncomingSums {
     layout: Layout,

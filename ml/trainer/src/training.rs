@@ -3,7 +3,7 @@
 //!
 //! A segment is a fixed, contiguous slice of the flat parameter buffer.
 //!
-//! A shard is one micro-batch of a training step. `arena_hash` is the hash of all parameters.
+//! A shard is a fixed slice of the global batch. `arena_hash` is the hash of all parameters.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ use crate::vector::{DeviceError, Vector, View};
 /// The properties of a program that must match across ranks for bitwise-identical results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProgramFingerprint {
-    /// The numerical library, with a sample of its results.
+    /// The numerical library, with the results of a test computation.
     pub numerics: String,
     /// A description of how many samples the program reads.
     pub samples: String,
@@ -102,7 +102,7 @@ pub trait Training: std::fmt::Debug {
     }
 
     /// Whether [`Self::requested_end`] and [`Self::is_evaluation_requested`] can differ between
-    /// ranks, so that they must agree on them.
+    /// ranks. If so, the ranks must exchange both values.
     fn can_end_early(&self) -> bool {
         false
     }
@@ -112,14 +112,15 @@ pub trait Training: std::fmt::Debug {
     }
     /// Records that all ranks have agreed to end training at the current step.
     fn end_early(&mut self, _end: EarlyEnd) {}
-    /// Returns this rank's view of a stop, or `None` if it has only loaded the current state.
+    /// Returns this rank's vote on stopping, or `None` if it loaded the current state instead of
+    /// computing it.
     fn stop_vote(&self) -> Option<StopVote> {
         None
     }
     /// Marks the state as stopped, so that a run that resumes from it trains no further.
     fn record_stop(&mut self) {}
-    /// Returns to the state before the last update or evaluation, for a checkpoint before the job
-    /// fails. Returns `false` if there is no copy of that state.
+    /// Restores the state from before the last update or evaluation, so that it can be checkpointed
+    /// before the job fails. Returns `false` if there is no copy of that state.
     fn revert_last_change(&mut self) -> bool {
         false
     }
@@ -134,8 +135,8 @@ pub trait Training: std::fmt::Debug {
         None
     }
 
-    /// Whether the program was killed in this step and has not been restarted, because that is
-    /// slow. Its contributions are then placeholders.
+    /// Whether the program was killed in this step and its restart, which is slow, was deferred.
+    /// Its contributions are then placeholders.
     fn is_interrupted(&self) -> bool {
         false
     }
@@ -156,8 +157,8 @@ pub trait Training: std::fmt::Debug {
     fn snapshots_in_place(&self) -> bool {
         false
     }
-    /// Whether the state should be saved after an [`Error::Program`]: it is that of a completed
-    /// step.
+    /// Whether the state should be saved after an [`Error::Program`], because it still corresponds
+    /// to a completed step.
     fn is_state_intact(&self) -> bool {
         false
     }
@@ -195,7 +196,7 @@ pub trait Training: std::fmt::Debug {
         crate::segments::all().collect()
     }
     fn retain_segments(&mut self, _retained: &BTreeSet<u32>) {}
-    fn set_progress(&mut self, _head: Progress) {}
+    fn set_progress(&mut self, _progress: Progress) {}
     fn segment(&self, _segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError> {
         Ok(None)
     }
@@ -239,7 +240,7 @@ pub trait Training: std::fmt::Debug {
     fn apply_sums(
         &mut self,
         _sums: &SegmentSums,
-        _notes: &[ShardMetadata],
+        _metadata: &[ShardMetadata],
     ) -> Result<StepReport, Error> {
         Err(not_partitioned())
     }
@@ -251,13 +252,13 @@ fn not_partitioned() -> Error {
 
 /// Forwards each trait method to the inherent method of the same name.
 macro_rules! forward_methods {
-    (reads { $(fn $read:ident($($a:ident: $index:ty),*) -> $read_result:ty;)* }
-     writes { $(fn $move:ident($($b:ident: $bt:ty),*) $(-> $move_result:ty)?;)* }) => {
-        $(fn $read(&self $(, $a: $index)*) -> $read_result {
+    (reads { $(fn $read:ident($($a:ident: $a_type:ty),*) -> $read_result:ty;)* }
+     writes { $(fn $write:ident($($b:ident: $b_type:ty),*) $(-> $write_result:ty)?;)* }) => {
+        $(fn $read(&self $(, $a: $a_type)*) -> $read_result {
             Trainer::$read(self $(, $a)*)
         })*
-        $(fn $move(&mut self $(, $b: $bt)*) $(-> $move_result)? {
-            Trainer::$move(self $(, $b)*)
+        $(fn $write(&mut self $(, $b: $b_type)*) $(-> $write_result)? {
+            Trainer::$write(self $(, $b)*)
         })*
     };
 }

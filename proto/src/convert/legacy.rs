@@ -60,7 +60,7 @@ pub(super) fn rebuild_job(
 
 #[cfg(test)]
 mod tests {
-    use muster_cluster::command::{Command, SUBMISSION_RULES_VERSION, Stamped};
+    use muster_cluster::command::{Command, SUBMISSION_RULES_VERSION, StampedCommand};
     use muster_cluster::job::spec::WorkersSpec;
     use muster_cluster::state::ClusterState;
     use prost::Message as _;
@@ -71,9 +71,9 @@ mod tests {
 
     const JOB_TEXT: &str = "name = \"a\"";
 
-    fn submit(submission: Submission, spec: Option<JobSpec>) -> Stamped {
+    fn submit(submission: Submission, spec: Option<JobSpec>) -> StampedCommand {
         let spec = spec.map(Box::new);
-        Stamped {
+        StampedCommand {
             stamp_ms: 5,
             request: None,
             command: Command::Submit { submission, spec },
@@ -85,7 +85,7 @@ mod tests {
             draft: JOB_TEXT.to_owned(),
             owner: "ann".to_owned(),
             fresh: true,
-            rules: SUBMISSION_RULES_VERSION,
+            rules_version: SUBMISSION_RULES_VERSION,
             ..Submission::default()
         }
     }
@@ -155,7 +155,7 @@ mod tests {
         bytes.extend([0x82, 1, 3, 0x0a, 1, b'a']);
         let length = u8::try_from(bytes.len()).unwrap();
         let entry = [&[0x0a, length][..], &bytes[..]].concat();
-        let expected = Stamped {
+        let expected = StampedCommand {
             stamp_ms: 0,
             ..submit(submission(), None)
         };
@@ -167,7 +167,7 @@ mod tests {
         let entry = LogEntry::Command(submit(submission(), Some(spec()))).encode();
         let stripped = Submission {
             fresh: true,
-            rules: SUBMISSION_RULES_VERSION,
+            rules_version: SUBMISSION_RULES_VERSION,
             ..Submission::default()
         };
         let expected = LogEntry::Command(submit(stripped, Some(spec())));

@@ -125,7 +125,7 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
         cuda: location.device.cuda(),
     };
     // The workers that the job has excluded for producing incorrect results.
-    let distrusted = job.distrusted.iter();
+    let distrusted = job.excluded_workers.iter();
     let distrusted = distrusted.map(|(worker, reason)| v1::DistrustedView {
         worker: worker.to_string(),
         reason: reason.clone(),
@@ -209,7 +209,7 @@ pub fn job_from_snapshot(
         world: message.world.map(TryInto::try_into).transpose()?,
         standbys,
         newest_process: ProcessId(message.newest_process),
-        distrusted,
+        excluded_workers: distrusted,
         suspect_shards: message.suspect_shards.map(TryInto::try_into).transpose()?,
         abandoned: message.abandoned.map(Generation),
         manifests: message.manifests.into_iter().map(Into::into).collect(),
@@ -263,9 +263,12 @@ pub fn response_to_proto(
             job: job.to_string(),
             max: *max,
         }),
-        Ok(Effect::Drained { worker, drains }) => Wire::Drained(v1::Drain {
+        Ok(Effect::Drained {
+            worker,
+            is_draining,
+        }) => Wire::Drained(v1::Drain {
             worker: worker.to_string(),
-            drains: *drains,
+            drains: *is_draining,
         }),
         Ok(Effect::StateAbandoned { job }) => Wire::Abandoned(job.to_string()),
         Ok(
@@ -273,7 +276,7 @@ pub fn response_to_proto(
             | Effect::WorldStarted { .. }
             | Effect::StandbyStarted
             | Effect::StandbyEnded
-            | Effect::Distrusted { .. }
+            | Effect::WorkerExcluded { .. }
             | Effect::ManifestCommitted { .. }
             | Effect::ManifestRejected { .. }
             | Effect::Finished { .. },
@@ -322,7 +325,7 @@ pub fn response_from_proto(
         }),
         Wire::Drained(drain) => Ok(Effect::Drained {
             worker: worker_name(&drain.worker)?,
-            drains: drain.drains,
+            is_draining: drain.drains,
         }),
         Wire::Abandoned(job) => Ok(Effect::StateAbandoned {
             job: job_name(&job)?,

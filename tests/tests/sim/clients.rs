@@ -121,7 +121,7 @@ impl Sim {
     pub(super) fn on_reply(&mut self, number: u64, reply: Reply) {
         let response = match reply {
             Reply::Applied { response, .. } => response,
-            Reply::NotLeading(leader) => {
+            Reply::NotLeader(leader) => {
                 let slot = leader.and_then(|leader| self.control.slot_of(leader.0));
                 if let Some((pending, slot)) = self.requests.get_mut(&number).zip(slot) {
                     pending.slot = slot;
@@ -167,9 +167,12 @@ impl Sim {
         self.enqueue_request(Command::Scale { job, max });
     }
 
-    pub(super) fn drain(&mut self, host: u32, drains: bool) {
+    pub(super) fn drain(&mut self, host: u32, is_draining: bool) {
         let worker = WorkerName::new(&worker_name(host)).expect("the worker name is valid");
-        self.enqueue_request(Command::Drain { worker, drains });
+        self.enqueue_request(Command::Drain {
+            worker,
+            is_draining,
+        });
     }
 
     pub(super) fn stop(&mut self) {

@@ -12,7 +12,7 @@ use muster_cluster::command::Command;
 use muster_coordinator_core::consensus::{Change, ReplicaId, SnapshotMeta};
 use muster_coordinator_core::coordinator::{Options, TICK_MS, Thresholds};
 use muster_coordinator_core::{
-    Coordinator, Input, MarkedSnapshot, Now, Output, Reply, ReplyTo, Session,
+    Coordinator, Input, Now, Output, Reply, ReplyTo, Session, SnapshotWithMeta,
 };
 
 use super::env::{Env, Failpoint, PlantedBug};
@@ -48,7 +48,7 @@ pub(crate) struct Settings {
 /// A snapshot that is being written to disk.
 #[derive(Debug)]
 struct UnwrittenSnapshot {
-    mark: SnapshotMeta,
+    snapshot_meta: SnapshotMeta,
     file: Vec<u8>,
     num_lines: usize,
 }
@@ -230,11 +230,12 @@ impl CoordinatorProcess {
             Event::Timer(Timer::SnapshotWritten) => {
                 if let Some(snapshot) = self.snapshots.pop_front() {
                     self.disk.num_durable = self.disk.num_durable.max(snapshot.num_lines);
-                    let index = snapshot.mark.index;
+                    let index = snapshot.snapshot_meta.index;
                     self.snapshot_sizes
                         .insert(index, snapshot.file.len() as u64);
                     self.disk.save_local_snapshot(index, snapshot.file);
-                    self.writes.push_back(Write::LogStart(snapshot.mark));
+                    self.writes
+                        .push_back(Write::LogStart(snapshot.snapshot_meta));
                     self.sync(env);
                 }
             }
@@ -260,9 +261,18 @@ impl CoordinatorProcess {
             match write {
                 Write::Batch { .. } if env.bug == PlantedBug::ReplyBeforeSync => {}
                 Write::Batch { batch, .. } => self.handle_input(Input::Persisted { batch }, env),
-                Write::LogStart(mark) => {
-                    let num_bytes = self.snapshot_sizes.remove(&mark.index).unwrap_or_default();
-                    self.handle_input(Input::Snapshotted { mark, num_bytes }, env);
+                Write::LogStart(snapshot_meta) => {
+                    let num_bytes = self
+                        .snapshot_sizes
+                        .remove(&snapshot_meta.index)
+                        .unwrap_or_default();
+                    self.handle_input(
+                        Input::Snapshotted {
+                            snapshot_meta,
+                            num_bytes,
+                        },
+                        env,
+                    );
                 }
                 Write::Discard(_) => {}
             }
@@ -359,7 +369,7 @@ impl CoordinatorProcess {
                 }
                 Output::Snapshot(snapshot) => self.write_snapshot(*snapshot, env),
                 Output::Discard { through } => self.writes.push_back(Write::Discard(through)),
-                Output::Restored { mark } => self.on_restored(&mark, env),
+                Output::Restored { snapshot_meta } => self.on_restored(&snapshot_meta, env),
                 Output::LeadershipChanged(is_leader) => self.on_leadership_change(is_leader, env),
                 Output::Members(members) => {
                     env.hit_failpoint(Failpoint::Changed, self.node());
@@ -380,15 +390,22 @@ impl CoordinatorProcess {
         self.observe(env);
     }
 
-    fn write_snapshot(&mut self, MarkedSnapshot { mark, snapshot }: MarkedSnapshot, env: &mut Env) {
+    fn write_snapshot(
+        &mut self,
+        SnapshotWithMeta {
+            snapshot_meta,
+            snapshot,
+        }: SnapshotWithMeta,
+        env: &mut Env,
+    ) {
         env.log(format_args!(
             "{} takes a snapshot at entry {}",
-            self.id, mark.index
+            self.id, snapshot_meta.index
         ));
         env.oracle.counts.snapshots += 1;
         env.hit_failpoint(Failpoint::Snapshotting, self.node());
         self.snapshots.push_back(UnwrittenSnapshot {
-            mark,
+            snapshot_meta,
             file: snapshot.encode(),
             num_lines: self.disk.events.len(),
         });
@@ -396,27 +413,27 @@ impl CoordinatorProcess {
             .set_random_timer(self.node(), (MS, 60 * MS), Timer::SnapshotWritten);
     }
 
-    fn on_restored(&mut self, mark: &SnapshotMeta, env: &mut Env) {
+    fn on_restored(&mut self, snapshot_meta: &SnapshotMeta, env: &mut Env) {
         env.log(format_args!(
             "{} restored the snapshot at entry {}",
-            self.id, mark.index
+            self.id, snapshot_meta.index
         ));
         env.oracle.counts.restores += 1;
         env.hit_failpoint(Failpoint::Restored, self.node());
         let num_bytes = peers::num_event_bytes(&self.state_machine.snapshot());
-        if let Err(reason) = self.disk.install(mark.index, num_bytes) {
+        if let Err(reason) = self.disk.install(snapshot_meta.index, num_bytes) {
             let id = self.id;
             env.oracle.add_violation(format!(
                 "member {id} cannot resume from entry {}: {reason}",
-                mark.index
+                snapshot_meta.index
             ));
         }
         let lines = self.disk.events.iter().map(|(_, line)| line.as_str());
         env.oracle.replicas.check_events(self.id, lines);
-        self.applied = mark.index;
+        self.applied = snapshot_meta.index;
         env.oracle
             .replicas
-            .check_restored(&self.state_machine, mark.index);
+            .check_restored(&self.state_machine, snapshot_meta.index);
     }
 
     /// Reports to the oracle the entries applied since the last call.

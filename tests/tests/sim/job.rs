@@ -31,7 +31,7 @@ pub(crate) fn submission(text: &str) -> Submission {
     Submission {
         draft: text.to_owned(),
         base_dir: "/jobs".into(),
-        rules: SUBMISSION_RULES_VERSION,
+        rules_version: SUBMISSION_RULES_VERSION,
         ..Submission::default()
     }
 }

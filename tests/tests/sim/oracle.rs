@@ -198,7 +198,7 @@ impl Oracle {
         }
         let fell_back = history > last.history && job.num_submissions == last.num_submissions;
         let fell_back = fell_back && last.history > 0;
-        let is_optimizer_sharded = job.spec.workers.redundancy.is_sharded();
+        let is_optimizer_sharded = job.spec.workers.redundancy.shards_optimizer_state();
         if let Some(world) = &job.world
             && last.generation != generation
             && is_optimizer_sharded

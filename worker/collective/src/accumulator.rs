@@ -84,10 +84,7 @@ impl Accumulator {
     pub fn push_slice(&mut self, shard: ShardId, values: &[f32]) -> Result<(), PushError> {
         self.check(shard, values.len())?;
         if let Some(index) = self.sibling_index(shard)
-            && let Subtree {
-                run: range,
-                values: sum,
-            } = &mut self.sums[index]
+            && let Subtree { range, values: sum } = &mut self.sums[index]
             && let Some(sum) = Arc::get_mut(sum)
         {
             // Addition is commutative, so it does not matter which child is the left one.
@@ -104,7 +101,7 @@ impl Accumulator {
     fn sibling_index(&self, shard: ShardId) -> Option<usize> {
         let leaf = IndexRange::new(shard.0, shard.0.checked_add(1)?);
         self.sums.iter().position(|sum| {
-            let (left, right) = (leaf.min(sum.run), leaf.max(sum.run));
+            let (left, right) = (leaf.min(sum.range), leaf.max(sum.range));
             self.are_children_of_one_node(left, right)
         })
     }
@@ -136,7 +133,7 @@ impl<V: Summand> Accumulator<V> {
     pub fn push(&mut self, shard: ShardId, values: V) -> Result<(), PushError> {
         let index = self.check(shard, values.num_elements())?;
         let leaf = Subtree {
-            run: IndexRange::new(shard.0, shard.0 + 1),
+            range: IndexRange::new(shard.0, shard.0 + 1),
             values: Arc::new(values),
         };
         self.sums.insert(index, leaf);
@@ -151,7 +148,7 @@ impl<V: Summand> Accumulator<V> {
             return Err(PushError::OutOfRange { shard, num_shards });
         }
         let index = self.insertion_index(shard).map_err(|index| {
-            let subtree = self.sums[index].run;
+            let subtree = self.sums[index].range;
             PushError::Duplicate { shard, subtree }
         })?;
         if len != expected {
@@ -173,7 +170,7 @@ impl<V: Summand> Accumulator<V> {
     /// Returns the pushed shards as a minimal, sorted list of ranges.
     #[must_use]
     pub fn shards(&self) -> Vec<IndexRange> {
-        let ranges: Vec<IndexRange> = self.sums.iter().map(|subtree| subtree.run).collect();
+        let ranges: Vec<IndexRange> = self.sums.iter().map(|subtree| subtree.range).collect();
         tree::union(&ranges)
     }
 
@@ -197,9 +194,9 @@ impl<V: Summand> Accumulator<V> {
     /// Returns the index at which `shard` would be inserted, or `Err` with the index of the sum
     /// that already includes it.
     fn insertion_index(&self, shard: ShardId) -> Result<usize, usize> {
-        let index = self.sums.partition_point(|sum| sum.run.end <= shard.0);
+        let index = self.sums.partition_point(|sum| sum.range.end <= shard.0);
         match self.sums.get(index) {
-            Some(sum) if sum.run.start <= shard.0 => Err(index),
+            Some(sum) if sum.range.start <= shard.0 => Err(index),
             _ => Ok(index),
         }
     }
@@ -216,7 +213,7 @@ impl<V: Summand> Accumulator<V> {
             let right = self.sums.remove(left_index + 1);
             let left = self.sums.remove(left_index);
             let sum = Subtree {
-                run: IndexRange::new(left.run.start, right.run.end),
+                range: IndexRange::new(left.range.start, right.range.end),
                 values: V::sum(left.values, right.values, &self.pool),
             };
             self.sums.insert(left_index, sum);
@@ -229,7 +226,7 @@ impl<V: Summand> Accumulator<V> {
         let Some([left, right]) = self.sums.get(index..index + 2) else {
             return false;
         };
-        self.are_children_of_one_node(left.run, right.run)
+        self.are_children_of_one_node(left.range, right.range)
     }
 
     fn are_children_of_one_node(&self, left: IndexRange, right: IndexRange) -> bool {
@@ -255,7 +252,7 @@ mod tests {
 
     /// Returns each subtree's shard range and the bit patterns of its sum.
     fn snapshots(subtrees: &[Subtree]) -> Vec<(IndexRange, Vec<u32>)> {
-        let snapshot = |subtree: &Subtree| (subtree.run, bits(&subtree.values));
+        let snapshot = |subtree: &Subtree| (subtree.range, bits(&subtree.values));
         subtrees.iter().map(snapshot).collect()
     }
 

@@ -74,7 +74,7 @@ impl Region {
 pub struct DeviceSubtree {
     /// The summed shards. They form one node of the canonical tree, the binary tree that fixes the
     /// order of additions.
-    pub run: IndexRange,
+    pub range: IndexRange,
     /// The sum, with one value per model parameter. The operation does not modify it.
     pub values: Region,
 }

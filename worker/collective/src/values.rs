@@ -18,7 +18,7 @@ use crate::slots::SlotGuard;
 pub struct Subtree<V = Vec<f32>> {
     /// The summed shards. They form one node of the canonical tree, the binary tree that fixes the
     /// order of additions.
-    pub run: IndexRange,
+    pub range: IndexRange,
     /// The sum: one value per model parameter.
     pub values: Arc<V>,
 }
@@ -26,7 +26,7 @@ pub struct Subtree<V = Vec<f32>> {
 impl<V> Clone for Subtree<V> {
     fn clone(&self) -> Self {
         Self {
-            run: self.run,
+            range: self.range,
             values: Arc::clone(&self.values),
         }
     }

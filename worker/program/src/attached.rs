@@ -116,7 +116,7 @@ fn invalid_message(error: &io::Error) -> Error {
 }
 
 fn unavailable(reason: impl std::fmt::Display) -> Error {
-    Error::Gone(reason.to_string())
+    Error::Unavailable(reason.to_string())
 }
 
 impl ProgramTrainer {

@@ -143,7 +143,7 @@ fn perform(operation: u8, stream: &mut TcpStream, root: &Path) -> Result<Bytes, 
         READ => {
             let file: v1::FileRef = frame::read(stream)?.ok_or_else(incomplete)?;
             let files: Vec<FileRef> = manifest.files.into_iter().map(Into::into).collect();
-            return Ok(checkpoint::read_part(&folder, &file.into(), &files)?);
+            return Ok(checkpoint::map_verified(&folder, &file.into(), &files)?);
         }
         DESCRIBE => committed::describe(&frame::read(stream)?.ok_or_else(incomplete)?, &folder),
         REMOVE_RETIRED => {

@@ -201,7 +201,7 @@ pub(crate) fn checkpoint_folder(manifest: &v1::Manifest) -> &Path {
 /// Reads a checkpoint file.
 pub(crate) fn read(source: &v1::Manifest, file: &FileRef) -> Result<Bytes, RankError> {
     let files: Vec<FileRef> = source.files.iter().cloned().map(Into::into).collect();
-    let read = checkpoint::read_part(checkpoint_folder(source), file, &files);
+    let read = checkpoint::map_verified(checkpoint_folder(source), file, &files);
     read.map_err(|error| classify_read_error(source, &error))
 }
 

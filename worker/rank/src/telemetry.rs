@@ -19,7 +19,7 @@ static PREPARE_START: OnceLock<(u64, SystemTime)> = OnceLock::new();
 
 /// Stores the assignment's trace and marks the start of preparation.
 pub(crate) fn begin(assignment: &v1::Assignment) {
-    if muster_telemetry::is_on()
+    if muster_telemetry::is_enabled()
         && let Some(trace) = Trace::from_id(&assignment.trace)
     {
         TRACE.get_or_init(|| trace);
@@ -39,18 +39,18 @@ pub(crate) fn export_prepare_span() {
 }
 
 fn span(
-    (part, parent): (SpanKey, SpanKey),
+    (key, parent): (SpanKey, SpanKey),
     name: String,
     (begin, end): (SystemTime, SystemTime),
 ) -> Span<'static> {
     Span {
-        part,
+        key,
         parent,
         name,
         begin,
         end,
         attributes: Vec::new(),
-        failed: None,
+        error: None,
     }
 }
 

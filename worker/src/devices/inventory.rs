@@ -99,14 +99,17 @@ fn merge_details(gpu: &Gpu, all: &[Gpu]) -> Gpu {
     if let Some(parent) = all.iter().find(|parent| is_match(&parent.uuid)) {
         return parent.clone();
     }
-    let mut instances = all
-        .iter()
-        .flat_map(|parent| parent.parts.iter().map(move |part| (parent, part)));
-    let Some((parent, part)) = instances.find(|(_, part)| is_match(part)) else {
+    let mut instances = all.iter().flat_map(|parent| {
+        parent
+            .mig_instances
+            .iter()
+            .map(move |instance| (parent, instance))
+    });
+    let Some((parent, instance)) = instances.find(|(_, instance)| is_match(instance)) else {
         return gpu.clone();
     };
     Gpu {
-        uuid: part.clone(),
+        uuid: instance.clone(),
         pci: parent.pci.clone(),
         minor: parent.minor,
         is_mig: true,
@@ -130,7 +133,7 @@ impl DeviceRef {
         let gpu = all[self.gpu].clone();
         match self
             .mig_instance
-            .and_then(|part| gpu.parts.get(part).cloned())
+            .and_then(|instance| gpu.mig_instances.get(instance).cloned())
         {
             // NVML reports the memory of the whole GPU; only CUDA has that of the instance.
             Some(uuid) => Gpu { uuid, ..gpu },

@@ -81,7 +81,7 @@ fn gpu(device: &Device<'_>, all: &[Device<'_>]) -> Result<Gpu, NvmlError> {
         minor: device.minor_number().ok(),
         compute: (to_u32(compute.major), to_u32(compute.minor)),
         is_mig,
-        parts: if is_mig {
+        mig_instances: if is_mig {
             mig_instances(device)
         } else {
             Vec::new()
@@ -95,8 +95,10 @@ fn gpu(device: &Device<'_>, all: &[Device<'_>]) -> Result<Gpu, NvmlError> {
 /// Returns the UUIDs of a GPU's MIG instances.
 fn mig_instances(device: &Device<'_>) -> Vec<String> {
     let number = device.mig_device_count().unwrap_or_default();
-    let parts = (0..number).filter_map(|index| device.mig_device_by_index(index).ok());
-    parts.filter_map(|part| part.uuid().ok()).collect()
+    let mig_instances = (0..number).filter_map(|index| device.mig_device_by_index(index).ok());
+    mig_instances
+        .filter_map(|instance| instance.uuid().ok())
+        .collect()
 }
 
 /// Measures the utilization of a set of GPUs.

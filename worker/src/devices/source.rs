@@ -20,7 +20,7 @@ pub struct Gpu {
     /// Whether the GPU is partitioned into instances (MIG mode).
     pub is_mig: bool,
     /// The UUIDs of its MIG instances.
-    pub parts: Vec<String>,
+    pub mig_instances: Vec<String>,
     /// Whether the driver keeps the GPU initialized while no process uses it (persistence mode).
     pub is_persistent: Option<bool>,
     /// The UUIDs of the GPUs that are reachable over NVLink.

@@ -186,7 +186,7 @@ fn cuda_determines_the_order_and_nvml_adds_details() {
 fn mig_instance_keeps_its_name_and_uuid() {
     let mut mig = nvml_result(&["GPU-a"]);
     mig.gpus[0].is_mig = true;
-    mig.gpus[0].parts = vec!["MIG-b".to_owned(), "MIG-c".to_owned()];
+    mig.gpus[0].mig_instances = vec!["MIG-b".to_owned(), "MIG-c".to_owned()];
     // CUDA reports an instance's UUID with the prefix of a whole GPU.
     let mut cuda = cuda_result(&["GPU-c"]);
     cuda.gpus[0].name = "NVIDIA H200 MIG 1g.18gb".to_owned();

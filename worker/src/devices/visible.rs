@@ -98,15 +98,15 @@ pub(super) fn select(env: &Environment, all: &[Gpu]) -> Selection {
 }
 
 fn all_devices(all: &[Gpu]) -> Vec<DeviceRef> {
-    let parts = all
+    let mig_instances = all
         .iter()
         .enumerate()
-        .find(|(_, gpu)| !gpu.parts.is_empty());
+        .find(|(_, gpu)| !gpu.mig_instances.is_empty());
     let whole_gpu = |(gpu, _): (usize, &Gpu)| DeviceRef {
         gpu,
         mig_instance: None,
     };
-    match parts {
+    match mig_instances {
         // A GPU in MIG mode cannot be used as a whole, and a process sees only one instance.
         Some((gpu, _)) if all.iter().all(|gpu| gpu.is_mig) => vec![DeviceRef {
             gpu,
@@ -149,9 +149,9 @@ fn parse_cuda_list(text: &str, all: &[Gpu]) -> Vec<DeviceRef> {
 
 fn parse_entry(entry: &str, all: &[Gpu]) -> Option<DeviceRef> {
     if entry.starts_with("MIG-") {
-        let parts = all.iter().enumerate().flat_map(|(gpu, item)| {
-            let parts = item.parts.iter().enumerate();
-            parts.map(move |(mig_instance, uuid)| {
+        let mig_instances = all.iter().enumerate().flat_map(|(gpu, item)| {
+            let mig_instances = item.mig_instances.iter().enumerate();
+            mig_instances.map(move |(mig_instance, uuid)| {
                 (
                     DeviceRef {
                         gpu,
@@ -161,7 +161,7 @@ fn parse_entry(entry: &str, all: &[Gpu]) -> Option<DeviceRef> {
                 )
             })
         });
-        return unique_match(parts.filter(|(_, uuid)| uuid.starts_with(entry)));
+        return unique_match(mig_instances.filter(|(_, uuid)| uuid.starts_with(entry)));
     }
     if entry.starts_with("GPU-") {
         let gpus = all.iter().enumerate();
@@ -177,10 +177,10 @@ fn parse_entry(entry: &str, all: &[Gpu]) -> Option<DeviceRef> {
         return unique_match(gpus.filter(|(_, uuid)| uuid.starts_with(entry)));
     }
     let gpu: usize = entry.parse().ok()?;
-    let first_part = all.get(gpu)?.is_mig.then_some(0);
+    let first_instance = all.get(gpu)?.is_mig.then_some(0);
     Some(DeviceRef {
         gpu,
-        mig_instance: first_part,
+        mig_instance: first_instance,
     })
 }
 
@@ -228,10 +228,10 @@ mod tests {
 
     /// Returns two GPUs that share a UUID prefix, a third GPU, and one in MIG mode.
     fn machine() -> Vec<Gpu> {
-        let gpu = |uuid: &str, parts: &[&str]| Gpu {
+        let gpu = |uuid: &str, mig_instances: &[&str]| Gpu {
             uuid: uuid.to_owned(),
-            is_mig: !parts.is_empty(),
-            parts: parts.iter().map(|&uuid| uuid.to_owned()).collect(),
+            is_mig: !mig_instances.is_empty(),
+            mig_instances: mig_instances.iter().map(|&uuid| uuid.to_owned()).collect(),
             ..Gpu::default()
         };
         vec![

@@ -146,7 +146,7 @@ impl Coordinator {
                 id: self.id,
                 peers,
                 join: self.join,
-                have_moved: self.moved,
+                replaces_addresses: self.moved,
             },
             checkpoints: self.checkpoints,
             timeouts: Timeouts {
@@ -155,7 +155,7 @@ impl Coordinator {
                 fallback_after_ms: self.fallback_after_ms,
             },
             hooks: self.hook,
-            understand: muster_job::resolver(),
+            resolve_job: muster_job::resolver(),
         };
         let dashboard = Dashboard::listen(self.dashboard.as_deref(), self.tree).await?;
         // While the coordinator runs, commands can find it without an address.

@@ -187,7 +187,7 @@ impl Restore {
             id: self.id,
             peers: peer_map(self.peers)?,
             join: Vec::new(),
-            have_moved: false,
+            replaces_addresses: false,
         };
         let listen_address = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT));
         let (backup, data) = (&self.backup, &self.data);

@@ -166,7 +166,7 @@ fn to_text(verified: &Verified) -> String {
         "verified up to step {}: trace {}\nsamples: {samples}\ncheckpoints: the files of step {} \
          are intact",
         verified.step,
-        show::short(&verified.trace),
+        show::short_hash(&verified.trace),
         steps.join(", ")
     )
 }

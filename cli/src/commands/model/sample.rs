@@ -113,7 +113,7 @@ impl Sample {
             )?;
         }
         for _ in 0..self.tokens {
-            let (token, probability) = generator.write()?;
+            let (token, probability) = generator.next_token()?;
             match u8::try_from(token) {
                 _ if self.json => writeln!(
                     out,

@@ -41,7 +41,7 @@ impl Data {
             Some(name) => name.as_str(),
             None => inspection::format_of(&self.file)?.name,
         };
-        let mut set = vec![Override::found("data.format", format)];
+        let mut set = vec![Override::inferred("data.format", format)];
         for text in &self.set {
             set.push(Override::parse(text)?);
         }

@@ -161,7 +161,7 @@ fn with_partitioning(mut workers: WorkersSpec) -> WorkersSpec {
     if !workers.partition.is_partitioned() {
         workers.partition = Partition::Auto;
     }
-    if !workers.redundancy.is_sharded() {
+    if !workers.redundancy.shards_optimizer_state() {
         workers.redundancy = Redundancy::Shadow;
     }
     workers

@@ -154,7 +154,7 @@ fn arbitrary_messages_never_cause_a_panic() {
                     _ => Input::Tick,
                 },
                 1 if random(6) == 0 => Input::Snapshotted {
-                    mark: replica.mark().clone(),
+                    snapshot_meta: replica.snapshot_meta().clone(),
                     num_kept: random(3),
                 },
                 1 => Input::Persisted { batch },

@@ -37,15 +37,15 @@ impl Replica {
 
     pub(super) fn on_snapshot_taken(
         &mut self,
-        mark: SnapshotMeta,
+        snapshot_meta: SnapshotMeta,
         num_kept: u64,
         outputs: &mut Vec<Output>,
     ) {
-        if mark.index > self.applied.index {
+        if snapshot_meta.index > self.applied.index {
             self.num_refused += 1;
             return;
         }
-        if let Some(through) = self.node.mut_store().compact(mark, num_kept) {
+        if let Some(through) = self.node.mut_store().compact(snapshot_meta, num_kept) {
             outputs.push(Output::Discard { through });
         }
     }
@@ -91,8 +91,8 @@ impl Replica {
         });
     }
 
-    /// Returns the mark of a received snapshot, or `None` if `snapshot` is empty.
-    pub(super) fn snapshot_mark(&self, snapshot: &eraftpb::Snapshot) -> Option<SnapshotMeta> {
+    /// Returns the metadata of a received snapshot, or `None` if `snapshot` is empty.
+    pub(super) fn snapshot_metadata(&self, snapshot: &eraftpb::Snapshot) -> Option<SnapshotMeta> {
         let metadata = snapshot.get_metadata();
         (metadata.index > 0).then(|| SnapshotMeta {
             index: metadata.index,
@@ -103,11 +103,11 @@ impl Replica {
 
     /// Replaces the state with a snapshot. Local proposals at indexes covered by the snapshot are
     /// forgotten, because it is impossible to determine whether they were applied.
-    pub(super) fn restore(&mut self, mark: SnapshotMeta, outputs: &mut Vec<Output>) {
-        self.applied = mark.clone();
-        self.proposals = self.proposals.split_off(&(mark.index + 1));
-        self.node.advance_apply_to(mark.index);
-        outputs.push(Output::Restore { mark });
+    pub(super) fn restore(&mut self, snapshot_meta: SnapshotMeta, outputs: &mut Vec<Output>) {
+        self.applied = snapshot_meta.clone();
+        self.proposals = self.proposals.split_off(&(snapshot_meta.index + 1));
+        self.node.advance_apply_to(snapshot_meta.index);
+        outputs.push(Output::Restore { snapshot_meta });
     }
 }
 

@@ -168,10 +168,10 @@ impl Simulation {
                     };
                     self.send(id, to, &packet);
                 }
-                Output::Restore { mark } => {
+                Output::Restore { snapshot_meta } => {
                     self.counts.restores += 1;
                     let machine = self.machines.get_mut(&id).unwrap();
-                    machine.applied = machine.snapshots[&mark.index].clone();
+                    machine.applied = machine.snapshots[&snapshot_meta.index].clone();
                 }
                 Output::Changed {
                     index,
@@ -190,7 +190,12 @@ impl Simulation {
                     let Some(min_index) = self.reads.remove(&request) else {
                         continue;
                     };
-                    let read_index = self.machines[&id].replica.as_ref().unwrap().mark().index;
+                    let read_index = self.machines[&id]
+                        .replica
+                        .as_ref()
+                        .unwrap()
+                        .snapshot_meta()
+                        .index;
                     assert!(
                         read_index >= min_index,
                         "seed {}: {id:?} served a read at index {read_index}, but index {min_index} \
@@ -451,7 +456,11 @@ fn run(mut simulation: Simulation) -> Simulation {
                 &machine.applied, reference_log,
                 "seed {seed}: {id:?} did not converge"
             );
-            assert_eq!(replica.mark().membership, membership, "seed {seed}: {id:?}");
+            assert_eq!(
+                replica.snapshot_meta().membership,
+                membership,
+                "seed {seed}: {id:?}"
+            );
             let is_learner = membership.learners.contains(id);
             assert_eq!(replica.status().role == Role::Learner, is_learner);
         }

@@ -104,7 +104,7 @@ impl Replica {
             committed: log.committed,
             applied: self.applied.index,
             log: (log.first_index(), log.last_index()),
-            snapshot: self.node.store().snapshot_mark().index,
+            snapshot: self.node.store().snapshot_metadata().index,
             membership,
             peers,
         }

@@ -151,9 +151,9 @@ impl Action {
             },
             17 => Command::Drain {
                 worker: worker("w1"),
-                drains: self.fresh,
+                is_draining: self.fresh,
             },
-            18 => Command::Distrust {
+            18 => Command::ExcludeWorker {
                 job: name,
                 generation: Generation(generation),
                 worker: worker("w1"),
@@ -174,8 +174,8 @@ impl Action {
         }
     }
 
-    fn stamped(&self, state: &ClusterState) -> Stamped {
-        Stamped {
+    fn stamped(&self, state: &ClusterState) -> StampedCommand {
+        StampedCommand {
             stamp_ms: self.stamp_ms,
             request: self.request.map(|number| [number; 16]),
             command: self.command(state),

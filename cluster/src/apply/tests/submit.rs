@@ -268,7 +268,7 @@ fn job_without_known_checkpoints_resumes_from_found_ones() {
 
 /// Marks a submission as a log entry of the first released build.
 fn use_legacy_rules(submission: &mut Submission) {
-    submission.rules = 0;
+    submission.rules_version = 0;
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn log_written_under_legacy_rules_replays_to_the_same_state() {
     let changed = matches!(refusal, Refusal::IdentityMismatch { .. });
     assert!(changed, "{refusal}");
     let fresh = submit_as(&mut state, &[LOWER_RATE], |submission| {
-        (submission.fresh, submission.rules) = (true, 0);
+        (submission.fresh, submission.rules_version) = (true, 0);
     });
     assert_eq!(fresh, queued(0));
     start(&mut state, "a", true).unwrap();
@@ -329,7 +329,7 @@ fn resubmission_changes_the_owner_only_if_the_job_is_queued_again() {
         owner.clone_into(&mut spec.owner);
         let submission = Submission {
             has_no_processes: true,
-            rules: crate::command::SUBMISSION_RULES_VERSION,
+            rules_version: crate::command::SUBMISSION_RULES_VERSION,
             ..Submission::default()
         };
         let spec = Some(Box::new(spec));

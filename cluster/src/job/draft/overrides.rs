@@ -37,7 +37,7 @@ impl Override {
 
     /// Creates an override that was inferred from the data file.
     #[must_use]
-    pub fn found(path: &str, text: &str) -> Self {
+    pub fn inferred(path: &str, text: &str) -> Self {
         Self {
             path: path.to_owned(),
             text: text.to_owned(),
@@ -50,7 +50,7 @@ impl Override {
     pub fn inherited(path: &str, text: &str) -> Self {
         Self {
             origin: "the saved model's",
-            ..Self::found(path, text)
+            ..Self::inferred(path, text)
         }
     }
 

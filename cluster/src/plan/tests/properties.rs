@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::ranks::{Ranks, segments_assigned_to};
-use crate::command::{Command, Stamped};
+use crate::command::{Command, StampedCommand};
 use crate::ids::{Incarnation, JobName, RankId, WorkerName};
 use crate::plan::{
     CloseDirective, CloseReport, Observed, ObservedWorld, ProcessTimings, Standby, Timeouts, plan,
@@ -41,7 +41,7 @@ struct Cluster {
 
 impl Cluster {
     fn apply(&mut self, command: Command) -> bool {
-        let stamped = Stamped {
+        let stamped = StampedCommand {
             stamp_ms: self.now_ms,
             request: None,
             command,
@@ -67,10 +67,10 @@ impl Cluster {
                 }
             }
             6 => {
-                let drains = random.is_multiple_of(2);
+                let is_draining = random.is_multiple_of(2);
                 self.apply(Command::Drain {
                     worker: worker_name,
-                    drains,
+                    is_draining,
                 });
             }
             7 => self.now_ms += u64::from(random % 3_000),
@@ -277,7 +277,7 @@ impl Cluster {
     fn check(&self, command: &Command) -> Result<(), TestCaseError> {
         if let Command::StartStandby { job, location, .. } = command {
             let job_state = &self.state.jobs[job];
-            prop_assert!(!job_state.distrusted.contains_key(&location.worker));
+            prop_assert!(!job_state.excluded_workers.contains_key(&location.worker));
             self.check_location(job_state, location)?;
         }
         let Command::StartWorld { job, world, .. } = command else {
@@ -384,7 +384,11 @@ impl Cluster {
         for rank in &world.ranks {
             prop_assert_eq!(rank.shards.start, next);
             prop_assert!(rank.shards.num_shards() > 0);
-            prop_assert!(!job_state.distrusted.contains_key(&rank.location.worker));
+            prop_assert!(
+                !job_state
+                    .excluded_workers
+                    .contains_key(&rank.location.worker)
+            );
             next = rank.shards.end;
         }
         prop_assert_eq!(next, job_state.spec.num_shards);

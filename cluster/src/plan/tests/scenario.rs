@@ -50,7 +50,7 @@ mod text;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use crate::command::{Command, Stamped};
+use crate::command::{Command, StampedCommand};
 use crate::ids::{Generation, History, Incarnation, JobName, ProcessId, Step};
 use crate::plan::{
     CloseDirective, Observed, ObservedWorld, Plan, ProcessTimings, Standby, Timeouts, plan,
@@ -222,7 +222,7 @@ impl Scenario {
             "drain" | "undrain" => self.command(
                 Command::Drain {
                     worker: worker(name),
-                    drains: verb == "drain",
+                    is_draining: verb == "drain",
                 },
                 out,
             ),
@@ -356,7 +356,7 @@ impl Scenario {
     }
 
     fn apply(&mut self, command: Command) -> crate::apply::CommandResult {
-        self.state.apply(Stamped {
+        self.state.apply(StampedCommand {
             stamp_ms: self.now_ms,
             request: None,
             command,
@@ -388,7 +388,10 @@ impl Scenario {
             Ok(Effect::StateAbandoned { job }) => {
                 format!("{job} stops waiting for unreachable ranks")
             }
-            Ok(Effect::Drained { worker, drains }) => match drains {
+            Ok(Effect::Drained {
+                worker,
+                is_draining,
+            }) => match is_draining {
                 true => format!("{worker} is draining"),
                 false => format!("{worker} is back in service"),
             },
@@ -396,7 +399,7 @@ impl Scenario {
                 effect @ (Effect::WorldStarted { .. }
                 | Effect::StandbyStarted
                 | Effect::StandbyEnded
-                | Effect::Distrusted { .. }),
+                | Effect::WorkerExcluded { .. }),
             ) => panic!("only the planner causes {effect:?}"),
             Err(refusal) => format!("refused: {refusal}"),
         };
@@ -485,7 +488,7 @@ impl Scenario {
                 let (kind, step, reason) = (outcome.kind.as_str(), outcome.step, &outcome.reason);
                 writeln!(out, "{job} ends {kind} at step {step}    ({reason})").unwrap();
             }
-            Command::Distrust {
+            Command::ExcludeWorker {
                 job,
                 worker,
                 reason,

@@ -38,7 +38,7 @@ impl Default for Thresholds {
 pub(super) struct Snapshots {
     pub(super) thresholds: Thresholds,
     /// The last entry covered by the latest snapshot.
-    pub(super) mark: SnapshotMeta,
+    pub(super) snapshot_meta: SnapshotMeta,
     /// The file size of the latest snapshot.
     pub(super) num_bytes: u64,
     /// The total size of the entries applied since the latest snapshot.
@@ -52,10 +52,10 @@ pub(super) struct Snapshots {
 }
 
 impl Snapshots {
-    pub(super) fn new(mark: SnapshotMeta, num_bytes: u64) -> Self {
+    pub(super) fn new(snapshot_meta: SnapshotMeta, num_bytes: u64) -> Self {
         Self {
             thresholds: Thresholds::default(),
-            mark,
+            snapshot_meta,
             num_bytes,
             log_bytes: 0,
             is_writing: false,

@@ -79,7 +79,7 @@ impl Coordinator {
             if let Command::StartWorld { job, .. }
             | Command::StartStandby { job, .. }
             | Command::EndStandby { job, .. }
-            | Command::Distrust { job, .. }
+            | Command::ExcludeWorker { job, .. }
             | Command::Finish { job, .. } = &command
                 && !deferred.contains(job)
             {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use muster_cluster::apply::{CommandResult, Effect};
-use muster_cluster::command::{Command, Stamped};
+use muster_cluster::command::{Command, StampedCommand};
 use muster_cluster::ids::JobName;
 use muster_proto::convert::{BadMessage, LogEntry};
 
@@ -44,7 +44,7 @@ impl Coordinator {
 
     fn apply_command(
         &mut self,
-        mut stamped: Stamped,
+        mut stamped: StampedCommand,
         request: Option<u64>,
         outputs: &mut Vec<Output>,
     ) {
@@ -95,7 +95,12 @@ impl Coordinator {
         }
     }
 
-    fn change_state(&mut self, stamped: Stamped, request: Option<u64>, outputs: &mut Vec<Output>) {
+    fn change_state(
+        &mut self,
+        stamped: StampedCommand,
+        request: Option<u64>,
+        outputs: &mut Vec<Output>,
+    ) {
         // A job added to a long queue waits for the leader's next decision.
         let is_submission = matches!(stamped.command, Command::Submit { .. });
         self.needs_decision |= !is_submission || self.state.num_open_jobs() < LONG_QUEUE_THRESHOLD;

@@ -126,7 +126,9 @@ impl Coordinator {
             && member.address == address
         {
             // The member was already added, but the reply was lost.
-            return Some(Reply::Changed(self.replica.mark().membership.clone()));
+            return Some(Reply::Changed(
+                self.replica.snapshot_meta().membership.clone(),
+            ));
         }
         if id.0 <= highest_id || id.0 > highest_id.saturating_add(MAX_MEMBER_ID_GAP) {
             let id = id.0;
@@ -206,7 +208,7 @@ impl Coordinator {
                 self.propose_entry(proposal, LogEntry::MemberAnnounced(announcement), outputs);
             }
         }
-        if self.replica.mark().membership.learners.is_empty()
+        if self.replica.snapshot_meta().membership.learners.is_empty()
             || self.in_flight.contains_key(&ProposalKind::Promote)
         {
             return;
@@ -292,7 +294,7 @@ impl Coordinator {
                     self.send_snapshot(to, index, bytes, outputs);
                 }
                 ReplicaOutput::Discard { through } => outputs.push(Output::Discard { through }),
-                ReplicaOutput::Restore { mark } => self.restore(mark, outputs),
+                ReplicaOutput::Restore { snapshot_meta } => self.restore(snapshot_meta, outputs),
                 ReplicaOutput::Apply {
                     index,
                     data,
@@ -394,7 +396,7 @@ impl Coordinator {
         self.in_flight.clear();
         self.observations.clear();
         for pending in std::mem::take(&mut self.pending_replies).into_values() {
-            let (reply_to, reply) = (pending.reply_to(), Reply::NotLeading(leader));
+            let (reply_to, reply) = (pending.reply_to(), Reply::NotLeader(leader));
             outputs.push(Output::Reply { reply_to, reply });
         }
         outputs.push(Output::LeadershipChanged(is_ready_leader));

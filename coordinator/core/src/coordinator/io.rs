@@ -8,7 +8,7 @@ use muster_proto::v1;
 
 use crate::links::Session;
 use crate::members::Members;
-use crate::snapshot::{MarkedSnapshot, Snapshot};
+use crate::snapshot::{Snapshot, SnapshotWithMeta};
 
 /// The time of an input, read from the IO layer's clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -94,7 +94,7 @@ pub enum Input {
     /// The snapshot from an [`Output::Snapshot`] is durable, and the log starts after it.
     Snapshotted {
         /// The last entry that the snapshot covers.
-        mark: SnapshotMeta,
+        snapshot_meta: SnapshotMeta,
         /// The size of the snapshot file.
         num_bytes: u64,
     },
@@ -171,7 +171,7 @@ pub enum Output {
     },
     /// Store this snapshot durably as the new start of the log, then respond with
     /// [`Input::Snapshotted`].
-    Snapshot(Box<MarkedSnapshot>),
+    Snapshot(Box<SnapshotWithMeta>),
     /// Remove obsolete entries from the log.
     Discard {
         /// The index of the last entry to remove.
@@ -180,7 +180,7 @@ pub enum Output {
     /// A received snapshot has replaced the state. Install the job event streams that came with it.
     Restored {
         /// The last entry that the snapshot covers.
-        mark: SnapshotMeta,
+        snapshot_meta: SnapshotMeta,
     },
     /// Serve an [`Input::Read`] from the state, which includes every entry acknowledged before the
     /// read.
@@ -216,7 +216,7 @@ pub enum Reply {
     /// The membership change is complete. Contains the new membership.
     Changed(Membership),
     /// This coordinator is not the leader. Contains the leader, if known.
-    NotLeading(Option<ReplicaId>),
+    NotLeader(Option<ReplicaId>),
     /// The request is invalid for the given reason.
     Refused(String),
     /// The request failed temporarily for the given reason and can be retried.

@@ -53,12 +53,13 @@ impl Coordinator {
                     ledger_hash: entry.map_or_else(String::new, |entry| entry.hash.clone()),
                 }
             }
-            (Effect::Distrusted { .. }, Some(Command::Distrust { worker, reason, .. })) => {
-                EventKind::Distrusted {
-                    worker: worker.to_string(),
-                    reason: reason.clone(),
-                }
-            }
+            (
+                Effect::WorkerExcluded { .. },
+                Some(Command::ExcludeWorker { worker, reason, .. }),
+            ) => EventKind::Distrusted {
+                worker: worker.to_string(),
+                reason: reason.clone(),
+            },
             (Effect::ManifestCommitted { .. }, Some(Command::CommitManifest { manifest, .. })) => {
                 checkpoint_event(manifest)
             }
@@ -191,7 +192,7 @@ fn affected_job(effect: &Effect) -> Option<&JobName> {
         Effect::Queued { job, .. }
         | Effect::Stopping { job, .. }
         | Effect::WorldStarted { job }
-        | Effect::Distrusted { job, .. }
+        | Effect::WorkerExcluded { job, .. }
         | Effect::ManifestCommitted { job, .. }
         | Effect::ManifestRejected { job, .. }
         | Effect::Finished { job } => Some(job),

@@ -326,7 +326,7 @@ impl Reconciler<'_> {
                 ..self.assignment(false)
             }));
         }
-        let follow = follow.filter(|_| self.job.spec.standbys_follow());
+        let follow = follow.filter(|_| self.job.spec.standbys_replicate_steps());
         if let Some(follow) = follow
             && sent.follow.as_ref() != Some(&follow)
         {

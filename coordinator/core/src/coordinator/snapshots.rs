@@ -4,7 +4,7 @@
 use muster_consensus::{ReplicaId, SnapshotMeta};
 
 use super::{Coordinator, Output, Thresholds};
-use crate::snapshot::{MarkedSnapshot, Snapshot};
+use crate::snapshot::{Snapshot, SnapshotWithMeta};
 
 /// A conservative estimate of the cost of replaying one log entry, expressed as bytes of snapshot
 /// read in the same time. It keeps log replay to at most half of the startup time, however large
@@ -29,8 +29,8 @@ impl Coordinator {
         bytes: Vec<u8>,
         outputs: &mut Vec<Output>,
     ) {
-        let latest_mark = &self.snapshots.mark;
-        if latest_mark.index == index && latest_mark.membership.has(to) {
+        let latest_meta = &self.snapshots.snapshot_meta;
+        if latest_meta.index == index && latest_meta.membership.has(to) {
             outputs.push(Output::SendSnapshot { to, index, bytes });
         } else {
             self.snapshots.requested_by.insert(to);
@@ -47,9 +47,11 @@ impl Coordinator {
             let input = muster_consensus::Input::SnapshotSent { to, delivered };
             self.step_replica(input, outputs);
         }
-        let mark = self.replica.mark();
+        let snapshot_meta = self.replica.snapshot_meta();
         let snapshots = &mut self.snapshots;
-        let num_entries = mark.index.saturating_sub(snapshots.mark.index);
+        let num_entries = snapshot_meta
+            .index
+            .saturating_sub(snapshots.snapshot_meta.index);
         let thresholds = snapshots.thresholds;
         let max_entries = snapshots.num_bytes / BYTES_PER_ENTRY;
         let is_due = snapshots.log_bytes >= thresholds.min_log_bytes.max(snapshots.num_bytes)
@@ -60,14 +62,17 @@ impl Coordinator {
         }
         snapshots.is_writing = true;
         snapshots.log_bytes = 0;
-        outputs.push(Output::Snapshot(Box::new(self.marked_snapshot())));
+        outputs.push(Output::Snapshot(Box::new(self.snapshot_with_meta())));
     }
 
     /// Returns a snapshot of the state applied so far, with the last entry that it covers.
     #[must_use]
-    pub fn marked_snapshot(&self) -> MarkedSnapshot {
-        let (mark, snapshot) = (self.replica.mark().clone(), self.snapshot());
-        MarkedSnapshot { mark, snapshot }
+    pub fn snapshot_with_meta(&self) -> SnapshotWithMeta {
+        let (snapshot_meta, snapshot) = (self.replica.snapshot_meta().clone(), self.snapshot());
+        SnapshotWithMeta {
+            snapshot_meta,
+            snapshot,
+        }
     }
 
     /// Returns a snapshot of the state applied so far.
@@ -85,25 +90,29 @@ impl Coordinator {
 
     pub(super) fn on_snapshot_written(
         &mut self,
-        mark: SnapshotMeta,
+        snapshot_meta: SnapshotMeta,
         num_bytes: u64,
         outputs: &mut Vec<Output>,
     ) {
         self.snapshots.is_writing = false;
         // A snapshot received in the meantime may cover more entries.
-        if mark.index > self.snapshots.mark.index {
-            (self.snapshots.mark, self.snapshots.num_bytes) = (mark.clone(), num_bytes);
+        if snapshot_meta.index > self.snapshots.snapshot_meta.index {
+            (self.snapshots.snapshot_meta, self.snapshots.num_bytes) =
+                (snapshot_meta.clone(), num_bytes);
             let input = muster_consensus::Input::Snapshotted {
-                mark,
+                snapshot_meta,
                 num_kept: self.snapshots.thresholds.num_kept,
             };
             self.step_replica(input, outputs);
         }
     }
 
-    pub(super) fn restore(&mut self, mark: SnapshotMeta, outputs: &mut Vec<Output>) {
+    pub(super) fn restore(&mut self, snapshot_meta: SnapshotMeta, outputs: &mut Vec<Output>) {
         let Some(snapshot) = self.snapshots.received.take() else {
-            let reason = format!("the snapshot of entry {} was not received", mark.index);
+            let reason = format!(
+                "the snapshot of entry {} was not received",
+                snapshot_meta.index
+            );
             outputs.push(Output::Broken { reason });
             return;
         };
@@ -117,9 +126,10 @@ impl Coordinator {
         } = *snapshot;
         (self.state, self.archive) = (state, archive);
         (self.progress, self.members) = (progress, members);
-        (self.snapshots.mark, self.snapshots.num_bytes) = (mark.clone(), num_bytes);
+        (self.snapshots.snapshot_meta, self.snapshots.num_bytes) =
+            (snapshot_meta.clone(), num_bytes);
         self.snapshots.log_bytes = 0;
-        outputs.push(Output::Restored { mark });
+        outputs.push(Output::Restored { snapshot_meta });
         self.output_members(outputs);
     }
 }

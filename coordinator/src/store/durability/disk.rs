@@ -114,7 +114,7 @@ fn full() {
         for report in reports {
             match report {
                 StoreReport::Durable { batch } => acknowledged = batch,
-                StoreReport::SnapshotSet { mark } => panic!("{mark:?}"),
+                StoreReport::SnapshotSet { snapshot_meta } => panic!("{snapshot_meta:?}"),
                 StoreReport::Failed(error) => failure = Some(error),
             }
         }

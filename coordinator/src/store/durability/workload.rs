@@ -61,8 +61,8 @@ impl Op {
                 hard_state,
                 restore,
             } => store.append(entries, *hard_state, restore.as_ref()),
-            Self::SetSnapshot(mark) => {
-                store.set_snapshot(mark);
+            Self::SetSnapshot(snapshot_meta) => {
+                store.set_snapshot(snapshot_meta);
                 Ok(())
             }
             Self::Discard(through) => {
@@ -126,9 +126,9 @@ impl Workload {
         }
         if !self.only_batches && last > start && self.random.one_in(40) {
             let index = start + 1 + self.random.below(last - start);
-            let mark = self.mark(index);
-            self.content.start = mark.clone();
-            return Op::SetSnapshot(mark);
+            let snapshot_meta = self.snapshot_meta(index);
+            self.content.start = snapshot_meta.clone();
+            return Op::SetSnapshot(snapshot_meta);
         }
         if !self.only_batches && self.random.one_in(40) {
             let through = start.saturating_sub(self.random.below(4));
@@ -144,11 +144,11 @@ impl Workload {
         let is_long = self.content.entries.len() > 600;
         let restore = (is_long || self.random.one_in(150)).then(|| {
             let index = last + self.random.below(20);
-            self.mark(index)
+            self.snapshot_meta(index)
         });
-        if let Some(mark) = &restore {
+        if let Some(snapshot_meta) = &restore {
             self.content.entries.clear();
-            self.content.start = mark.clone();
+            self.content.start = snapshot_meta.clone();
         }
         let (start, last) = (self.content.start.index, self.last());
         let mut first = last + 1;
@@ -201,7 +201,7 @@ impl Workload {
         }
     }
 
-    fn mark(&mut self, index: u64) -> SnapshotMeta {
+    fn snapshot_meta(&mut self, index: u64) -> SnapshotMeta {
         let mut ids = |bound| (0..self.random.below(bound)).map(ReplicaId).collect();
         SnapshotMeta {
             index,

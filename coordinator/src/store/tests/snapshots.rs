@@ -3,7 +3,7 @@
 use super::super::SizeLimits;
 use super::*;
 
-fn mark(index: u64, term: u64) -> SnapshotMeta {
+fn snapshot_meta(index: u64, term: u64) -> SnapshotMeta {
     SnapshotMeta {
         index,
         term,
@@ -18,7 +18,7 @@ fn mark(index: u64, term: u64) -> SnapshotMeta {
 fn log_with_a_snapshot_starts_after_the_discarded_entries() {
     let folder = five_entries();
     let (mut store, ..) = Store::open(folder.path()).unwrap();
-    store.set_snapshot(&mark(4, 1));
+    store.set_snapshot(&snapshot_meta(4, 1));
     // Discard fewer entries than the snapshot covers.
     store.discard(2);
     store.append(&entries(6..=6, 1), None, None).unwrap();
@@ -26,7 +26,7 @@ fn log_with_a_snapshot_starts_after_the_discarded_entries() {
     drop(store);
     let expected = |entries| Recovered {
         hard_state: hard_state(1),
-        start: mark(4, 1),
+        start: snapshot_meta(4, 1),
         entries,
     };
     assert_eq!(reopen(folder.path()).unwrap(), expected(entries(3..=6, 1)));
@@ -46,7 +46,7 @@ fn log_with_a_snapshot_starts_after_the_discarded_entries() {
 fn restored_snapshot_replaces_the_whole_log() {
     let folder = five_entries();
     let (mut store, ..) = Store::open(folder.path()).unwrap();
-    let later = mark(40, 3);
+    let later = snapshot_meta(40, 3);
     store
         .append(&[], Some(hard_state(3)), Some(&later))
         .unwrap();
@@ -65,12 +65,12 @@ fn restored_snapshot_replaces_the_whole_log() {
 fn old_entries_after_a_restored_snapshot_do_not_reappear() {
     let folder = five_entries();
     let (mut store, ..) = Store::open(folder.path()).unwrap();
-    store.append(&[], None, Some(&mark(3, 2))).unwrap();
+    store.append(&[], None, Some(&snapshot_meta(3, 2))).unwrap();
     store.sync().unwrap();
     drop(store);
     let mut expected = Recovered {
         hard_state: hard_state(1),
-        start: mark(3, 2),
+        start: snapshot_meta(3, 2),
         entries: Vec::new(),
     };
     assert_eq!(reopen(folder.path()).unwrap(), expected);
@@ -93,7 +93,7 @@ fn files_of_discarded_entries_are_removed() {
     for index in 1..=3000 {
         store.append(&[entry(index, 1)], None, None).unwrap();
         if index % 100 == 0 {
-            store.set_snapshot(&mark(index - 20, 1));
+            store.set_snapshot(&snapshot_meta(index - 20, 1));
             store.discard(index - 30);
         }
         store.sync().unwrap();
@@ -102,6 +102,6 @@ fn files_of_discarded_entries_are_removed() {
     let num_files = list_files(folder.path()).len();
     assert!(num_files < 12, "{num_files} files");
     let recovered = reopen(folder.path()).unwrap();
-    assert_eq!(recovered.start, mark(2980, 1));
+    assert_eq!(recovered.start, snapshot_meta(2980, 1));
     assert_eq!(recovered.entries, entries(2971..=3000, 1));
 }

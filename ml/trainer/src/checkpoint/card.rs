@@ -46,8 +46,8 @@ impl ModelCard {
     pub(super) const KEY: &str = "model";
     const VERSION: u32 = 1;
 
-    /// Creates the card of a job before its first step. Returns `None` if the learner has no model
-    /// family.
+    /// Creates the card of a job before its first step. Returns `None` if the job has no
+    /// `model.family`.
     pub(crate) fn new(recipe: &Recipe, dataset: &Dataset, layout: &Layout) -> Option<Self> {
         let (table, data) = (&recipe.table, &recipe.data);
         let vocabulary = data.format.is_tokens().then_some(data.num_classes);

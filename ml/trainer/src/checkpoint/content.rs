@@ -1,4 +1,4 @@
-//! The kinds of files in a checkpoint, and their logical names.
+//! The kinds of files in a checkpoint, and their logical names, such as `params` or `optimizer.03`.
 //!
 //! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
@@ -27,12 +27,12 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    /// Lists the files of a checkpoint. If `is_sharded` is set, the optimizer state is sharded
+    /// Lists the files of a checkpoint. If `has_sharded_optimizer` is set, the optimizer state is sharded
     /// across ranks and each segment has a separate file.
     #[must_use]
-    pub fn all(is_sharded: bool) -> Vec<Self> {
+    pub fn all(has_sharded_optimizer: bool) -> Vec<Self> {
         let mut files = vec![FileKind::Params];
-        if is_sharded {
+        if has_sharded_optimizer {
             files.extend((0..NUM_SEGMENTS).map(FileKind::Segment));
         } else {
             files.push(FileKind::Optimizer);
@@ -60,9 +60,9 @@ impl FileKind {
                     .parse()
                     .ok()
                     .filter(|segment| *segment < NUM_SEGMENTS)?;
-                let mut contents =
+                let mut kinds =
                     [FileKind::Segment(segment), FileKind::Partitioned(segment)].into_iter();
-                contents.find(|content| content.to_string() == name)
+                kinds.find(|kind| kind.to_string() == name)
             }
         }
     }

@@ -50,7 +50,7 @@ pub enum CheckpointError {
         "checkpoint file {} is missing, although other files of the checkpoint exist",
         path.display()
     )]
-    Gone {
+    Deleted {
         /// The missing file.
         path: PathBuf,
     },
@@ -101,7 +101,7 @@ impl CheckpointError {
     pub fn is_corruption(&self) -> bool {
         matches!(
             self,
-            Self::WrongSize { .. } | Self::WrongHash { .. } | Self::Gone { .. }
+            Self::WrongSize { .. } | Self::WrongHash { .. } | Self::Deleted { .. }
         )
     }
 }

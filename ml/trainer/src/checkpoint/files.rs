@@ -94,15 +94,15 @@ pub(super) fn publish_as(
 ) -> Result<FileRef, CheckpointError> {
     create_durably(folder)?;
     let path = folder.join(&file.name);
-    let (temporary, opened) = create_temporary(folder, &file.name)?;
-    let linked = write_durably(opened, content)
+    let (temporary, handle) = create_temporary(folder, &file.name)?;
+    let link_result = write_durably(handle, content)
         .map_err(io_error("write", &temporary))
         .and_then(|()| link_new(&temporary, &path));
-    let removed = fs::remove_file(&temporary);
-    if !linked? {
+    let remove_result = fs::remove_file(&temporary);
+    if !link_result? {
         read_checked(folder, file, map_file)?;
     }
-    if let Err(error) = removed
+    if let Err(error) = remove_result
         && error.kind() != io::ErrorKind::NotFound
     {
         return Err(io_error("remove", &temporary)(error));
@@ -116,11 +116,11 @@ pub(super) fn publish_as(
 /// one.
 pub(super) fn replace(path: &Path, content: &File<'_>) -> Result<(), CheckpointError> {
     let folder = path.parent().unwrap_or(Path::new(""));
-    let (temporary, opened) = create_temporary(folder, "model").map_err(|error| match error {
+    let (temporary, handle) = create_temporary(folder, "model").map_err(|error| match error {
         CheckpointError::Io { source, .. } => io_error("write", path)(source),
         other => other,
     })?;
-    if let Err(error) = write_durably(opened, content).and_then(|()| fs::rename(&temporary, path)) {
+    if let Err(error) = write_durably(handle, content).and_then(|()| fs::rename(&temporary, path)) {
         let _ = fs::remove_file(&temporary);
         return Err(io_error("write", path)(error));
     }
@@ -210,9 +210,9 @@ pub(super) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Returns the same errors as [`read_verified`], except that a missing file is
-/// [`CheckpointError::Gone`] if other files in `checkpoint_files` exist. In that case the file was
+/// [`CheckpointError::Deleted`] if other files in `checkpoint_files` exist. In that case the file was
 /// deleted, whereas a missing folder may only be unreachable.
-pub fn read_part(
+pub fn map_verified(
     folder: &Path,
     file: &FileRef,
     checkpoint_files: &[FileRef],
@@ -224,7 +224,7 @@ pub fn read_part(
             if source.kind() == io::ErrorKind::NotFound
                 && checkpoint_files.iter().any(is_present) =>
         {
-            Err(CheckpointError::Gone { path })
+            Err(CheckpointError::Deleted { path })
         }
         read => read,
     }
@@ -291,8 +291,8 @@ fn read_checked(
     if metadata.len() != file.bytes {
         return Err(wrong_size(metadata.len()));
     }
-    let opened = fs::File::open(&path).map_err(&read)?;
-    let bytes = load(opened, file.bytes).map_err(&read)?;
+    let handle = fs::File::open(&path).map_err(&read)?;
+    let bytes = load(handle, file.bytes).map_err(&read)?;
     if bytes.len() as u64 != file.bytes {
         return Err(wrong_size(bytes.len() as u64));
     }

@@ -21,7 +21,7 @@
 //!
 //! If the job keeps its best parameters, the object has the key `best`. Those parameters, including
 //! buffers, are stored as an additional vector named `best`. The metadata of `params` and `head`
-//! also contains the model [`ModelCard`].
+//! also contains the [`ModelCard`], which describes the model's architecture and inputs.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -73,10 +73,10 @@ pub(super) struct Header {
 /// # Panics
 /// Panics if the snapshot is missing state that the file requires.
 #[must_use]
-pub fn encode<'a>(snapshot: &'a Snapshot, content: FileKind, meta: &Meta) -> File<'a> {
+pub fn encode<'a>(snapshot: &'a Snapshot, kind: FileKind, meta: &Meta) -> File<'a> {
     let layout = &snapshot.layout;
     let vectors = snapshot.optimizer.vector_names;
-    let mut tensors: Vec<NamedTensor<'a>> = match content {
+    let mut tensors: Vec<NamedTensor<'a>> = match kind {
         FileKind::Params => {
             let flat_params = snapshot
                 .flat_params
@@ -107,7 +107,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: FileKind, meta: &Meta) -> Fil
             parameters.chain(state_tensors(snapshot, segment)).collect()
         }
     };
-    tensors.extend(best_tensors(snapshot, content));
+    tensors.extend(best_tensors(snapshot, kind));
     let header = Header {
         best: snapshot.best.as_ref().map(|(score, _)| *score),
         version: VERSION,
@@ -116,7 +116,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: FileKind, meta: &Meta) -> Fil
         history: meta.history.0,
         step: snapshot.step.0,
         trace: snapshot.trace(),
-        data: match content {
+        data: match kind {
             FileKind::Params | FileKind::Head => snapshot.table_stats.clone(),
             FileKind::Optimizer | FileKind::Segment(_) | FileKind::Partitioned(_) => {
                 TableStats::default()
@@ -126,18 +126,18 @@ pub fn encode<'a>(snapshot: &'a Snapshot, content: FileKind, meta: &Meta) -> Fil
     let header =
         serde_json::to_string(&header).expect("numbers and strings always serialize to JSON");
     let mut metadata = BTreeMap::from([(METADATA_KEY, header)]);
-    if let (Some(card), FileKind::Params | FileKind::Head) = (&snapshot.card, content) {
+    if let (Some(card), FileKind::Params | FileKind::Head) = (&snapshot.card, kind) {
         metadata.insert(ModelCard::KEY, card.to_json());
     }
     tensors::file(&metadata, tensors)
 }
 
 /// Returns the tensors of the best parameters, which are stored with the optimizer state.
-fn best_tensors(snapshot: &Snapshot, content: FileKind) -> Vec<NamedTensor<'_>> {
+fn best_tensors(snapshot: &Snapshot, kind: FileKind) -> Vec<NamedTensor<'_>> {
     let (layout, Some((_, segments))) = (&snapshot.layout, &snapshot.best) else {
         return Vec::new();
     };
-    match content {
+    match kind {
         FileKind::Params | FileKind::Head => Vec::new(),
         FileKind::Optimizer => {
             let segment = |segment| &segments[&segment][..];

@@ -269,7 +269,8 @@ impl<'a> ParsedFile<'a> {
         })
     }
 
-    /// Checks that this file belongs to the same checkpoint as the header `primary`.
+    /// Checks that this file belongs to the same checkpoint as the header `primary`. The history is
+    /// an id that increases at each rollback or resubmission.
     fn check_same_checkpoint(&self, primary: &Header) -> Result<(), CheckpointError> {
         let header = &self.header;
         let pairs = [

@@ -215,7 +215,7 @@ impl SavedModel {
                 .files
                 .iter()
                 .filter(|file| FileKind::from_file_name(&file.name).is_some_and(is_wanted));
-            let read = wanted.map(|file| files::read_part(folder, file, &manifest.files));
+            let read = wanted.map(|file| files::map_verified(folder, file, &manifest.files));
             read.map(|bytes| parse(&bytes.map_err(|error| error_chain(&error))?))
                 .collect()
         };

@@ -206,8 +206,8 @@ fn large_snapshot() -> Snapshot {
     }
 }
 
-fn encode_files(snapshot: &Snapshot, is_sharded: bool) -> Files {
-    let files = FileKind::all(is_sharded).into_iter();
+fn encode_files(snapshot: &Snapshot, has_sharded_optimizer: bool) -> Files {
+    let files = FileKind::all(has_sharded_optimizer).into_iter();
     files
         .map(|content| {
             (

@@ -198,8 +198,8 @@ impl DeviceOptimizer {
     }
 
     /// Applies update number `t` (starting at 1) to all segments held and returns the new
-    /// parameters. `grad_sums` is the sum of `num_shards` gradients, and their mean is scaled by
-    /// the clipping `factor`.
+    /// parameters. `grad_sums` is the sum of `num_shards` gradients, one per slice of the global
+    /// batch, and their mean is scaled by the clipping `factor`.
     pub(crate) fn step(
         &mut self,
         parameters: &Tensor<1>,
@@ -231,9 +231,9 @@ impl DeviceOptimizer {
                 parts.push(parameters.clone().slice_dim(0, next..range.start));
             }
             next = range.end;
-            let covers_arena = range == (0..len);
+            let covers_all_parameters = range == (0..len);
             let slice = |vector: &Tensor<1>| {
-                if covers_arena {
+                if covers_all_parameters {
                     vector.clone()
                 } else {
                     vector.clone().slice_dim(0, range.clone())

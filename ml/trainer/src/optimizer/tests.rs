@@ -16,7 +16,7 @@ fn segment_boundaries_do_not_affect_results() {
         learning_rate: LEARNING_RATE,
         weight_decay: 0.1,
     };
-    let arena_with_prefix = |num_before: usize| {
+    let parameters_with_prefix = |num_before: usize| {
         let mut layout = Layout::default();
         layout.push("before", [num_before], Group::Bias);
         layout.push("w", [70, 1000], Group::Weight);
@@ -40,7 +40,7 @@ fn segment_boundaries_do_not_affect_results() {
     fn value(i: usize) -> f32 {
         (i * 37 % 1009) as f32 * 0.001 - 0.5
     }
-    let (small_prefix, large_prefix) = (arena_with_prefix(1), arena_with_prefix(777));
+    let (small_prefix, large_prefix) = (parameters_with_prefix(1), parameters_with_prefix(777));
     assert!(
         small_prefix
             .iter()

@@ -76,7 +76,8 @@ pub trait Rule: fmt::Debug + Send + Sync {
 #[cfg(feature = "cube")]
 #[derive(Debug)]
 pub struct DeviceUpdate<'a> {
-    /// The sum of the per-shard gradients. `scale` converts it to the clipped mean.
+    /// The sum of the gradients of all shards (fixed slices of the global batch). `scale` converts
+    /// it to the clipped mean.
     pub(crate) grad_sums: muster_tensor::Tensor<1>,
     pub(crate) scale: Scale,
     pub(crate) parameters: muster_tensor::Tensor<1>,

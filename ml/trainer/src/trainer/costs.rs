@@ -17,7 +17,7 @@ use crate::flat_params::{Group, Layout};
 use crate::learner::LearnerError;
 use crate::optimizer::Optimizer;
 use crate::sequential::{Activations, SequentialModel};
-use crate::shard_pass::{self, CHUNKS_AT_ONCE, ShardPass, ShardSamples};
+use crate::shard_pass::{self, EVAL_CHUNKS_PER_FETCH, ShardPass, ShardSamples};
 use crate::sums;
 
 /// The number of timed runs, of which the fastest is used. The first includes allocation and, on a
@@ -79,8 +79,9 @@ impl Trainer {
                 passing: num_temporary,
                 ..
             } = model.activations(index, self.samples_per_shard);
-            let boundary_values =
-                (validation_chunk(CHUNKS_AT_ONCE) + 2 * validation_chunk(1)) * section.num_inputs;
+            let boundary_values = (validation_chunk(EVAL_CHUNKS_PER_FETCH)
+                + 2 * validation_chunk(1))
+                * section.num_inputs;
             SectionSize {
                 name: section.name.clone(),
                 parameter_bytes: entry_bytes(&entries),

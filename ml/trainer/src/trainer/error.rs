@@ -50,7 +50,7 @@ pub enum Error {
     Device(#[from] DeviceError),
     /// The training process has exited or its machine cannot continue. Another rank may succeed.
     #[error("{0}")]
-    Gone(String),
+    Unavailable(String),
     /// The user's program exited with an error, or was terminated by a signal.
     #[error("{message}")]
     Program {

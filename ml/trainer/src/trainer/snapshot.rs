@@ -35,10 +35,10 @@ impl Trainer {
         with_parameters: bool,
         requested: &BTreeSet<u32>,
     ) -> Result<Snapshot, DeviceError> {
-        let mut held = self.optimizer.segment_indices();
-        held.retain(|segment| requested.contains(segment));
+        let mut local_segments = self.optimizer.segment_indices();
+        local_segments.retain(|segment| requested.contains(segment));
         let (mut segments, mut partitioned) = (BTreeMap::new(), BTreeMap::new());
-        for segment in held {
+        for segment in local_segments {
             if let Storage::Partitioned(_) = self.flat_params {
                 partitioned.insert(segment, self.parameters(segment)?.into_owned());
             }
@@ -86,31 +86,31 @@ impl Trainer {
     /// Returns an error if a file is missing or invalid, belongs to a different job, model or
     /// optimizer, or is from a different step than the others. The state is then unchanged.
     pub fn restore(&mut self, files: &Files, identity: &str) -> Result<(), CheckpointError> {
-        let (vectors, held) = (
+        let (vectors, local_segments) = (
             self.optimizer.vector_names(),
             self.optimizer.segment_indices(),
         );
         let reader = Reader::new(files, &self.layout, identity)?;
         let best = match self.tracks_best() && reader.progress().best.is_some() {
-            true => reader.best(vectors, &held)?,
+            true => reader.best(vectors, &local_segments)?,
             false => Vec::new(),
         };
         let state = match &mut self.flat_params {
             Storage::Full(flat_params) => {
                 let parameters = reader.parameters(0..self.layout.len())?;
-                let state = reader.segments(vectors, &held)?;
+                let state = reader.segments(vectors, &local_segments)?;
                 flat_params.set(parameters);
                 state
             }
             Storage::Partitioned(segments) => {
-                let state = reader.segments(vectors, &held)?;
+                let state = reader.segments(vectors, &local_segments)?;
                 let read = |&segment| {
                     Ok((
                         segment,
                         reader.parameters(self.segment_layout.range(segment))?,
                     ))
                 };
-                *segments = held
+                *segments = local_segments
                     .iter()
                     .map(read)
                     .collect::<Result<_, CheckpointError>>()?;

@@ -77,9 +77,9 @@ impl Disk {
                 hard_state,
                 restore,
             } => {
-                if let Some(mark) = restore {
+                if let Some(snapshot_meta) = restore {
                     self.log.clear();
-                    self.start = mark;
+                    self.start = snapshot_meta;
                 }
                 if let Some(first) = entries.first().map(|first| first.index) {
                     self.log.retain(|entry| entry.index < first);
@@ -89,8 +89,8 @@ impl Disk {
             }
             // A snapshot received in the meantime may cover more entries. If so, the log already
             // starts after that snapshot.
-            Write::LogStart(mark) if mark.index <= self.start.index => {}
-            Write::LogStart(mark) => self.start = mark,
+            Write::LogStart(snapshot_meta) if snapshot_meta.index <= self.start.index => {}
+            Write::LogStart(snapshot_meta) => self.start = snapshot_meta,
             Write::Discard(through) => {
                 let through = through.min(self.start.index);
                 self.log.retain(|entry| entry.index > through);

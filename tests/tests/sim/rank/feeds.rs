@@ -94,7 +94,7 @@ impl Rank {
                 self.enqueue(complete_event, env);
             }
             Message::FeedStep(applied_step) => {
-                self.enqueue(Event::Step { from, applied_step }, env)
+                self.enqueue(Event::Step { from, applied_step }, env);
             }
             Message::FeedCaughtUp { step } => self.enqueue(Event::CaughtUp { from, step }, env),
             Message::FeedRefused(request) => self.enqueue(Event::Refused { from, request }, env),

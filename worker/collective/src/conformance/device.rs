@@ -106,7 +106,7 @@ fn device_operation(
         let written = device.write(values, &tree_sum(*range, num_elements));
         written.expect("the region belongs to this device");
         DeviceSubtree {
-            run: *range,
+            range: *range,
             values,
         }
     };
@@ -129,7 +129,7 @@ fn device_operation(
 
 /// Checks that the operation's input vectors have not changed.
 fn assert_unmodified(device: &Device, operation: &DeviceOperation) {
-    for DeviceSubtree { run: range, values } in &operation.local_sums {
+    for DeviceSubtree { range, values } in &operation.local_sums {
         let actual = device
             .read(*values)
             .expect("the region belongs to this device");
@@ -177,7 +177,7 @@ fn assert_device_all_reduce(
         assert_unmodified(&device, &operation);
 
         let local_sums = operation.local_sums.iter().map(|subtree| crate::Subtree {
-            run: subtree.run,
+            range: subtree.range,
             values: device
                 .read(subtree.values)
                 .expect("the region belongs to this device")
@@ -354,7 +354,7 @@ pub(super) fn mismatched_device_reductions_are_detected(driver: Driver) {
                     operation.scratch = device.alloc(4 * MULTI_BUCKET_LEN);
                     let holdings = operation.holdings[1].clone();
                     for (subtree, range) in operation.local_sums.iter_mut().zip(holdings) {
-                        subtree.run = range;
+                        subtree.range = range;
                     }
                 }
                 let error = group.all_reduce(operation, Vec::new(), &mut device, TIMEOUT);
@@ -383,7 +383,7 @@ pub(super) fn invalid_device_operation_leaves_the_group_usable(driver: Driver) {
             "twice",
         ),
         (
-            |operation| operation.local_sums[0].run = IndexRange::new(0, 3),
+            |operation| operation.local_sums[0].range = IndexRange::new(0, 3),
             "not in its holdings",
         ),
         (

@@ -15,7 +15,7 @@ fn start_overlapped(group: &mut Group, step: u64, num_parts: usize) -> Operation
     let mut shards: Vec<u32> = operation
         .local_sums
         .iter()
-        .flat_map(|subtree| subtree.run.shards())
+        .flat_map(|subtree| subtree.range.shards())
         .collect();
     let last = shards.remove(step as usize % shards.len());
     let mut accumulator = Accumulator::new(NUM_SHARDS, LEN, group.pool());

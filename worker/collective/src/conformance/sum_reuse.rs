@@ -45,11 +45,11 @@ fn covers(shards: &[Vec<IndexRange>]) -> Vec<Vec<IndexRange>> {
 
 fn assert_sums(subtrees: &[Subtree]) {
     for subtree in subtrees {
-        let expected = tree_sum(subtree.run, NUM_ELEMENTS);
+        let expected = tree_sum(subtree.range, NUM_ELEMENTS);
         assert!(
             bits(&subtree.values) == bits(&expected),
             "the sum of {} is not bitwise identical",
-            subtree.run
+            subtree.range
         );
     }
 }

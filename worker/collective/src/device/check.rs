@@ -351,7 +351,7 @@ impl ReductionCase<'_> {
             .sums
             .iter()
             .map(|(range, region)| DeviceSubtree {
-                run: *range,
+                range: *range,
                 values: part(region),
             });
         DeviceOperation {

@@ -75,7 +75,7 @@ impl Reduction {
         borrowed: Option<(IndexRange, Values)>,
     ) -> Result<Self, Error> {
         let owned = operation.local_sums.iter();
-        let owned = owned.map(|sum| (sum.run, Values::slice(&sum.values, 0..sum.values.len())));
+        let owned = owned.map(|sum| (sum.range, Values::slice(&sum.values, 0..sum.values.len())));
         self.local_sums = owned.chain(borrowed).collect();
         operation::check_local_input(&operation, &self.local_sums, &self.local_subtrees())
             .map_err(invalid)?;

@@ -147,7 +147,7 @@ impl OverlappedReduction {
             self.machine.sums.chunks().stripe(stripe),
             Some(Values::new(stripe_values)),
         );
-        let mut leaf = |node: IndexRange| match other_sums.iter().find(|sum| sum.run == node) {
+        let mut leaf = |node: IndexRange| match other_sums.iter().find(|sum| sum.range == node) {
             Some(sum) => Some(Values::slice(&sum.values, range.clone())),
             None => stripe_values.take_if(|_| node == self.last_shard),
         };

@@ -57,7 +57,7 @@ fn metadata(rank: usize) -> Vec<u8> {
 
 fn subtree(range: IndexRange, num_elements: usize) -> Subtree {
     Subtree {
-        run: range,
+        range,
         values: Arc::new(tree_sum(range, num_elements)),
     }
 }

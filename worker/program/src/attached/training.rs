@@ -67,7 +67,8 @@ impl ProgramTrainer {
     /// Makes the program compute a shard, and returns the contribution in shared memory.
     fn compute_shard(&mut self, shard: ShardId) -> Result<(SharedValues, ShardMetadata), Error> {
         let start = Instant::now();
-        let request = match self.requested_end == Some(EarlyEnd::Left) || self.is_interrupted {
+        let request = match self.requested_end == Some(EarlyEnd::LoopExited) || self.is_interrupted
+        {
             true => None,
             false => self
                 .compute(shard.0, Reply::Compute(shard.0))
@@ -76,7 +77,7 @@ impl ProgramTrainer {
         self.compute_time += start.elapsed();
         // The other ranks learn of a missing shard before the all-reduce, and skip it.
         if request.is_none() && !self.is_interrupted {
-            self.requested_end = Some(EarlyEnd::Left);
+            self.requested_end = Some(EarlyEnd::LoopExited);
         }
         let empty = || ShardMetadata::from_metrics(shard, Metrics::default());
         let metadata = request.map_or_else(empty, |request| request.into_metadata(shard));
@@ -182,7 +183,7 @@ impl Training for ProgramTrainer {
                 Err(CallError::Left(request))
                     if request.status.left == Some(LoopExit::AfterUpdate) =>
                 {
-                    self.requested_end = Some(EarlyEnd::Left);
+                    self.requested_end = Some(EarlyEnd::LoopExited);
                     self.is_undo_current = false;
                     break (norm, *request);
                 }
@@ -287,7 +288,7 @@ impl Training for ProgramTrainer {
             .agreed_end
             .filter(|_| self.progress.step.0 < self.hello.total_steps && !self.is_exhausted);
         let reason = end.map(|end| match end {
-            EarlyEnd::Left => "the program left its training loop",
+            EarlyEnd::LoopExited => "the program left its training loop",
             EarlyEnd::Requested => "the program called run.stop()",
         });
         BestStatus {

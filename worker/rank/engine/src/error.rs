@@ -47,7 +47,7 @@ pub enum RankError {
 #[must_use]
 pub fn rank_error(error: &TrainerError) -> RankError {
     match error {
-        TrainerError::Gone(reason) => RankError::Fault(reason.clone()),
+        TrainerError::Unavailable(reason) => RankError::Fault(reason.clone()),
         TrainerError::Program {
             message,
             exit_code,

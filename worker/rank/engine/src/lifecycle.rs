@@ -52,7 +52,7 @@ pub async fn run_lifecycle<P: Process>(
     let process = training.process.clone();
     process.reach(LifecyclePoint::Ready).await;
     process.update(|control| control.report(Report::Ready(ready)));
-    let should_follow = assignment.generation == 0 && training.spec.standbys_follow();
+    let should_follow = assignment.generation == 0 && training.spec.standbys_replicate_steps();
     let mut next = if should_follow {
         follow(&mut training, ProcessId(assignment.process)).await?
     } else {
@@ -89,7 +89,7 @@ async fn prepare<P: Process>(
         train,
         mut trainer,
     } = job;
-    let is_optimizer_sharded = spec.workers.redundancy.is_sharded();
+    let is_optimizer_sharded = spec.workers.redundancy.shards_optimizer_state();
     let is_partitioned = spec.workers.partition.is_partitioned();
     let files = if is_partitioned {
         FileKind::all_partitioned()

@@ -100,9 +100,9 @@ impl PartialSums {
             PartialSums::Device(sums) => sums
                 .subtrees()
                 .into_iter()
-                .map(|Subtree { run: range, values }| {
+                .map(|Subtree { range, values }| {
                     let values = Arc::new(values.0.host()?.into_owned());
-                    Ok(Subtree { run: range, values })
+                    Ok(Subtree { range, values })
                 })
                 .collect(),
         }
@@ -114,7 +114,9 @@ impl PartialSums {
             return None;
         };
         match &sums.subtrees()[..] {
-            [total] if total.run == IndexRange::new(0, num_shards) => Some(total.values.0.clone()),
+            [total] if total.range == IndexRange::new(0, num_shards) => {
+                Some(total.values.0.clone())
+            }
             _ => None,
         }
     }

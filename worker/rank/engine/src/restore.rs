@@ -29,7 +29,7 @@ pub(crate) async fn restore<P: Process>(
 ) -> Result<bool, RankError> {
     let has_state = !joins_running_job(assignment);
     let is_partitioned = workers.partition.is_partitioned();
-    if workers.redundancy.is_sharded() {
+    if workers.redundancy.shards_optimizer_state() {
         let plan = if has_state {
             SegmentPlan::from_assignment(assignment).map_err(|error| fatal(&error))?
         } else {

@@ -147,7 +147,7 @@ fn run_warm_up(spec: &JobSpec, mut trainer: Trainer) -> Result<Hash, RankError> 
         let profile = trainer.profile_sections(&Duration::default);
         return Ok(profile.map_err(|error| fatal(&error))?.hash);
     }
-    if spec.workers.redundancy.is_sharded() {
+    if spec.workers.redundancy.shards_optimizer_state() {
         // The complete state may not fit in memory.
         trainer.retain_segments(&BTreeSet::new());
     }

@@ -64,7 +64,7 @@ pub(crate) fn reduce(
         holdings: sum.holdings.clone(),
         local_sums: subtrees
             .map(|((range, _), memory)| DeviceSubtree {
-                run: *range,
+                range: *range,
                 values: region(memory),
             })
             .collect(),
@@ -92,7 +92,7 @@ fn sums_on_device(partial_sums: &PartialSums) -> Option<Vec<(IndexRange, Vector)
         return None;
     };
     let sums = sums.subtrees().into_iter();
-    Some(sums.map(|sum| (sum.run, sum.values.0.clone())).collect())
+    Some(sums.map(|sum| (sum.range, sum.values.0.clone())).collect())
 }
 
 /// The device buffers of one reduction, whose addresses are stable until this value is dropped.

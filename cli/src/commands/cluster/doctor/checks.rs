@@ -64,7 +64,7 @@ fn check_system(system: &System) -> Vec<Finding> {
             "numerics",
             format!(
                 "canary {}, features {}; both must match on all machines of a job",
-                crate::render::show::short(&class.canary),
+                crate::render::show::short_hash(&class.canary),
                 class.cpu
             ),
         ),

@@ -58,7 +58,7 @@ fn learner_can_be_promoted_once_it_has_caught_up() {
         request: Some(5),
     };
     assert!(outputs.contains(&changed), "{outputs:?}");
-    assert_eq!(replica.mark().membership, membership);
+    assert_eq!(replica.snapshot_meta().membership, membership);
     for (invalid_change, expected) in [
         (Change::AddLearner(PEER), "is already a member of the group"),
         (Change::AddLearner(ReplicaId(0)), "id 0 is reserved"),
@@ -87,7 +87,7 @@ fn learner_can_be_promoted_once_it_has_caught_up() {
     handle(&mut replica, from_peer(&response));
     change(&mut replica, Change::Promote(PEER));
     assert_eq!(
-        replica.mark().membership,
+        replica.snapshot_meta().membership,
         Membership::from_voters([ME, PEER])
     );
     assert_eq!(replica.status().peers.len(), 1);
@@ -187,21 +187,21 @@ fn log_is_compacted_after_a_snapshot_and_restarts_from_it() {
         let batch = last_batch(&outputs);
         handle(&mut replica, Input::Persisted { batch });
     }
-    let mark = replica.mark().clone();
-    assert_eq!((mark.index, mark.term), (11, 1));
-    let future_mark = SnapshotMeta {
+    let snapshot_meta = replica.snapshot_meta().clone();
+    assert_eq!((snapshot_meta.index, snapshot_meta.term), (11, 1));
+    let future_meta = SnapshotMeta {
         index: 99,
-        ..mark.clone()
+        ..snapshot_meta.clone()
     };
     let invalid_input = Input::Snapshotted {
-        mark: future_mark,
+        snapshot_meta: future_meta,
         num_kept: 0,
     };
     assert_eq!(handle(&mut replica, invalid_input), []);
     assert_eq!(replica.num_refused(), 1);
     let num_kept = 4;
     let snapshot_input = Input::Snapshotted {
-        mark: mark.clone(),
+        snapshot_meta: snapshot_meta.clone(),
         num_kept,
     };
     assert_eq!(
@@ -215,7 +215,7 @@ fn log_is_compacted_after_a_snapshot_and_restarts_from_it() {
     // The remaining log is enough to restart. Only entries after the snapshot are applied.
     let log = (8..=12).map(|index| entry(index, 1, b"a")).collect();
     let recovered = Recovered {
-        start: mark,
+        start: snapshot_meta,
         ..recovered(1, 12, log)
     };
     let mut outputs = Vec::new();
@@ -239,7 +239,7 @@ fn joining_replica_restores_a_snapshot_first() {
     let outputs = handle(&mut replica, from_peer(&snapshot));
     let mut membership = Membership::from_voters([PEER]);
     membership.learners.insert(ME);
-    let mark = SnapshotMeta {
+    let snapshot_meta = SnapshotMeta {
         index: 40,
         term: 2,
         membership,
@@ -249,10 +249,12 @@ fn joining_replica_restores_a_snapshot_first() {
         _ => None,
     });
     let (batch, restore) = persist.unwrap();
-    assert_eq!(restore, Some(mark.clone()));
+    assert_eq!(restore, Some(snapshot_meta.clone()));
     let outputs = handle(&mut replica, Input::Persisted { batch });
     assert!(
-        outputs.contains(&Output::Restore { mark: mark.clone() }),
+        outputs.contains(&Output::Restore {
+            snapshot_meta: snapshot_meta.clone()
+        }),
         "{outputs:?}"
     );
     assert!(
@@ -260,7 +262,7 @@ fn joining_replica_restores_a_snapshot_first() {
             .iter()
             .any(|output| matches!(output, Output::Send { to: PEER, .. }))
     );
-    assert_eq!(replica.mark(), &mark);
+    assert_eq!(replica.snapshot_meta(), &snapshot_meta);
     assert_eq!(replica.status().role, Role::Learner);
     // A learner never requests votes.
     for _ in 0..100 {

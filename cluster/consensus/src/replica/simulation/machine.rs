@@ -27,9 +27,9 @@ impl Machine {
     pub(super) fn sync(&mut self, num_batches: usize) -> Option<u64> {
         let mut last = None;
         for (batch, entries, hard_state, restore) in self.unsynced.drain(..num_batches) {
-            if let Some(mark) = restore {
+            if let Some(snapshot_meta) = restore {
                 self.disk.entries.clear();
-                self.disk.start = mark;
+                self.disk.start = snapshot_meta;
             }
             if let Some(first) = entries.first().map(|first| first.index) {
                 self.disk.entries.retain(|entry| entry.index < first);

@@ -8,15 +8,21 @@ impl Simulation {
     pub(super) fn snapshot(&mut self, id: ReplicaId) {
         let num_kept = self.random(8);
         let machine = self.machines.get_mut(&id).unwrap();
-        let mark = machine.replica.as_ref().unwrap().mark().clone();
+        let snapshot_meta = machine.replica.as_ref().unwrap().snapshot_meta().clone();
         // A received snapshot that is still being restored takes priority.
         let is_restoring = machine.unsynced.iter().any(|batch| batch.3.is_some());
-        if mark.index > machine.disk.start.index && !is_restoring {
+        if snapshot_meta.index > machine.disk.start.index && !is_restoring {
             machine
                 .snapshots
-                .insert(mark.index, machine.applied.clone());
-            machine.disk.start = mark.clone();
-            self.handle(id, Input::Snapshotted { mark, num_kept });
+                .insert(snapshot_meta.index, machine.applied.clone());
+            machine.disk.start = snapshot_meta.clone();
+            self.handle(
+                id,
+                Input::Snapshotted {
+                    snapshot_meta,
+                    num_kept,
+                },
+            );
         }
     }
 
@@ -58,7 +64,7 @@ impl Simulation {
 
     pub(super) fn membership_at(&self, id: ReplicaId) -> Membership {
         let replica = self.machines[&id].replica.as_ref().unwrap();
-        replica.mark().membership.clone()
+        replica.snapshot_meta().membership.clone()
     }
 
     pub(super) fn read(&mut self, id: ReplicaId) {

@@ -33,7 +33,7 @@ pub(super) fn check(
     let standby = observations.standbys.get(&rank.process);
     let is_waiting = matches!(standby, Some(Standby::Ready | Standby::Following { .. }));
     prop_assert!(is_waiting, "{standby:?}");
-    if !job_state.spec.standbys_follow() {
+    if !job_state.spec.standbys_replicate_steps() {
         return Ok(());
     }
     let reaches = |placement: &Placement, other: &Placement| {
@@ -42,7 +42,7 @@ pub(super) fn check(
     };
     let must_leave = |placement: &&Placement| {
         let worker = &placement.location.worker;
-        draining.contains(worker) || job_state.distrusted.contains_key(worker)
+        draining.contains(worker) || job_state.excluded_workers.contains_key(worker)
     };
     let mut staying = world
         .ranks

@@ -373,7 +373,7 @@ device = "cpu"
         draft: draft.to_owned(),
         base_dir: PathBuf::from("/jobs"),
         data_digest: "d1be57".to_owned(),
-        rules: SUBMISSION_RULES_VERSION,
+        rules_version: SUBMISSION_RULES_VERSION,
         ..Submission::default()
     }
 }

@@ -7,7 +7,7 @@ use muster_consensus::{Change, Recovered, ReplicaId};
 
 use super::super::*;
 use super::harness;
-use crate::MarkedSnapshot;
+use crate::SnapshotWithMeta;
 
 const LEADER: ReplicaId = ReplicaId(1);
 const JOINER: ReplicaId = ReplicaId(2);
@@ -83,10 +83,19 @@ impl Pair {
                     inputs.push_back((id, Input::SnapshotSent { to, delivered }));
                 }
                 Output::Snapshot(snapshot_with_meta) => {
-                    let MarkedSnapshot { mark, snapshot } = *snapshot_with_meta;
-                    self.snapshots.insert(mark.index, snapshot);
+                    let SnapshotWithMeta {
+                        snapshot_meta,
+                        snapshot,
+                    } = *snapshot_with_meta;
+                    self.snapshots.insert(snapshot_meta.index, snapshot);
                     let num_bytes = 1;
-                    inputs.push_back((id, Input::Snapshotted { mark, num_bytes }));
+                    inputs.push_back((
+                        id,
+                        Input::Snapshotted {
+                            snapshot_meta,
+                            num_bytes,
+                        },
+                    ));
                 }
                 Output::Reply { reply, .. } => self.replies.push(reply),
                 Output::Broken { reason } => panic!("{reason}"),

@@ -18,7 +18,7 @@ fn populated_cluster() -> Harness {
     kill_all_ranks(&mut harness, &ranks);
     let drain = Command::Drain {
         worker: worker("b"),
-        drains: true,
+        is_draining: true,
     };
     harness.request(7, drain);
     let unknown = Command::Stop {
@@ -163,14 +163,14 @@ fn archived_job_can_be_viewed_and_resubmitted() {
 fn restoring_a_snapshot_matches_replaying_the_log() {
     let harness = populated_cluster();
     let view = harness.coordinator.job_view(JOB).unwrap();
-    let snapshot_with_meta = harness.coordinator.marked_snapshot();
+    let snapshot_with_meta = harness.coordinator.snapshot_with_meta();
     let recovered = Recovered {
         hard_state: muster_consensus::HardState {
-            term: snapshot_with_meta.mark.term,
+            term: snapshot_with_meta.snapshot_meta.term,
             vote: 1,
-            commit: snapshot_with_meta.mark.index,
+            commit: snapshot_with_meta.snapshot_meta.index,
         },
-        start: snapshot_with_meta.mark,
+        start: snapshot_with_meta.snapshot_meta,
         entries: Vec::new(),
     };
     let snapshot = decode(&snapshot_with_meta.snapshot.encode());

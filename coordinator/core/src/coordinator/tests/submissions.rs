@@ -118,7 +118,7 @@ fn entry_without_a_spec_produces_the_same_state() {
     let resolved = Command::Submit { submission, spec };
     let state_after = |submission: Command, last: Command| {
         let command = |command| {
-            LogEntry::Command(Stamped {
+            LogEntry::Command(StampedCommand {
                 stamp_ms: 5,
                 request: None,
                 command,

@@ -84,7 +84,7 @@ fn only_corrupt_or_deleted_files_count_as_corruption() {
     });
     let path = subfolder.join(&all[0].name);
     let is_corruption = || {
-        let error = read_part(&subfolder, &all[0], &all).expect_err("unreadable file");
+        let error = map_verified(&subfolder, &all[0], &all).expect_err("unreadable file");
         let text = muster_cluster::error_chain(&error);
         assert!(text.contains(&all[0].name), "{text}");
         error.is_corruption()

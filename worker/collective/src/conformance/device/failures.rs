@@ -167,7 +167,7 @@ fn assert_crash_recovery(driver: Driver, mode: Mode, num_left: u32) {
         assert_eq!(operation.holdings, holdings);
         let retained = survivors[Membership::index(rank)].1.local_sums[0];
         for subtree in &mut operation.local_sums {
-            if subtree.run == retained.run {
+            if subtree.range == retained.range {
                 assert!(device.free(subtree.values));
                 *subtree = retained;
             }

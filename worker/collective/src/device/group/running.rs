@@ -130,7 +130,7 @@ fn regions_by_leaf(
     schedule: &Schedule,
 ) -> Result<Vec<Option<Region>>, String> {
     let mut local_sums: Vec<Option<Region>> = vec![None; schedule.leaves().len()];
-    for DeviceSubtree { run: range, values } in &operation.local_sums {
+    for DeviceSubtree { range, values } in &operation.local_sums {
         let leaf = schedule.leaves().binary_search(&(*range, membership.rank));
         let leaf = leaf.map_err(|_| {
             format!("this rank supplied the sum of {range}, which is not in its holdings")

@@ -40,7 +40,7 @@ fn trace(size: u32, num_elements: usize, mut on_frame: impl FnMut(usize, usize, 
             num_elements,
             holdings: holdings.clone(),
             local_sums: vec![Subtree {
-                run: held_ranges[0],
+                range: held_ranges[0],
                 values: Arc::clone(&ones),
             }],
             metadata: vec![0; 100],

@@ -88,7 +88,7 @@ impl<P: Process> TrainingLoop<P> {
         let verdict = match end {
             // A time limit, a signal handler or a caught exception can also exit the loop, so this
             // is not recorded as a stop and the next run resumes training.
-            Some(EarlyEnd::Left) => Verdict::NotUnanimous,
+            Some(EarlyEnd::LoopExited) => Verdict::NotUnanimous,
             _ => Verdict::of(&votes.collect::<Vec<_>>()),
         };
         match verdict {
@@ -146,7 +146,7 @@ impl<P: Process> TrainingLoop<P> {
         if !self.trainer.can_end_early() {
             return Ok(true);
         }
-        let has_left = self.trainer.requested_end() == Some(EarlyEnd::Left);
+        let has_left = self.trainer.requested_end() == Some(EarlyEnd::LoopExited);
         let words = [has_left.into(), self.trainer.is_interrupted().into()];
         let outcomes = self.all_gather_words(links, &words).await?;
         let count = |index: usize| {
@@ -156,7 +156,7 @@ impl<P: Process> TrainingLoop<P> {
         match (count(0), count(1)) {
             (0, 0) => return Ok(true),
             (0, num_killed) => self.on_interruption(num_killed == outcomes.len())?,
-            _ => self.end_early(EarlyEnd::Left),
+            _ => self.end_early(EarlyEnd::LoopExited),
         }
         Ok(false)
     }
@@ -186,7 +186,7 @@ impl<P: Process> TrainingLoop<P> {
         self.machine(|machine| {
             machine.drop_contributions();
             machine.stop_early();
-            if end == EarlyEnd::Left {
+            if end == EarlyEnd::LoopExited {
                 // No final evaluation is possible, so the most recent one is final.
                 machine.on_evaluated(machine.metrics().clone());
             }

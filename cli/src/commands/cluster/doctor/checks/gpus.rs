@@ -109,7 +109,7 @@ fn check_gpu(index: usize, gpu: &Gpu, inventory: &Inventory) -> Vec<Finding> {
             "MIG",
             format!(
                 "cuda:{index} is partitioned into {} instances",
-                gpu.parts.len()
+                gpu.mig_instances.len()
             ),
             "a process sees only one instance: run one worker per instance with \
              CUDA_VISIBLE_DEVICES=MIG-..., or disable MIG with nvidia-smi -mig 0",

@@ -37,7 +37,7 @@ impl<P: Process> WorkloadRunner<'_, P> {
         let subtrees = stage_sums.iter().flat_map(|(entry, sums)| {
             sums.subtrees()
                 .into_iter()
-                .map(|sum| ((*entry, sum.run), sum.values))
+                .map(|sum| ((*entry, sum.range), sum.values))
         });
         let (local, mut sums) = (LocalSums(subtrees.collect()), self.empty_sums());
         let (routes, all_shards) = (

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use muster_cluster::tree;
 use muster_collective::Pool;
 use muster_trainer::sequential::Parameters;
-use muster_trainer::shard_pass::{self, CHUNKS_AT_ONCE, ShardPass};
+use muster_trainer::shard_pass::{self, EVAL_CHUNKS_PER_FETCH, ShardPass};
 use muster_trainer::sums::IncomingSums;
 use muster_trainer::{Metrics, Vector};
 
@@ -134,8 +134,8 @@ impl<P: Process> WorkloadRunner<'_, P> {
     ) -> Result<Vec<Metrics>, RankError> {
         let max_chunks = (self.training.trainer.num_eval_chunks() as usize)
             .div_ceil(self.parallel_plan.arrangement.workloads.len());
-        let (mut batches, mut all_metrics) = (chunks.chunks(CHUNKS_AT_ONCE), Vec::new());
-        for _ in 0..max_chunks.div_ceil(CHUNKS_AT_ONCE) {
+        let (mut batches, mut all_metrics) = (chunks.chunks(EVAL_CHUNKS_PER_FETCH), Vec::new());
+        for _ in 0..max_chunks.div_ceil(EVAL_CHUNKS_PER_FETCH) {
             let mut batch = Vec::new();
             for &chunk in batches.next().unwrap_or_default() {
                 batch.push((chunk, self.read_chunk(chunk).await?));
