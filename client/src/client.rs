@@ -2,8 +2,8 @@
 //! that retries are idempotent. [`coordinators`](crate::coordinators) chooses which coordinator to
 //! call and how long to retry.
 //!
-//! A world is a job's set of ranks at one time. The job's ledger records which worlds ran which
-//! steps.
+//! A job's process groups are called worlds, and its ledger records which of them ran which steps.
+//! The messages in [`v1`] keep the field names of the released protocol.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -46,8 +46,8 @@ impl Default for Options {
 
 /// A client for a cluster's coordinators. Clones share the connection. A call that gets no response
 /// is retried, also on other coordinators. Despite retries, a call takes effect at most once. The
-/// exceptions are [`Client::change_group`] and [`Client::transfer`]. See [`Error`] for the ways in
-/// which calls can fail.
+/// exceptions are [`Client::change_group`] and [`Client::transfer_leadership`]. See [`Error`] for
+/// the ways in which calls can fail.
 #[derive(Clone, Debug)]
 pub struct Client {
     coordinators: Coordinators,
@@ -102,7 +102,7 @@ impl Client {
     }
 
     /// Stops a job at the next step boundary, after saving a checkpoint.
-    pub async fn stop(&self, job: &str, reason: v1::StopWhy) -> Result<v1::StopReply, Error> {
+    pub async fn stop(&self, job: &str, reason: v1::StopReason) -> Result<v1::StopReply, Error> {
         let stop = v1::Stop {
             job: job.to_owned(),
             why: reason.into(),
@@ -270,15 +270,21 @@ impl Client {
     /// If `to` is 0, selects the coordinator with the longest log. This call has no request id: if
     /// a response is lost, the retry may be rejected. If `to` is 0, the retry may instead transfer
     /// leadership again.
-    pub async fn transfer(&self, to: u64) -> Result<String, Error> {
+    pub async fn transfer_leadership(&self, to: u64) -> Result<String, Error> {
         let reply = self.coordinators.call_operators(|mut rpc| async move {
             Ok(rpc.transfer(v1::TransferRequest { to }).await?.into_inner())
         });
         Ok(reply.await?.message)
     }
 
-    /// Sends a test event to every hook. Returns each hook's error message, which is empty on
-    /// success.
+    /// An alias of [`Client::transfer_leadership`].
+    #[deprecated(note = "use `transfer_leadership`")]
+    pub async fn transfer(&self, to: u64) -> Result<String, Error> {
+        self.transfer_leadership(to).await
+    }
+
+    /// Sends a test event to every notification hook. Returns each hook's error message, which is
+    /// empty on success.
     pub async fn test_hooks(&self) -> Result<BTreeMap<String, String>, Error> {
         let reply = self.coordinators.call_operators(|mut rpc| async move {
             Ok(rpc.test_hooks(v1::TestHooksRequest {}).await?.into_inner())
@@ -287,7 +293,7 @@ impl Client {
     }
 
     /// Streams a snapshot of the group's entire state, in chunks.
-    pub async fn backup(&self) -> Result<Streaming<v1::SnapshotPiece>, Error> {
+    pub async fn backup(&self) -> Result<Streaming<v1::SnapshotChunk>, Error> {
         let reply = self.coordinators.call_operators(|mut rpc| async move {
             Ok(rpc.backup(v1::BackupRequest {}).await?.into_inner())
         });
@@ -312,7 +318,7 @@ impl Client {
     }
 
     /// Waits until the latest submission of a job finishes.
-    pub async fn wait_for_end(&self, job: &str) -> Result<JobEnd, Error> {
+    pub async fn wait_for_job(&self, job: &str) -> Result<JobEnd, Error> {
         let mut last = None;
         let mut past_events = self.events(job, 0, false);
         let mut next_seq = 0;
@@ -337,13 +343,19 @@ impl Client {
         }
     }
 
+    /// An alias of [`Client::wait_for_job`].
+    #[deprecated(note = "use `wait_for_job`")]
+    pub async fn wait_for_end(&self, job: &str) -> Result<JobEnd, Error> {
+        self.wait_for_job(job).await
+    }
+
     /// Writes stack traces of a job's processes to its log. Each line starts with `stack: `, and
     /// each rank's last line is `stack: end`.
-    pub async fn dump_stacks(&self, job: &str) -> Result<v1::TellStacksReply, Error> {
+    pub async fn dump_stacks(&self, job: &str) -> Result<v1::DumpStacksReply, Error> {
         self.coordinators
             .call(|mut rpc| {
                 let job = job.to_owned();
-                let request = v1::TellStacksRequest { job };
+                let request = v1::DumpStacksRequest { job };
                 async move { Ok(rpc.tell_stacks(request).await?.into_inner()) }
             })
             .await
@@ -351,7 +363,7 @@ impl Client {
 
     /// An alias of [`Client::dump_stacks`].
     #[deprecated(note = "use `dump_stacks`")]
-    pub async fn tell_stacks(&self, job: &str) -> Result<v1::TellStacksReply, Error> {
+    pub async fn tell_stacks(&self, job: &str) -> Result<v1::DumpStacksReply, Error> {
         self.dump_stacks(job).await
     }
 

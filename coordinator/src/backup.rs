@@ -105,11 +105,11 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
 pub(crate) async fn send(
     snapshot_with_meta: SnapshotWithMeta,
     event_files: &EventFiles,
-    sender: &mpsc::Sender<Result<v1::SnapshotPiece, Status>>,
+    sender: &mpsc::Sender<Result<v1::SnapshotChunk, Status>>,
 ) -> Result<(), Status> {
     let disconnected = || Status::cancelled("the client disconnected");
     let send_chunk = async |piece| {
-        let piece = v1::SnapshotPiece { piece: Some(piece) };
+        let piece = v1::SnapshotChunk { piece: Some(piece) };
         sender.send(Ok(piece)).await.map_err(|_| disconnected())
     };
     let read_error =
@@ -150,7 +150,7 @@ pub(crate) async fn send(
 /// # Errors
 /// Returns an error if the disk or the stream fails.
 pub async fn receive(
-    mut pieces: Streaming<v1::SnapshotPiece>,
+    mut pieces: Streaming<v1::SnapshotChunk>,
     folder: &Path,
     resolve_job: &ResolveJob,
 ) -> Result<u64, BackupError> {

@@ -317,8 +317,8 @@ impl Clients for ClientsService {
     /// Makes a job's ranks write their stack traces to the job's log.
     async fn tell_stacks(
         &self,
-        request: Request<v1::TellStacksRequest>,
-    ) -> Result<Response<v1::TellStacksReply>, Status> {
+        request: Request<v1::DumpStacksRequest>,
+    ) -> Result<Response<v1::DumpStacksReply>, Status> {
         let job = request.into_inner().job;
         self.existing_job(false, &job).await?;
         let call = |responder| Call::DumpStacks {

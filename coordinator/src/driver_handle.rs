@@ -67,7 +67,7 @@ pub(crate) enum Call {
     /// has no processes.
     DumpStacks {
         job: String,
-        responder: oneshot::Sender<Option<v1::TellStacksReply>>,
+        responder: oneshot::Sender<Option<v1::DumpStacksReply>>,
     },
     /// Returns the time and reason of the last leader change.
     LastLeaderChange(oneshot::Sender<LeaderChange>),

@@ -29,7 +29,7 @@ const MAX_LINE_LAG: usize = 4096;
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredLine {
     time: f64,
-    /// The number of the job's process group that the rank belonged to.
+    /// The generation (sequence number) of the job's process group that the rank belonged to.
     generation: u64,
     rank: u32,
     text: String,

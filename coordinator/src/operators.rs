@@ -66,7 +66,7 @@ impl OperatorsService {
 
 #[tonic::async_trait]
 impl Operators for OperatorsService {
-    type BackupStream = Pin<Box<dyn Stream<Item = Result<v1::SnapshotPiece, Status>> + Send>>;
+    type BackupStream = Pin<Box<dyn Stream<Item = Result<v1::SnapshotChunk, Status>> + Send>>;
 
     async fn group(
         &self,

@@ -34,7 +34,7 @@ async fn submit_and_cancel(mut client: ClientsClient<Channel>, number: usize) {
         request_id: Vec::new(),
         stop: Some(v1::Stop {
             job: name,
-            why: v1::StopWhy::Cancelled.into(),
+            why: v1::StopReason::Cancelled.into(),
         }),
     };
     client.stop_job(stop).await.unwrap();

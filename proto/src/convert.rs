@@ -97,7 +97,7 @@ fn command_to_proto(stamped: &StampedCommand) -> v1::StampedCommand {
         }
         Command::Stop { job, reason } => Wire::Stop(v1::Stop {
             job: job.to_string(),
-            why: v1::StopWhy::from(*reason).into(),
+            why: v1::StopReason::from(*reason).into(),
         }),
         Command::RegisterWorker { worker, node } => Wire::RegisterWorker(register(worker, node)),
         Command::StartWorld {

@@ -28,4 +28,10 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("generated/muster.v1.bin");
 )]
 pub mod v1 {
     include!("generated/muster.v1.rs");
+
+    // The schema keeps the names that released clients use.
+    pub use self::{
+        SnapshotPiece as SnapshotChunk, StopWhy as StopReason, TellStacksReply as DumpStacksReply,
+        TellStacksRequest as DumpStacksRequest,
+    };
 }

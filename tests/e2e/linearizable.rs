@@ -227,7 +227,7 @@ impl Client {
             Op::Cancel => {
                 let stop = v1::Stop {
                     job,
-                    why: v1::StopWhy::Cancelled.into(),
+                    why: v1::StopReason::Cancelled.into(),
                 };
                 let request = v1::StopRequest {
                     request_id,

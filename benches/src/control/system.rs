@@ -108,7 +108,7 @@ impl Client {
     pub(crate) async fn cancel(&mut self, id: [u8; 16], job: String) -> Result<(), Status> {
         let stop = v1::Stop {
             job,
-            why: v1::StopWhy::Cancelled.into(),
+            why: v1::StopReason::Cancelled.into(),
         };
         let request = v1::StopRequest {
             request_id: id.to_vec(),

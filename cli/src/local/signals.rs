@@ -10,7 +10,7 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use muster_proto::v1::StopWhy;
+use muster_proto::v1::StopReason;
 use muster_worker::Shutdown;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -33,12 +33,12 @@ enum Kind {
     Warning,
 }
 
-const STOP_SIGNALS: [(Signal, Kind, StopWhy); 5] = [
-    (Signal::INT, Kind::Interrupt, StopWhy::Sigint),
-    (Signal::TERM, Kind::Terminate, StopWhy::Sigterm),
-    (Signal::HUP, Kind::HangUp, StopWhy::Sighup),
-    (Signal::USR1, Kind::Warning, StopWhy::Sigusr1),
-    (Signal::USR2, Kind::Warning, StopWhy::Sigusr2),
+const STOP_SIGNALS: [(Signal, Kind, StopReason); 5] = [
+    (Signal::INT, Kind::Interrupt, StopReason::Sigint),
+    (Signal::TERM, Kind::Terminate, StopReason::Sigterm),
+    (Signal::HUP, Kind::HangUp, StopReason::Sighup),
+    (Signal::USR1, Kind::Warning, StopReason::Sigusr1),
+    (Signal::USR2, Kind::Warning, StopReason::Sigusr2),
 ];
 
 /// A request to stop this process.
@@ -103,9 +103,9 @@ impl RequestHistory {
 /// The stop requests received by the top-level process.
 #[derive(Debug)]
 pub(crate) struct Signals {
-    streams: Vec<(tokio::signal::unix::Signal, Kind, StopWhy)>,
+    streams: Vec<(tokio::signal::unix::Signal, Kind, StopReason)>,
     requests: RequestHistory,
-    stop_reason: StopWhy,
+    stop_reason: StopReason,
 }
 
 impl Signals {
@@ -122,12 +122,12 @@ impl Signals {
         Ok(Self {
             streams,
             requests: RequestHistory::default(),
-            stop_reason: StopWhy::Interrupted,
+            stop_reason: StopReason::Interrupted,
         })
     }
 
     /// Returns the signal of the latest request, as a reason for stopping a job.
-    pub(crate) fn stop_reason(&self) -> StopWhy {
+    pub(crate) fn stop_reason(&self) -> StopReason {
         self.stop_reason
     }
 

@@ -10,7 +10,7 @@ use axum::response::Response;
 use axum::routing::post;
 use axum::{Json, Router};
 use muster_client::json;
-use muster_client::v1::{self, StopWhy};
+use muster_client::v1::{self, StopReason};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -121,7 +121,7 @@ async fn test_hooks(State(app): State<App>) -> Result<Json<Value>, ApiError> {
 }
 
 async fn cancel(State(app): State<App>, Path(job): Path<String>) -> Result<Json<Value>, ApiError> {
-    let reply = app.client.stop(&job, StopWhy::Cancelled).await?;
+    let reply = app.client.stop(&job, StopReason::Cancelled).await?;
     Ok(Json(json!({ "message": reply.message })))
 }
 

@@ -183,8 +183,8 @@ impl Clients for FakeCoordinator {
 
     async fn tell_stacks(
         &self,
-        _: Request<v1::TellStacksRequest>,
-    ) -> Result<Response<v1::TellStacksReply>, Status> {
+        _: Request<v1::DumpStacksRequest>,
+    ) -> Result<Response<v1::DumpStacksReply>, Status> {
         not_implemented()
     }
 

@@ -1,6 +1,6 @@
 //! Resolves a draft (a parsed job file) into a table of settings with all defaults filled in. Each
-//! value is validated here against its own key. Callers check the constraints between values and
-//! report them through the same error list.
+//! value is validated here against its key's type and range. Callers check the constraints between
+//! values and report them through the same error list.
 
 use std::fmt;
 use std::ops::Bound::{self, Excluded, Included};

@@ -38,7 +38,8 @@ pub enum ScheduleError {
     /// A stage omits or repeats an operation.
     #[error("stage {0} does not run each operation exactly once")]
     Incomplete(usize),
-    /// A stage would use data that it does not have, or the message for another shard.
+    /// A stage would use data that it does not have, or would receive a message meant for another
+    /// shard.
     #[error("stage {0} reaches {1:?} out of order")]
     OutOfOrder(usize, Op),
     /// Stages wait for each other.

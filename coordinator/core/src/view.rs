@@ -208,10 +208,10 @@ impl Coordinator {
     /// which ranks are reachable and which are on unresponsive workers. Returns `None` if the job
     /// does not exist or has no ranks.
     #[must_use]
-    pub fn reachable_ranks(&self, name: &str) -> Option<(BTreeSet<Session>, v1::TellStacksReply)> {
+    pub fn reachable_ranks(&self, name: &str) -> Option<(BTreeSet<Session>, v1::DumpStacksReply)> {
         let name = JobName::new(name).ok()?;
         let world = self.state().jobs.get(&name)?.world.as_ref()?;
-        let (mut sessions, mut reply) = (BTreeSet::new(), v1::TellStacksReply::default());
+        let (mut sessions, mut reply) = (BTreeSet::new(), v1::DumpStacksReply::default());
         for (rank, placement) in (0u32..).zip(&world.ranks) {
             match self.worker_session(&placement.location.worker) {
                 Some(session) => {

@@ -138,7 +138,7 @@ impl Coordinators for CoordinatorsService {
 
     async fn send(
         &self,
-        request: Request<Streaming<v1::SnapshotPiece>>,
+        request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::PeerReply>, Status> {
         let mut pieces = request.into_inner();
         let first = pieces.message().await?.and_then(|first| first.piece);

@@ -76,10 +76,10 @@ impl SnapshotTransfer {
         &self,
         missing_events: v1::SnapshotOfferReply,
         lengths: &event_files::EventFileLengths,
-        pieces: mpsc::Sender<v1::SnapshotPiece>,
+        pieces: mpsc::Sender<v1::SnapshotChunk>,
     ) -> Result<(), String> {
         let send_chunk = async |piece| {
-            let piece = v1::SnapshotPiece { piece: Some(piece) };
+            let piece = v1::SnapshotChunk { piece: Some(piece) };
             // The receiver's status contains the reason why it closed the stream.
             pieces
                 .send(piece)

@@ -102,7 +102,7 @@ fn device_results_are_identical_for_any_number_of_ranks() {
         .map(|num_ranks| {
             let mut trainer = trainer(&spec, &Device::cube_cpu());
             losses(&mut trainer, num_shards, num_ranks, 3);
-            let parameter_hash = trainer.arena_hash().expect("readable");
+            let parameter_hash = trainer.parameter_hash().expect("readable");
             (parameter_hash, trainer.optimizer_hash().expect("readable"))
         })
         .collect();
@@ -127,7 +127,7 @@ fn state_round_trips_between_device_and_host() {
         .load_state(sender.progress(), vec![values.clone()])
         .expect("a complete state");
     let hashes = |trainer: &Trainer| {
-        let parameter_hash = trainer.arena_hash().expect("readable");
+        let parameter_hash = trainer.parameter_hash().expect("readable");
         (
             parameter_hash,
             trainer.optimizer_hash().expect("readable"),

@@ -7,7 +7,7 @@
 //!    its tensors.
 //! 3. [`trainer`]: a job's training state and the training step. For a partitioned model,
 //!    [`shard_pass`] runs one shard (a fixed slice of the global batch) through some of the layers.
-//!    [`sums`] holds a rank's part of the gradient sum, and [`arena_hash`] computes the hash of all
+//!    [`sums`] holds a rank's part of the gradient sum, and [`parameter_hash`] hashes all
 //!    parameters.
 //! 4. [`data`]: the samples, in the order defined by [`permutation`].
 //! 5. [`optimizers`], [`optimizer`], [`clip`] and [`schedule`]: optimizers, gradient clipping and
@@ -30,7 +30,6 @@
 //! - A gradient with NaN or infinite values never changes the parameters or the optimizer state.
 //!   Every rank learns from the metadata which shard produced it (`finite`).
 
-pub mod arena_hash;
 pub mod best;
 #[doc(hidden)]
 pub mod chain;
@@ -46,6 +45,7 @@ pub mod learner;
 pub mod metadata;
 pub mod optimizer;
 pub mod optimizers;
+pub mod parameter_hash;
 pub mod recipe;
 #[cfg(test)]
 mod released_api;

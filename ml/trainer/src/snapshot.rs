@@ -1,5 +1,5 @@
-//! A copy of the training state at a step boundary ([`Snapshot`]), and the progress of its run
-//! ([`Progress`]).
+//! An immutable view of the training state at a step boundary ([`Snapshot`]), and the progress of
+//! its run ([`Progress`]).
 //!
 //! A segment is a fixed, contiguous slice of the flat parameter buffer.
 
@@ -21,7 +21,7 @@ const _: () = assert!(
     "hashes and checkpoint files use in-memory values directly and require little-endian"
 );
 
-/// A full or partial copy of the parameters, buffers and optimizer state after `step()` updates.
+/// All or part of the parameters, buffers and optimizer state after `step()` updates.
 #[derive(Debug, PartialEq)]
 pub struct Snapshot {
     pub(crate) step: Step,
@@ -29,10 +29,10 @@ pub struct Snapshot {
     pub(crate) layout: Layout,
     /// The parameters; `None` if only optimizer state was copied.
     pub(crate) flat_params: Option<SharedValues>,
-    /// For a partitioned model: the parameters of the copied segments. In that case, `arena_hash`
-    /// holds the hash of the whole model's parameters.
+    /// For a partitioned model: the parameters of the copied segments. In that case,
+    /// `parameter_hash` holds the hash of the whole model's parameters.
     pub(crate) partitioned: BTreeMap<u32, Vec<f32>>,
-    pub(crate) arena_hash: Option<String>,
+    pub(crate) parameter_hash: Option<String>,
     pub(crate) optimizer: State,
     /// The class names and the feature means and deviations, needed to preprocess new samples for
     /// the model.
@@ -68,7 +68,7 @@ impl Snapshot {
             layout,
             flat_params,
             partitioned: BTreeMap::new(),
-            arena_hash: None,
+            parameter_hash: None,
             optimizer: State {
                 vector_names: &[],
                 segments: segments.collect(),
@@ -81,8 +81,11 @@ impl Snapshot {
 
     /// Sets the hash of all parameters, which the ranks of a partitioned model compute together.
     #[must_use]
-    pub fn with_arena_hash(self, arena_hash: Option<String>) -> Self {
-        Self { arena_hash, ..self }
+    pub fn with_parameter_hash(self, parameter_hash: Option<String>) -> Self {
+        Self {
+            parameter_hash,
+            ..self
+        }
     }
 
     /// Returns the number of completed steps.
@@ -93,18 +96,18 @@ impl Snapshot {
 
     /// Returns the running hash of the samples read, in hex.
     #[must_use]
-    pub fn trace(&self) -> String {
+    pub fn sample_hash(&self) -> String {
         hex(self.trace)
     }
 
     /// Returns the BLAKE3 hash of the parameter buffer in hex, or `None` if the parameter buffer
     /// was not copied and no hash was set.
     #[must_use]
-    pub fn arena_hash(&self) -> Option<String> {
+    pub fn parameter_hash(&self) -> Option<String> {
         self.flat_params
             .as_deref()
-            .map(arena_hash)
-            .or_else(|| self.arena_hash.clone())
+            .map(parameter_hash)
+            .or_else(|| self.parameter_hash.clone())
     }
 
     /// Returns the copied optimizer state.
@@ -149,7 +152,7 @@ impl Progress {
 
     /// Returns the running hash of the samples read, in hex.
     #[must_use]
-    pub fn trace(&self) -> String {
+    pub fn sample_hash(&self) -> String {
         hex(self.trace)
     }
 }
@@ -160,7 +163,7 @@ pub(crate) fn hex(bytes: [u8; 32]) -> String {
 }
 
 /// Returns the BLAKE3 hash of a parameter buffer's little-endian values, in hex.
-pub(crate) fn arena_hash(values: &[f32]) -> String {
+pub(crate) fn parameter_hash(values: &[f32]) -> String {
     blake3::hash(bytemuck::cast_slice(values))
         .to_hex()
         .to_string()

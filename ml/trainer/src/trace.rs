@@ -143,7 +143,7 @@ impl<'a> Replay<'a> {
 
     /// Returns the current trace, in hex.
     #[must_use]
-    pub fn trace(&self) -> String {
+    pub fn sample_hash(&self) -> String {
         blake3::Hash::from(self.trace).to_hex().to_string()
     }
 
@@ -174,13 +174,13 @@ mod tests {
             trainer(&spec),
             Replay::new(&spec, &dataset).expect("samples"),
         );
-        assert_eq!(replay.trace(), trainer.trace());
+        assert_eq!(replay.sample_hash(), trainer.sample_hash());
         for step in 1..=25 {
             run(&mut trainer, 1);
             replay.advance().expect("each sample once");
             assert_eq!(
-                (replay.step(), replay.trace()),
-                (Step(step), trainer.trace())
+                (replay.step(), replay.sample_hash()),
+                (Step(step), trainer.sample_hash())
             );
         }
         // 25 steps of 16 samples are ten epochs of 40.
@@ -197,7 +197,7 @@ mod tests {
         let first_trace = |recipe: &Recipe| {
             let mut replay = Replay::new(recipe, &dataset).expect("samples");
             replay.advance().expect("each sample once");
-            replay.trace()
+            replay.sample_hash()
         };
         let first = first_trace(&spec);
         spec.train.seed += 1;

@@ -392,7 +392,7 @@ impl Trainer {
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
-    pub fn arena_hash(&self) -> Result<String, DeviceError> {
+    pub fn parameter_hash(&self) -> Result<String, DeviceError> {
         Ok(self.flat_params.full()?.hash()?.to_hex().to_string())
     }
 
@@ -407,7 +407,7 @@ impl Trainer {
 
     /// Returns the running hash of the samples read (per shard, in shard order), in hex.
     #[must_use]
-    pub fn trace(&self) -> String {
+    pub fn sample_hash(&self) -> String {
         hex(self.trace)
     }
 

@@ -3,7 +3,7 @@
 //!
 //! A segment is a fixed, contiguous slice of the flat parameter buffer.
 //!
-//! A shard is a fixed slice of the global batch. `arena_hash` is the hash of all parameters.
+//! A shard is a fixed slice of the global batch.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +44,7 @@ pub trait Training: std::fmt::Debug {
     /// The number of steps, or at least 2^63 if training ends when its data does.
     fn total_steps(&self) -> u64;
     fn identity(&self) -> &str;
-    fn trace(&self) -> String;
+    fn sample_hash(&self) -> String;
     fn progress(&self) -> Progress;
 
     /// The length of a contribution (one shard's gradient).
@@ -162,7 +162,7 @@ pub trait Training: std::fmt::Debug {
     fn is_state_intact(&self) -> bool {
         false
     }
-    fn arena_hash(&self) -> Result<String, DeviceError>;
+    fn parameter_hash(&self) -> Result<String, DeviceError>;
     fn optimizer_hash(&self) -> Result<Option<String>, DeviceError>;
 
     /// Called with the rank's index and the world size when the rank joins a process group.
@@ -274,7 +274,7 @@ impl Training for Trainer {
             fn step() -> Step;
             fn total_steps() -> u64;
             fn identity() -> &str;
-            fn trace() -> String;
+            fn sample_hash() -> String;
             fn progress() -> Progress;
             fn num_elements() -> usize;
             fn rows(step: Step, shard: ShardId) -> Vec<u64>;
@@ -284,7 +284,7 @@ impl Training for Trainer {
             fn num_state_values() -> usize;
             fn values(range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError>;
             fn partial_snapshot(with_parameters: bool, requested: &BTreeSet<u32>) -> Result<Snapshot, DeviceError>;
-            fn arena_hash() -> Result<String, DeviceError>;
+            fn parameter_hash() -> Result<String, DeviceError>;
             fn optimizer_hash() -> Result<Option<String>, DeviceError>;
             fn tensor_device() -> Option<muster_tensor::Device>;
             fn held_segments() -> Vec<u32>;

@@ -111,7 +111,7 @@ pub fn job_to_snapshot(name: &JobName, job: &Job) -> v1::JobState {
     };
     let stop_reason = match job.phase {
         Phase::Stopping(reason @ StopReason::Signal(_)) => reason.into(),
-        _ => v1::StopWhy::Unspecified,
+        _ => v1::StopReason::Unspecified,
     };
     let outcome = match &job.phase {
         Phase::Ended(outcome) => Some(finish(name, job.generation, outcome)),

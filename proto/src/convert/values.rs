@@ -46,14 +46,14 @@ pub fn request_id(bytes: &[u8]) -> Result<Option<[u8; 16]>, BadMessage> {
 /// # Errors
 /// Returns an error if the number is unknown.
 pub fn stop_reason(number: i32) -> Result<StopReason, BadMessage> {
-    match v1::StopWhy::try_from(number) {
-        Ok(v1::StopWhy::Interrupted) => Ok(StopReason::Interrupted),
-        Ok(v1::StopWhy::Cancelled) => Ok(StopReason::Cancelled),
-        Ok(v1::StopWhy::Sigint) => Ok(StopReason::Signal(StopSignal::Int)),
-        Ok(v1::StopWhy::Sigterm) => Ok(StopReason::Signal(StopSignal::Term)),
-        Ok(v1::StopWhy::Sighup) => Ok(StopReason::Signal(StopSignal::Hup)),
-        Ok(v1::StopWhy::Sigusr1) => Ok(StopReason::Signal(StopSignal::Usr1)),
-        Ok(v1::StopWhy::Sigusr2) => Ok(StopReason::Signal(StopSignal::Usr2)),
+    match v1::StopReason::try_from(number) {
+        Ok(v1::StopReason::Interrupted) => Ok(StopReason::Interrupted),
+        Ok(v1::StopReason::Cancelled) => Ok(StopReason::Cancelled),
+        Ok(v1::StopReason::Sigint) => Ok(StopReason::Signal(StopSignal::Int)),
+        Ok(v1::StopReason::Sigterm) => Ok(StopReason::Signal(StopSignal::Term)),
+        Ok(v1::StopReason::Sighup) => Ok(StopReason::Signal(StopSignal::Hup)),
+        Ok(v1::StopReason::Sigusr1) => Ok(StopReason::Signal(StopSignal::Usr1)),
+        Ok(v1::StopReason::Sigusr2) => Ok(StopReason::Signal(StopSignal::Usr2)),
         _ => Err(BadMessage::Invalid {
             field: "stop reason",
             reason: format!("unknown value {number}"),
@@ -61,7 +61,7 @@ pub fn stop_reason(number: i32) -> Result<StopReason, BadMessage> {
     }
 }
 
-impl From<StopReason> for v1::StopWhy {
+impl From<StopReason> for v1::StopReason {
     fn from(reason: StopReason) -> Self {
         match reason {
             StopReason::Interrupted => Self::Interrupted,

@@ -1,5 +1,5 @@
 //! Wraps the real trainer with checks that compare its state with a fault-free reference run. The
-//! reference is computed without ranks. A segment is one slice of the parameters and their
+//! reference is computed in a single process. A segment is one slice of the parameters and their
 //! optimizer state.
 
 use std::borrow::Cow;
@@ -108,7 +108,7 @@ fn scripted_evaluation(step: Step) -> BTreeMap<String, f64> {
 pub(crate) struct State {
     /// The parameters and optimizer state of each segment.
     segments: BTreeMap<u32, [Vec<f32>; 2]>,
-    pub(crate) arena_hash: String,
+    pub(crate) parameter_hash: String,
     pub(crate) optimizer_hash: String,
     pub(crate) trace: String,
     progress: Progress,
@@ -123,9 +123,9 @@ impl State {
         };
         Self {
             segments: trainer.held_segments().into_iter().map(segment).collect(),
-            arena_hash: trainer.arena_hash().unwrap(),
+            parameter_hash: trainer.parameter_hash().unwrap(),
             optimizer_hash: trainer.optimizer_hash().unwrap().unwrap(),
-            trace: trainer.trace(),
+            trace: trainer.sample_hash(),
             progress: trainer.progress(),
         }
     }
@@ -248,7 +248,7 @@ impl<T: Fn(u64, Change)> CheckedTrainer<T> {
                 "has a different best evaluation than the reference run".to_owned(),
             ));
         }
-        if self.trainer.trace() != expected.trace {
+        if self.trainer.sample_hash() != expected.trace {
             self.notify(Change::Violation(
                 "read different samples than the reference run".to_owned(),
             ));
@@ -281,7 +281,7 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
     delegate! {
         fn step() -> Step;
         fn total_steps() -> u64;
-        fn trace() -> String;
+        fn sample_hash() -> String;
         fn progress() -> Progress;
         fn num_elements() -> usize;
         fn rows(step: Step, shard: ShardId) -> Vec<u64>;
@@ -290,7 +290,7 @@ impl<T: Fn(u64, Change)> Training for CheckedTrainer<T> {
         fn best_status() -> BestStatus;
         fn num_state_values() -> usize;
         fn values(range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError>;
-        fn arena_hash() -> Result<String, DeviceError>;
+        fn parameter_hash() -> Result<String, DeviceError>;
         fn optimizer_hash() -> Result<Option<String>, DeviceError>;
         fn held_segments() -> Vec<u32>;
         fn segment(segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError>;

@@ -239,7 +239,7 @@ impl Oracle {
                 let last_state = &REFERENCE_STATES[REFERENCE_STATES.len() - 1];
                 let expected = (
                     TOTAL_STEPS,
-                    last_state.arena_hash.clone(),
+                    last_state.parameter_hash.clone(),
                     last_state.optimizer_hash.clone(),
                     last_state.trace.clone(),
                 );
@@ -302,7 +302,7 @@ impl Oracle {
             ));
         }
         let state = REFERENCE_STATES.get(usize::try_from(step).unwrap_or(usize::MAX));
-        let expected = state.map(|state| (state.arena_hash.clone(), state.trace.clone()));
+        let expected = state.map(|state| (state.parameter_hash.clone(), state.trace.clone()));
         if expected != Some((manifest.arena_hash.clone(), manifest.trace.clone())) {
             self.add_violation(format!(
                 "the checkpoint of step {step} differs from the reference run"

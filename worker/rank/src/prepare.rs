@@ -80,7 +80,7 @@ pub(crate) fn parse_job(
     Ok((spec, job))
 }
 
-/// Builds a trainer in its state before the first step.
+/// Builds a trainer at step 0. Its parameters are zero unless `needs_initial_values` is set.
 pub(crate) fn new_trainer(
     recipe: &Recipe,
     assignment: &v1::Assignment,

@@ -117,14 +117,14 @@ fn verify_program(
                     replay.advance();
                 }
                 recorded.compare(
-                    &replay.progress().trace(),
+                    &replay.progress().sample_hash(),
                     "the order of the samples",
                     &mut problems,
                 );
             }
             let read = replay.num_read();
             verified.step = replay.progress().step.0;
-            verified.trace = replay.progress().trace();
+            verified.trace = replay.progress().sample_hash();
             verified.num_samples = order.num_samples;
             verified.num_whole_epochs = read / order.num_samples;
             verified.num_partial_epoch_samples = read % order.num_samples;
@@ -213,11 +213,11 @@ fn replay_traces(
         while replay.step() < recorded.step {
             replay.advance().map_err(|error| error.to_string())?;
         }
-        recorded.compare(&replay.trace(), "the data", problems);
+        recorded.compare(&replay.sample_hash(), "the data", problems);
     }
     Ok(Verified {
         step: replay.step().0,
-        trace: replay.trace(),
+        trace: replay.sample_hash(),
         num_samples: dataset.train_len(),
         num_whole_epochs: replay.num_whole_epochs(),
         num_partial_epoch_samples: replay.num_seen(),
@@ -257,7 +257,7 @@ fn read_back(trainer: &mut Trainer, recorded: &v1::Manifest) -> Result<(), Strin
         ("step", trainer.step().to_string(), step.to_string()),
         (
             "hash of the parameters",
-            trainer.arena_hash().map_err(read_error)?,
+            trainer.parameter_hash().map_err(read_error)?,
             manifest.arena_hash.clone(),
         ),
         (
@@ -268,7 +268,11 @@ fn read_back(trainer: &mut Trainer, recorded: &v1::Manifest) -> Result<(), Strin
                 .unwrap_or_default(),
             manifest.optimizer_hash.clone(),
         ),
-        ("sample trace", trainer.trace(), manifest.trace.clone()),
+        (
+            "sample trace",
+            trainer.sample_hash(),
+            manifest.trace.clone(),
+        ),
     ];
     let mismatch = pairs
         .into_iter()
@@ -307,10 +311,10 @@ mod tests {
         let recipe = digits();
         let dataset = Dataset::load(&recipe.data).unwrap();
         let mut replay = Replay::new(&recipe, &dataset).unwrap();
-        let mut traces = vec![replay.trace()];
+        let mut traces = vec![replay.sample_hash()];
         for _ in 0..30 {
             replay.advance().unwrap();
-            traces.push(replay.trace());
+            traces.push(replay.sample_hash());
         }
         let recorded = |step, trace| RecordedTrace {
             step: Step(step),

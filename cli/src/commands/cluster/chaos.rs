@@ -195,7 +195,7 @@ impl Chaos {
         };
         tokio::select! {
             result = faults => result,
-            result = client.wait_for_end(&self.job) => Ok(StopReason::JobFinished(result?.state)),
+            result = client.wait_for_job(&self.job) => Ok(StopReason::JobFinished(result?.state)),
             () = wait_for_time_limit(time_limit) => Ok(StopReason::TimeLimitReached),
             _ = interrupt.recv() => Ok(StopReason::Interrupted),
             _ = terminate.recv() => Ok(StopReason::Interrupted),

@@ -363,7 +363,12 @@ fn is_removed(id: u64, before: &v1::GroupReply, after: &v1::GroupReply) -> bool 
 impl Transfer {
     async fn run(self) -> Outcome {
         let target_id = self.id.unwrap_or_default();
-        print_message(self.cluster.client()?.transfer(target_id).await?)
+        print_message(
+            self.cluster
+                .client()?
+                .transfer_leadership(target_id)
+                .await?,
+        )
     }
 }
 

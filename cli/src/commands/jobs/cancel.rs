@@ -27,7 +27,7 @@ pub(crate) struct Cancel {
 impl Cancel {
     pub(crate) async fn run(self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
-        let reply = client.stop(&self.job, v1::StopWhy::Cancelled).await?;
+        let reply = client.stop(&self.job, v1::StopReason::Cancelled).await?;
         print_lines([if self.json {
             serde_json::json!({ "job": self.job, "message": reply.message }).to_string()
         } else {

@@ -22,7 +22,7 @@ pub(crate) struct Wait {
 impl Wait {
     pub(crate) async fn run(self) -> Outcome {
         let client = self.cluster.client_for_job(&self.job)?;
-        let outcome = client.wait_for_end(&self.job).await?;
+        let outcome = client.wait_for_job(&self.job).await?;
         print_lines([if self.json {
             outcome.json
         } else if outcome.reason.is_empty() {

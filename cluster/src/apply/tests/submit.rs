@@ -121,8 +121,8 @@ fn running_job_accepts_new_settings_only_if_no_process_is_alive() {
         (Phase::Queued, false)
     );
 
-    // The same holds for folders, which do not affect the results. The number of ranks can change
-    // while a job runs.
+    // The same applies to directory settings, which do not affect the results. The number of ranks
+    // can change while a job runs.
     start(&mut state, "a", true).unwrap();
     let mark_no_processes = |submission: &mut Submission| submission.has_no_processes = true;
     let scaled = submit_as(

@@ -258,7 +258,7 @@ impl Reconciler<'_> {
         if let Phase::Stopping(reason) = self.job.phase
             && is_new(&mut sent.stop)
         {
-            let reason = v1::StopWhy::from(reason).into();
+            let reason = v1::StopReason::from(reason).into();
             messages.push(directive_message(
                 &key,
                 Directive::Stop(v1::StopDirective { reason }),

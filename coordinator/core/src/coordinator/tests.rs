@@ -373,7 +373,7 @@ fn stopped_job_resumes_when_resubmitted() {
         reason: StopReason::Interrupted,
     };
     harness.request(2, stop);
-    let reason = v1::StopWhy::Interrupted.into();
+    let reason = v1::StopReason::Interrupted.into();
     for (session, _) in &ranks {
         assert!(
             directives(harness.take_sent(*session))

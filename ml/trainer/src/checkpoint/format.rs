@@ -115,7 +115,7 @@ pub fn encode<'a>(snapshot: &'a Snapshot, kind: FileKind, meta: &Meta) -> File<'
         identity: meta.identity.clone(),
         history: meta.history.0,
         step: snapshot.step.0,
-        trace: snapshot.trace(),
+        trace: snapshot.sample_hash(),
         data: match kind {
             FileKind::Params | FileKind::Head => snapshot.table_stats.clone(),
             FileKind::Optimizer | FileKind::Segment(_) | FileKind::Partitioned(_) => {

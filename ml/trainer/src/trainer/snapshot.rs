@@ -16,7 +16,8 @@ use crate::snapshot::Snapshot;
 use crate::vector::DeviceError;
 
 impl Trainer {
-    /// Copies the state, so that it can be written to files while training continues.
+    /// Captures the state, so that it can be written to files while training continues. Optimizer
+    /// state on the host is shared until the next update, and everything else is copied.
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
@@ -24,7 +25,7 @@ impl Trainer {
         self.partial_snapshot(true, &segments::all().collect())
     }
 
-    /// Copies each optimizer state segment that is in `requested` and is held by this rank. Also
+    /// Captures each optimizer state segment that is in `requested` and is held by this rank. Also
     /// copies the parameter buffer if `with_parameters` is set. Segments of a partitioned model
     /// include their parameters.
     ///
@@ -69,7 +70,7 @@ impl Trainer {
             layout: self.layout.clone(),
             flat_params: flat_params.map(Cow::into_owned).map(SharedValues::new),
             partitioned,
-            arena_hash: None,
+            parameter_hash: None,
             optimizer: State {
                 vector_names: self.optimizer.vector_names(),
                 segments,

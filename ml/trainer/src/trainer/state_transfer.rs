@@ -59,8 +59,8 @@ impl Trainer {
     }
 
     /// Replaces this rank's state with one received from other ranks of the same job, which must
-    /// hold the same segments. `parts` must cover all values in order. A part with the same bounds as
-    /// a whole slice of [`Self::values`] is adopted without a copy.
+    /// hold the same segments. `parts` must cover all values in order. A part that is exactly the
+    /// parameter buffer or one segment's optimizer state is adopted without a copy.
     ///
     /// # Errors
     /// Returns [`Error::WrongLength`] if the total length is wrong. The state is then unchanged.
@@ -79,14 +79,17 @@ impl Trainer {
         };
         let flat_params = self.flat_params.full_mut()?;
         flat_params.set(parts.take(self.layout.len()));
+        let mut segments = Vec::new();
         for segment in self.optimizer.segment_indices() {
             let len = self.num_parameters(segment);
             let state = parts.take(len * self.optimizer.vector_names().len());
-            self.optimizer.insert_segments(vec![(segment, state)]);
+            segments.push((segment, state));
             if self.tracks_best() {
                 self.evaluations.parameters.insert(segment, parts.take(len));
             }
         }
+        // A device rebuilds its whole state on each insertion.
+        self.optimizer.insert_segments(segments);
         self.set_progress(progress);
         Ok(())
     }

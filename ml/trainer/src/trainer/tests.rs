@@ -2,7 +2,7 @@
 //!
 //! Each step's global batch is split into fixed slices, called shards. A shard produces a gradient
 //! and metadata: its metrics and a digest of its samples. The trace is the running hash of those
-//! digests, and `arena_hash` is the hash of all parameters.
+//! digests.
 
 mod invalid_calls;
 mod not_finite;
@@ -150,9 +150,9 @@ pub(crate) fn run(trainer: &mut Trainer, num_steps: u64) -> Vec<StepReport> {
 fn state(trainer: &Trainer) -> (Step, String, String, String) {
     (
         trainer.step(),
-        trainer.arena_hash().expect("readable"),
+        trainer.parameter_hash().expect("readable"),
         optimizer_hash(trainer).expect("all segments are held"),
-        trainer.trace(),
+        trainer.sample_hash(),
     )
 }
 
@@ -314,12 +314,14 @@ fn snapshot_is_unaffected_by_later_steps() {
     run(&mut trainer, 1);
     let actual = (
         snapshot.step(),
-        snapshot.arena_hash().expect("the parameters were copied"),
+        snapshot
+            .parameter_hash()
+            .expect("the parameters were copied"),
         snapshot
             .optimizer()
             .hash()
             .expect("all segments were copied"),
-        snapshot.trace(),
+        snapshot.sample_hash(),
     );
     assert_eq!(actual, expected);
 }
@@ -332,16 +334,19 @@ fn only_the_segment_owner_updates_parameters_and_others_copy_them() {
     // The flat parameter buffer is so small that it lies entirely in the last of the 32 segments.
     // `other` keeps only the empty first segment.
     other.retain_segments(&BTreeSet::from([0]));
-    let before = other.arena_hash();
+    let before = other.parameter_hash();
     for _ in 0..3 {
         let (sum, metadata) = reduce_sequentially(&mut owner);
         let report = owner.apply(&sum, &metadata).expect("a complete step");
         let other_report = other.apply(&sum, &metadata).expect("a complete step");
         assert_eq!(report, other_report);
-        assert_eq!((other.step(), other.trace()), (owner.step(), owner.trace()));
+        assert_eq!(
+            (other.step(), other.sample_hash()),
+            (owner.step(), owner.sample_hash())
+        );
         assert_eq!(optimizer_hash(&other), None);
     }
-    assert_eq!(other.arena_hash(), before);
+    assert_eq!(other.parameter_hash(), before);
     other.set_parameters(31, &owner.parameters(31).expect("readable"));
     let segment = owner
         .segment(31)
@@ -354,14 +359,14 @@ fn only_the_segment_owner_updates_parameters_and_others_copy_them() {
     other
         .insert_segment(30, segment)
         .expect_err("segment 30 is empty");
-    assert_eq!(other.arena_hash(), owner.arena_hash());
+    assert_eq!(other.parameter_hash(), owner.parameter_hash());
     run(&mut owner, 2);
     let (sum, metadata) = reduce_sequentially(&mut trainer(&spec));
     assert!(other.apply(&sum, &metadata).is_ok());
     let snapshot = other.partial_snapshot(false, &BTreeSet::from([31]));
     let snapshot = snapshot.expect("readable");
     assert_eq!(
-        (snapshot.arena_hash(), snapshot.optimizer().num_values()),
+        (snapshot.parameter_hash(), snapshot.optimizer().num_values()),
         (None, 8)
     );
 }
@@ -433,7 +438,7 @@ fn seed_determines_the_sample_order_and_the_parameters() {
         spec.train.seed = seed;
         let mut trainer = trainer(&spec);
         run(&mut trainer, 3);
-        (state(&trainer).1, trainer.trace())
+        (state(&trainer).1, trainer.sample_hash())
     };
     let (first, repeated, other) = (run_with_seed(3), run_with_seed(3), run_with_seed(4));
     assert_eq!(first, repeated);

@@ -19,7 +19,7 @@ use cudarc::driver::sys;
 use super::driver::{Context, Event, Stream, driver_error};
 use crate::device::DeviceTransportError;
 
-/// A method for ordering a stream after the work of a context.
+/// A strategy for ordering a stream after the work of a context.
 pub(super) trait Ordering {
     /// Returns whether the stream must be idle before [`Self::order`]. This is the case if the host
     /// waits for the entire context. That wait includes the stream's own transfers, which a stalled

@@ -141,8 +141,8 @@ impl Training for ProgramTrainer {
         &self.identity
     }
 
-    fn trace(&self) -> String {
-        self.progress.trace()
+    fn sample_hash(&self) -> String {
+        self.progress.sample_hash()
     }
 
     fn progress(&self) -> Progress {
@@ -415,7 +415,7 @@ impl Training for ProgramTrainer {
         self.copy_policy != CopyPolicy::All
     }
 
-    fn arena_hash(&self) -> Result<String, DeviceError> {
+    fn parameter_hash(&self) -> Result<String, DeviceError> {
         Ok(self.hash(0..self.num_elements()))
     }
 

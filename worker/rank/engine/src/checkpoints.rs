@@ -1,8 +1,7 @@
 //! Writes checkpoint files concurrently with training, one snapshot at a time. The final checkpoint
 //! of a run is retried until it succeeds, because it is the run's only output.
 //!
-//! A segment is one of 32 fixed slices of the training state. `arena_hash` is the hash of all
-//! parameters.
+//! A segment is one of 32 fixed slices of the training state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -217,7 +216,7 @@ impl CheckpointWrite {
     async fn write<P: Process>(&self, process: &P) -> Result<(), CheckpointError> {
         let (snapshot, destination) = (&self.snapshot, &self.destination);
         let step = snapshot.step();
-        let arena_hash = snapshot.arena_hash().unwrap_or_default();
+        let parameter_hash = snapshot.parameter_hash().unwrap_or_default();
         let optimizer = snapshot.optimizer();
         let digest = |segment: &u32| Some((*segment, optimizer.digest(*segment)?.to_vec()));
         let segment_digests: BTreeMap<u32, Vec<u8>> =
@@ -234,9 +233,9 @@ impl CheckpointWrite {
                 file: Some((&written).into()),
                 num_files: destination.num_files,
                 folder: destination.folder.clone(),
-                arena_hash: arena_hash.clone(),
+                arena_hash: parameter_hash.clone(),
                 segment_digests: segment_digests.clone(),
-                trace: snapshot.trace(),
+                trace: snapshot.sample_hash(),
             };
             process.update(|control| control.machine().on_part_written(part));
         }

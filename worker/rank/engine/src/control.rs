@@ -60,7 +60,7 @@ pub struct Control<L> {
     pause_reason: Option<String>,
     /// The directive to stop, if this rank got one. The other ranks learn this during the next
     /// step.
-    stop: Option<v1::StopWhy>,
+    stop: Option<v1::StopReason>,
     /// Whether a program that manages its own state is running.
     is_program_running: bool,
     /// The time at which this process was asked to exit. The exit waits until no step would be

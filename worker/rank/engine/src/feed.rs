@@ -5,7 +5,7 @@
 //! A follower fetches the state in parts from different ranks, and all parts must be from the same
 //! step. To arrange this, it sends each of those ranks a [`Ticket`] that requests one part. The
 //! ranks include their pending tickets in the metadata that they exchange in each step. Once a
-//! step's metadata contains the tickets for all parts, each rank copies its part after that step.
+//! step's metadata contains the tickets for all parts, each rank captures its part after that step.
 //!
 //! Ranks never wait for a follower. A follower with too many queued steps is dropped and starts
 //! over.

@@ -33,7 +33,8 @@ pub struct Job {
     pub spec: JobSpec,
     /// The training settings.
     pub train: TrainSpec,
-    /// The trainer, in its state before the first step.
+    /// The trainer at step 0. It needs initial values only if
+    /// [`crate::starts_from_initial_values`].
     pub trainer: Box<dyn Training>,
 }
 

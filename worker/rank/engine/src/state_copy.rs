@@ -1,5 +1,5 @@
-//! Copies parts of a rank's state for its followers, the standby processes that replicate the state
-//! before they join. [`crate::feed`] decides which follower receives which part.
+//! Captures parts of a rank's state for its followers, the standby processes that replicate the
+//! state before they join. [`crate::feed`] decides which follower receives which part.
 
 use crate::error::{RankError, fatal};
 use crate::feed::{OutgoingPart, Ticket};
@@ -7,7 +7,7 @@ use crate::process::{LifecyclePoint, Process, part_range};
 use crate::training_loop::TrainingLoop;
 
 impl<P: Process> TrainingLoop<P> {
-    /// Copies the state parts that all ranks agreed to send after this step. `tickets` lists the
+    /// Captures the state parts that all ranks agreed to send after this step. `tickets` lists the
     /// followers' requests, as announced by all ranks.
     pub(crate) async fn copy_parts(&self, tickets: &[Ticket]) -> Result<(), RankError> {
         let agreed = self.process.feed(|feed| feed.take_agreed(tickets));

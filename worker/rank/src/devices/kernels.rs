@@ -13,8 +13,6 @@
 //! operation differently the first time. The job's first rank on a machine selects the kernels
 //! during its warm-up, while the others wait. When the ranks connect, they compare the hash of a
 //! warm-up gradient to check that their machines chose equivalent kernels ([`mismatched_ranks`]).
-//!
-//! A world is the job's current process group.
 
 mod folder;
 
@@ -75,11 +73,11 @@ pub(super) fn select(
     let mut folder = match root().map(|root| Folder::open(cache_dir(&root, assignment, class))) {
         Some(Ok(folder)) => folder,
         unavailable => {
-            let why = unavailable.and_then(Result::err).map_or_else(
+            let reason = unavailable.and_then(Result::err).map_or_else(
                 || "this user has no cache directory".to_owned(),
                 |error| error.to_string(),
             );
-            tracing::warn!(why, "cannot use the kernel cache");
+            tracing::warn!(reason, "cannot use the kernel cache");
             folder::open_temporary();
             let hash = warm_up()?;
             return Ok(KernelSelection { hash, folder: None });
@@ -137,7 +135,7 @@ fn cache_dir(root: &Path, assignment: &v1::Assignment, class: &NumericsClass) ->
     root.join(&hasher.finalize().to_hex()[..16])
 }
 
-/// The number of warm-up steps, enough to get past all first-time behavior.
+/// The number of warm-up steps, enough to finish compilation and autotuning.
 const NUM_WARMUP_STEPS: u32 = 3;
 
 /// Runs the warm-up steps and returns the hash of the last gradient.

@@ -27,8 +27,8 @@
 //! 9 slice             num_values: u64; piece frames follow
 //! ```
 //! [`PartHeader`] and [`StepHeader`] are defined in [`muster_rank_engine::wire`]. A slice is one of
-//! the trainer's buffers, or a range of it. The follower reads it into a buffer of its own, which its
-//! trainer can adopt without a copy.
+//! the trainer's buffers, or a range of it. The follower reads it into a buffer of its own, which
+//! its trainer can adopt without a copy.
 
 use std::io::{self, Read, Write};
 
@@ -222,8 +222,11 @@ impl Frame {
     }
 }
 
-/// Sends one slice of a state part.
+/// Sends one slice of a state part, unless it is empty.
 pub(crate) fn write_slice(stream: &mut impl Write, values: &[f32]) -> io::Result<()> {
+    if values.is_empty() {
+        return Ok(());
+    }
     let num_values = values.len() as u64;
     Frame::Slice { num_values }.write(stream)?;
     write_values(stream, values)

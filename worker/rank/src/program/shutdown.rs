@@ -7,7 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use muster_proto::v1::{self, StopWhy};
+use muster_proto::v1::{self, StopReason};
 use muster_rank_engine::RankError;
 use rustix::process::Signal;
 use v1::rank_report::Report;
@@ -32,7 +32,7 @@ pub(super) enum Shutdown {
     /// All scripts restart with a different size or placement.
     Restart,
     /// The user stopped the job.
-    Stop(StopWhy),
+    Stop(StopReason),
 }
 
 impl Shutdown {
@@ -47,11 +47,11 @@ impl Shutdown {
                 return vec![(Signal::TERM, UNHANDLED_GRACE.min(timeout))];
             }
             Self::WorldLost | Self::Restart => return vec![(Signal::TERM, timeout)],
-            Self::Stop(StopWhy::Sigint) => Some(Signal::INT),
-            Self::Stop(StopWhy::Sigterm) => Some(Signal::TERM),
-            Self::Stop(StopWhy::Sighup) => Some(Signal::HUP),
-            Self::Stop(StopWhy::Sigusr1) => Some(Signal::USR1),
-            Self::Stop(StopWhy::Sigusr2) => Some(Signal::USR2),
+            Self::Stop(StopReason::Sigint) => Some(Signal::INT),
+            Self::Stop(StopReason::Sigterm) => Some(Signal::TERM),
+            Self::Stop(StopReason::Sighup) => Some(Signal::HUP),
+            Self::Stop(StopReason::Sigusr1) => Some(Signal::USR1),
+            Self::Stop(StopReason::Sigusr2) => Some(Signal::USR2),
             Self::Stop(_) => None,
         };
         match stop_signal.filter(|signal| handles(*signal)) {
@@ -133,12 +133,12 @@ mod tests {
         let (int, term, usr1) = (Signal::INT, Signal::TERM, Signal::USR1);
         let stop = Shutdown::Stop;
         for (shutdown, handled, expected) in [
-            (stop(StopWhy::Sigterm), term, &[(term, 30)][..]),
-            (stop(StopWhy::Sigusr1), usr1, &[(usr1, 30)]),
-            (stop(StopWhy::Sigint), int, &[(int, 30), (term, 10)]),
-            (stop(StopWhy::Sigterm), int, &[(int, 20), (term, 10)]),
-            (stop(StopWhy::Sigusr1), term, &[(int, 20), (term, 10)]),
-            (stop(StopWhy::Cancelled), term, &[(int, 20), (term, 10)]),
+            (stop(StopReason::Sigterm), term, &[(term, 30)][..]),
+            (stop(StopReason::Sigusr1), usr1, &[(usr1, 30)]),
+            (stop(StopReason::Sigint), int, &[(int, 30), (term, 10)]),
+            (stop(StopReason::Sigterm), int, &[(int, 20), (term, 10)]),
+            (stop(StopReason::Sigusr1), term, &[(int, 20), (term, 10)]),
+            (stop(StopReason::Cancelled), term, &[(int, 20), (term, 10)]),
             (Shutdown::WorldLost, term, &[(term, 30)]),
             (Shutdown::WorldLost, int, &[(term, 2)]),
             (Shutdown::Restart, int, &[(term, 30)]),

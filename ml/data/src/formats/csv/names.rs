@@ -21,7 +21,7 @@ pub(super) fn name_key(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// An index of the classes or categories that a job or a model knows.
+/// An index of the classes or categories defined by a job or a model.
 pub(super) struct NameIndex<'a> {
     pub(super) names: &'a [String],
     by_name: HashMap<&'a str, u32>,

@@ -167,8 +167,8 @@ fn skipped_step_counts_but_leaves_parameters_and_optimizer_unchanged() {
         (Step(bad_step + 1), Step(bad_step + 1))
     );
     assert_eq!(
-        trainer.trace(),
-        reference.trace(),
+        trainer.sample_hash(),
+        reference.sample_hash(),
         "the step's samples count as read"
     );
     assert_eq!(report.learning_rate, healthy.learning_rate);

@@ -6,7 +6,8 @@
 
 use super::*;
 
-/// The shortest timeout that should expire during the transfers, not during the initial exchange.
+/// A timeout that outlasts the initial exchange, so that it expires during the transfers, not
+/// during the initial exchange.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A fake transfer backend that injects a fault after a given number of transfers.

@@ -14,7 +14,7 @@ pub enum ProgramEvent<T> {
     /// The process group must close so that its membership can change, for the given reason.
     Paused(String),
     /// The user stopped the job.
-    Stopped(v1::StopWhy),
+    Stopped(v1::StopReason),
     /// The rank's worker is shutting down.
     Leaving,
     /// The job has finished.

@@ -7,7 +7,7 @@ use muster_cluster::ids::RankId;
 use muster_cluster::state::CatchUp;
 use muster_collective::Error;
 use muster_proto::v1;
-use muster_trainer::Progress;
+use muster_trainer::{Progress, SharedValues};
 
 use crate::applied_step::AppliedStep;
 use crate::control::Received;
@@ -190,7 +190,7 @@ impl<P: Process> Exchange<'_, P> {
         &self,
         index: usize,
         count: usize,
-    ) -> Result<(Progress, Vec<f32>), RankError> {
+    ) -> Result<(Progress, SharedValues), RankError> {
         let range = part_range(self.num_state_values, index, count);
         self.process
             .update(|control| control.request_state_part(self.generation, range));
@@ -198,7 +198,7 @@ impl<P: Process> Exchange<'_, P> {
             .process
             .wait(|control| control.poll_state_part(self.generation));
         let (progress, slices) = part.await.ok_or(RankError::Closed)?;
-        Ok((progress, slices.concat()))
+        Ok((progress, concatenate(slices)))
     }
 
     async fn request_missing(
@@ -297,6 +297,18 @@ impl TransferRequest {
             _ => None,
         }
     }
+}
+
+/// Joins the slices of a state part. Each is freed once it is copied, and a sole one is not copied.
+fn concatenate(slices: Vec<SharedValues>) -> SharedValues {
+    if let [only] = &slices[..] {
+        return only.clone();
+    }
+    let mut values = Vec::with_capacity(slices.iter().map(|slice| slice.len()).sum());
+    for slice in slices {
+        values.extend_from_slice(&slice);
+    }
+    SharedValues::new(values)
 }
 
 /// Returns the BLAKE3 hash of the values' in-memory bytes. All supported targets are little-endian.

@@ -1,7 +1,7 @@
 //! The actions between steps: evaluation, checkpointing and finishing the job.
 //!
 //! A world is the job's current process group. A segment is one of 32 fixed slices of the training
-//! state. `arena_hash` is the hash of all parameters.
+//! state.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ impl<P: Process> TrainingLoop<P> {
         self.free_memory(world.parallel_plan.as_ref()).await?;
         let start = self.process.now();
         let files = self.files(world);
-        let arena_hash = match &world.parallel_plan {
+        let parameter_hash = match &world.parallel_plan {
             Some(parallel_plan) => Some(
                 self.partitioned_hash(links, &parallel_plan.segments)
                     .await?,
@@ -49,7 +49,7 @@ impl<P: Process> TrainingLoop<P> {
                 Some(plan) => Ok(self
                     .trainer
                     .partial_snapshot(has_params, &plan.owned())?
-                    .with_arena_hash(arena_hash)),
+                    .with_parameter_hash(parameter_hash)),
             };
             self.write(snapshot, files, purpose).await?;
         }
@@ -173,12 +173,15 @@ impl<P: Process> TrainingLoop<P> {
                 })?
             }
         };
-        let arena_hash = match &world.parallel_plan {
+        let parameter_hash = match &world.parallel_plan {
             Some(parallel_plan) => {
                 self.partitioned_hash(links, &parallel_plan.segments)
                     .await?
             }
-            None => self.trainer.arena_hash().map_err(|error| fatal(&error))?,
+            None => self
+                .trainer
+                .parameter_hash()
+                .map_err(|error| fatal(&error))?,
         };
         let best_status = self.trainer.best_status();
         let best = best_status.best.into_iter().flat_map(|best| {
@@ -192,9 +195,9 @@ impl<P: Process> TrainingLoop<P> {
             early_end: best_status.early_end.unwrap_or_default(),
             step: self.trainer.step().0,
             stopped,
-            arena_hash,
+            arena_hash: parameter_hash,
             optimizer_hash,
-            trace: self.trainer.trace(),
+            trace: self.trainer.sample_hash(),
             metrics: best
                 .map(|(name, value)| (format!("best_{name}"), value))
                 .collect(),

@@ -1,8 +1,7 @@
 //! Point-to-point transfers between the ranks of a partitioned model. They carry parameters, or any
 //! other values whose layout is known to both ends.
 //!
-//! A segment is one of 32 fixed slices of the training state. `arena_hash` is the hash of all
-//! parameters.
+//! A segment is one of 32 fixed slices of the training state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -11,7 +10,7 @@ use muster_cluster::ids::RankId;
 use muster_collective::Error;
 use muster_trainer::segments::SegmentLayout;
 use muster_trainer::sequential::{Parameters, SequentialModel};
-use muster_trainer::{arena_hash, shard_pass};
+use muster_trainer::{parameter_hash, shard_pass};
 
 use crate::control::ActivityKind;
 use crate::error::{RankError, fatal};
@@ -199,7 +198,11 @@ impl<P: Process> TrainingLoop<P> {
                 .trainer
                 .parameters(segment)
                 .map_err(|error| fatal(&error))?;
-            local.extend(arena_hash::hash_segment(num_elements, segment, &parameters));
+            local.extend(parameter_hash::hash_segment(
+                num_elements,
+                segment,
+                &parameters,
+            ));
         }
         self.begin(ActivityKind::Reducing);
         let gathered = links
@@ -210,7 +213,7 @@ impl<P: Process> TrainingLoop<P> {
             .iter()
             .map(|bytes| bytes.as_chunks().0.iter().copied())
             .collect();
-        let hash = arena_hash::join(num_elements, |segment| {
+        let hash = parameter_hash::combine(num_elements, |segment| {
             received[plan.holders()[segment as usize].owner.0 as usize].next()
         });
         hash.ok_or_else(|| {

@@ -141,6 +141,7 @@ fn slices_keep_their_bounds_and_must_fit_their_part() {
     let slices = [vec![1.0, 2.0], vec![3.0]];
     let mut bytes = Vec::new();
     for slice in &slices {
+        write_slice(&mut bytes, &[]).unwrap();
         write_slice(&mut bytes, slice).unwrap();
     }
     let mut progress = Vec::new();

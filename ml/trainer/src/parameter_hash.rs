@@ -52,7 +52,10 @@ pub fn hash_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -
 
 /// Combines the subtree hashes into the parameter buffer's hash, in hex. `next` yields the next 32
 /// bytes of [`hash_segment`]'s output for a segment. Returns `None` if any are missing.
-pub fn join(num_elements: usize, mut next: impl FnMut(u32) -> Option<[u8; 32]>) -> Option<String> {
+pub fn combine(
+    num_elements: usize,
+    mut next: impl FnMut(u32) -> Option<[u8; 32]>,
+) -> Option<String> {
     let mut nodes = BTreeMap::new();
     for segment in segments::all() {
         for subtree in subtrees(num_elements, segment) {
@@ -94,11 +97,11 @@ mod tests {
             let mut hashes = subtree_hashes.as_chunks().0.iter().copied();
             let expected = blake3::hash(bytemuck::cast_slice(&flat_params));
             assert_eq!(
-                join(len, |_| hashes.next()),
+                combine(len, |_| hashes.next()),
                 Some(expected.to_string()),
                 "{len}"
             );
-            assert_eq!(join(len, |_| None), None);
+            assert_eq!(combine(len, |_| None), None);
         }
     }
 }
