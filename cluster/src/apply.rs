@@ -64,7 +64,7 @@ impl ClusterState {
         self.open.len()
     }
 
-    /// Inserts a job unchanged, as when restoring a snapshot.
+    /// Inserts a job as is, for example when restoring a snapshot.
     pub fn restore_job(&mut self, name: JobName, job: Job) {
         if !job.has_ended() {
             self.open.insert(name.clone());
@@ -86,7 +86,7 @@ impl ClusterState {
             Command::Submit { submission, spec } => self.submit(submission, spec),
             Command::Stop { job, reason } => self.stop(&job, reason),
             Command::RegisterWorker { worker, node } => {
-                // The incarnation number increases with each new lifetime of the worker daemon.
+                // The incarnation number increases each time the worker daemon restarts.
                 let registered = self.nodes.get(&worker);
                 if registered.is_some_and(|registered| registered.incarnation > node.incarnation) {
                     return Err(Refusal::OlderIncarnation {
@@ -241,7 +241,7 @@ impl ClusterState {
             job.num_worlds_without_progress = job.num_worlds_without_progress.saturating_add(1);
         }
         if world.recovery.is_none() {
-            // A world of new processes does not use the standbys of the old world.
+            // A full restart discards the old world's standbys.
             job.standbys.clear();
         }
         job.suspect_shards = suspect_shards;

@@ -47,7 +47,8 @@ pub enum Command {
     },
     /// Registers a worker and its devices.
     RegisterWorker {
-        /// The name that the worker chose. An older daemon process with that name is refused.
+        /// The name that the worker chose. The command is refused if a newer daemon has registered
+        /// that name.
         worker: WorkerName,
         /// The worker's devices, build and address.
         node: Node,
@@ -106,7 +107,7 @@ pub enum Command {
         job: JobName,
         /// The generation that detected the problem. The command is refused for an older one.
         generation: Generation,
-        /// The worker, with all of its devices.
+        /// The worker to exclude, including all of its devices.
         worker: WorkerName,
         /// The evidence of incorrect results, in one sentence.
         reason: String,

@@ -51,7 +51,7 @@ number!(
     ShardId(u32), ""
 );
 number!(
-    /// The number of one lifetime of a worker daemon. A later lifetime has a larger number.
+    /// Identifies one run of a worker daemon. The number increases each time the daemon restarts.
     Incarnation(u64), "i"
 );
 

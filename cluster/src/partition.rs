@@ -64,13 +64,13 @@ pub struct Model {
 pub struct SectionSize {
     /// The section's display name.
     pub name: String,
-    /// The size of its parameters, excluding those tied to an earlier section.
+    /// The size of the section's parameters, excluding those tied to an earlier section.
     pub parameter_bytes: u64,
-    /// The size of its input activations.
+    /// The size of the section's input activations.
     pub input_bytes: u64,
-    /// The memory saved from its forward pass for its backward pass.
+    /// The size of the activations saved for the backward pass.
     pub saved_bytes: u64,
-    /// The additional memory that it holds during the backward pass of its stage.
+    /// The additional memory that the section holds during the backward pass of its stage.
     pub autograd_bytes: u64,
     /// The temporary memory needed while this section is computed, in addition to `saved_bytes` and
     /// `autograd_bytes`.
@@ -106,7 +106,7 @@ pub struct SectionTime {
 pub struct WorldResources {
     /// The ranks in order. Never empty.
     pub ranks: Vec<Rank>,
-    /// The holders of each segment.
+    /// The ranks that hold each segment.
     pub holders: Vec<Holders>,
     /// The slowest link between any two ranks.
     pub link: Link,
@@ -289,8 +289,8 @@ impl WorldResources {
         }
     }
 
-    /// Returns each rank's speed relative to the mean. Shard counts that differ by only one are
-    /// rounding, not a speed difference.
+    /// Returns each rank's speed relative to the mean. A difference of one shard is attributed to
+    /// rounding, not to speed.
     fn speeds(&self) -> Vec<f64> {
         let counts = || self.ranks.iter().map(|rank| rank.shards.num_shards());
         let is_even = counts().max() <= counts().min().map(|min| min + 1);

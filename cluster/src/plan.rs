@@ -148,8 +148,8 @@ pub fn plan(state: &ClusterState, observed: &Observed, timeouts: Timeouts, now_m
                 (reason, since, suspect_shards)
             }
         };
-        // A lost world keeps its devices until its successor is committed. Later jobs in the queue
-        // must not get them.
+        // A failed world keeps its devices until the next world is committed. Later jobs in the
+        // queue must not get them.
         let is_new = matches!(job.phase, Phase::Queued);
         let mut available = if is_new {
             reservations.unreserved()

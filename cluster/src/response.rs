@@ -26,8 +26,8 @@ pub enum Effect {
         /// The number of steps that the job ran.
         step: Step,
     },
-    /// The job is already running. Only its worker range was updated, which takes effect with its
-    /// next world.
+    /// The job is already running. Only its `workers` limits were updated, and they take effect
+    /// with its next world.
     AlreadyRunning {
         /// The job that was submitted again.
         job: JobName,
@@ -210,7 +210,7 @@ pub enum Refusal {
     /// No worker has this name.
     #[error("no worker named {0}; run `muster nodes` to list workers")]
     UnknownWorker(WorkerName),
-    /// A worker daemon tried to register, but a newer one has the same name.
+    /// A worker daemon tried to register, but a newer daemon has the same name.
     #[error(
         "a newer process is already registered as worker {worker}; stop one of the two, or \
          give them different names with --name"

@@ -26,8 +26,8 @@ impl Holders {
     }
 
     /// Returns the rank that supplies the segment's parameters to rank `to`. A holder uses its own
-    /// copy. Other ranks use the owner if their number is even, and the shadow (if any) if it is
-    /// odd.
+    /// copy. Among the other ranks, even ranks use the owner and odd ranks use the shadow, if there
+    /// is one.
     #[must_use]
     pub fn source_for(&self, to: RankId) -> RankId {
         match self.shadow {

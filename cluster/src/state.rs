@@ -47,7 +47,7 @@ pub struct ClusterState {
 /// A machine, as registered by its worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// The number of the worker daemon's current lifetime.
+    /// Identifies the current run of the worker daemon. Increases each time the daemon restarts.
     pub incarnation: Incarnation,
     /// The number of ranks that the worker can run concurrently on its CPUs.
     pub num_devices: u32,
@@ -100,7 +100,7 @@ pub struct Job {
     pub abandoned: Option<Generation>,
     /// Committed checkpoints, oldest first, at most `checkpoint.keep`.
     pub manifests: Vec<Manifest>,
-    /// The checkpoints from before a fresh start, kept until the job commits a new one.
+    /// The checkpoints from before a fresh start, kept until the job commits a new checkpoint.
     pub previous_checkpoints: Option<FoundCheckpoints>,
     /// The settings that the job last ran with (see [`Table::settings`]). `None` unless they have
     /// changed since.

@@ -1,5 +1,5 @@
-//! Backup and restore. A backup is a point-in-time copy of a running group's state in a separate
-//! directory; restoring it creates a new group.
+//! Backup and restore. A backup is a point-in-time copy of the state of the coordinators' Raft
+//! group, stored in a separate directory. Restoring a backup creates a new group.
 //!
 //! ```text
 //! DIR/backup.json        the log position of the backup

@@ -1,5 +1,5 @@
-//! Determines a coordinator's group and member id: from its options on the first start, and from
-//! its data directory after that.
+//! Determines a coordinator's Raft group and member id: from its options on the first start, and
+//! from its data directory after that.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

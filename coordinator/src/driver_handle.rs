@@ -14,7 +14,7 @@ use crate::leader_change::LeaderChange;
 /// Maximum number of calls queued for the driver.
 const MAX_QUEUED_CALLS: usize = 1024;
 
-/// Maximum number of frames from other members queued for the driver. They take priority over
+/// Maximum number of frames from other Raft members queued for the driver. They take priority over
 /// calls.
 const MAX_QUEUED_FRAMES: usize = 256;
 

@@ -33,8 +33,8 @@ pub use hook::{Hook, Trigger};
 /// Interval between checks of the cluster's health.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The number of bytes to read first from the end of an event file. A new leader searches them for
-/// events that the previous leader may not have delivered.
+/// The initial number of bytes to read from the end of an event file. A new leader searches this
+/// tail for events that the previous leader may not have delivered.
 const TAIL_BYTES: u64 = 64 << 10;
 
 /// Assumed upper bound on the delay between a log entry's timestamp and when it is applied.
@@ -240,7 +240,7 @@ mod tests {
         delivered.advance(2000);
         delivered.advance(1500);
         assert_eq!(DeliveredUntil::open(folder.path(), true).get(), 2000);
-        // Cover a clock that was ahead, then a period without hooks.
+        // Test a clock that was ahead, then a period without hooks.
         delivered.advance(u64::MAX);
         assert!(delivered.get() <= wall_ms());
         fs::write(folder.path().join("hooks"), "1000").unwrap();

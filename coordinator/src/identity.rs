@@ -24,8 +24,8 @@ pub(crate) struct Identity {
     pub(crate) id: ReplicaId,
     /// The id of the log store that the member was created with.
     pub(crate) store_id: [u8; 16],
-    /// The group's founding members and their original addresses. Empty for a member that joined
-    /// later.
+    /// The Raft group's founding members and their original addresses. Empty for a member that
+    /// joined later.
     pub(crate) initial_members: BTreeMap<ReplicaId, String>,
     /// The address that a joining member was added with; `None` for a founding member.
     pub(crate) address: Option<String>,

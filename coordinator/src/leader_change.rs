@@ -2,7 +2,7 @@
 
 use muster_coordinator_core::consensus::ReplicaId;
 
-/// The time and reason of the last leader change, as observed by this member.
+/// The time and reason of the last leader change, as observed by this coordinator.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaderChange {
     /// Milliseconds since the Unix epoch.

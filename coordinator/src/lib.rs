@@ -7,7 +7,7 @@
 //!
 //! Internal modules:
 //!
-//! - `bootstrap` and `identity` determine a coordinator's group and member id.
+//! - `bootstrap` and `identity` determine a coordinator's Raft group and member id.
 //! - `driver` owns the state machine. Services call it through `driver_handle`, and background
 //!   threads report to it through `background_report`.
 //! - `http2_guard` admits connections to the gRPC services: `workers`, `clients` (with its reply

@@ -52,7 +52,7 @@ struct Inner {
     files: Mutex<BTreeMap<String, OpenFile>>,
     /// Broadcasts every new line, with its job name, to clients.
     live: broadcast::Sender<(String, v1::LogRecord)>,
-    /// Broadcasts new lines received from workers to the other members.
+    /// Broadcasts new lines received from workers to the other coordinators.
     from_workers: broadcast::Sender<(String, v1::LogRecord)>,
 }
 

@@ -1,5 +1,5 @@
-//! The `Operators` gRPC service, which reports the group's status, changes its membership,
-//! transfers leadership, tests hooks and streams backups.
+//! The `Operators` gRPC service, which reports the status of the coordinators' Raft group, changes
+//! its membership, transfers leadership, tests hooks and streams backups.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -247,7 +247,7 @@ async fn change_group(
         address,
         responder,
     };
-    // A group without a majority cannot change its membership, and the reply reports that.
+    // A group without a majority cannot change its membership, and the reply is then an error.
     let reply = driver.request(call).await?;
     let Reply::Changed(membership) = reply? else {
         return Err(Status::internal("unexpected reply to a membership change"));

@@ -21,7 +21,7 @@ pub struct Options {
     pub data: PathBuf,
     /// The address to listen on. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// The coordinator's group and member id.
+    /// The coordinator's Raft group and member id.
     pub group: Group,
     /// The checkpoint directory for jobs that do not specify one. Defaults to `checkpoints` in
     /// `data`.
@@ -58,7 +58,7 @@ impl fmt::Debug for Options {
     }
 }
 
-/// The options that determine a coordinator's group and member id.
+/// The options that determine a coordinator's Raft group and member id.
 #[derive(Clone, Debug, Default)]
 pub struct Group {
     /// The member id. Defaults to the id in the data directory, or 1.

@@ -1,5 +1,6 @@
-//! Connections to the other members of the group, each with a bounded queue. Messages may be
-//! dropped, because Raft resends them. The member list comes from the replicated log.
+//! Connections to the other members of the coordinators' Raft group, each with a bounded queue.
+//! Messages may be dropped, because Raft resends them. The member list comes from the replicated
+//! log.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,7 +34,7 @@ pub(crate) use send::{CHUNK_BYTES, FileChunks};
 /// Maximum number of messages queued for a connection. Further messages are dropped.
 const MAX_QUEUED_MESSAGES: usize = 4096;
 
-/// Maximum number of messages, and of their bytes, in one frame.
+/// Maximum message count and total size of one frame.
 const MAX_FRAME_MESSAGES: usize = 256;
 const MAX_FRAME_BYTES: usize = 4 << 20;
 

@@ -71,7 +71,7 @@ pub enum Error {
     /// A snapshot cannot be read.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The options do not match the group or the data directory.
+    /// The options do not match the Raft group or the data directory.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
     /// The log is inconsistent.
@@ -210,11 +210,11 @@ pub async fn serve_users(
     let data = options.data.display();
     tracing::info!("the coordinator is listening on {address} and stores its data in {data}");
     ready(address);
-    // Run the driver (the state machine's task) on the same thread pool as the services. A service
-    // that wakes it can then usually run it on the same thread.
+    // Run the driver (the state machine's task) on the same thread pool as the services. When a
+    // service wakes the driver, the driver then usually runs on that service's thread.
     let mut driver = AbortOnDrop(tokio::spawn(driver.run(initial_outputs, handle, shutdown)));
-    // No graceful server shutdown: it would wait forever, because streams last as long as their
-    // workers.
+    // No graceful server shutdown: it would wait forever, because a worker's streams stay open
+    // while it runs.
     tokio::select! {
         result = &mut driver.0 => match result {
             Ok(result) => Ok(result?),

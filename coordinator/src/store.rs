@@ -146,7 +146,8 @@ impl Store {
             num_syncs: Arc::new(AtomicU64::new(0)),
             _lock: lock,
         };
-        // Write a new store's first batch, so that an empty store later indicates data loss.
+        // Write a new store's first batch, so that a store found empty later is known to have lost
+        // data.
         store.sync()?;
         let recovered = Recovered {
             hard_state: store.head.hard_state,

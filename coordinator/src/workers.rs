@@ -168,8 +168,8 @@ impl Workers for WorkersService {
                 let refusal = registration::wait_for_conflict(conflict, &driver, &worker);
                 match refusal.await {
                     Some(reason) => refuse(reason),
-                    // If this coordinator has lost leadership, the stream closes with a status that
-                    // reports it.
+                    // If this coordinator has lost leadership, the stream closes with a not-leader
+                    // status.
                     None => {
                         // Drop the directive sender held by `refuse`, which would keep the stream
                         // open.

@@ -1,6 +1,6 @@
-//! In-process tests of coordinator groups with real sockets and disks. They cover failover without
-//! losing acknowledged jobs; adding, removing and replacing members; and refusing members of other
-//! groups.
+//! In-process tests of the coordinators' Raft group with real sockets and disks. They cover
+//! failover without losing acknowledged jobs; adding, removing and replacing members; and refusing
+//! members of other groups.
 
 #![allow(
     clippy::unwrap_used,

@@ -312,7 +312,7 @@ impl Replica {
         }
         // A membership change takes effect when it is committed, so that commit must be durable.
         // Otherwise a restarted replica would request votes from the old members, and too few of
-        // them may remain.
+        // them may remain to form a quorum.
         let is_config_change = |entry: &eraftpb::Entry| entry.entry_type != EntryType::EntryNormal;
         let must_sync = ready.must_sync()
             || self.unsaved_hard_state.is_some()

@@ -13,7 +13,7 @@ use crate::job::table::Entry;
 /// The outcome's reason for a job that was stopped while it was queued.
 pub(super) const STOPPED_WHILE_QUEUED: &str = "it had no world";
 
-/// Appends the settings that changed since the previous world to the reason for a new one.
+/// Appends the settings that changed since the previous world to the new world's reason.
 pub(super) fn with_changes(reason: String, changes: &[Change]) -> String {
     if changes.is_empty() {
         return reason;

@@ -1,5 +1,5 @@
-//! Handles a submission: creates a job, resumes one (possibly with different settings), starts one
-//! over, or does nothing because the job is running or complete.
+//! Handles a submission: creates a job, resumes it (possibly with different settings), restarts it
+//! from scratch, or does nothing because the job is running or complete.
 //!
 //! Jobs are compared by their tables of resolved settings, without interpreting the keys. A job's
 //! identity is a fingerprint of the settings that affect its results.
@@ -98,8 +98,9 @@ impl ClusterState {
                 && outcome.kind == OutcomeKind::Completed
                 && match outcome.reason.as_str() {
                     "" => has_enough_steps(job.spec.stop, spec.stop, outcome.step),
-                    // The ranks stopped early, and only they can determine whether different
-                    // settings would train further. A program's settings are in its own code.
+                    // The ranks stopped early, and only they can tell whether training would
+                    // continue with different settings. A user program may have changed its
+                    // settings in its own code.
                     _ => changes.is_empty() && spec.table().get("program.command").is_none(),
                 }
                 && !job.manifests.is_empty()
@@ -214,7 +215,7 @@ impl Job {
         }
     }
 
-    /// Starts the job over. Its checkpoints are set aside until it commits a new one.
+    /// Restarts the job from scratch. The old checkpoints are kept until a new one is committed.
     fn set_checkpoints_aside(&mut self) {
         self.previous_settings = None;
         if self.manifests.is_empty() {

@@ -69,7 +69,7 @@ fn start_world(name: &str, world: World, progressed: bool) -> Command {
     }
 }
 
-/// Returns a world of these processes that recovers the job's current world.
+/// Returns a world in which `processes` take over the state of the job's current world.
 fn recovery_world(job: &Job, processes: &[u64]) -> World {
     let rank = |process: &u64| placement(ProcessId(*process), "w1", IndexRange::new(0, 8));
     World {

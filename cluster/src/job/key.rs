@@ -39,7 +39,7 @@ pub enum Kind {
     Path,
     /// One of a fixed set of strings.
     Choice {
-        /// The noun used in the message "unknown ...".
+        /// The noun used in the error message "unknown ...".
         noun: &'static str,
         /// The accepted strings. A key that selects among a section's alternatives accepts their
         /// names instead.
@@ -70,7 +70,7 @@ pub enum Default {
 /// The part of a job that is affected when a key changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Affects {
-    /// Defines the job's state. A different value makes a different job.
+    /// Defines the job's state. The job cannot resume with a different value.
     State,
     /// Affects how future steps update the state. The user may change it between runs.
     Steps,

@@ -100,7 +100,7 @@ fn keys_of_other_alternatives_and_invalid_values_are_rejected() {
 
 /// A stored job lacks the keys that were added later, and must keep its behaviour.
 #[test]
-fn stored_table_gets_defaults_for_later_keys() {
+fn stored_table_gets_defaults_for_keys_added_later() {
     let complete_table = resolve("").unwrap();
     let mut stored = complete_table.clone();
     stored.remove("toy.colour");

@@ -2,7 +2,7 @@
 //! sections (groups of layers) into stages.
 //!
 //! Each pipeline computes a range of the logical shards (fixed slices of the global batch). The
-//! split into stages makes the slowest stage as fast as memory allows.
+//! split into stages minimizes the time of the slowest stage, within the memory limits.
 
 use std::ops::Range;
 

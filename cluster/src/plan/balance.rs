@@ -21,7 +21,7 @@ const PERSISTENCE_PERIODS: u64 = 5;
 
 /// Splits `0..num_shards` into contiguous ranges for processes that take `shard_us` per shard. The
 /// ranges are equal unless weighting them by speed is worthwhile. A process without a measurement
-/// (`None`) is assumed to be as slow as the slowest other one.
+/// (`None`) is assumed to be as slow as the slowest measured process.
 pub(super) fn assign(num_shards: u32, shard_us: &[Option<u32>]) -> Vec<IndexRange> {
     let size = u32::try_from(shard_us.len()).unwrap_or(u32::MAX);
     let equal = tree::split_evenly(num_shards, size)

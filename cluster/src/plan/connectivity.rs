@@ -6,13 +6,13 @@ use super::observed_world::CloseReport;
 use crate::ids::{RankId, WorkerName};
 use crate::state::World;
 
-/// The largest world (process group) in which every pair of ranks is directly connected. This must
-/// match the size limit of the flat topology in `muster_collective::topology`.
+/// The size of the largest world (process group) in which every pair of ranks is directly
+/// connected. This must match the size limit of the flat topology in `muster_collective::topology`.
 const MAX_FULLY_LINKED_RANKS: usize = 4;
 
 /// Returns, for each reporting rank, the number of other reporting ranks that it cannot reach. In a
-/// larger world, only some pairs are linked, so a broken link between two workers stands for all
-/// pairs of their ranks.
+/// larger world, only some pairs are linked, so one broken link between two workers counts as
+/// broken for every pair of ranks on those workers.
 pub(super) fn count_broken_links<'a>(
     world: &World,
     reports: impl Iterator<Item = (RankId, &'a CloseReport)>,

@@ -83,7 +83,7 @@ impl Devices {
         by_class
     }
 
-    /// Removes the device that is assigned to a process.
+    /// Marks a device as in use.
     pub(super) fn take(&mut self, location: &DeviceLocation) {
         match location.device {
             Device::Cpu => {
@@ -213,8 +213,8 @@ pub(super) fn choose_kind(
         DeviceSpec::Cuda(index) => return (Kind::Gpus(index), None),
         DeviceSpec::Auto => {}
     }
-    // Count all devices, not only the free ones: a job must not land on CPUs when another job is
-    // about to release its GPUs. Briefly disconnected workers count too.
+    // Count all devices, not only the free ones: a job must not be placed on CPUs when another job
+    // is about to release its GPUs. Briefly disconnected workers count too.
     let is_present = |worker: &WorkerName, node: &Node| match observed.connected.get(worker) {
         Some(current) => *current == node.incarnation,
         None => {
@@ -240,7 +240,8 @@ pub(super) fn choose_kind(
     let largest_class =
         |counts: &BTreeMap<&NumericsClass, u32>| counts.values().copied().max().unwrap_or(0);
     let min = job.spec.workers.min;
-    // Staying in the class of its checkpoint gives a job the same results as an uninterrupted run.
+    // Resuming on the numerics class that wrote the checkpoint gives the same results as an
+    // uninterrupted run.
     let stays_on_cpus =
         last_class.is_some_and(|class| class.gpu.is_empty() && largest_class(&slots) >= min);
     let num_gpus = largest_class(&gpus);

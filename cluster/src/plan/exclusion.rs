@@ -1,8 +1,8 @@
 //! Excludes workers whose ranks computed incorrect results. The job discards the state on such a
 //! worker and starts no more processes there.
 //!
-//! The ranks themselves identify the faulty rank. They name it in the reports that they send when
-//! they stop training in their world (process group).
+//! The ranks themselves identify the faulty rank. They report it when they stop training in their
+//! world (process group).
 
 use super::rank_status::RunningJob;
 use crate::command::Command;
@@ -10,8 +10,8 @@ use crate::device::Device;
 use crate::ids::{JobName, WorkerName};
 use crate::state::{Job, Placement, World};
 
-/// Returns a command that excludes one more worker, if a rank has reported incorrect results from
-/// it.
+/// Returns a command that excludes one more worker, if a rank has reported that the worker computes
+/// incorrect results.
 pub(super) fn next(running: &RunningJob<'_>) -> Option<Command> {
     let world = running.job.world.as_ref()?;
     let reports = running.observed_world?.close_reports.values();

@@ -11,11 +11,12 @@ use crate::job::JobSpec;
 use crate::state::{CatchUp, RankRecovery, RecoveryPlan};
 use crate::tree::{self, IndexRange};
 
-/// The maximum number of ranks from which a state is fetched concurrently.
+/// The maximum number of ranks from which the training state is fetched concurrently.
 const MAX_SOURCES: usize = 4;
 
-/// Plans the step for a world of `survivors` followed by `num_joining` ranks without a state.
-/// Gradients that were already computed are reused, and the missing shards are spread evenly.
+/// Plans the step for a world of `survivors` followed by `num_joining` ranks that have no training
+/// state yet. Gradients that were already computed are reused, and the missing shards are spread
+/// evenly.
 pub(super) fn plan_recovery_step(
     survivors: &[&CloseReport],
     num_joining: usize,
@@ -66,7 +67,7 @@ pub(super) fn usable_segments<'a>(
     survivors.iter().map(segments).collect()
 }
 
-/// Assigns each already computed shard of `step` to the lowest surviving rank that has its
+/// Assigns each already computed shard of `step` to the lowest-numbered surviving rank that has its
 /// gradient.
 fn reuse_computed(survivors: &[&CloseReport], step: Step, num_shards: u32) -> Vec<RankRecovery> {
     let mut assigned: Vec<IndexRange> = Vec::new();

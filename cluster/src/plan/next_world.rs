@@ -28,7 +28,7 @@ pub(super) struct NextWorld<'a> {
     pub(super) closed_world: &'a World,
     /// The status of each rank of the closed world.
     pub(super) statuses: Vec<RankStatus<'a>>,
-    /// The ranks that can continue, in rank order. At least one has a state.
+    /// The ranks that can continue, in rank order. At least one has training state.
     pub(super) survivors: Vec<Survivor<'a>>,
     /// The highest step that any survivor has reached. A survivor at this step is "up to date".
     pub(super) step: Step,
@@ -46,7 +46,7 @@ pub(super) struct Survivor<'a> {
 
 /// The members of the next world.
 struct Members<'a> {
-    /// The ranks that continue. Those without a state come last.
+    /// The ranks that continue. Those without training state come last.
     survivors: Vec<Survivor<'a>>,
     /// The standbys that join the world.
     joining: Vec<ProcessId>,
@@ -136,7 +136,7 @@ impl<'a> NextWorld<'a> {
             .partition(|worker| staying().any(|other| other == *worker));
         let disconnected = members.disconnected.iter();
         let joined = members.joining.iter();
-        // Ranks also pause if they run out of memory, and only their report explains that.
+        // Ranks also pause when they run out of memory; only their report gives that cause.
         let is_healthy =
             self.survivors.len() == ranks.len() && ranks.len() >= running.required_ranks();
         let reason = WorldReason {
@@ -155,7 +155,7 @@ impl<'a> NextWorld<'a> {
         reason.to_string()
     }
 
-    /// Fails a job that has used up its restarts.
+    /// Fails a job that has reached its restart limit.
     fn fail(&self, num_worlds: u32) -> Verdict {
         let reason = last_failure(&self.reason, num_worlds);
         let program_failure = self.running.program_failure();
@@ -236,7 +236,8 @@ impl<'a> NextWorld<'a> {
         };
         let max = max.max(self.remove_draining(&mut survivors, min.saturating_sub(joining.len())));
         // Up-to-date ranks are the last to be dropped. The remaining ranks keep their order,
-        // because the lowest one has records that the coordinator has not acknowledged yet.
+        // because the lowest-numbered rank holds step records that the coordinator has not
+        // acknowledged yet.
         let must_leave =
             |survivor: &Survivor<'_>| self.running.must_leave(&survivor.placement.location.worker);
         survivors.sort_by_key(|survivor| (!self.is_at_step(survivor), must_leave(survivor)));
@@ -450,8 +451,8 @@ impl<'a> NextWorld<'a> {
         self.survivors.iter().all(|survivor| survivor.report.paused)
     }
 
-    /// Returns the number of consecutive worlds, including this one, that ended without a step and
-    /// without a lost rank to explain it.
+    /// Returns the number of consecutive worlds, including this one, that completed no step even
+    /// though no rank was lost.
     fn num_without_progress(&self) -> u32 {
         let all_survived = self.survivors.len() == self.closed_world.ranks.len();
         if self.progressed() || self.is_planned() || !all_survived {

@@ -9,8 +9,8 @@ use crate::ids::{Incarnation, JobName, WorkerName};
 /// The leader's observations. Raft does not replicate them, so every new leader rebuilds them.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// The workers that have an open stream to the leader, each with its incarnation (the number of
-    /// the daemon's current lifetime).
+    /// The workers that have an open stream to the leader, each with its incarnation (a number that
+    /// increases each time the daemon restarts).
     pub connected: BTreeMap<WorkerName, Incarnation>,
     /// The workers without an open stream, with the time at which the leader lost contact.
     pub silent_since_ms: BTreeMap<WorkerName, u64>,

@@ -18,14 +18,14 @@ use crate::tree::IndexRange;
 pub struct ObservedWorld {
     /// The number of the world within its job.
     pub generation: Generation,
-    /// The ranks that are known to have exited, each with the cause. The proof is an exit that a
-    /// worker observed.
+    /// The ranks that are known to have exited, each with the cause. Only exits that a worker
+    /// observed count.
     pub exits: BTreeMap<RankId, String>,
     /// The ranks that have closed this world, with their reports.
     pub close_reports: BTreeMap<RankId, CloseReport>,
-    /// The start of the wait for the ranks' reports: when they were instructed to close
-    /// immediately, or when the first rank closed. A directive to close after the step does not
-    /// start the wait, because a step may take long.
+    /// The time at which the leader began to wait for the ranks' reports: when the ranks were
+    /// instructed to close immediately, or when the first report arrived. A directive to close
+    /// after the step does not start the wait, because a step may take a long time.
     pub closing_since_ms: Option<u64>,
     /// The reason why the world can neither continue nor be recovered; usually `None`.
     pub unrecoverable_reason: Option<String>,
@@ -79,7 +79,7 @@ pub struct CloseReport {
     pub lost: Vec<RankId>,
     /// The ranks with incorrect results, possibly including the reporting rank.
     pub suspects: Vec<RankId>,
-    /// The number of steps that the rank has applied; `None` if it has no state.
+    /// The number of steps that the rank has applied; `None` if it has no training state.
     pub step: Option<Step>,
     /// The shards of that step that the rank has computed or is about to finish.
     pub shards: Vec<IndexRange>,
@@ -111,8 +111,8 @@ pub enum Standby {
 /// Consecutive processes on one worker that exited before they took part in a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failures {
-    /// The lifetime of the worker daemon that the count applies to. The count restarts with a new
-    /// lifetime.
+    /// The run of the worker daemon that the count applies to. The count is reset when the daemon
+    /// restarts.
     pub incarnation: Incarnation,
     /// The newest of these processes.
     pub process: ProcessId,
@@ -172,7 +172,7 @@ impl ObservedWorld {
             suspect_samples: self.suspect_samples.clone(),
             ..ObservedWorld::default()
         };
-        // A world of new processes terminates all standbys.
+        // A full restart terminates all standbys.
         if new.recovery.is_some() {
             next.required_ranks = self.required_ranks;
             let waiting = self
@@ -274,7 +274,7 @@ impl ObservedWorld {
 }
 
 impl World {
-    /// Iterates over the ranks that joined this world without a state.
+    /// Iterates over the ranks that joined this world without training state.
     fn newcomers(&self) -> impl Iterator<Item = &Placement> {
         let parts = self.recovery.iter().flat_map(|recovery| &recovery.parts);
         let pairs = self.ranks.iter().zip(parts);

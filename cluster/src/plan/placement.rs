@@ -21,7 +21,7 @@ use crate::ids::{JobName, ProcessId, WorkerName};
 use crate::state::{ClusterState, DeviceLocation, Job, Placement, SuspectShards, World};
 use crate::tree;
 
-/// A job that needs a world of new processes.
+/// A request to start all ranks of a job as new processes.
 pub(super) struct WorldRequest<'a> {
     pub(super) name: &'a JobName,
     pub(super) job: &'a Job,
@@ -35,7 +35,7 @@ pub(super) struct WorldRequest<'a> {
     pub(super) suspect_shards: Option<SuspectShards>,
     /// The kind of device to run on.
     pub(super) kind: Kind,
-    /// The reason for that kind, if the job left the choice to the planner.
+    /// The reason for choosing `kind`, if the job left the choice to the planner.
     pub(super) kind_reason: Option<String>,
     /// The job's position in the queue.
     pub(super) position: QueuePosition<'a>,
@@ -91,8 +91,8 @@ impl Candidate<'_> {
 /// The score of a candidate. Fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct CandidateScore<'a> {
-    /// Whether the job stays in the class of its checkpoint, which keeps its results bitwise
-    /// identical.
+    /// Whether the job resumes on the numerics class that wrote its checkpoint, which keeps the
+    /// results bitwise identical.
     keeps_class: bool,
     num_ranks: u32,
     class: Reverse<&'a NumericsClass>,

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use crate::ids::WorkerName;
 use crate::state::{ClusterState, Job};
 
-/// Orders the ranks of a script by machine, and machines by their first worker name. The ranks of
-/// other jobs are not changed.
+/// Orders the ranks of a script by machine. Machines are ordered by their lowest worker name. Does
+/// nothing for other kinds of job.
 pub(super) fn group_by_machine<T>(ranks: &mut [(&WorkerName, T)], job: &Job, state: &ClusterState) {
     if job.spec.restarts.is_none() {
         return;

@@ -1,8 +1,9 @@
 //! Failure detection: the status of each rank of a running world (process group), and of the
 //! standbys that wait to join it, as far as the leader knows.
 //!
-//! An observed exit proves a failure, but silence does not. A rank that has closed the world has
-//! stopped training and reported its state. `recovery` decides how to act on the statuses.
+//! An observed exit proves a failure, but a missed heartbeat does not. A rank that has closed the
+//! world has stopped training and reported its state. `recovery` decides how to act on the
+//! statuses.
 
 use std::collections::BTreeSet;
 
@@ -115,9 +116,9 @@ impl<'a> RunningJob<'a> {
         }
     }
 
-    /// Returns the part of a worker's silence of `ms` that counts towards the rank's timeout. The
-    /// whole silence counts if a peer also lost contact with the rank. Otherwise only the time
-    /// since the world began to close counts, because the rank worked until then.
+    /// Returns how much of `ms`, the time since the worker's last heartbeat, counts towards the
+    /// rank's timeout. All of it counts if a peer also lost contact with the rank. Otherwise only
+    /// the time since the world began to close counts, because the rank worked until then.
     fn effective_silence_ms(&self, rank: RankId, ms: u64) -> u64 {
         let Some(observed_world) = self.observed_world else {
             return ms;
@@ -168,7 +169,8 @@ impl<'a> RunningJob<'a> {
         matches!(self.presence(&placement.location), Presence::Connected)
     }
 
-    /// Returns the reason why a process is unavailable, if its worker has restarted or is silent.
+    /// Returns the reason why a process is unavailable, if its worker has restarted or has stopped
+    /// sending heartbeats.
     pub(super) fn unavailable_reason(&self, location: &DeviceLocation) -> Option<String> {
         let worker = &location.worker;
         match self.presence(location) {

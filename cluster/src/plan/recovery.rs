@@ -52,8 +52,8 @@ pub(super) fn decide(running: &RunningJob<'_>) -> Verdict {
         .filter_map(|survivor| survivor.report.step)
         .max()
     else {
-        // Silence does not prove a failure: an unreachable rank may return with the only copy of
-        // the state.
+        // A missed heartbeat does not prove a failure: an unreachable rank may return with the only
+        // copy of the state.
         let is_unreachable = |status: &RankStatus<'_>| matches!(status, RankStatus::Unreachable(_));
         if let Some(rank) = statuses.iter().position(is_unreachable) {
             let worker = &world.ranks[rank].location.worker;
@@ -157,7 +157,8 @@ fn reconfiguration_reason(
     world: &World,
     statuses: &[RankStatus<'_>],
 ) -> Option<String> {
-    // A silent rank cannot report its state, so the change would lose it.
+    // A rank on a disconnected worker cannot report its state, so reconfiguring now would drop that
+    // rank.
     let is_silent = |status: &RankStatus<'_>| matches!(status, RankStatus::Silent);
     if !matches!(running.job.phase, Phase::Running) || statuses.iter().any(is_silent) {
         return None;
@@ -169,8 +170,8 @@ fn reconfiguration_reason(
         .iter()
         .partition(|rank| running.must_leave(&rank.location.worker));
     let ready = running.joinable_standbys(&staying.iter().map(|rank| rank.process).collect());
-    // Every rank needs a logical shard (slice of the global batch). With only one, a world cannot
-    // contain both the leaving rank and its replacement.
+    // Every rank needs a logical shard (slice of the global batch). With only one shard, a world
+    // cannot contain both the leaving rank and its replacement.
     let can_hand_over = !staying.is_empty() || running.job.spec.num_shards > 1;
     if let Some(first) = leaving.first()
         && staying.len() + ready.len() >= min

@@ -12,8 +12,8 @@ use crate::command::Command;
 use crate::ids::{JobName, WorkerName};
 use crate::state::{ClusterState, Job, Node, Placement};
 
-/// The time, in multiples of the failure detection timeout, for which a silent worker still counts
-/// towards capacity. The worker may be restarting, or the leader may be new.
+/// The time, in multiples of the failure detection timeout, for which a disconnected worker still
+/// counts towards capacity. The worker may be restarting, or the leader may be new.
 const GRACE_PERIODS: u64 = 30;
 
 /// The number of devices in each pool (devices that one job can use together), including busy ones.
@@ -139,8 +139,9 @@ impl<'a> Reservations<'a> {
         }
     }
 
-    /// Lets a running job choose one more standby. A standby is a process that waits to join. A job
-    /// that is short of ranks may use any free device. Other jobs may use only unreserved devices.
+    /// Lets a running job choose a device for one more standby. A standby is a process that waits
+    /// to join. A job that is short of ranks may use any free device. Other jobs may use only
+    /// unreserved devices.
     pub(super) fn choose_standby(
         &mut self,
         is_short_of_ranks: impl FnOnce() -> bool,

@@ -43,8 +43,8 @@ pub(super) fn next(running: &RunningJob<'_>, free: &mut Devices) -> Option<Comma
     }
     let wanted = num_wanted(running, world);
     if job.standbys.len() > wanted {
-        // A rank that is silent or has stopped training may turn out to have failed, and then all
-        // standbys are needed.
+        // A rank that is disconnected or has stopped training may turn out to have failed, and then
+        // all standbys are needed.
         let is_alive = |status: &RankStatus<'_>| matches!(status, RankStatus::Alive);
         if !running.statuses(world).iter().all(is_alive) {
             return None;
@@ -104,7 +104,7 @@ fn unusable_reason(
     running.unavailable_reason(location).or_else(leave_reason)
 }
 
-/// Returns whether a job has fewer ranks than it needs to continue.
+/// Returns whether a job has fewer ranks than it needs in order to keep training.
 pub(super) fn is_short_of_ranks(running: &RunningJob<'_>) -> bool {
     let world = running.job.world.as_ref();
     world.is_some_and(|world| num_staying(running, world) < running.bounds().0)

@@ -41,7 +41,7 @@ pub enum Activity {
     Computing,
     /// The rank sends, receives and sums gradients.
     Reducing,
-    /// The rank applies the sum.
+    /// The rank applies the optimizer update.
     Updating,
 }
 
@@ -66,7 +66,7 @@ pub struct Straggler {
     pub percent: u32,
 }
 
-/// The number of steps that must be measured in a world before its speed is acted on.
+/// The number of steps that must be measured in a world before the planner uses its timings.
 pub(super) const MIN_STEPS: u32 = 16;
 
 /// A straggler takes at least this percentage of the other ranks' median time.
@@ -75,8 +75,8 @@ const SLOW_PERCENT: u64 = 150;
 /// A straggler's extra time is also at least this percentage of a step.
 const MIN_SHARE_PERCENT: u64 = 10;
 
-/// Returns the stragglers of a world, each with its most costly activity. Returns none if too few
-/// steps are measured or there is no other rank to compare with.
+/// Returns the stragglers of a world, each with its most costly activity. The result is empty if
+/// too few steps are measured or there is no other rank to compare with.
 #[must_use]
 pub fn find_stragglers(world: &World, speed: &WorldTimings) -> BTreeMap<RankId, Straggler> {
     if speed.num_steps < MIN_STEPS {

@@ -13,8 +13,8 @@ use crate::tree::{self, IndexRange};
 pub const MAX_SUSPECT_WORLDS: u32 = 5;
 
 /// Returns the suspected shards after `world` has lost ranks at `step`, if any. `computed` are the
-/// shards of that step that survivors computed without crashing. Falling back to an earlier step
-/// does not clear the suspicion, because the job has yet to get past the failing step.
+/// shards of that step that survivors computed without crashing. Rolling back does not reset the
+/// suspected shards, because the job has yet to get past the failing step.
 pub(super) fn next(
     running: &RunningJob<'_>,
     world: &World,

@@ -3,13 +3,13 @@
 /// The leader's timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// The silence after which a worker is considered lost, if a peer has also lost contact with
-    /// the worker's rank.
+    /// The time without a heartbeat after which a worker is considered lost, if a peer has also
+    /// lost contact with the worker's rank.
     pub detect_ms: u64,
     /// The time that a job waits for `workers.max` ranks once `workers.min` are available.
     pub gather_ms: u64,
-    /// The silence after which a worker and its ranks are considered lost, even if no peer reports
-    /// a lost connection.
+    /// The time without a heartbeat after which a worker and its ranks are considered lost, even if
+    /// no peer reports a lost connection.
     pub fallback_after_ms: u64,
 }
 
@@ -21,8 +21,8 @@ impl Timeouts {
     }
 
     /// Returns how long a collective waits for a connected peer that sends no data, for example
-    /// because the peer is still computing. `step_us` is the duration of a step. Silent or failed
-    /// peers are detected by other means.
+    /// because the peer is still computing. `step_us` is the duration of a step. Disconnected or
+    /// failed peers are detected by other means.
     #[must_use]
     pub fn collective_timeout_ms(self, step_us: u32) -> u64 {
         let steps_ms = u64::from(step_us) / 1000 * 20;

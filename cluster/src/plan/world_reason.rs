@@ -26,8 +26,8 @@ pub(super) struct WorldReason<'a> {
 }
 
 impl WorldReason<'_> {
-    /// Returns the clause that gives the cause, or `None` if listing the joining ranks is
-    /// explanation enough.
+    /// Returns the clause that gives the cause, or `None` if the list of joining ranks already
+    /// explains the change.
     fn explanation(&self) -> Option<String> {
         let clause = |workers: &[&WorkerName], singular: &str, plural: &str| {
             let names: Vec<String> = count_by_worker(workers)

@@ -23,7 +23,7 @@ pub struct Outcome {
     pub metrics: BTreeMap<String, f64>,
     /// The peak resident memory of each rank in the final world; 0 if unknown.
     pub peak_memory_bytes: Vec<u64>,
-    /// Set if the job failed because its program did.
+    /// Set if the job failed because the user's program failed.
     pub program_failure: Option<ProgramFailure>,
 }
 
@@ -88,7 +88,8 @@ pub enum StopReason {
     Interrupted,
     /// The user cancelled the job.
     Cancelled,
-    /// A foreground run was interrupted by this signal. A program that handles it receives it too.
+    /// A foreground run was interrupted by this signal. The signal is forwarded to a user program
+    /// that has a handler for it.
     Signal(StopSignal),
 }
 

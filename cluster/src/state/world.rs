@@ -52,7 +52,7 @@ pub struct Placement {
 pub struct DeviceLocation {
     /// The worker that runs the process.
     pub worker: WorkerName,
-    /// The lifetime of the worker daemon in which the process was started.
+    /// The run of the worker daemon that started the process.
     pub incarnation: Incarnation,
     /// The worker's device that the process computes on.
     pub device: Device,
@@ -96,8 +96,8 @@ pub enum CatchUp {
     },
 }
 
-/// The shards suspected of crashing ranks: at one step, the ranks that were assigned them failed
-/// repeatedly.
+/// The shards suspected of crashing ranks, because the ranks that were assigned these shards failed
+/// repeatedly at the same step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SuspectShards {
     /// The step that keeps failing.

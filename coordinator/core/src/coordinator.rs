@@ -236,7 +236,7 @@ impl Coordinator {
         self.worlds.get(job)
     }
 
-    /// Returns a worker's stream, unless the worker is disconnected or silent.
+    /// Returns a worker's stream, unless the worker is disconnected or has missed its heartbeats.
     pub(crate) fn worker_session(&self, worker: &WorkerName) -> Option<Session> {
         let (session, _) = self.links.get_by_worker(worker)?;
         self.silent_since_ms(worker).is_none().then_some(session)

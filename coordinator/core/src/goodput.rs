@@ -32,7 +32,8 @@
 //!
 //! - Rank 0 times the steps and the leader times the worlds, so clock skew affects the result.
 //! - All ranks are assumed to be in the same phase as rank 0.
-//! - If a world closes without losing a rank, only the leader at that time knows when it closed.
+//! - If a world closes without losing a rank, its closing time is known only to the leader at that
+//!   time.
 
 use std::collections::BTreeMap;
 
@@ -71,7 +72,7 @@ struct WorldTime {
     last_s: f64,
     /// The end of the evaluation after that step.
     evaluated_s: f64,
-    /// The number of that step.
+    /// The step number of the world's last step.
     step: u64,
     /// The rank-seconds that the ranks spent waiting for each other in the first step.
     rendezvous_s: f64,

@@ -8,8 +8,8 @@
 //! 4. `timings`: rank speeds and straggler detection; `stall`: explanations for stalled jobs.
 //! 5. `job_progress`: job progress derived from events; `goodput`: the breakdown of rank time.
 //! 6. [`view`]: user-facing views of jobs and workers.
-//! 7. [`members`]: group membership; `archive`: ended jobs; [`snapshot`]: the serialized replicated
-//!    state.
+//! 7. [`members`]: Raft group membership; `archive`: ended jobs; [`snapshot`]: the serialized
+//!    replicated state.
 //!
 //! This crate uses no clocks, sockets, disks or threads. The IO layer (`muster-coordinator`) owns
 //! them. The crate also has no knowledge of models: the caller supplies the function that parses
@@ -26,7 +26,7 @@
 //!   rollback.
 //! - Every directive is safe to resend.
 //! - Missed heartbeats alone are never treated as proof of failure.
-//! - A job starts over only on explicit request.
+//! - A job restarts from scratch only on explicit request.
 
 mod archive;
 pub mod coordinator;

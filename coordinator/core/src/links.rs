@@ -120,8 +120,8 @@ impl Links {
         Some((session, self.by_session.get(&session)?))
     }
 
-    /// Returns a worker's stream, unless the daemon has restarted since `incarnation` (the number
-    /// of its lifetime).
+    /// Returns a worker's stream, unless the daemon has restarted since the run that `incarnation`
+    /// identifies.
     pub(crate) fn get_for_incarnation(
         &mut self,
         worker: &WorkerName,

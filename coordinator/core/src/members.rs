@@ -1,7 +1,8 @@
-//! Group membership: the address and disk of each coordinator, derived from the log.
+//! Membership of the coordinators' Raft group: the address and disk ID of each coordinator, derived
+//! from the log.
 //!
 //! A replica votes under its ID, and its disk records those votes. A replica must therefore never
-//! join under a previously used ID or return with a different disk.
+//! join under a previously used ID or rejoin with a different disk.
 
 use std::collections::BTreeMap;
 

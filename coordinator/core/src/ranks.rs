@@ -42,8 +42,7 @@ pub struct WorldTracker {
     pub failure_reason: Option<String>,
     /// The rank and exit code, if `failure_reason` describes a failure of the user's program.
     pub program_failure: Option<ProgramFailure>,
-    /// The damaged checkpoint that the world should have started from, and a description of the
-    /// damage.
+    /// The damaged checkpoint that the world tried to load, and a description of the damage.
     pub damaged_checkpoint: Option<(History, Step, String)>,
     /// The recent step timings of the ranks.
     pub timings: TimingTracker,
@@ -186,9 +185,9 @@ impl WorldTracker {
         addresses.map(convert::peers)
     }
 
-    /// Returns true if the world consists of new processes and cannot have run a step yet. That is
-    /// certain while a rank has started but is not ready, because peer addresses are sent only when
-    /// all ranks are ready.
+    /// Returns true if the world consists of new processes and cannot have run a step yet. This
+    /// holds as long as some rank has started but is not ready, because peer addresses are sent
+    /// only when all ranks are ready.
     #[must_use]
     pub fn cannot_have_started(&self, world: &World) -> bool {
         let mut processes = world.ranks.iter().map(|rank| rank.process);
@@ -353,7 +352,8 @@ impl WorldTracker {
     }
 
     /// Returns the manifest of the first complete checkpoint after step `committed`. A checkpoint
-    /// is complete once all of its files are durable. Forgets the files of steps up to `committed`.
+    /// is complete once all of its files are durable. Drops the file reports for steps up to
+    /// `committed`.
     pub fn manifest(&mut self, history: History, committed: Option<Step>) -> Option<Manifest> {
         self.checkpoint_parts
             .retain(|step, _| committed.is_none_or(|committed| *step > committed));

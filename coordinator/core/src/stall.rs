@@ -17,9 +17,9 @@ const REPORT_TTL_MS: u64 = 25_000;
 /// milliseconds.
 pub(crate) type BusyReports = BTreeMap<ProcessId, (v1::Busy, u64)>;
 
-/// Returns a sentence fragment that describes what a rank is doing and for how long, and whether
-/// the rank is waiting for other ranks. Returns `None` if the rank is making progress or may just
-/// be slow.
+/// Returns a phrase that describes a rank's current activity and its duration, and a flag that is
+/// true if the rank is waiting for other ranks. Returns `None` if the rank is making progress or
+/// may just be slow.
 pub(crate) fn describe_activity(
     reports: &BusyReports,
     process: ProcessId,

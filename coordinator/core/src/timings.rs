@@ -250,7 +250,7 @@ mod tests {
         assert_eq!(speed.timings[&ProcessId(2)].computing_us, 900);
     }
 
-    /// Records `seconds` of steps in which the second rank takes `shard_us` per shard.
+    /// Records `seconds` of steps in which rank 1 takes `shard_us` per shard.
     fn record_steps(
         timings: &mut TimingTracker,
         speed: &mut WorldTimings,
@@ -271,7 +271,7 @@ mod tests {
     fn rank_is_reported_slow_after_a_minute() {
         let (mut timings, mut speed) = (TimingTracker::default(), WorldTimings::default());
         record_steps(&mut timings, &mut speed, 60, 10_000);
-        // The second rank's machine is busy for a few seconds.
+        // Rank 1's machine is busy for a few seconds.
         record_steps(&mut timings, &mut speed, 8, 800_000);
         record_steps(&mut timings, &mut speed, 12, 10_000);
         assert_eq!(timings.straggler(ProcessId(2)), None);
@@ -288,7 +288,8 @@ mod tests {
         };
         assert_eq!(timings.straggler(ProcessId(2)), Some(slow));
         assert_eq!(timings.straggler(ProcessId(1)), None);
-        // The rank stays slow across a world change, until it is as fast as the others.
+        // The rank is still reported as a straggler in the next world, until it is as fast as the
+        // others.
         let mut timings = timings.for_next_world(&world(&[1, 2]));
         assert_eq!(timings.straggler(ProcessId(2)), Some(slow));
         record_steps(&mut timings, &mut speed, 20, 10_000);

@@ -29,7 +29,7 @@ pub struct NameConflict {
     /// The host that the existing worker registered with.
     pub host: String,
     /// The time of the worker's last message, on the leader's monotonic clock. If the worker's
-    /// stream has closed, this is the time at which the worker went missing.
+    /// stream has closed, this is the time at which the leader lost contact.
     pub last_seen_ms: u64,
     /// Whether the worker's stream is open.
     pub is_connected: bool,
@@ -114,8 +114,8 @@ impl Coordinator {
     }
 
     /// Returns another worker that has the same name as the connecting one and may still be
-    /// running. Returns `None` if there is no such worker, or if it has been silent for longer than
-    /// a reconnect takes.
+    /// running. Returns `None` if there is no such worker, or if its last message is older than the
+    /// reconnect window.
     #[must_use]
     pub fn find_name_conflict(&self, hello: &v1::RegisterWorker, now: Now) -> Option<NameConflict> {
         let name = WorkerName::new(&hello.worker).ok()?;
@@ -126,7 +126,7 @@ impl Coordinator {
             is_other(&link.node).then(|| (link.node.host.clone(), link.last_seen_ms))?
         } else {
             // The registered worker may still be connecting to this leader. If it is on the same
-            // machine, however, the new worker is just its restart.
+            // machine, however, the new worker is the same daemon after a restart.
             let node = self
                 .state()
                 .nodes

@@ -1,6 +1,6 @@
 //! Streams a job's events to clients: the existing events and, in follow mode, new ones as they are
-//! written. Files are open only during a read, so that many following clients cannot exhaust the
-//! file descriptors.
+//! written. Files are open only during a read, so that a large number of clients in follow mode
+//! cannot exhaust the file descriptors.
 
 use std::io::{self, SeekFrom};
 use std::path::{Path, PathBuf};

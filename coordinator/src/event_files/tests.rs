@@ -73,7 +73,7 @@ fn staged_events_are_appended_to_the_files() {
 }
 
 #[test]
-fn more_jobs_than_open_files() {
+fn events_are_written_when_jobs_outnumber_the_open_file_limit() {
     let folder = tempfile::tempdir().unwrap();
     let event_files = open(folder.path(), 1, &[]).unwrap();
     for round in 0..2 {

@@ -7,7 +7,8 @@ use muster_proto::v1;
 
 use super::hook::{Message, Trigger};
 
-/// Time without contact after which a worker counts as gone. A restarted worker reconnects sooner.
+/// Time without contact after which a worker is considered lost. A worker that restarts reconnects
+/// within this time.
 const WORKER_TIMEOUT_MS: u64 = 30_000;
 
 /// Low disk space thresholds: free bytes for a coordinator, and the free fraction of the disk for a
@@ -16,8 +17,8 @@ const MIN_FREE_BYTES: u64 = 5_000_000_000;
 const MIN_FREE_FRACTION: f64 = 0.05;
 
 /// A condition is reported after it is present in `CHECKS_TO_REPORT` consecutive checks, and
-/// cleared after it is absent in `CHECKS_TO_CLEAR`. Members often drop out briefly, and disks can
-/// hover near full for hours.
+/// cleared after it is absent in `CHECKS_TO_CLEAR`. Coordinators are often briefly unreachable, and
+/// disks can hover near full for hours.
 const CHECKS_TO_REPORT: u32 = 5;
 const CHECKS_TO_CLEAR: u32 = 150;
 

@@ -23,7 +23,7 @@ pub enum Trigger {
     JobFailed,
     /// A worker that is not being drained stopped responding.
     WorkerGone,
-    /// The group will lose its quorum if one more member fails.
+    /// The coordinators' Raft group will lose its quorum if one more member fails.
     NoSpare,
     /// The leader's or a worker's disk is nearly full.
     Disk,

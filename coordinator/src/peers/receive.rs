@@ -1,5 +1,5 @@
 //! The `Coordinators` gRPC service, which receives Raft messages, rank log lines and snapshots from
-//! other members.
+//! other coordinators.
 
 use std::collections::BTreeMap;
 use std::fs;

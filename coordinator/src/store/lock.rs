@@ -1,4 +1,4 @@
-//! An exclusive file lock that allows a store to be opened only once at a time.
+//! An exclusive file lock that prevents a store from being opened twice.
 
 use std::fs::{File, TryLockError};
 use std::io;

@@ -84,7 +84,7 @@ fn tamper(folder: &Path, change: impl FnOnce(&mut Vec<Vec<u8>>, &mut Vec<u8>)) {
 #[test]
 fn store_returns_appended_entries() {
     let folder = tempfile::tempdir().unwrap();
-    // Cover a directory that does not exist yet, and a large value.
+    // Test a directory that does not exist yet, and a large value.
     let path = folder.path().join("new/store");
     let (mut store, _, meta) = Store::open(&path).unwrap();
     let large = Entry {
@@ -291,7 +291,7 @@ fn lost_tail_is_reported() {
 
 #[test]
 fn store_opens_after_interrupted_creation() {
-    // After a power loss, the watermark's name may be durable while its contents are not.
+    // After a power loss, the watermark file may exist without its contents.
     for unwritten in [&[][..], &[0; 12]] {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("watermark"), unwritten).unwrap();

@@ -180,7 +180,8 @@ fn run(
 ) {
     while let Ok(first) = requests.recv() {
         let start = Instant::now();
-        // Limit the group size so that reports are still sent under a steady stream of requests.
+        // Limit the number of requests per sync so that reports are still sent under a steady
+        // stream of requests.
         let rest = requests.try_iter().take(MAX_QUEUED_BATCHES);
         let result = write_all(&mut store, std::iter::once(first).chain(rest));
         let elapsed_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);

@@ -42,8 +42,8 @@ impl Watermark {
             Err(error) => return Err(error),
         }
         if num_batches == 0 && bytes == [0; FILE_LEN] {
-            // Power failed while the store was being created: the name was durable but the contents
-            // were not.
+            // Power failed while the store was being created: the file exists, but its contents
+            // never reached the disk.
             let mut watermark = Self(file);
             watermark.initialize(folder)?;
             return Ok(Ok(watermark));

@@ -1,6 +1,6 @@
 //! Validates a registering worker's name and address. A worker is refused if its address is
-//! unreachable from other machines, or if a live worker already has its name. A live worker is
-//! never displaced.
+//! unreachable from other machines, or if a live worker already has its name. A new worker never
+//! replaces a live one.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -81,8 +81,8 @@ pub(super) async fn wait_for_conflict(
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let current = find_name_conflict(driver, worker).await?;
-        // For a disconnected worker, `last_seen_ms` is the time of the disconnect, not a sign of
-        // life.
+        // For a disconnected worker, `last_seen_ms` is the time of the disconnect, not of a
+        // heartbeat.
         if current.is_connected && current.last_seen_ms > first.last_seen_ms {
             return Some(current.error_message(&worker.worker));
         }

@@ -36,7 +36,7 @@ struct RunningMember {
     shutdown: CancellationToken,
 }
 
-/// A group of coordinators, keyed by member id.
+/// A Raft group of coordinators, keyed by member id.
 pub(crate) struct Cluster {
     folder: TempDir,
     addresses: BTreeMap<u64, String>,

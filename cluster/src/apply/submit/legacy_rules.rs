@@ -1,6 +1,6 @@
 //! The submission rules of the first released build, for log entries proposed under them. The log
 //! contains refused submissions as well as accepted ones, and is replayed from the last snapshot.
-//! Deciding an old entry differently would invalidate the entries after it.
+//! Applying an old entry with a different result would invalidate the entries after it.
 
 use std::sync::Arc;
 

@@ -149,7 +149,7 @@ fn running_job_accepts_new_settings_only_if_no_process_is_alive() {
 }
 
 #[test]
-fn job_with_enough_steps_is_finished_regardless_of_other_settings() {
+fn job_that_reached_its_step_target_is_finished_regardless_of_other_settings() {
     let mut state = stopped_job(&["train.steps=40"], OutcomeKind::Completed);
     let Phase::Ended(outcome) = &mut Arc::make_mut(state.jobs.get_mut(&job("a")).unwrap()).phase
     else {
@@ -215,7 +215,7 @@ fn fresh_start_keeps_old_checkpoints_until_it_commits_a_new_one() {
 }
 
 #[test]
-fn job_without_known_checkpoints_resumes_from_found_ones() {
+fn job_without_known_checkpoints_resumes_from_checkpoints_on_disk() {
     let submit_found = |overrides: &[&str], found: Option<Box<FoundCheckpoints>>, fresh| {
         let mut state = ClusterState::default();
         let response = submit_as(&mut state, overrides, |submission| {
@@ -245,7 +245,8 @@ fn job_without_known_checkpoints_resumes_from_found_ones() {
     assert_eq!(response, queued(0), "the checkpoints belong to another job");
     let (_, response) = submit_found(&[], found_checkpoints(&[], &[30]), true);
     assert_eq!(response, queued(0), "a fresh start ignores the checkpoints");
-    // Checkpoints set aside by a fresh start belong to another job and do not hide the found ones.
+    // Checkpoints set aside by a fresh start belong to another job and do not hide the checkpoints
+    // discovered on disk.
     let mut state = stopped_job(&[], OutcomeKind::Interrupted);
     let seed = ["train.seed=9"];
     assert_eq!(
@@ -300,7 +301,8 @@ fn log_written_under_legacy_rules_replays_to_the_same_state() {
         (&None, &None)
     );
 
-    // Under those rules, fewer steps are a different stop condition and start another run.
+    // Under the legacy rules, a lower step target is a different stop condition, so the job runs
+    // again.
     let shorter = submit_as(
         &mut state,
         &[LOWER_RATE, "train.steps=10"],

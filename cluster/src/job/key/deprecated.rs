@@ -1,5 +1,5 @@
-//! The former names of items that declare and read job file keys, for code written against a
-//! release.
+//! The former names of items that declare and read job file keys, kept for compatibility with
+//! earlier releases.
 
 use super::{Affects, Key, Kind};
 use crate::job::{Table, TableError, TrainingSettings};

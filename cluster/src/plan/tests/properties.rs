@@ -242,7 +242,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks and applies the leader's decisions, and returns their number.
+    /// Checks and applies the leader's decisions. Returns how many there were.
     fn decide(&mut self) -> Result<usize, TestCaseError> {
         let timeouts = Timeouts::default();
         let decisions = plan(&self.state, &self.observed, timeouts, self.now_ms);

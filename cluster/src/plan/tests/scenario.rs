@@ -289,8 +289,8 @@ impl Scenario {
         self.observed.connected.insert(worker(name), incarnation);
     }
 
-    /// Restarts all timeouts, because a leader whose clock jumped cannot know who was silent
-    /// meanwhile.
+    /// Restarts all timeouts, because a leader whose clock jumped cannot tell who missed
+    /// heartbeats.
     fn restart_timeouts(&mut self) {
         let now_ms = self.now_ms;
         self.observed

@@ -9,7 +9,8 @@ use super::{Coordinator, Options};
 /// The reason that a peer is refused as a member of the group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionError {
-    /// The peer belongs to another cluster, or its group was founded with different members.
+    /// The peer belongs to another cluster, or its Raft group was created with different initial
+    /// members.
     #[error(
         "member {from} belongs to cluster {remote}, but this member belongs to cluster \
          {local}: their --peers differ, or an address points to another cluster"

@@ -145,7 +145,7 @@ impl Coordinator {
     }
 
     /// Restarts all timeouts if this tick is late. A late tick means that this process was stalled,
-    /// so the silence of other processes is no evidence of failure.
+    /// so missed heartbeats do not mean that other processes have failed.
     pub(super) fn reset_timeouts_after_stall(&mut self, now: Now) {
         let last = self.last_tick_ms.replace(now.monotonic_ms);
         let elapsed_ms = last.map_or(0, |last| now.monotonic_ms.saturating_sub(last));
@@ -287,7 +287,7 @@ impl Coordinator {
                 proposals.push((ProposalKind::Finish(name.clone()), command));
             }
         }
-        // Events observed before a job ends must precede the end in the stream.
+        // Events observed before a job ends must precede its `Finished` event in the event stream.
         let num_proposals = proposals.len();
         proposals.retain(|(kind, _)| match kind {
             ProposalKind::Finish(job) => !self.has_pending_observations(job),
@@ -332,8 +332,8 @@ fn cluster_wide_failure_reason(
         .cloned()
 }
 
-/// Whether a torchrun script has failed the job at its start, and the scripts of other ranks may
-/// still be handling their termination signal. Ending the job would kill them.
+/// Whether a torchrun script failed during job startup, and the scripts on other ranks may still be
+/// handling their termination signal. Ending the job would kill them.
 fn is_terminating_scripts(
     job: &Job,
     tracker: &WorldTracker,
@@ -368,8 +368,8 @@ fn job_outcome(job: &Job, tracker: &WorldTracker, world: &World) -> Option<Outco
             return Some(outcome);
         }
         (None, None) => {
-            // A stopping job normally ends at a step boundary, which a world that has not started
-            // never reaches.
+            // A stopping job normally ends at a step boundary, but a world that has not started
+            // never reaches one.
             let Phase::Stopping(stop_reason) = job.phase else {
                 return None;
             };

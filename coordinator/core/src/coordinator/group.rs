@@ -18,7 +18,7 @@ use crate::ranks::WorldTracker;
 use crate::snapshot::Snapshot;
 
 /// The maximum gap between the highest member ID so far and a new one. IDs only increase, so a
-/// mistyped large ID could leave none for later members.
+/// mistyped large ID could exhaust the IDs available to later members.
 const MAX_MEMBER_ID_GAP: u64 = 1000;
 
 impl Coordinator {
@@ -118,8 +118,8 @@ impl Coordinator {
         self.propose_change(request, change, address, outputs);
     }
 
-    /// Returns the reply to a request to add a member, or `None` if the request needs a membership
-    /// change.
+    /// Returns the reply to a request to add a member, or `None` if a membership change must be
+    /// proposed first.
     fn reply_to_add_member(&self, id: ReplicaId, address: &str) -> Option<Reply> {
         let highest_id = self.members.highest_id();
         if let Some(member) = self.members.get(id)

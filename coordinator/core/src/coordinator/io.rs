@@ -191,9 +191,9 @@ pub enum Output {
     /// This coordinator gained (`true`) or lost (`false`) leadership. On losing it, close all
     /// worker and client streams.
     LeadershipChanged(bool),
-    /// The group's members or their addresses changed.
+    /// The Raft group's members or their addresses changed.
     Members(Members),
-    /// This coordinator was removed from the group.
+    /// This coordinator was removed from the Raft group.
     Removed,
     /// The replica cannot continue. The process must report the reason and exit.
     Broken {

@@ -17,13 +17,13 @@ use crate::snapshot::Snapshot;
 const ELECTION_TICKS: u32 = 10;
 const HEARTBEAT_TICKS: u32 = 2;
 
-/// The index before a new group's first entry.
+/// The log index before the first entry of a new Raft group.
 pub const GENESIS_INDEX: u64 = 1;
 
 /// A coordinator's identity and startup options.
 #[derive(Clone)]
 pub struct Options {
-    /// The member ID within the group.
+    /// The member ID within the coordinators' Raft group.
     pub id: ReplicaId,
     /// The address at which this coordinator is reachable, as `host:port`.
     pub address: String,

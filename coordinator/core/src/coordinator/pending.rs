@@ -1,6 +1,6 @@
-//! Work that is waiting for the Raft log: the leader's own proposals, replies owed to clients, and
-//! uncommitted observations. An observation is a fact that the leader learned about a rank, such as
-//! a completed step or a failure. All pending work is discarded when the leader steps down.
+//! Work that is waiting for the Raft log: the leader's own proposals, pending replies to clients,
+//! and uncommitted observations. An observation is a fact that the leader learned about a rank,
+//! such as a completed step or a failure. All pending work is discarded when the leader steps down.
 
 use std::collections::{BTreeSet, VecDeque};
 

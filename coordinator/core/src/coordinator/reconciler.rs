@@ -1,7 +1,7 @@
 //! Directives from the leader to the workers.
 //!
 //! After every decision, the leader works out which directives the replicated state requires. It
-//! sends those that the worker's current stream has not carried yet.
+//! sends those that it has not yet sent on the worker's current stream.
 //!
 //! A directive goes to a rank of a job's world (its current process group), or to a standby (a
 //! process waiting to join). Most are sent once per generation, which is the number of the world.
@@ -289,7 +289,7 @@ impl Reconciler<'_> {
         }
         let committed = self.job.latest_manifest();
         let committed = committed.filter(|manifest| manifest.history == self.world.history);
-        // The lowest surviving rank writes the checkpoint's metadata file.
+        // The lowest-numbered surviving rank writes the checkpoint's metadata file.
         let writes_metadata =
             (0..rank).all(|lower_rank| self.exited_ranks.contains(&RankId(lower_rank)));
         if let Some(manifest) = committed

@@ -6,8 +6,7 @@
 //! order even if a batch is dropped and proposed again. Observations that arrive in the meantime
 //! join the next batch.
 //!
-//! Each observation names the world (process group) that it comes from by its number, the
-//! generation.
+//! Each observation carries the generation number of the world (process group) that it comes from.
 
 use std::collections::BTreeSet;
 
@@ -110,9 +109,9 @@ impl Coordinator {
         }
     }
 
-    /// Records each current rank that is missing from the `next` world as lost, unless it already
-    /// has a `Lost` event. Call this before `next` starts, because a later exit of such a process
-    /// produces no event.
+    /// Records a `Lost` event for each current rank that is missing from the `next` world, unless
+    /// the rank already has one. Call this before `next` starts, because a later exit of such a
+    /// process produces no event.
     pub(super) fn observe_missing_ranks(&mut self, job: &JobName, next: &World) {
         let world = self.state.jobs.get(job).and_then(|job| job.world.clone());
         let observed = self.worlds.get(job).map(|world| &world.observed);

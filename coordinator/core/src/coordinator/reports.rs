@@ -2,8 +2,9 @@
 //! and standbys (processes waiting to join a job).
 //!
 //! A report is counted as stale and ignored if it comes from the wrong worker. Reports from an
-//! earlier world (process group, numbered by its generation) are also ignored. The exceptions stay
-//! valid until the next rollback, such as a report that a checkpoint file is durable.
+//! earlier world (process group, numbered by its generation) are also ignored. A few kinds of
+//! report, such as a durable checkpoint file, are exceptions and stay valid until the next
+//! rollback.
 
 use muster_cluster::apply::Refusal;
 use muster_cluster::ids::{Generation, History, JobName, ProcessId, RankId, Step, WorkerName};
@@ -26,7 +27,8 @@ const MAX_REASON_BYTES: usize = 4 << 10;
 
 impl Coordinator {
     /// Handles the first message on a worker's stream, which identifies the worker and its ranks.
-    /// The worker is refused if a newer incarnation (lifetime of the daemon) has its name.
+    /// The worker is refused if a newer incarnation (run of the daemon) has registered the same
+    /// name.
     pub(super) fn handle_hello(
         &mut self,
         session: Session,
@@ -401,7 +403,7 @@ impl Coordinator {
         reason: String,
     ) {
         let observed = &mut self.tracker_mut(job).observed;
-        // The gradients that the rank reported holding are lost with it.
+        // Any gradients that the rank reported were lost when it exited.
         observed.close_reports.remove(&rank);
         let is_new = observed.exits.insert(rank, reason.clone()).is_none();
         if is_new && let Some(job) = self.state.jobs.get(job) {

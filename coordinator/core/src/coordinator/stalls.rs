@@ -15,8 +15,8 @@ use super::{Coordinator, Output, Session, wall_seconds};
 /// evaluation is reported only once.
 const REPEAT_FACTOR: u64 = 3;
 
-/// The minimum duration of a stall that a waiting rank reports. The blocking rank's report names
-/// the cause, and normally arrives before this time.
+/// The minimum duration before a stall reported by a waiting rank is published. The blocking rank's
+/// report names the cause, and normally arrives before this time.
 const MIN_WAITING_MS: u64 = 20_000;
 
 impl Coordinator {

@@ -253,7 +253,7 @@ fn records_from_the_previous_world_are_published_once() {
 }
 
 #[test]
-fn job_falls_back_when_no_rank_has_its_state() {
+fn job_rolls_back_when_no_rank_has_the_training_state() {
     let (mut harness, ranks) = start_running_job();
     harness.step(&ranks[0].1, 1);
     for (session, new) in kill_all_ranks(&mut harness, &ranks) {

@@ -151,7 +151,7 @@ fn recovered_job() -> Vec<Event> {
 }
 
 #[test]
-fn rank_loss_costs_the_wait_for_the_next_world_and_its_recovery() {
+fn rank_failure_adds_waiting_and_recovery_time() {
     let time = goodput_from(&recovered_job()).rank_time(status_at(4.0));
     // Four ranks run two steps and a quarter of the interrupted one, then three ranks run half a
     // step.

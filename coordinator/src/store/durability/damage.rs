@@ -22,7 +22,7 @@ struct WrittenStore {
     num_ops: u64,
 }
 
-/// Runs a writer, then either closes the store cleanly or leaves it as after a kill.
+/// Runs a writer, then either closes the store cleanly or leaves it as a killed process would.
 fn write_store(seed: u64, num_ops: u64, is_closed: bool) -> WrittenStore {
     let folder = tempfile::tempdir().unwrap();
     let output = writer_command(folder.path(), seed, num_ops)

@@ -30,7 +30,7 @@ struct PowerStats {
     num_acknowledged: u64,
     /// Operations that survived although they were not yet acknowledged.
     num_unacknowledged: u64,
-    /// Crashes during the store's creation, after which it must be removed manually.
+    /// Crashes during the store's creation, after which the store must be removed manually.
     num_during_creation: u64,
 }
 

@@ -2,8 +2,8 @@
 //! a power loss leaves on disk.
 //!
 //! The simulated disk guarantees only what POSIX does: a file's contents are durable once `fsync`
-//! or `fdatasync` on the file returns, and a name is durable once `fsync` on its directory returns.
-//! Everything else may or may not survive, independently for each 512-byte sector.
+//! or `fdatasync` on the file returns, and a file name is durable once `fsync` on its directory
+//! returns. Everything else may or may not survive, independently for each 512-byte sector.
 //! `sync_file_range` guarantees nothing: it neither flushes the disk's cache nor persists a file's
 //! length.
 

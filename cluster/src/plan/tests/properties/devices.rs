@@ -89,8 +89,7 @@ impl Cluster {
     }
 }
 
-/// Returns the devices that a job's live processes occupy during the `current` lifetime of a worker
-/// daemon.
+/// Returns the devices that a job's live processes occupy in the `current` run of a worker daemon.
 fn live_devices(
     job: &Job,
     observations: Option<&ObservedWorld>,

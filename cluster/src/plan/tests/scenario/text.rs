@@ -97,7 +97,7 @@ fn part(part: &RankRecovery) -> String {
     contribution + &transfer
 }
 
-/// Formats the suspected shards, once they have broken at least two worlds.
+/// Formats the suspected shards, once they have caused at least two worlds to fail.
 pub(super) fn format_suspect_shards(suspect_shards: &SuspectShards) -> String {
     let SuspectShards {
         step,

@@ -18,7 +18,7 @@ use v1::from_worker::Message as FromWorker;
 use v1::rank_report::Report;
 use v1::to_worker::Message as ToWorker;
 
-/// Returns the options for the only member of a group.
+/// Returns the options for the only member of a Raft group.
 pub(super) fn options() -> Options {
     let address = "127.0.0.1:4600".to_owned();
     Options {

@@ -94,7 +94,7 @@ fn snapshot_from_the_first_release_is_readable() {
 }
 
 #[test]
-fn snapshot_with_jobs_as_tables_is_readable() {
+fn snapshot_that_stores_job_settings_as_tables_is_readable() {
     let recorded = decode_and_check(include_bytes!("../../../testdata/snapshot-2-tables.bin"));
     let expected = populated_cluster();
     let expected = expected.coordinator.state();

@@ -31,7 +31,7 @@ fn process_ids(endpoints: &[v1::ReplicationEndpoint]) -> Vec<u64> {
 }
 
 #[test]
-fn standby_joins_once_it_follows_and_reaches_every_rank() {
+fn standby_joins_once_it_has_caught_up_and_can_reach_every_rank() {
     let (mut harness, [(a, rank_a), (b, _)]) = start_running_job();
     harness.step(&rank_a, 1);
     let c = harness.hello("c", 1, Vec::new());
