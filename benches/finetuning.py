@@ -41,7 +41,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Result:
-    """The measurements of one run. Times are by step, for the process that took part in every step."""
+    """The measurements of one run. Times are keyed by step, and come from the process that ran every step."""
 
     step_s: dict[int, float]
     compute_s: dict[int, float]
@@ -117,7 +117,7 @@ def measure_speed(case: Case) -> dict[str, float]:
 
 
 def measure_pause(case: Case) -> dict[str, float]:
-    """Kill the second rank's program after a backward pass. A pause is the time that a step takes beyond the usual."""
+    """Kill rank 1's program after a backward pass. The pause is how much longer that step takes than usual."""
     result = run(case, "muster", kills=True)
     before = range(WARM_UP_STEPS + 1, KILL_AT_STEP)
     typical = statistics.median(result.step_s[step] for step in before)

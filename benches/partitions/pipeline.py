@@ -3,8 +3,8 @@
 python benches/partitions/pipeline.py MUSTER [ROUNDS]
 
 Each round runs both systems in turn. The bubble is the fraction of time that a stage is idle between a step's first
-forward pass and its last backward pass, averaged over both stages. The theoretical bubble assumes equally fast cores,
-which a virtual machine does not have, so each round adds a run in which the ranks keep swapping cores.
+forward pass and its last backward pass, averaged over both stages. The theoretical bubble assumes equally fast cores. A
+virtual machine's cores differ in speed, so each round adds a run in which the ranks keep swapping cores.
 
 A shard is a fixed slice of the global batch. The pipeline runs each shard as one micro-batch.
 """

@@ -70,7 +70,7 @@ class Buffers:
                     raise RuntimeError(f"the complex buffer {self.named[index][0]} changed; store it as a real tensor")
                 output.zero_()
             else:
-                # A difference is small enough for float32 even if the value is not.
+                # For wide dtypes, send the change, which fits in float32 even if the value does not.
                 output.copy_(buffer - old if buffer.dtype in _WIDE_DTYPES else buffer)
             if is_changed:
                 changed.append(index)
@@ -90,7 +90,7 @@ class Buffers:
                 buffer.copy_(mean)
 
     def save(self, views: Sequence[Tensor]) -> dict[int, Tensor]:
-        """Copy the buffers to float32 ``views``. Returns those that must also be stored exactly, by index."""
+        """Copy the buffers to float32 ``views``. Returns the buffers that float32 cannot hold exactly, by index."""
         self.absorb_reassignments()
         exact = {}
         for index, (buffer, view) in enumerate(zip(self._tensors, views, strict=True)):
@@ -101,7 +101,7 @@ class Buffers:
         return exact
 
     def load(self, views: Sequence[Tensor], exact: dict[int, Tensor]) -> None:
-        """Reverse :meth:`save`."""
+        """Restore the buffers written by :meth:`save`."""
         for index, (buffer, view) in enumerate(zip(self._tensors, views, strict=True)):
             constant = self._constants.get(index)
             is_constant = constant is not None and torch.equal(view, constant.real.float().cpu())

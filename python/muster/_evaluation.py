@@ -83,7 +83,7 @@ class DatasetEvaluator:
 
 
 class Evaluation:
-    """An evaluator, and the number of steps between its runs."""
+    """An evaluator, and its evaluation interval in steps."""
 
     def __init__(self, evaluator: Evaluator, every: int) -> None:
         self.evaluator, self.every = evaluator, every

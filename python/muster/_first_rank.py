@@ -1,6 +1,6 @@
-"""Side effects that only the first rank (rank 0) performs, such as printing warnings and exporting weights.
+"""Side effects that only rank 0 (the "first" rank) performs, such as printing warnings and exporting weights.
 
-If the first rank fails, another process takes over its role and repeats the side effects that may have been lost.
+If rank 0 fails, another process takes over its role and repeats the side effects that may have been lost.
 """
 
 import os
@@ -13,25 +13,25 @@ from muster._state import State
 
 
 class FirstRank:
-    """Tracks whether this process is the first rank."""
+    """Tracks whether this process is rank 0."""
 
     def __init__(self, state: State, warnings: Warnings) -> None:
         self._state, self._warnings = state, warnings
         self.is_first = warnings.is_printing = os.environ.get("MUSTER_IS_FIRST") != "0"
         self.callbacks: list[Callable[[], None]] = []
         self._has_run_callbacks = False
-        # The files that the first rank exported since the last update, with the versions of the parameters.
+        # The files that rank 0 exported since the last update, with the parameters' version counters at that time.
         self._exports: dict[str, list[int]] = {}
 
     def export(self, path: str | os.PathLike[str]) -> None:
-        """Save the weights on the first rank. Other ranks remember the request, in case they take over."""
+        """Save the weights on rank 0. Other ranks remember the request, in case they take over."""
         if self.is_first:
             write(path, self._state.weights())
         else:
             self._exports[os.path.abspath(path)] = self._versions()
 
     def on_reply(self, reply: Reply) -> None:
-        """Become the first rank if the reply says so. Call this before executing the reply's action."""
+        """Take over as rank 0 if the reply assigns that role. Call this before executing the reply's action."""
         self.is_first = self._warnings.is_printing = reply.is_first
         is_active = reply.is_first and reply.action != LOAD_STATE
         if is_active or reply.action in (UPDATE, LOAD_STATE, FINISH):

@@ -15,7 +15,7 @@ from torch.utils.hooks import RemovableHandle
 
 # The number of elements that are scaled and then summed at a time, while they are in the CPU cache.
 _BLOCK_SIZE = 1 << 17
-# Gradients of smaller parameters are copied afterwards, because a hook's overhead outweighs the memory that it saves.
+# Gradients smaller than this are copied after the backward pass, because a hook would cost more than it saves.
 _MIN_MOVED_SIZE = 1 << 14
 
 
@@ -26,14 +26,14 @@ class GradientArea:
         self._named, self.views = named, views
         self._blocks = area.split(_BLOCK_SIZE)
         self._addresses = range(area.data_ptr(), area.data_ptr() + area.numel() * area.element_size())
-        # PyTorch has the hook from version 2.1 on.
+        # This hook requires PyTorch 2.1 or later.
         has_hook = hasattr(Tensor, "register_post_accumulate_grad_hook")
         self._movable = [index for index, view in enumerate(views) if has_hook and view.numel() >= _MIN_MOVED_SIZE]
         self._moved: set[int] = set()
 
     @contextmanager
     def moving_gradients(self) -> Iterator[None]:
-        """Move each ``.grad`` here as soon as a backward pass has produced it, which overwrites the area.
+        """Move each ``.grad`` into the area as soon as the backward pass produces it. This overwrites the area.
 
         The loop can still read and change ``.grad``, which is then a view of the area.
         """

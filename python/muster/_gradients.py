@@ -66,8 +66,8 @@ class Gradients:
         self._learning_rate: float | None = None
         self._step = 0
         self._versions = [parameter._version for parameter in self._parameters]
-        # A gradient is stale if it existed before the inner loop. These are the hooks that drop stale gradients, and
-        # the indices of the parameters whose stale gradient was dropped.
+        # A gradient is stale if it existed before the inner loop. `_stale_gradient_hooks` drop stale gradients, and
+        # `_dropped` holds the indices of the parameters whose stale gradient was dropped.
         self._stale_gradient_hooks: dict[int, RemovableHandle] = {}
         self._dropped: set[int] = set()
         self._stepped_optimizers: set[int] = set()
@@ -100,9 +100,9 @@ class Gradients:
                 parameter.grad = None
 
     def write_contribution(self, results: Results, unit_weight: float, is_first: bool, is_last: bool) -> None:
-        """Move a micro-batch's gradient, times its weight in multiples of ``unit_weight``, to the shared memory.
+        """Scale a micro-batch's gradient by ``results.weight / unit_weight``, and move it to the shared memory.
 
-        The micro-batches of a shard are added up.
+        The gradients of a shard's micro-batches are summed.
         """
         for index in list(self._stale_gradient_hooks):
             self._stale_gradient_hooks.pop(index).remove()
@@ -147,7 +147,7 @@ class Gradients:
         frozen = set(results[-1].frozen)
         is_skipped = self.skips_update()
         for index, (parameter, view) in enumerate(zip(self._parameters, self.area.views, strict=True)):
-            # A rank that computed no shard has not seen the inner loop freeze anything.
+            # Sync `requires_grad`: a rank that computed no shard has not run the inner loop, which may have changed it.
             if parameter.requires_grad == (index in frozen):
                 parameter.requires_grad_(index not in frozen)
             if is_skipped or index in unused:
@@ -269,6 +269,6 @@ def _call_before_step(optimizer: Optimizer, callback: Callable[[], None]) -> Non
         callback()
         return original(*args, **kwargs)
 
-    # Schedulers mark the method that they have wrapped, and warn if the mark disappears.
+    # Copy the attributes with which schedulers mark a wrapped method, because they warn if those are missing.
     vars(step).update({key: value for key, value in vars(original).items() if key != "__wrapped__"})
     optimizer.step = MethodType(step, optimizer)  # type: ignore[method-assign]

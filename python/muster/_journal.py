@@ -28,7 +28,7 @@ class Journal:
         if self._memory is None:
             return 0, 0
         if data is not self._source:
-            # Equal states must have equal bytes.
+            # Zero the old contents, so that equal states are bytewise equal.
             self._memory[: self._length] = bytes(self._length)
             self._source, self._length, self._checksum = data, 0, 0
         added = data[self._length :]

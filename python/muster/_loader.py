@@ -1,4 +1,4 @@
-"""A ``DataLoader`` as a function of the step and the shard, so that any rank can read any part of any batch.
+"""Reads a ``DataLoader``'s samples by step and shard, so that any rank can read any part of any batch.
 
 A shard is one of the fixed number of slices that each step's batch is split into.
 """
@@ -111,7 +111,7 @@ class Batches:
             for generator, initial_seed in self._generators:
                 generator.manual_seed(initial_seed ^ torch.initial_seed())
             set_epoch(self._sampler, number)
-            # One more batch than expected reveals a sampler that is longer than it claims.
+            # Read one extra batch, to detect a sampler that yields more than its `len()`.
             batches = islice(self._sampler, self._num_batches + (self._num_batches == self._lengths[0]))
             epoch = Epoch(
                 [_to_builtin(index) for index in (batch if self._is_batched else [batch])] for batch in batches
@@ -156,7 +156,7 @@ class LoaderPlan:
         return [range(start, stop) for start, stop in pairwise(starts)]
 
     def split_offsets(self, step: int, shard: int, num_shards: int) -> list[range]:
-        """Return a shard's offsets, grouped by batch: the samples of different batches may not fit together."""
+        """Return a shard's offsets, grouped by batch, because samples of different batches may not collate."""
         batches = self.offsets(step)
         if self._keep_whole and num_shards <= self._accumulate:
             return batches[even_slice(len(batches), shard, num_shards)]

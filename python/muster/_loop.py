@@ -56,10 +56,10 @@ class OuterLoop:
         self._is_counted = True
         # The number of phases whose loops the program has entered.
         self._num_entered = 0
-        # Whether the program is skipping phases that the run completed before this process had its state.
+        # Whether the program is skipping phases that were already complete in the state that it loaded.
         self._is_skipping_phases = False
         self._has_finished = False
-        # The description of the last update, until it is sent to the host.
+        # The status fields that describe the last update. They are kept until they are sent to the host.
         self._status_fields: dict[str, Any] = {}
         self._evaluation: Evaluation | None = None
         self._evaluates_every_epoch = False
@@ -86,7 +86,7 @@ class OuterLoop:
             step._progress = (cursor, *step._progress[1:])
 
     def _connect(self) -> None:
-        """Describe the run to the host, and move the state into its memory or load it from there."""
+        """Perform the handshake with the host, and then move the state into its shared memory or load it from there."""
         state, schedule = self._state, self._schedule
         if isinstance(plain := schedule.phases[0].source, DatasetSource):
             # These keys are stored in checkpoints, and `State.load` quotes them in an error message.
@@ -160,7 +160,8 @@ class OuterLoop:
             step._monitor.unwatch()
             phase.source.close()
         if schedule.number < number:
-            # The run went back to an earlier phase. Only a restart, which the rank performs, can return to its loop.
+            # The run was rolled back to an earlier phase, whose loop has already exited. Kill this process, so that the
+            # rank restarts it.
             os.kill(os.getpid(), signal.SIGKILL)
         self._leave_phase(number)
 
@@ -188,7 +189,7 @@ class OuterLoop:
                 begin()
             self._state.save()
         elif schedule.number == number:
-            # Discard the changes that the code between the loops has made again.
+            # The code between the loops has run a second time. Reload the state to discard its changes.
             self._attach(has_state=True)
             self._is_skipping_phases = False
         if schedule.number > number:
@@ -196,7 +197,7 @@ class OuterLoop:
         return schedule.number == number
 
     def _leave_phase(self, number: int) -> None:
-        """Prepare for the code between two loops. If it has already run once, it only gets copies of the tensors."""
+        """Prepare for the code between two loops. If that code is being rerun, give it copies of the tensors."""
         if self._schedule.number > number and not self._is_skipping_phases:
             self._is_skipping_phases = True
             self._detach()
@@ -302,7 +303,7 @@ class OuterLoop:
         return reply
 
     def _request(self, result: ShardResult | Status) -> Reply:
-        """Return the next action for the training loop, after any evaluation. This method executes `LOAD_STATE`."""
+        """Return the next action for the training loop. Runs any evaluation first, and executes `LOAD_STATE` itself."""
         assert self._host is not None
         while True:
             reply = self._host.request(self.step, result)

@@ -21,7 +21,7 @@ _LINEAR |= {"NanToNum"}
 _NONLINEAR = {"Sqrt", "Log", "Log2", "Log10", "Log1P", "Exp", "Pow", "Abs", "Reciprocal", "Relu", "Sigmoid", "Tanh"}
 _NONLINEAR |= {"Clamp", "ClampMin", "ClampMax"}
 _NONLINEAR_REDUCTIONS = {"Norm", "LinalgVectorNorm", "Max", "Min", "Amax", "Amin", "Std", "Var", "Median", "Logsumexp"}
-# Operations whose constant operand does not indicate samples, as in a weight penalty.
+# Operations in which a constant operand does not imply a dependence on samples, as in a weight penalty.
 _ELEMENTWISE = {"Add", "Sub", "Mul", "Div", "Where", "Pow", "MseLoss", "L1Loss", "SmoothL1Loss", "Maximum", "Minimum"}
 _LOOKUPS = {"Embedding", "EmbeddingBag", "Index", "IndexSelect", "CompiledFunction"}
 

@@ -50,7 +50,7 @@ def num_values(shape: Sequence[int], dtype: torch.dtype) -> int:
 def split(memory: Tensor, layout: Sequence[tuple[Sequence[int], torch.dtype]]) -> list[Tensor]:
     """Return consecutive tensors with the given shapes and dtypes, from the start of ``memory``.
 
-    Each has a storage of its own. ``torch.save`` and ``copy.deepcopy`` of an ordinary view would copy all the memory.
+    Each tensor has its own storage: ``torch.save`` and ``copy.deepcopy`` of a view would copy all of ``memory``.
     """
     data, offset, tensors = memory.numpy().data, 0, []
     for shape, dtype in layout:
@@ -71,6 +71,6 @@ def as_integers(tensor: Tensor) -> Tensor:
 
 
 def release_freed_memory() -> None:
-    """Return freed heap pages to the system. The allocator of glibc keeps those that lie between live blocks."""
+    """Return freed heap pages to the system. Otherwise, glibc keeps the free pages between live allocations."""
     if trim := getattr(_LIBC, "malloc_trim", None):
         trim(0)

@@ -28,7 +28,7 @@ _NOT_A_MEAN = re.compile(
     re.IGNORECASE,
 )
 
-# The topics of the warnings about the splitting of a batch.
+# The topics of the warnings that apply only when a batch is split into micro-batches.
 SPLIT_TOPICS = ("weights", "sum", "nonlinear", "mixing", "batch norm")
 
 # The vectors of spectral normalization, which depend only on the weights.
@@ -46,7 +46,7 @@ class Warnings:
         self._checked_names: set[str] = set()
 
     def warn(self, topic: str, message: str) -> None:
-        """Print a warning, unless one was printed on this topic or this is not the first rank."""
+        """Print a warning on rank 0, at most once per topic."""
         if topic not in self.topics and self.is_printing:
             if topic in self.advice:
                 message = f"{message.rpartition('; ')[0]}; {self.advice[topic]}"
@@ -54,7 +54,7 @@ class Warnings:
         self.topics.add(topic)
 
     def check_metric_names(self, names: Iterable[str], advice: str) -> None:
-        """Warn about averaging a metric whose name shows that it is not a mean."""
+        """Warn about averaging a metric whose name suggests that it is not a mean, such as F1."""
         for name in names:
             if name not in self._checked_names:
                 if _NOT_A_MEAN.search(name):
@@ -64,7 +64,7 @@ class Warnings:
 
 
 class LoopMonitor:
-    """Watches a training loop. Findings about a shard are sent with its results, for the first rank to print."""
+    """Watches a training loop for mistakes. Findings are sent with each shard's results, and rank 0 prints them."""
 
     def __init__(self, state: State, warnings: Warnings, num_shards: int) -> None:
         self._state, self._warnings = state, warnings
@@ -117,12 +117,12 @@ class LoopMonitor:
             torch.autograd.backward = backward
 
     def unwatch(self) -> None:
-        """Reverse :meth:`watch`."""
+        """Restore the ``torch.autograd.backward`` function that :meth:`watch` patched."""
         if self._backward is not None:
             torch.autograd.backward, self._backward = self._backward, None
 
     def begin_micro_batch(self, num_samples: int, batch_size: int) -> None:
-        """Attribute the following backward passes to a new micro-batch, which is part of a batch."""
+        """Attribute subsequent backward passes to a new micro-batch with ``num_samples`` of the batch's samples."""
         self._num_samples, self._batch_size = num_samples, batch_size
         self._is_batch_split |= num_samples < batch_size
         self.watch()

@@ -1,4 +1,4 @@
-"""A fingerprint of what affects a program's results besides its code: the PyTorch build and the CPU or GPU."""
+"""A fingerprint of the factors besides the code that affect results: the PyTorch build and the CPU or GPU."""
 
 import hashlib
 
@@ -7,7 +7,7 @@ import torch.nn.functional as F
 
 
 def numerics(device: torch.device) -> str:
-    """Return the PyTorch version and a digest of a few test results.
+    """Return the PyTorch version and a digest of the outputs of a few test operations.
 
     Ranks with different fingerprints would not produce bitwise-identical results.
     """

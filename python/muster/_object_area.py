@@ -22,7 +22,7 @@ from muster._serialize import load, loads
 _HEADER = struct.Struct("<II20x")
 _ORDER_BYTES = 32
 
-# The space for the pickles is this many bytes, plus about this multiple of their initial size.
+# The space reserved for the pickles is `_SPARE_BYTES`, plus about `_GROWTH_FACTOR` times their initial size.
 _SPARE_BYTES = 1 << 18
 _GROWTH_FACTOR = 4
 
@@ -58,7 +58,7 @@ class ObjectArea:
                 f"run.state, the metrics and the state of schedulers and streams grew to {len(pickles)} bytes, but only"
                 f" {self._capacity} are reserved; pass a larger reserve_bytes, or keep less"
             )
-        # Clear the remains of a longer value, so that equal states have equal bytes.
+        # Zero the leftover bytes of a longer previous value, so that equal states are bytewise equal.
         padded = pickles.ljust(_HEADER.unpack_from(self._bytes)[1], b"\0")
         self._bytes[_HEADER.size : _HEADER.size + len(padded)] = padded
         struct.pack_into("<I", self._bytes, 4, len(pickles))

@@ -40,7 +40,7 @@ def find_slots(optimizer: optim.Optimizer, trained: Collection[int], added: Sequ
     """Return the slots of the parameters whose ``id`` is in ``trained``. ``added`` is treated as an extra group."""
     is_tiny = type(optimizer) in _ELEMENTWISE
     parameters = [*(parameter for group in optimizer.param_groups for parameter in group["params"]), *added]
-    # The objects that replace others in the copy, by the `id` of the original.
+    # Stand-ins for the original objects in the deep copy, keyed by the `id` of the original.
     proxies: dict[int, Any] = {}
     for parameter in parameters:
         proxy = proxies[id(parameter)] = _create_proxy(parameter, id(parameter) in trained, is_tiny)

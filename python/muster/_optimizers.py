@@ -59,7 +59,7 @@ class OptimizerState:
             _wrap(optimizer, "load_state_dict", self._using_master_weights)
 
     def parameter_indices(self) -> list[int]:
-        """Return the stored parameters that the optimizer has at present."""
+        """Return the indices of the stored parameters that are currently in the optimizer."""
         indices = (self._indices.get(id(parameter)) for parameter in parameters_of(self.optimizer))
         return [index for index in indices if index is not None]
 
@@ -120,7 +120,7 @@ class OptimizerState:
     def load(
         self, is_present: Sequence[int], scalars: ScalarState, groups: Sequence[dict[str, Any]], added: list[list[int]]
     ) -> None:
-        """Reverse :meth:`save`, given the settings of all ``groups`` and the result of :meth:`added_groups`."""
+        """Restore the state written by :meth:`save`. ``added`` is the result of :meth:`added_groups`."""
         optimizer = self.optimizer
         # The loaded state may be older and have fewer entries. Do not keep any from this process.
         optimizer.state.clear()
@@ -170,7 +170,7 @@ class OptimizerState:
                 if parameter.grad is None or self.optimizer.state.get(parameter) or is_on_device(parameter.device):
                     continue
                 parameter_slots = self._slots_by_parameter.get(id(parameter), {})
-                # The saved state must stay intact, because this step may still be refused.
+                # The saved state must stay intact, because this update may still be rejected.
                 is_free = not any(self.is_present[position] for position, _ in parameter_slots.values())
                 if parameter_slots and is_free and bool(group["amsgrad"]) == ("max_exp_avg_sq" in parameter_slots):
                     self.optimizer.state[parameter] = {key: view.zero_() for key, (_, view) in parameter_slots.items()}
@@ -204,6 +204,6 @@ def _wrap(optimizer: Optimizer, name: str, context: Callable[[], AbstractContext
         with contexts[name]():
             return original(*args, **kwargs)
 
-    # Schedulers mark the method that they have wrapped, and warn if the mark disappears.
+    # Copy the attributes with which schedulers mark a wrapped method, because they warn if those are missing.
     vars(method).update({key: value for key, value in vars(original).items() if key != "__wrapped__"})
     setattr(optimizer, name, MethodType(method, optimizer))

@@ -91,7 +91,7 @@ class Phase:
 class PhaseSchedule:
     """The phases of a run. ``position`` is part of the training state, and has these optional keys.
 
-    - ``phase``, ``start``: the current phase, and the step at which it began, which skipped batches make negative.
+    - ``phase``, ``start``: the current phase, and the step at which it began (negative if batches were skipped).
     - ``source``, ``cursor``: the description of its data, and the position in that data.
     - ``samples``, ``epochs``: the totals over all phases.
     - ``stopped``: the total number of steps that was planned when the run was stopped. ``Run.stop`` sets it only at
@@ -109,7 +109,7 @@ class PhaseSchedule:
 
     @property
     def total_steps(self) -> int:
-        """The upper limit on the number of steps. It changes with the length of any phase, even if that is unknown."""
+        """The upper limit on the number of steps. It changes with any phase's length, even if the total is unknown."""
         if all(phase.num_batches is not None for phase in self.phases):
             return sum(phase.num_steps for phase in self.phases)
         return UNKNOWN_STEPS + sum(int(phase.num_batches or phase.epochs or 0) for phase in self.phases)
@@ -122,7 +122,7 @@ class PhaseSchedule:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether the state records a stop, and the number of steps is still the same."""
+        """Whether the state records a stop, and the planned number of steps has not changed since."""
         return self._position.get("stopped") == self.total_steps
 
     @property
@@ -131,7 +131,7 @@ class PhaseSchedule:
         return max(0, -self._start)
 
     def skip_to(self, step: int, batch: int, epoch: int, index: int) -> Any:
-        """Make ``batch``, number ``index`` of ``epoch``, the next one after ``step`` steps. Returns its cursor."""
+        """Continue at ``batch`` (batch ``index`` of ``epoch``) after ``step`` steps. Returns its cursor."""
         cursor = self.phases[0].source.cursor_at(batch, epoch, index)
         self._position.update(start=step - batch, source=self.phases[0].description, cursor=cursor)
         return cursor
@@ -152,7 +152,7 @@ class PhaseSchedule:
             raise RuntimeError(f"a phase that this run has completed has become shorter; {advice}")
 
     def is_phase_complete(self, step: int) -> bool:
-        """Return whether the current phase has no step after ``step`` completed ones."""
+        """Return whether the current phase has no steps left after ``step`` completed steps."""
         phase = self.phases[self.number]
         has_all_epochs = phase.epochs is not None and phase.source.num_epochs(self._cursor) >= phase.epochs
         return step - self._start >= phase.num_steps or has_all_epochs
@@ -206,7 +206,7 @@ class PhaseSchedule:
 
 
 class Steps(Generic[Item]):
-    """The steps of a phase. Unlike a generator, it notices at once when a ``for`` loop over it ends early."""
+    """The steps of a phase. Unlike a generator, it detects immediately when a ``for`` loop over it exits early."""
 
     def __init__(self, steps: Generator[Item, None, None], on_leave: Callable[[], None]) -> None:
         self._steps, self._on_leave = steps, on_leave

@@ -139,7 +139,7 @@ class Prefetcher:
         self._step = 0
         self._shards: list[int] = []
         self._previous_shards: list[int] = []
-        # At exit, `multiprocessing` would wait for the readers after sending a SIGTERM that they survive.
+        # Kill the readers at exit. They ignore the SIGTERM from `multiprocessing`, which would then wait forever.
         atexit.register(self.close)
         for number in range(num_readers):
             reader = _Reader(partial(initialize, number, num_readers) if initialize else None)

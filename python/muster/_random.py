@@ -28,5 +28,5 @@ def seed_if_unseeded() -> None:
     # PyTorch's default seed has 53 random bits. A seed chosen by the user is assumed to fit in 32.
     if torch.initial_seed() >= 1 << 32:
         seed(0)
-        # CUDA seeds itself randomly when it starts. This call does not start it, and takes effect when it does.
+        # CUDA seeds itself randomly on initialization. This call is deferred until then, and does not initialize CUDA.
         torch.cuda.manual_seed_all(0)

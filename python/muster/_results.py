@@ -35,7 +35,7 @@ class Results:
     not_finite: str = ""
     # The number that each term of the loss was divided by.
     denominators: list[float] = field(default_factory=list)
-    # Warnings by topic, which the first rank prints.
+    # Warnings by topic, which rank 0 prints.
     warnings: dict[str, str] = field(default_factory=dict)
     stop: bool = False
     # A checksum of the Python objects in the state of the process that computed the shard.
@@ -57,7 +57,7 @@ class Results:
 
     @staticmethod
     def decode(data: bytes) -> list["Results"]:
-        """Reverse one or more concatenated calls of :meth:`encode`."""
+        """Deserialize the concatenated outputs of one or more calls of :meth:`encode`."""
         stream, decoded = io.BytesIO(data), []
         while stream.tell() < len(data):
             decoded.append(Results(**load(stream)))

@@ -129,20 +129,20 @@ class Run(OuterLoop):
         self._state.position["evaluate"] = True
 
     def on_first(self, callback: Callable[[], None]) -> None:
-        """Register a function that runs whenever this process starts to act as the first rank.
+        """Register a function that runs whenever this process becomes rank 0.
 
-        It runs at the start, after a restart, and when this process replaces a failed first rank, always before the
-        next update. Use it to open a tracker, or to write a file that a failed first rank may have missed. It must not
-        change the training state.
+        It runs at the start, after a restart, and when this process replaces a failed rank 0, always before the next
+        update. Use it to open an experiment tracker, or to write a file that the failed rank may not have written. It
+        must not change the training state.
         """
         self._first_rank.callbacks.append(callback)
 
     def export(self, path: str | os.PathLike[str]) -> None:
-        """Save the model weights to a ``.safetensors`` file. Does nothing except on the first rank.
+        """Save the model weights to a ``.safetensors`` file. Only rank 0 writes the file.
 
         Tensor names are the ``state_dict`` keys. With several models, they are prefixed with the model index (``0.``).
         """
-        # While completed phases are skipped, the models already have the weights of a later one.
+        # While completed phases are being skipped, the models already hold the weights of a later phase.
         if not self._is_skipping_phases:
             self._first_rank.export(path)
 
@@ -177,7 +177,7 @@ class Run(OuterLoop):
             micro_batch_size: The maximum number of samples in one iteration of the inner loop. Larger shards are split.
             batches_per_epoch: The maximum number of batches that an epoch takes from a loader or stream.
             rounds: The names of several steps on each batch, such as ``("D", "G")``. See :attr:`Step.round`.
-            begin: A function that runs on every rank when a later phase begins, and not when the run resumes in it.
+            begin: Runs on every rank when this phase begins, but not on resuming in it. Not allowed in the first phase.
         """
         if self._host is not None:
             raise RuntimeError(
@@ -193,7 +193,7 @@ class Run(OuterLoop):
         number = len(self._schedule.phases)
         if begin and not number:
             raise TypeError("begin applies to later phases; prepare the first phase before its loop")
-        # Phases on the same data must not repeat its order.
+        # Each phase gets its own seed, so that phases on the same data are shuffled differently.
         source = create_source(dataset, self._run_seed + (number << 20), batch_size, workers, *sizes.values())
         limits = [count, None if epochs is None else source.num_batches(epochs)]
         num_batches = min((limit for limit in limits if limit is not None), default=None)

@@ -61,7 +61,7 @@ def dumps(value: Any) -> bytes:
     """Serialize a value."""
     out = io.BytesIO()
     pickler = _Pickler(out, protocol=4)
-    # Without a memo, the bytes do not depend on which equal objects happen to be identical.
+    # Disable the pickle memo, so that the bytes do not depend on object identity.
     pickler.fast = True
     pickler.dump(value)
     return out.getvalue()
@@ -78,7 +78,7 @@ def loads(data: bytes) -> Any:
 
 
 def require_serializable(name: str, value: Any) -> None:
-    """Raise an error unless ``value`` can be serialized and loaded again. It names the innermost value that cannot."""
+    """Raise an error unless ``value`` survives a round trip. The error names the innermost value that does not."""
     if (error := _round_trip_error(value)) is None:
         return
     parents = {id(value)}

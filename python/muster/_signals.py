@@ -27,7 +27,7 @@ _masks: dict[int, Iterable[int]] = {}
 
 
 def install_handlers() -> None:
-    """On a rank, survive the stop signals that the program does not handle itself, and serve stack dumps."""
+    """When run by a rank, survive stop signals that the program does not handle, and enable stack dumps."""
     is_main_thread = threading.current_thread() is threading.main_thread()
     if "MUSTER_PROGRAM" not in os.environ or _CHILD_VARIABLE in os.environ or not is_main_thread:
         return
@@ -44,7 +44,7 @@ def install_handlers() -> None:
 
 
 def install_noop_handler(number: int) -> None:
-    """Make a signal harmless to this process. Unlike with ``SIG_IGN``, programs that it executes are unaffected."""
+    """Make this process ignore a signal. Unlike ``SIG_IGN``, this is not inherited by the programs it executes."""
     signal.signal(number, _do_nothing)
     # Native code may not retry an interrupted system call.
     signal.siginterrupt(number, False)
@@ -55,7 +55,7 @@ def _do_nothing(number: int, frame: FrameType | None) -> None:
 
 
 def _block() -> None:
-    """Delay signals until a forked child has its default actions, or an immediate ``terminate()`` would be lost."""
+    """Block stop signals during a fork, so that an immediate ``terminate()`` of the child is not lost."""
     _masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
 
 
@@ -71,7 +71,7 @@ def _restore_defaults() -> None:
 
 
 def _ignore_during_exit() -> None:
-    """Python removes its handlers before it unloads modules, which takes a while with PyTorch."""
+    """Ignore stop signals at exit: Python removes its handlers first, and unloading PyTorch then takes a while."""
     for number in STOP_SIGNALS:
         if signal.getsignal(number) is _do_nothing:
             signal.signal(number, signal.SIG_IGN)

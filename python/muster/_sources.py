@@ -35,7 +35,7 @@ class ShardData:
 
 
 class Source:
-    """A sequence of batches without data, whose shards yield their own number. Other sources extend this."""
+    """The base class of data sources. By itself it has no data: each shard yields its own number."""
 
     def __init__(self, batch_size: int | None) -> None:
         # The settings that determine the batches. A run can resume only with the same ones.
@@ -160,7 +160,7 @@ class IndexedSource(Source):
 
 
 class DatasetSource(IndexedSource):
-    """A map-style dataset in Muster's own order: full batches, which may span two epochs."""
+    """A map-style dataset that Muster shuffles itself. Every batch is full, and may span two epochs."""
 
     def __init__(self, dataset: Any, batch_size: int, seed: int, micro_batch_size: int | None, workers: int) -> None:
         self.samples = Samples(dataset, batch_size, seed)

@@ -169,7 +169,7 @@ class State:
         release_freed_memory()
 
     def save(self) -> None:
-        """Copy the state that the last step left outside the memory into it."""
+        """Copy into the shared memory any state that the last step left outside it."""
         self._check()
         for weight in self._weights:
             weight.save()
@@ -211,7 +211,7 @@ class State:
         self.save()
 
     def detach(self, memory_file: int) -> None:
-        """Keep changes after the last step from affecting the saved state. Pages are copied when they are written.
+        """Switch to copy-on-write tensors, so that changes after the last step do not affect the saved state.
 
         The rank does not change the tensors in the memory again, unless the loop is resumed, which reattaches them.
         """
@@ -239,7 +239,7 @@ class State:
             raise
 
     def probe_parameters(self) -> list[bytes]:
-        """Return a few elements of each parameter, which reveal changes through ``.data`` that ``versions`` misses."""
+        """Return a few elements of each parameter, to detect changes through ``.data`` that ``versions`` misses."""
         return [dumps(probe(parameter)) for _, parameter in self.parameters]
 
     def _named(self, per_module: list[list[tuple[str, Any]]]) -> list[tuple[str, Any]]:
@@ -276,7 +276,7 @@ class State:
         self._members.check()
 
     def _load_parts(self, saved: dict[str, Any]) -> None:
-        """Load the optimizers and the other parts, with the settings that the program has changed since."""
+        """Load the optimizers and the other parts, applying any settings that have changed since they were saved."""
         added = saved.get("added_groups", [[] for _ in saved["groups"]])
         num_groups = [
             len(groups) - len(added_groups) for groups, added_groups in zip(saved["groups"], added, strict=True)

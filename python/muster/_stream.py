@@ -15,13 +15,13 @@ from muster._data import set_epoch, single_threaded, unwrap_all
 from muster._random import seed_for
 from muster._serialize import dumps, loads
 
-# A position in an epoch: the number of groups read, and a digest of the next group (empty at the end). It also has the
-# stream's serialized `state_dict`, or None. An epoch's first position has no digest, because it has not been seen yet.
+# A position in an epoch: the number of groups (see `Reader`) read so far, a digest of the next group, and the stream's
+# serialized `state_dict` or None. The digest is empty at the end of an epoch, and None at its start.
 Cursor = tuple[int, bytes | None, bytes | None]
 START: Cursor = (0, None, None)
 
 _SCALARS = (int, float, str)
-# The number of nested objects of unknown types whose attributes are hashed, which also ends reference cycles.
+# The maximum depth to which the attributes of unknown types are hashed. The limit also breaks reference cycles.
 _MAX_DEPTH = 3
 
 
@@ -52,7 +52,7 @@ class Reader:
     ) -> None:
         """An epoch has at most ``limit`` elements, rounded down to ``multiple``.
 
-        ``keys`` seed the stream, but only the first one seeds ``open_stream``. Reading happens in ``context``.
+        ``keys`` seed the stream; only the first key seeds ``open_stream``. All reads happen inside ``context``.
         """
         self._multiple, self._context = multiple, context
         # The epoch and digest of the first group that this process read from the start of an epoch.
@@ -140,7 +140,7 @@ class Reader:
         previous, self._stream = self._stream, self._open_stream()
         if self._stream is not previous:
             self._initial_state = self._state()
-            # Hugging Face Datasets omits its shuffle buffer from the state, which one group may not reveal.
+            # Hugging Face Datasets omits its shuffle buffer from the state, and checking one group may not detect that.
             self._is_state_dict_reliable &= not any(
                 "BufferShuffled" in type(part).__name__ for part in unwrap_all(self._stream)
             )

@@ -1,11 +1,11 @@
-"""Detects numbers that a training loop carries from step to step in ordinary variables, which a restart resets."""
+"""Detects counters and other numbers that a training loop keeps in ordinary variables, which a restart resets."""
 
 import logging
 from types import FrameType
 
 
 class LoopVariables:
-    """The numeric variables of the function or script that contains the loop, with their values before it."""
+    """The numeric variables of the function or script that contains the loop, and their values before the loop."""
 
     def __init__(self, frame: FrameType) -> None:
         self._frame = frame

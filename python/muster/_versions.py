@@ -6,7 +6,7 @@ import re
 
 
 def warn_if_untested(package: str, installed: str, oldest: str, newest: str) -> None:
-    """Warn on the first rank if ``installed`` is outside the tested range. Patch versions are not compared."""
+    """Warn on rank 0 if ``installed`` is outside the tested range. Patch versions are not compared."""
     is_tested = _minor_version(oldest) <= _minor_version(installed) <= _minor_version(newest)
     if not is_tested and os.environ.get("MUSTER_IS_FIRST") != "0":
         logging.getLogger("muster").warning(

@@ -192,7 +192,7 @@ def _metadata(tensor: Tensor) -> tuple[torch.device, torch.dtype, torch.Size]:
 
 
 def _fingerprint(tensor: Tensor) -> tuple[int, int]:
-    """Return a tensor's version counter, and the sum of its bytes, which reveals changes through ``.data``."""
+    """Return a tensor's version counter, and a checksum of its bytes, which detects changes through ``.data``."""
     data = tensor.data
     if type(data) is not Tensor or data.layout != torch.strided or data.is_quantized:
         return tensor._version, 0

@@ -1,4 +1,4 @@
-"""A training loop for test_ranks.py. FAULTS lists what happens at step 6; each happens once per working directory."""
+"""A training loop for test_ranks.py. FAULTS lists the faults to inject at step 6, once per working directory."""
 
 import hashlib
 import json

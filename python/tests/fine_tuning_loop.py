@@ -1,4 +1,4 @@
-"""Programs for test_state_ranks.py. FAULTS lists kills such as ``update:3``, which happen once per directory."""
+"""Programs for test_state_ranks.py. FAULTS lists kills such as ``update:3``. Each happens once per directory."""
 
 import hashlib
 import json
@@ -52,7 +52,7 @@ def fine_tune():
     run.export("run.safetensors")
     moments = [value for parameter in model.parameters() for _, value in sorted(optimizer.state[parameter].items())]
     result = [tensor.tolist() for tensor in [*model.parameters(), *moments]]
-    # This must not reach the checkpoint.
+    # These changes after the loop must not reach the checkpoint.
     for tensor in [*model.parameters(), *moments]:
         tensor.data.zero_()
     return [result, run.evaluation]

@@ -35,7 +35,7 @@ class Launcher:
         return path.read_text() if path.exists() else ""
 
     def wait_until(self, condition):
-        """Poll until the condition holds, which it must before the run ends."""
+        """Poll until the condition holds. Fails if the run ends first."""
         deadline = time.monotonic() + TIMEOUT_S
         while True:
             has_ended = self.process.poll() is not None

@@ -61,7 +61,7 @@ def two_layers():
 
 
 def compare(loop, make_model=two_layers, data=DATA, shards=4):
-    """Return the distance to the plain loop's weights, relative to how far that loop moved them, and the warnings."""
+    """Return the weights' distance from a plain loop's, relative to that loop's total change, and the warnings."""
     torch.manual_seed(0)
     initial = make_model()
     plain, model = copy.deepcopy(initial), copy.deepcopy(initial)

@@ -1,7 +1,7 @@
 """Generates small training loops from seeds, and compares ``muster.Run`` with plain PyTorch on the same batches.
 
-Each loop must agree within rounding and print nothing, unless it has a feature that cannot agree. Then it must get
-that feature's warning or refusal. SEEDS selects other seeds, such as SEEDS=200:5000.
+Each loop must match within rounding error and print no warning, unless it has a feature that makes a match impossible.
+It must then produce that feature's warning or error. SEEDS selects other seeds, such as SEEDS=200:5000.
 
 A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
 """
@@ -135,7 +135,7 @@ class Loop:
         return torch.cat([value.flatten().float() for value in model.state_dict().values()])
 
     def expected_warnings(self):
-        """Return the warnings that explain a different result, and those that do not."""
+        """Return the expected warnings that explain a different result, and the other expected warnings."""
         mismatch_warnings, others = set(), set()
         if self.shards > 1:
             if self.loss in LOSS_WARNINGS:

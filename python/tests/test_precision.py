@@ -19,7 +19,7 @@ OPTIMIZERS = [
     lambda parameters: optim.AdamW(parameters, 0.01),
     lambda parameters: optim.SGD(parameters, 0.1, momentum=0.9),
     lambda parameters: optim.Adagrad(parameters, 0.1),
-    # A subclass is inspected with parameters of the real size.
+    # The trial step uses full-size parameters for a subclass, instead of tiny stand-ins.
     lambda parameters: type("Custom", (optim.RMSprop,), {})(parameters, 0.01),
 ]
 
@@ -77,7 +77,7 @@ def muster_loop(dtype, make_optimizer, shards=1, crashes=()):
 
 
 def train_with_tiny_updates(num_steps, before=None, after=None, crashes=()):
-    """Train two parameters that start at 1. Each step subtracts 2^-10, a quarter of the bfloat16 spacing there."""
+    """Train two parameters that start at 1. Each step subtracts 2^-10, a quarter of the bfloat16 spacing below 1."""
 
     def program():
         model = nn.ParameterList([nn.Parameter(torch.ones(2, dtype=torch.bfloat16))])

@@ -2,7 +2,7 @@
 
 from launcher import LauncherTest
 
-# There may be no GPU, so this module stands in for one that initializes CUDA, and for PyTorch's record of that.
+# There may be no GPU, so this fakes a module that initializes CUDA, and PyTorch's bad-fork check.
 INITIALIZES_CUDA = """
 import os, sys, types
 pid = os.getpid()

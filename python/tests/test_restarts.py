@@ -163,7 +163,7 @@ class StateTest(unittest.TestCase):
             extended = build(10)
             self.assertRegex(train(*extended)[0], "T_max of CosineAnnealingLR changed from 3 to 10")
         self.assertAlmostEqual(extended[1].param_groups[0]["lr"], 0.01 / 2)
-        # A program that restores its own progress has not changed a setting.
+        # Values that a program restores from its own checkpoint do not count as changed settings.
         with resuming(extended[2], 5):
             restored = build(10, first_step=2)
             self.assertEqual(train(*restored), [])

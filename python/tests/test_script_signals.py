@@ -57,7 +57,7 @@ class ScriptSignalTest(LauncherTest):
                 self.assertNotIn("restarting", launcher.read())
 
     def test_script_has_time_to_save_after_another_rank_fails(self):
-        # Saving takes longer than both the grace period of other scripts and the timeout for a silent rank (2 s each).
+        # Saving takes longer than both the grace period for other scripts and the heartbeat timeout (2 s each).
         variables = {"HANDLE": "SIGTERM", "SAVE_S": "3"}
         restarted, last_attempt = (self.start("--max-restarts", count, **variables) for count in "10")
         failed_at_start = self.start(**variables)

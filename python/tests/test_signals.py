@@ -1,6 +1,6 @@
 """Tests of ``muster.Run`` programs that are signaled, hang or crash.
 
-SIGNAL_ROUNDS sets the number of times that the job is signaled, and SIGNAL_SEED the choice of signals and moments.
+SIGNAL_ROUNDS sets how many times the job is signaled, and SIGNAL_SEED seeds the choice of signals and their timing.
 HANG_PHASE sets where the program hangs: shard, update or evaluation.
 
 A shard is one of the fixed slices of a step's batch, which Muster assigns to ranks.
@@ -65,7 +65,7 @@ enter("end")
 print("bits", hashlib.sha256(model.weight.detach().numpy().tobytes()).hexdigest())
 """
 
-# Periodic checkpoints are rarer than the program's number of steps, so they cannot hide a lost step.
+# The checkpoint interval is longer than the run, so periodic checkpoints cannot hide a lost step.
 OPTIONS = ("--shards", "4", "--detect-ms", "10000")
 
 

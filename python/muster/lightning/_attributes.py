@@ -25,10 +25,10 @@ from muster.lightning._code import is_library, is_rank_local_attribute, reads_co
 from muster.lightning._merge import Merger, UnmergeableError
 from muster.lightning._packing import ListPacker, pack, unpack_list
 
-# Containers are compared by their length and this many items, down to this depth.
+# Containers are compared by their length and their first `_MAX_ITEMS` items, up to `_MAX_DEPTH` levels deep.
 _MAX_ITEMS, _MAX_DEPTH = 64, 4
 
-# The contents of tensors are sampled from this many items at each end of a container, and from this many in all.
+# To detect in-place changes, tensors are sampled from both ends of each container, up to a total per attribute.
 _NUM_END_ITEMS, _MAX_SAMPLED_TENSORS = 8, 32
 
 _SCALARS = (type(None), bool, int, float, str, bytes)
@@ -84,7 +84,7 @@ class Attributes:
         others = [part for part in (trainer.datamodule, *trainer.callbacks) if not isinstance(part, ProgressBar)]
         self.owners: dict[str, Any] = {}
         for owner in (module, *(part for part in others if not is_library(type(part)))):
-            # Lightning creates the dict on first use, which may happen on the first rank only.
+            # Lightning creates `hparams` on first use, which may happen only on rank 0.
             getattr(owner, "hparams", None)
             name = type(owner).__name__
             self.owners[f"{name} {len(self.owners)}" if name in self.owners else name] = owner
@@ -95,7 +95,7 @@ class Attributes:
             if name and not isinstance(part, Metric)
             if (keys := [key for key, value in vars(part).items() if type(value) is list and not value])
         }
-        # The run itself saves these, and restores them in place.
+        # `Run` already saves the model's modules and tensors, and restores them in place.
         self._model_ids = set(map(id, chain(module.modules(), module.parameters(), module.buffers())))
         self._baseline = self.snapshot()
         self._tensor_samples = {attribute: self._sample_tensors(value) for attribute, value in self._attributes()}
@@ -107,11 +107,11 @@ class Attributes:
 
     @property
     def saved_names(self) -> list[str]:
-        """The names of the attributes in the state."""
+        """The names of the attributes that are saved in the training state."""
         return sorted(map(_describe, self._saved))
 
     def can_grow(self) -> bool:
-        """Return whether an attribute looks like a place to collect outputs, or a copy of the model."""
+        """Return whether any attribute may collect outputs or hold a copy of the model."""
         return any(
             isinstance(value, list | dict | nn.Module)
             for attribute, value in self._attributes()
@@ -150,7 +150,7 @@ class Attributes:
                 del self._find(path[:-1])[path[-1]]
 
     def pack(self, additions: Sequence[Change]) -> list[Change]:
-        """Serialize additions. A new list in a dict counts as appended to, since other batches create it too."""
+        """Serialize additions. A new list in a dict is recorded as an append, since other batches create it too."""
         packed = []
         for kind, path, value in additions:
             if kind == "insert" and isinstance(value, dict) and all(type(item) is list for item in value.values()):
@@ -218,7 +218,7 @@ class Attributes:
         )
 
     def _sample_tensors(self, value: Any) -> bytes:
-        """Return a few elements of the tensors in a value. A change through ``.data`` leaves no other trace."""
+        """Return a few elements of each tensor in a value, to detect changes through ``.data``."""
         tensors = (tensor for tensor in _tensors(value) if id(tensor) not in self._model_ids)
         readable = (tensor for tensor in tensors if tensor.layout is torch.strided and not tensor.is_meta)
         return dumps([probe(tensor) for tensor in islice(readable, _MAX_SAMPLED_TENSORS)])
@@ -261,7 +261,7 @@ class Attributes:
         if len(lists) == 1 or not any(counts):
             return lists[0]
         matches_samples = counts == merger.sizes
-        # The counts of a later batch may be equal by chance, so the first batch decides.
+        # In a later batch the counts may match by coincidence, so keep the decision made for the first batch.
         is_per_sample = self._is_per_sample.get(name, matches_samples and counts[0] > 1) or len(set(counts)) > 1
         if not is_per_sample:
             try:
@@ -305,7 +305,7 @@ def _changes(before: dict[Path, Snapshot], attribute: Path, value: Any) -> Itera
 
 
 def _is_data_object(value: Any) -> bool:
-    """Return whether a value is an object of the user's that holds only data, such as a running average."""
+    """Return whether a value is a user-defined object that holds only data, such as a running average."""
     if is_library(type(value)) or isinstance(value, nn.Module | Dataset) or not hasattr(value, "__dict__"):
         return False
     return all(isinstance(item, (*_SCALARS, Tensor, list, tuple, dict, deque)) for item in vars(value).values())
@@ -317,7 +317,7 @@ def _contents(value: Any) -> Any:
 
 def _saved_form(value: Any) -> Any:
     contents = value.state_dict() if isinstance(value, nn.Module) else _contents(value)
-    # The factory of a defaultdict is often a lambda.
+    # Convert to a plain dict, because a defaultdict's factory is often a lambda, which cannot be serialized.
     has_factory = isinstance(contents, defaultdict) and contents.default_factory is not list
     return dict(contents) if has_factory or isinstance(contents, AttributeDict) else contents
 

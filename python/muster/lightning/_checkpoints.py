@@ -1,7 +1,7 @@
-"""Lightning's checkpoint files.
+"""Writes and deletes Lightning's checkpoint files.
 
-Every rank records which files to write or delete, but only the first rank (rank 0) does so. If it fails, the rank that
-replaces it completes the pending operations, so no file is lost.
+Every rank records which files to write or delete, but only rank 0 performs these operations. If rank 0 fails, its
+replacement completes the pending operations, so no checkpoint is lost.
 """
 
 import os
@@ -16,27 +16,27 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from muster.lightning._code import is_caller_rank_local
 from muster.lightning._record import JobRecord, is_on_rank
 
-# The attributes that `ModelCheckpoint` needs to continue, but leaves out of its `state_dict` or does not load from it.
+# The attributes that `ModelCheckpoint` needs in order to resume, but does not save or restore through `state_dict`.
 _FIELDS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation", "current_score")
 
 
 class Checkpoints:
-    """The file operations of a trainer. During training, the last step's operations are part of the training state."""
+    """A trainer's checkpoint file operations. During training, pending operations are saved in the training state."""
 
     def __init__(self, trainer: Trainer, record: JobRecord) -> None:
         self._trainer, self._record = trainer, record
         self.is_training = False
         self.num_requested = 0
-        # The number, kind, path and arguments of each operation that the first rank may not have carried out.
+        # The sequence number, kind, path and arguments of each operation that rank 0 may not have completed yet.
         self._pending: list[tuple[int, str, str, Any]] = []
-        # The checkpoint files that exist. Checking the disk instead would give ranks different answers while the first
-        # rank is writing.
+        # The paths of the existing checkpoints. They are tracked in memory, because ranks that checked the disk could
+        # get different answers while rank 0 is writing.
         self._existing: set[str] = set()
 
     def choose_folders(self) -> None:
-        """Give all ranks the same folder for each ``ModelCheckpoint``, even if its name contains the time."""
+        """Give all ranks the same directory for each ``ModelCheckpoint``, even if its name contains a timestamp."""
         trainer, root = self._trainer, self._trainer.default_root_dir
-        # Other loggers reveal their version only to the first rank.
+        # With any other logger, `version` is available only on rank 0.
         has_version = trainer.logger is None or isinstance(trainer.logger, CSVLogger | TensorBoardLogger)
         for callback in self._callbacks() if is_on_rank() else ():
             if callback.dirpath is None and not has_version:
@@ -46,7 +46,7 @@ class Checkpoints:
                 callback.dirpath = os.path.realpath(folder)
 
     def begin_training(self) -> None:
-        """Take over the file operations of the ``ModelCheckpoint`` callbacks."""
+        """Patch the ``ModelCheckpoint`` callbacks, so that their file operations go through this object."""
         self.is_training, self._existing = (
             True,
             set(self._record.get_or_choose("existing checkpoints", self._list_files)),
@@ -56,12 +56,12 @@ class Checkpoints:
             callback._link_checkpoint = lambda _, target, path: self._request("link", path, str(target))
 
     def end_training(self) -> None:
-        """Make sure that all files exist, because any rank may read them next."""
+        """Complete all pending operations, because any rank may read the checkpoints after training."""
         self.is_training = False
         self.flush()
 
     def release_callbacks(self) -> None:
-        """Reverse the changes of :meth:`begin_training` to the callbacks."""
+        """Restore the callback methods that :meth:`begin_training` patched."""
         self.is_training = False
         for callback in self._callbacks():
             for name in ("file_exists", "_link_checkpoint"):
@@ -74,18 +74,18 @@ class Checkpoints:
         self._request("save", path, (bool(weights_only), storage_options, position))
 
     def remove(self, path: Any) -> None:
-        """Request that a checkpoint is deleted."""
+        """Request the deletion of a checkpoint."""
         self._request("remove", path, None)
 
     def flush(self) -> None:
-        """Carry out the operations that no rank has completed."""
+        """Run the pending operations that no rank has completed yet."""
         for number, kind, path, arguments in self._pending:
             self._record.run_once(f"checkpoint {number} {path}", partial(self._execute, kind, path, arguments))
         if not self.is_training or not is_on_rank():
             self._pending = []
 
     def discard_completed(self, num_requested: int) -> None:
-        """Drop the operations up to a number, which the first rank is known to have carried out."""
+        """Drop the operations with sequence numbers up to ``num_requested``, which rank 0 has completed."""
         self._pending = [operation for operation in self._pending if operation[0] > num_requested]
 
     def state_dict(self) -> dict[str, Any]:
@@ -96,7 +96,7 @@ class Checkpoints:
         return {"count": self.num_requested, "due": self._pending, "existing": sorted(self._existing), "fields": fields}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Reverse :meth:`state_dict`."""
+        """Restore the state returned by :meth:`state_dict`."""
         self.num_requested, self._pending, self._existing = state["count"], state["due"], set(state["existing"])
         for callback, fields in zip(self._callbacks(), state["fields"], strict=False):
             vars(callback).update(fields)
@@ -104,7 +104,8 @@ class Checkpoints:
     def _request(self, kind: str, path: Any, arguments: Any) -> None:
         path = str(path)
         if self.is_training and is_caller_rank_local():
-            # The other ranks may not make this call, so it cannot be part of the state.
+            # The caller depends on the rank or the clock, so other ranks may not make this call. Keep it out of the
+            # training state, which must be identical on all ranks.
             if self._trainer.is_global_zero:
                 self._execute(kind, path, arguments)
             return
@@ -116,7 +117,8 @@ class Checkpoints:
 
     def _execute(self, kind: str, path: str, arguments: Any) -> None:
         checkpoint_io = self._trainer.strategy.checkpoint_io
-        # A kill must not leave half a file under the final name. Object stores publish an upload only at its end.
+        # Write to a temporary file and rename it, so that a crash cannot leave a truncated checkpoint. Uploads to
+        # object stores are already atomic.
         partial_path = path if "://" in path else f"{path}.partial"
         if kind == "remove":
             checkpoint_io.remove_checkpoint(path)
@@ -130,8 +132,8 @@ class Checkpoints:
         else:
             weights_only, storage_options, position = arguments
             checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(weights_only)
-            # A replacement first rank writes the file after the step has ended, when the trainer's counters have
-            # already advanced. Use the counters from the time of the request.
+            # After a failover, the new rank 0 writes the file once the step has ended and the trainer's counters have
+            # advanced. Use the counters from the time of the request.
             checkpoint.update(position)
             checkpoint_io.save_checkpoint(checkpoint, partial_path, storage_options=storage_options)
         if partial_path != path:

@@ -1,8 +1,8 @@
 """Inspection of the user's hooks: which arguments they use, and whether they act differently on each rank.
 
-A function is *rank-local* if it mentions a clock, the memory use or the rank. Values that it produces are left out of
-the training state, which must be identical on all ranks. A function that this misses causes an error, never a wrong
-result, because the ranks compare their states in every step.
+A function is *rank-local* if it refers to a clock, memory usage or the rank. Values that it produces are left out of
+the training state, which must be identical on all ranks. If this heuristic misses a function, training fails with an
+error rather than giving a wrong result, because the ranks compare their states in every step.
 """
 
 import dis
@@ -52,12 +52,12 @@ def uses_argument(hook: Any, position: int) -> bool:
 
 
 def is_rank_local(function: Any) -> bool:
-    """Return whether a function, or a decorator around it, mentions a clock or the rank."""
+    """Return whether a function, or a decorator around it, refers to a clock or the rank."""
     return any(map(_is_rank_local_code, _code_objects(function)))
 
 
 def is_caller_rank_local() -> bool:
-    """Return whether the user's hook that is running, or a function between it and the caller, is rank-local."""
+    """Return whether any user function on the call stack, up to the running hook, is rank-local."""
     frame: FrameType | None = sys._getframe(1)
     while frame and (module := frame.f_globals.get("__name__", "")) != "lightning.pytorch.trainer.call":
         if module.partition(".")[0] not in ("lightning", "muster", "torch") and _is_rank_local_code(frame.f_code):

@@ -24,7 +24,7 @@ class Layout:
     """The division of a step's batches among shards."""
 
     batches_per_step: int
-    # The number of samples in a full batch, unless a batch sampler decides it. It is 1 if the dataset yields whole
+    # The number of samples in a full batch, or None with a custom batch sampler. It is 1 if the dataset yields whole
     # batches.
     batch_size: int | None
     # The number of samples below which a micro-batch is not split further.
@@ -32,12 +32,12 @@ class Layout:
 
     @staticmethod
     def of(loader: DataLoader[Any], batches_per_step: int, module: nn.Module) -> "Layout":
-        """Return the layout for a loader. ``BatchNorm1d`` cannot normalize a single sample."""
+        """Return the layout for a loader. With ``BatchNorm1d``, a micro-batch needs at least two samples."""
         needs_pairs = any(isinstance(part, nn.BatchNorm1d) for part in module.modules())
         return Layout(batches_per_step, 1 if loader.batch_sampler is None else loader.batch_size, 1 + needs_pairs)
 
     def num_parts(self, num_shards: int) -> int:
-        """Return the number of micro-batches per full batch. Batches stay whole unless each can have two shards."""
+        """Return the number of micro-batches per full batch. Splitting requires at least two shards per batch."""
         count = num_shards // self.batches_per_step
         return max(1, min(count, self.batch_size // self.min_size) if self.batch_size else count)
 

@@ -1,4 +1,4 @@
-"""The attributes of datasets that hooks change between epochs, such as the difficulty of a curriculum."""
+"""Saves the dataset attributes that hooks change between epochs, such as the difficulty of a curriculum."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -12,12 +12,12 @@ from muster._serialize import loads
 from muster.lightning._attributes import Snapshot
 from muster.lightning._packing import pack
 
-# The number of a dataset, and the name of one of its attributes.
+# The index of a dataset, and the name of one of its attributes.
 AttributeKey = tuple[int, str]
 
 
 class DatasetSettings:
-    """The changes that hooks make to datasets. Changes from reading, such as caching, are per rank and not saved."""
+    """Tracks the changes that hooks make to datasets. Side effects of reading, such as caching, are not saved."""
 
     def __init__(self, trainer: Trainer, warn: Callable[[str, str], None]) -> None:
         validation = trainer.fit_loop.epoch_loop.val_loop._combined_loader
@@ -50,7 +50,7 @@ class DatasetSettings:
         return sorted(self._values.items())
 
     def load_state_dict(self, state: list[tuple[AttributeKey, bytes]]) -> None:
-        """Reverse :meth:`state_dict`."""
+        """Restore the state returned by :meth:`state_dict`."""
         self._values = {attribute: data for attribute, data in state if attribute[0] < len(self._datasets)}
         for (number, key), data in self._values.items():
             vars(self._datasets[number])[key] = loads(data)

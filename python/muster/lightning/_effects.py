@@ -17,7 +17,7 @@ from muster.lightning._logs import LogEntry, Logs, merge_entries
 from muster.lightning._merge import Merger
 from muster.lightning._metrics import Metrics
 
-# The serializable effects of one call of a step.
+# The serializable side effects of one `training_step` or `validation_step` call.
 Record = dict[str, Any]
 
 

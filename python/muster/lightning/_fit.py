@@ -1,7 +1,7 @@
 """Implements Lightning's ``Trainer.fit`` on top of ``muster.Run``: the setup, the epochs and the teardown.
 
-Every rank runs Lightning's hooks. Only the first rank (rank 0) writes logs and checkpoints, and that role moves to
-another process after a failure. A shard is a fixed slice of a step's samples.
+Every rank runs Lightning's hooks. Only rank 0 writes logs and checkpoints, and another process takes over that role if
+it fails. A shard is a fixed slice of a step's samples.
 """
 
 import logging
@@ -66,7 +66,7 @@ class Fit:
             self._checkpoints.release_callbacks()
 
     def _remaining_steps(self) -> Steps[Step]:
-        """Return the steps after the position of the trainer's counters, which ``ckpt_path`` may have set."""
+        """Return the remaining steps, starting from the trainer's counters, which ``ckpt_path`` may have restored."""
         trainer, epochs, batches = self._trainer, self._loop.epoch_progress, self._epoch_loop.batch_progress
         epoch, index = epochs.current.processed, 0
         if epochs.current.started > epoch:
@@ -96,7 +96,8 @@ class Fit:
             val_loop.teardown()
             trainer.training = True
         self._loop.on_run_start()
-        # The initial state must be the same on all ranks, so the first step checks that they agree on this.
+        # The initial state must be identical on all ranks. Defer `should_stop` to the first step, which checks that the
+        # ranks agree on it.
         self._stops_at_start, trainer.should_stop = trainer.should_stop, False
         self._effects = effects = StepEffects(trainer, lambda topic, message: self._run._warnings.warn(topic, message))
         self._validation = None
@@ -124,7 +125,7 @@ class Fit:
         self._training = TrainingStep(trainer, run, self._data, effects)
 
     def _parameters_to_unfreeze(self) -> list[torch.nn.Parameter]:
-        """Return the frozen parameters that may change. Declaring them all would waste memory on LoRA."""
+        """Return the frozen parameters that may change. Returning all frozen ones would waste memory with LoRA."""
         trainer = self._trainer
         if may_update_moving_average(trainer.lightning_module):
             return [parameter for parameter in trainer.lightning_module.parameters() if not parameter.requires_grad]
@@ -159,7 +160,7 @@ class Fit:
         if self._run.step == 0:
             self._trainer.should_stop |= self._stops_at_start
         elif self._progress.has_stopped:
-            # The run continues with other limits.
+            # A run that stopped early is being resumed, possibly with new limits.
             self._trainer.should_stop = self._progress.has_stopped = False
         if not self._progress.is_in_epoch:
             self._begin_epoch(step)
@@ -181,7 +182,7 @@ class Fit:
         self._training.compute(step)
         self._require_agreement(step, "stops")
         self._sync_first_rank_role()
-        # The first rank has taken part in this step, so it has written the files of the previous one.
+        # Rank 0 has taken part in this step, so it has written the previous step's files.
         self._checkpoints.discard_completed(num_requested)
         if self._training.update(step) and self._validation:
             self._validation.begin()
@@ -190,7 +191,7 @@ class Fit:
             self._end_step()
 
     def _require_agreement(self, step: Step, name: str) -> None:
-        """Raise an error if other ranks have gathered ``name``, and so disagree with this one on a stop."""
+        """Raise an error if another rank gathered ``name``, which means that the ranks disagree on whether to stop."""
         if name in step.gathered:
             raise RuntimeError(
                 f"only some ranks stopped training before step {self._trainer.global_step + 1}; hooks must set"
@@ -199,7 +200,7 @@ class Fit:
             )
 
     def _sample_weights(self, step: Step) -> bytes:
-        """Return a few elements of each parameter early in an epoch, to reveal changes through ``.data``."""
+        """Return a few elements of each parameter in an epoch's first two steps, to detect changes via ``.data``."""
         parameters = self._trainer.lightning_module.parameters() if step.index < 2 else ()
         return dumps([probe(parameter) for parameter in parameters])
 
@@ -215,7 +216,7 @@ class Fit:
         self._progress.is_in_epoch = True
 
     def _validate_locally(self) -> list[Any]:
-        """Compute all chunks of the validation, with the seeds that the ranks have used."""
+        """Compute all validation chunks in this process, with the same seeds as in distributed validation."""
         run = self._run
         assert self._validation is not None and run._host is not None
         with isolate_rng():

@@ -1,4 +1,4 @@
-"""Calls of the hooks of a trainer's callbacks and module."""
+"""Helpers that call the hooks of a trainer's callbacks and module."""
 
 from typing import Any
 
@@ -9,13 +9,13 @@ from muster.lightning._code import uses_argument
 
 
 def call_hooks(trainer: Trainer, name: str, *args: Any) -> Any:
-    """Call a hook of all callbacks, and then of the module. Returns the module's result."""
+    """Call a hook on every callback, and then on the module. Returns the module's result."""
     call._call_callback_hooks(trainer, name, *args)
     return call._call_lightning_module_hook(trainer, name, *args)
 
 
 def any_hook_uses(trainer: Trainer, name: str, position: int) -> bool:
-    """Return whether the module or a callback uses an argument of a hook, counted as for the module's hook."""
+    """Return whether the module or a callback uses a hook argument. ``position`` is its index in the module's hook."""
     by_callback = any(uses_argument(getattr(callback, name), position + 2) for callback in trainer.callbacks)
     return by_callback or uses_argument(getattr(trainer.lightning_module, name), position)
 

@@ -1,4 +1,4 @@
-"""``self.log``: a step's calls are recorded on one rank, and then repeated on every rank for the whole batch."""
+"""Records a step's ``self.log`` calls on one rank, and replays them on every rank for the whole batch."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -82,7 +82,7 @@ class Logs(_ResultCollection):
             for entry in entries:
                 module._current_fx_name = entry.hook
                 value = self._metrics.by_name[entry.value] if isinstance(entry.value, str) else entry.value
-                # True would warn if there is no logger, whereas None means the same and does not.
+                # `logger=True` warns if there is no logger. `None` has the same effect without the warning.
                 options = {**entry.options, "logger": None if entry.options["logger"] else False}
                 LightningModule.log(module, entry.name, value, batch_size=entry.batch_size or 0, **options)
         finally:
@@ -104,7 +104,7 @@ class Logs(_ResultCollection):
         ]
 
     def load_state_dict(self, state: list[tuple[Any, ...]], module: LightningModule) -> None:
-        """Reverse :meth:`state_dict`."""
+        """Restore the state returned by :meth:`state_dict`."""
         self.clear()
         for hook, name, metric, options, totals in state:
             value = self._metrics.by_name[metric] if metric else torch.zeros((), device=module.device)

@@ -22,7 +22,7 @@ class Merger:
         self._scalars: dict[tuple[float, ...], float] = {}
 
     def remember(self, values: Sequence[float], merged: float) -> None:
-        """Remember how a loss or logged value was reduced, for other occurrences of the same numbers."""
+        """Record how a loss or logged value was reduced, so that the same values are merged the same way elsewhere."""
         self._scalars.setdefault(_key(values), merged)
 
     def merge(self, values: Sequence[Any]) -> Any:

@@ -1,4 +1,4 @@
-"""torchmetrics objects: a step's updates are recorded on one rank, and then applied on every rank in batch order."""
+"""Records a step's torchmetrics updates on one rank, and applies them on every rank in batch order."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -92,7 +92,7 @@ class Metrics:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Reverse :meth:`state_dict`."""
+        """Restore the state returned by :meth:`state_dict`."""
         for name, metric in self.by_name.items():
             _clear(metric)
             if name in state:
@@ -151,7 +151,7 @@ def temporarily_reset(roots: Iterable[Metric]) -> Iterator[None]:
 
 
 def _clear(metric: Metric) -> None:
-    """Replace a metric's state. ``reset`` would empty its lists in place."""
+    """Give a metric a fresh state. Unlike ``reset``, this does not clear its existing lists in place."""
     fresh: dict[str, Any] = {
         key: [] if isinstance(default, list) else default.clone() for key, default in metric._defaults.items()
     }
@@ -185,7 +185,7 @@ def _is_additive(metric: Metric) -> bool:
 
 
 def _unshare_states(collection: MetricCollection) -> None:
-    """Stop a collection from sharing states between metrics, which it decides from the first update in a process."""
+    """Disable a collection's compute groups. They depend on each process's first update, so they could differ."""
     collection._enable_compute_groups = collection._groups_checked = False
     collection._groups = {}
     for metric in collection._modules.values():

@@ -1,4 +1,4 @@
-"""Loggers and the progress bar. Only the first rank (rank 0) writes to them; if it fails, another rank takes over."""
+"""Loggers and the progress bar. Only rank 0 writes to them; if it fails, another rank takes over."""
 
 import csv
 import os
@@ -14,13 +14,13 @@ from muster.lightning._record import JobRecord, is_on_rank
 
 
 def adopt_initial_rank() -> None:
-    """Make ``rank_zero_only`` follow Muster's first rank, rather than a batch system's variables."""
+    """Make ``rank_zero_only`` use Muster's rank 0, rather than the job scheduler's environment variables."""
     if is_on_rank():
         rank_zero_only.rank = int(os.environ.get("MUSTER_IS_FIRST") == "0")
 
 
 class _AppendingWriter(ExperimentWriter):
-    """A CSV writer that continues the file of an earlier process. Lightning's own would delete it."""
+    """A CSV writer that appends to an earlier process's file. Lightning's writer would delete that file."""
 
     def _check_log_dir_exists(self) -> None:
         if self._fs.isfile(self.metrics_file_path):
@@ -39,7 +39,7 @@ class Outputs:
         self._has_bar = bar is not None and getattr(bar, "is_enabled", True)
 
     def choose_folders(self) -> None:
-        """Give every process of the run the same ``version_N`` folders, and let it continue in them."""
+        """Give every process of the run the same ``version_N`` directories, and append to the logs in them."""
         trainer = self._trainer
         for number, logger in enumerate(trainer.loggers if is_on_rank() else ()):
             if isinstance(logger, CSVLogger | TensorBoardLogger):
@@ -50,7 +50,7 @@ class Outputs:
             self._append_to_log_files()
 
     def set_first(self, is_first: bool, is_in_epoch: bool, is_validating: bool) -> None:
-        """Start or stop writing, if this process has become or ceased to be the first rank."""
+        """Start or stop writing output when this process gains or loses the rank 0 role."""
         trainer, bar = self._trainer, self._trainer.progress_bar_callback
         if is_first == trainer.is_global_zero:
             return

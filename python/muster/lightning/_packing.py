@@ -40,5 +40,5 @@ class ListPacker:
 
 
 def unpack_list(blocks: list[bytes]) -> list[Any]:
-    """Reverse :meth:`ListPacker.pack`."""
+    """Deserialize the blocks returned by :meth:`ListPacker.pack`."""
     return [item for block in blocks for item in loads(block)]

@@ -21,7 +21,7 @@ from muster.lightning._validation import Validation
 
 
 class Progress:
-    """Everything besides the model, the optimizer and the schedulers that a restarted process needs to continue."""
+    """The state that a restarted process needs in order to resume, besides the model, optimizer and schedulers."""
 
     def __init__(
         self, trainer: Trainer, effects: StepEffects, checkpoints: Checkpoints, validation: Validation | None
@@ -55,7 +55,7 @@ class Progress:
         return self._validation is not None and self._validation.modes is not None
 
     def describe(self) -> str:
-        """List the user's values in the state."""
+        """Return the names of the user's values in the training state, for error messages."""
         stateful = [f"{type(part).__name__}.state_dict()" for part in self._stateful.values() if part.state_dict()]
         logged = [f"self.log({name!r})" for name in self._shared_metrics(self._trainer.callback_metrics)]
         return ", ".join(
@@ -93,7 +93,7 @@ class Progress:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._load(state)
         if self.is_in_epoch:
-            # Timers and progress bars are not saved, but their later hooks rely on those at the epoch's start.
+            # Timers and progress bars are not saved. Rerun their epoch-start hooks, which their later hooks rely on.
             groups = [(group, dict(group)) for group in self._trainer.optimizers[0].param_groups]
             self._trainer.training = True
             self._repeat_rank_local_hooks("on_train_epoch_start")
@@ -147,7 +147,7 @@ class Progress:
 
 
 def _monitored_names(trainer: Trainer) -> set[str]:
-    """Return the logged values on which schedulers, callbacks or the names of checkpoints depend."""
+    """Return the names of the logged values that schedulers, callbacks or checkpoint filenames depend on."""
     names = [getattr(part, "monitor", None) for part in (*trainer.lr_scheduler_configs, *trainer.callbacks)]
     for callback in trainer.checkpoint_callbacks:
         names += re.findall(r"\{([^:}]*)", getattr(callback, "filename", None) or "")

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 Value = TypeVar("Value")
 
-# Only the actions of the last step can be requested again, so older ones are forgotten.
+# Only the last step's actions can be requested again, so older actions are dropped from the record.
 _MAX_ACTIONS = 256
 
 _trainer_numbers = itertools.count()
@@ -27,7 +27,7 @@ def is_on_rank() -> bool:
 
 
 class JobRecord:
-    """The choices of a run, and its completed actions. Nothing is stored unless the process runs under Muster."""
+    """A run's shared choices and completed actions. They are stored only when the process runs under Muster."""
 
     def __init__(self, root: str) -> None:
         # A program may have several trainers, such as one for testing, each with its own choices.
@@ -36,7 +36,7 @@ class JobRecord:
         self._folder = Path("." if "://" in root else root, ".muster").absolute()
 
     def get_or_choose(self, key: str, choose: Callable[[], Value]) -> Value:
-        """Return the value that the first process of this run has chosen. A resumed run keeps it."""
+        """Return the value stored for ``key``, calling ``choose`` if there is none yet. A resumed run keeps it."""
         if not is_on_rank():
             return choose()
         key = f"trainer {self._number}: {key}"
@@ -46,12 +46,12 @@ class JobRecord:
             return record["choices"][key]
 
     def claim(self, key: str) -> bool:
-        """Return True for the first call in this run, in any process."""
+        """Return True only for the first call with this key across all processes of the run."""
         token = os.urandom(8).hex()
         return self.get_or_choose(key, lambda: token) == token
 
     def run_once(self, key: str, action: Callable[[], object]) -> None:
-        """Carry out an action, unless a process has completed it since the job was submitted. Others wait for it."""
+        """Run an action once per job submission, across all processes. Concurrent callers wait for it to finish."""
         if not is_on_rank():
             action()
             return

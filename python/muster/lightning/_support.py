@@ -15,7 +15,7 @@ _CLOCK_REASON = "each rank would decide by its own clock"
 _TRIALS_REASON = "its trial runs would count as training; find the value in a separate run"
 _AVERAGING_REASON = "its averaged model is not part of the state that survives a failure"
 
-# The reason for each refused base class, by name, because older versions of Lightning lack some.
+# Maps each unsupported base class to the reason. The keys are names, because older Lightning versions lack some.
 _REFUSED_CLASSES = {
     "Timer": f"{_CLOCK_REASON}; use max_steps in place of it or of max_time",
     "BatchSizeFinder": _TRIALS_REASON,
@@ -39,7 +39,7 @@ def refuse(feature: str, reason: str) -> NoReturn:
 
 
 def check_placement(options: Mapping[str, Any]) -> None:
-    """Refuse the arguments with which Lightning would start or connect processes itself."""
+    """Reject the arguments that would make Lightning launch or connect processes itself."""
     strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")
     batch_size_advice = (
         "use `muster run --nproc N`, and multiply accumulate_grad_batches by N to keep DDP's global batch"
@@ -57,7 +57,7 @@ def check_placement(options: Mapping[str, Any]) -> None:
 
 
 def check_fit(trainer: Trainer) -> None:
-    """Refuse a module, callback or option that ``fit`` does not support."""
+    """Reject a module, callback or option that ``fit`` does not support."""
     module = trainer.lightning_module
     if not module.automatic_optimization:
         refuse(

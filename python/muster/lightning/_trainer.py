@@ -38,7 +38,7 @@ class Trainer(pl.Trainer):
             reserve_bytes: The space for outputs and metric states that are collected during a training epoch. The
                 default is 16 MiB if the module or a callback has a list, a dict or a large metric.
         """
-        # Lightning finds the names of its PL_TRAINER_* variables in the signature, which here has only `kwargs`.
+        # Lightning derives the PL_TRAINER_* variable names from the constructor's signature, which `**kwargs` hides.
         kwargs = {**vars(_parse_env_variables(pl.Trainer)), **kwargs}
         check_placement(kwargs)
         if shards is not None and shards < 1:
@@ -71,7 +71,7 @@ class Trainer(pl.Trainer):
 
     def _run(self, model: pl.LightningModule, ckpt_path: Any = None, **kwargs: Any) -> Any:
         if self.state.fn == TrainerFn.FITTING:
-            # "last" must not come to mean a checkpoint that this run has written.
+            # Store the initial `ckpt_path`, so that a restart does not pick up a checkpoint that this run has written.
             ckpt_path = self._record.get_or_choose("ckpt_path", lambda: ckpt_path and str(ckpt_path))
         return super()._run(model, ckpt_path=ckpt_path, **kwargs)
 
@@ -80,7 +80,8 @@ class Trainer(pl.Trainer):
         if self.state.fn == TrainerFn.FITTING:
             check_fit(self)
             if not is_on_rank():
-                # A launch with torchrun's variables ends here, before it has downloaded data or created a log folder.
+                # If launched in torchrun mode, the process exits here, before it downloads data or creates a log
+                # directory.
                 require_ranks(self._num_shards)
             self._checkpoints.choose_folders()
         hooks = [call._call_lightning_datamodule_hook, call._call_lightning_module_hook]
@@ -92,7 +93,7 @@ class Trainer(pl.Trainer):
 
 
 class _Strategy(SingleDeviceStrategy):
-    """A single device, which counts as rank 0 only on Muster's first rank."""
+    """A single-device strategy that reports global rank 0 only on Muster's rank 0."""
 
     def __init__(self, original: SingleDeviceStrategy, checkpoints: Checkpoints) -> None:
         super().__init__(original.root_device, original.accelerator, original.checkpoint_io, original.precision_plugin)
@@ -110,7 +111,7 @@ class _Strategy(SingleDeviceStrategy):
         trainer = self.lightning_module.trainer
         if not trainer.sanity_checking:
             return super().validation_step(*args, **kwargs)
-        # Refuse changes that cannot be shared now, rather than after the first epoch.
+        # Use the sanity check to reject changes that ranks cannot share, instead of failing after the first epoch.
         attributes = Attributes(trainer, _do_nothing)
         before = attributes.snapshot()
         output = super().validation_step(*args, **kwargs)

@@ -26,7 +26,7 @@ from muster.lightning._merge import Merger, UnmergeableError, weighted_mean
 from muster.lightning._packing import pack
 from muster.lightning._support import refuse
 
-# The key with which the result of `training_step` states the number that its loss was divided by.
+# The key in `training_step`'s result that holds the number that the loss was divided by.
 DENOMINATOR = "loss_denominator"
 
 
@@ -67,7 +67,8 @@ class TrainingStep:
         """Replay and end all batches, with the optimizer's step in the last one. Returns whether to validate."""
         records, should_validate = [loads(data) for data in step.gathered["records"]], False
         losses = []
-        # As in Lightning, this follows the forward pass. An earlier change of the weights could be repeated.
+        # As in Lightning, this hook runs after the forward pass. If it changed the weights any earlier, an interrupted
+        # step would apply the change twice.
         self._optimization._on_before_zero_grad(self._trainer.optimizers[0])
         for number in range(len(self._sizes)):
             if number:

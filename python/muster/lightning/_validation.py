@@ -34,13 +34,13 @@ class Validation:
         compute_all: Callable[[], list[Any]],
         on_end: Callable[[], None],
     ) -> None:
-        """``compute_all`` evaluates all chunks in this process. ``on_end`` completes the step that was validated."""
+        """``compute_all`` evaluates all chunks in this process. ``on_end`` finishes the current training step."""
         self._trainer, self._effects, self._compute_all, self._on_end = trainer, effects, compute_all, on_end
         self._loop = loop = trainer.fit_loop.epoch_loop.val_loop
         if not loop._is_sequential:
             refuse("a validation CombinedLoader in another mode than 'sequential'", "pass a list of loaders instead")
         self._loaders: list[Any] = []
-        # The number of the loader and of the first batch.
+        # The loader index and first batch index of each chunk.
         self._chunks: list[tuple[int, int]] = []
         for number, (loader, limit) in enumerate(zip(loop._combined_loader.flattened, loop.max_batches, strict=True)):
             is_indexed = limit and isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
@@ -76,7 +76,7 @@ class Validation:
     def compute(self, chunk: int) -> list[Record]:
         trainer = self._trainer
         self._require_started()
-        # After a failure, a rank that has finished the validation repeats it for those that have not.
+        # After a failure, a rank that has already finished validating returns its cached records for the other ranks.
         if self._records_step == self.step:
             return self._records[chunk]
         # The hooks may have kept some layers in training mode.

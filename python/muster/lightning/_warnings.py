@@ -30,7 +30,7 @@ def translate_advice(warnings: Warnings) -> None:
 
 
 def suppress_inapplicable_warnings(step: Step, is_split: bool) -> None:
-    """Turn off the warnings about batches that stay whole, and about attributes that the trainer saves."""
+    """Turn off warnings about splitting if batches are not split, and about attributes that the trainer saves."""
     monitor = step._monitor
     if not is_split:
         monitor._warnings.topics.update(SPLIT_TOPICS)

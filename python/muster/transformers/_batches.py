@@ -52,11 +52,11 @@ class Batching:
         return self.num_batches if self.num_batches > 1 else min(_SHARDS_OF_ONE_BATCH, self.per_device)
 
     def is_split(self, num_shards: int) -> bool:
-        """Return whether a micro-batch is only a part of a batch of the stock trainer."""
+        """Return whether the stock trainer's batches are split into smaller micro-batches."""
         return num_shards > self.num_batches
 
     def describe(self, num_shards: int, num_processes: int | None) -> str:
-        """Return the notice at the start of training."""
+        """Return the batch size message that is printed at the start of training."""
         text = f"global batch size {self.size} for any number of ranks, in {num_shards} shards"
         if num_processes is None:
             match = f"N processes, set {BATCH_VARIABLE} or global_batch_size to N x {self.stock_size}"
@@ -69,7 +69,7 @@ class Batching:
 
 
 def plain_loader(loader: Any) -> DataLoader[Any]:
-    """Return the ``DataLoader`` inside Accelerate's wrapper. It has Accelerate's sampler, and so the stock order."""
+    """Return the ``DataLoader`` inside Accelerate's wrapper. It keeps Accelerate's sampler and sample order."""
     plain = getattr(loader, "base_dataloader", loader)
     if not isinstance(plain, DataLoader):
         raise TypeError(f"muster.transformers needs a DataLoader, but the trainer returned {type(plain).__name__}")

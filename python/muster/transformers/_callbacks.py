@@ -1,7 +1,7 @@
 """Dispatches events to a trainer's callbacks.
 
-Trackers (logging integrations, progress bars and printers) run only on the first rank, which is rank 0. All other
-callbacks run on every rank, and their exportable state is saved.
+Trackers (logging integrations, progress bars and printers) run only on rank 0. All other callbacks run on every rank,
+and their exportable state is saved.
 """
 
 import copy
@@ -28,7 +28,7 @@ _MAX_COMPARED_ITEMS = 16
 
 
 class Callbacks(CallbackHandler):
-    """A ``CallbackHandler`` for ranks that can restart, and can become the first rank at any step."""
+    """A ``CallbackHandler`` for a process that can restart, or take over as rank 0, at any step."""
 
     def __init__(self, stock: CallbackHandler) -> None:
         self.__dict__.update(vars(stock))
@@ -54,14 +54,14 @@ class Callbacks(CallbackHandler):
         return control
 
     def become_first(self, args: Any, state: Any) -> None:
-        """Send ``on_train_begin`` to the callbacks that have not received it as the first rank."""
+        """After this process becomes rank 0, send ``on_train_begin`` to the callbacks that did not get it as rank 0."""
         if self._are_trackers_open:
             return
         selected = [callback for callback in self.callbacks if _is_tracker(callback) or not self._started_as_first_rank]
         self._call(selected, "on_train_begin", args, state, TrainerControl())
         self._attributes = dict(self._unsaved_attributes())
         self._are_trackers_open = True
-        # The previous first rank may have failed before it sent the latest entries.
+        # The previous rank 0 may have failed before it sent the latest log entries to the trackers.
         trackers = [callback for callback in self.callbacks if _is_tracker(callback)]
         for entry in [entry for entry in state.log_history if entry.get("step") == state.global_step]:
             logs = {name: value for name, value in entry.items() if name != "step"}
@@ -91,7 +91,7 @@ class Callbacks(CallbackHandler):
         }
 
     def load_state_dict(self, saved: dict[str, bytes]) -> None:
-        """Reverse :meth:`state_dict`."""
+        """Restore the state returned by :meth:`state_dict`."""
         for name, callback in self._named():
             for key, value in loads(saved[name]).items() if name in saved else ():
                 setattr(callback, key, value)
@@ -139,7 +139,7 @@ def _is_tracker(callback: Any) -> bool:
 
 
 def _summary(value: Any, depth: int = 2) -> Any:
-    """Return a value that reveals most changes of an attribute, at a cost that does not depend on its size."""
+    """Return a constant-cost fingerprint that detects most changes to an attribute."""
     if isinstance(value, int | float | str | None):
         return repr(value)
     if isinstance(value, torch.Tensor):

@@ -1,7 +1,7 @@
 """The ``checkpoint-N`` directories in ``output_dir``. They are created and deleted atomically.
 
-Only the first rank (rank 0) writes them. If it fails, the rank that replaces it completes the write. "Stock" refers to
-the unmodified ``transformers.Trainer``.
+Only rank 0 writes them. If it fails, its replacement completes the write. "Stock" refers to the unmodified
+``transformers.Trainer``.
 """
 
 import os
@@ -24,10 +24,10 @@ _NAME = re.compile(r"checkpoint-(\d+)")
 _STAGING_PREFIX = "_partial-"
 _TRAINER_STATE_FILE = "trainer_state.json"
 _PROGRESS_FILE = "muster_state.bin"
-# A variable that differs for each `muster run` or `muster submit`.
+# An environment variable that is unique to each `muster run` or `muster submit`.
 _SUBMISSION = "MUSTER_SUBMISSION"
 
-# The time that other ranks wait for the first one to write the best checkpoint.
+# How long other ranks wait for rank 0 to write the best checkpoint.
 _WAIT_S = 60
 _POLL_INTERVAL_S = 0.05
 
@@ -42,7 +42,7 @@ class Checkpoints:
         self.staging: str | None = None
 
     def save(self) -> None:
-        """Record a checkpoint of this step in the state of every rank, and write it on the first."""
+        """Record this step's checkpoint in every rank's state, and write it on rank 0."""
         state = self._trainer.state
         self._progress.counters.saved_step = state.global_step
         if state.best_global_step == state.global_step:
@@ -51,7 +51,7 @@ class Checkpoints:
             self._write()
 
     def repair(self) -> None:
-        """Finish the last step's checkpoint, in case the previous first rank failed while saving it."""
+        """Finish the last step's checkpoint, in case the previous rank 0 failed while saving it."""
         trainer = self._trainer
         for leftover in self._folder.glob(f"{_STAGING_PREFIX}*"):
             shutil.rmtree(leftover, ignore_errors=True)
@@ -119,7 +119,8 @@ class Checkpoints:
 
     def _write(self) -> None:
         trainer, path = self._trainer, Path(self._path(self._trainer.state.global_step))
-        # The stock code appends to the entry of a class that occurs twice, and fails for one that was added later.
+        # Rebuild `stateful_callbacks`. The stock code would keep appending to the entry of a callback class that occurs
+        # twice, and would fail for a callback that was added later.
         exportable = [
             callback for callback in trainer.callback_handler.callbacks if isinstance(callback, ExportableState)
         ]
@@ -132,7 +133,7 @@ class Checkpoints:
             best = trainer.state.best_model_checkpoint
             trainer._save_checkpoint(trainer.model, None)
             if trainer.state.best_model_checkpoint != best:
-                # The stock code has found the best checkpoint in the staging directory.
+                # The stock code has pointed `best_model_checkpoint` into the staging directory.
                 trainer.state.best_model_checkpoint = best
                 trainer.state.save_to_json(os.path.join(staging, path.name, _TRAINER_STATE_FILE))
             extra_state = {**self._progress.extra_state(), "submission": os.environ.get(_SUBMISSION)}
@@ -148,7 +149,7 @@ class Checkpoints:
         self._rotate()
 
     def _is_written(self) -> bool:
-        """Return whether this step's checkpoint exists, and is not that of another run."""
+        """Return whether this step's checkpoint exists and was written by this run."""
         try:
             saved = loads(Path(self._path(self._trainer.state.global_step), _PROGRESS_FILE).read_bytes())
         except FileNotFoundError:
@@ -156,7 +157,7 @@ class Checkpoints:
         return repr(saved["counters"]["total_loss"]) == repr(self._progress.counters.total_loss)
 
     def _wait_for(self, best: str) -> bool:
-        """Return whether the best checkpoint exists. The first rank may still be writing the latest one."""
+        """Return whether the best checkpoint exists, waiting for it if rank 0 may still be writing it."""
         if best != self._path(self._trainer.state.global_step) or self._progress.counters.saved_step is None:
             return os.path.isdir(best)
         deadline = time.monotonic() + _WAIT_S

@@ -23,14 +23,14 @@ from muster.transformers._process import warn
 
 PREFIX = "eval_"
 
-# The limit on the estimated size of all outputs. It is a quarter of the size that ranks can exchange, because the
-# estimate comes from one batch.
+# The limit on the estimated size of all outputs. It is only a quarter of what ranks can exchange, because the estimate
+# is based on a single batch.
 _MAX_ESTIMATED_BYTES = 64 << 20
 
 
 @dataclass(frozen=True)
 class _ValidationSet:
-    # The start of its metrics' names, after `PREFIX`.
+    # The prefix of this set's metric names, which follows `PREFIX`.
     prefix: str
     batches: Batches
 
@@ -70,7 +70,7 @@ class TrainerEvaluator:
         return metrics
 
     def _plan_chunks(self) -> str | None:
-        """List the chunks, or return the reason why that is not possible."""
+        """Split the validation sets into chunks, or return the reason why they cannot be split."""
         trainer = self._trainer
         for name in ("evaluate", "evaluation_loop"):
             if not getattr(trainer, name).__module__.startswith(("transformers.", "trl.")):

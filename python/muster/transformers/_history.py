@@ -6,7 +6,7 @@ from typing import Any
 from muster._serialize import dumps, load, loads
 from muster.transformers._process import warn
 
-# About 40,000 entries. The size must not depend on the length of the run, which may change when it resumes.
+# About 40,000 entries. The limit must not depend on the number of steps, which may change when a run resumes.
 MAX_BYTES = 4 << 20
 
 _TIMING_SUFFIXES = ("_runtime", "_per_second", "_time")
@@ -40,7 +40,7 @@ class PackedHistory:
         return self._packed
 
     def unpack(self, packed: bytearray) -> list[dict[str, Any]]:
-        """Reverse :meth:`pack`, and continue from the result."""
+        """Deserialize the output of :meth:`pack`. Later calls of ``pack`` append to it."""
         stream, entries = io.BytesIO(packed), []
         while stream.tell() < len(packed):
             entries.append(load(stream))

@@ -1,7 +1,7 @@
 """The training loop, which runs a trainer's own methods and callbacks as the steps of a ``muster.Run``.
 
-"Stock" refers to the unmodified ``transformers.Trainer``. A shard is a fixed slice of a step's batch. The first rank
-(rank 0) prints and writes files, and that role moves to another process after a failure.
+"Stock" refers to the unmodified ``transformers.Trainer``. A shard is a fixed slice of a step's batch. Rank 0 prints and
+writes files, and another process takes over that role if it fails.
 """
 
 import os
@@ -148,7 +148,7 @@ class Loop:
         self._apply_control_flags(None)
 
     def _apply_control_flags(self, metrics: dict[str, float] | None) -> None:
-        """Carry out the control flags. ``metrics`` is this step's evaluation; if one is needed, this runs again."""
+        """Act on the control flags. If an evaluation is due, request it; this is then called again with ``metrics``."""
         trainer, counters = self._trainer, self._progress.counters
         while True:
             if trainer.control.should_log and counters.latest:
@@ -194,14 +194,14 @@ class Loop:
                 trainer.state.best_global_step = trainer.state.global_step
 
     def _load_checkpoint(self, path: str) -> None:
-        """Replace this step's update with a checkpoint. Every rank does so, even if its script found none."""
+        """Load a checkpoint instead of updating. Every rank loads it, even if its own script found no checkpoint."""
         trainer = self._trainer
         is_from_this_launch = self.checkpoints.load(path, self._setup.steps_per_epoch)
         self._run._skip_to(trainer.state.global_step, *self._progress.counters.position)
         if self._run.is_first:
             print(f"resuming from {path} at step {trainer.state.global_step}", file=sys.stderr, flush=True)
         if is_from_this_launch:
-            # All ranks were lost, and the script found this run's checkpoint. Finish the step that saved it.
+            # All ranks failed, and the restarted script found this run's checkpoint. Finish the step that saved it.
             self._apply_control_flags(None)
         else:
             trainer.control = TrainerControl()

@@ -23,7 +23,7 @@ _UNSUPPORTED_ARGUMENTS = (
 
 _UNSUPPORTED_VARIABLES = ("ACCELERATE_USE_DEEPSPEED", "ACCELERATE_USE_FSDP", "ACCELERATE_USE_MEGATRON_LM")
 
-# Others update during the backward pass, keep state that is not tensors, or change the weights to evaluate.
+# Other optimizers update during the backward pass, keep non-tensor state, or change the weights for evaluation.
 _OPTIMIZERS = ("adamw_torch", "adamw_torch_fused", "adafactor", "adagrad", "rmsprop", "sgd")
 
 # Parts of the stock training loop, which the adapter does not call.
@@ -48,7 +48,7 @@ def check_arguments(args: Any) -> None:
 def check_class(trainer_class: type) -> None:
     """Raise an error for a trainer whose own training logic the adapter would not run correctly."""
     for base in trainer_class.__mro__:
-        # The others keep rollouts or reference outputs between micro-batches.
+        # TRL's other trainers keep rollouts or reference outputs between micro-batches.
         if base.__module__.startswith("trl.") and base.__name__.lstrip("_") not in ("SFTTrainer", "BaseTrainer"):
             _reject(f"TRL's {base.__name__} (only SFTTrainer)")
         if base is not transformers.Trainer and not base.__module__.startswith("muster."):

@@ -1,4 +1,4 @@
-"""Makes Transformers and Accelerate treat Muster's first rank (rank 0) as their main process.
+"""Makes Transformers and Accelerate treat Muster's rank 0 as their main process.
 
 Both libraries see a single process without a process group, so every rank would otherwise act as the main one.
 """
@@ -37,19 +37,19 @@ def is_first() -> bool:
 
 
 def set_run(run: Run) -> None:
-    """Let ``run`` decide which rank is the first."""
+    """Use ``run`` from now on to determine whether this process is rank 0."""
     global _run
     _run = run
 
 
 def warn(message: str) -> None:
-    """Print a warning on the first rank."""
+    """Print a warning on rank 0."""
     if is_first():
         logging.getLogger("muster").warning("warning: %s", message)
 
 
 def leave_torchrun_mode(num_shards: int) -> None:
-    """If the script was launched like a torchrun script, have ``muster run`` start it again, or exit with advice."""
+    """If the script was launched in torchrun mode, have ``muster run`` relaunch it, or exit with instructions."""
     if "MUSTER_PROGRAM" not in os.environ:
         # `TrainingArguments` has created this group from torchrun's variables, which the next launch does not have.
         if _has_process_group() and ("MUSTER_SHARDS_FILE" in os.environ or torch.distributed.get_world_size() > 1):
@@ -66,7 +66,7 @@ def claim_output_dir(output_dir: str) -> None:
 
 
 def follow_first_rank() -> None:
-    """Patch the classes. With a process group, or outside Muster, they behave as before."""
+    """Patch ``TrainingArguments`` and ``PartialState``. This has no effect with a process group or outside Muster."""
     for name in ("process_index", "local_process_index"):
         setattr(TrainingArguments, name, _override_on_other_ranks(getattr(TrainingArguments, name), 1))
     for name in ("is_main_process", "is_local_main_process"):
@@ -87,7 +87,7 @@ def _override_on_other_ranks(original: property, value: int) -> property:
 
 
 def _with_lock(original: Callable[..., AbstractContextManager[None]]) -> Callable[..., Any]:
-    """Replace a barrier with a lock. A rank may start at any time, so it cannot wait for the first one to arrive."""
+    """Replace a barrier with a lock. A rank may start at any time, so it cannot wait at a barrier for rank 0."""
 
     @contextmanager
     def locked(*args: Any, **kwargs: Any) -> Iterator[None]:
@@ -119,7 +119,7 @@ def _allow_own_output_files(original: Callable[[Any], None]) -> Callable[[Any], 
         original(args)
         if "MUSTER_RANK_JOB" in os.environ:
             folder = args.output_dir
-            # The first rank may write to an empty directory before this one checks it.
+            # Rank 0 may write to an empty directory before this rank's script checks it.
             is_empty = not (os.path.isdir(folder) and set(os.listdir(folder)) - {_JOB_FILE})
             if is_empty or (_is_claimed(folder) and get_last_checkpoint(folder) is None):
                 args.overwrite_output_dir = True

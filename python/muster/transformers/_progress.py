@@ -35,7 +35,7 @@ class Counters:
     position: tuple[int, int] = (0, 0)
     # Whether the last step was the last of its epoch, or None once `on_epoch_end` has been sent.
     ends_epoch: bool | None = None
-    # The step of the last checkpoint in `output_dir`, which the first rank must have written.
+    # The step of the last checkpoint in `output_dir`, which rank 0 is responsible for writing.
     saved_step: int | None = None
 
     def add(self, means: dict[str, float]) -> None:
@@ -93,7 +93,7 @@ class Progress:
         self.num_loads = num_loads
 
     def resume(self, loaded: Any, extra_state: dict[str, Any]) -> None:
-        """Continue from the ``TrainerState`` of a checkpoint, and from its :meth:`extra_state` if it has one."""
+        """Resume from a checkpoint's ``TrainerState``, and from its :meth:`extra_state` if it has one."""
         self.load_state_dict({**self.state_dict(), **extra_state, "history": (0, 0)})
         names = (*_STATE_FIELDS, "log_history", "stateful_callbacks")
         vars(self._trainer.state).update({name: getattr(loaded, name) for name in names})

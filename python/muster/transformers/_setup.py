@@ -50,11 +50,11 @@ def prepare(trainer: Any, batching: Batching, num_shards: int, not_finite: str, 
         raise ValueError("the training set has no batches; check that it found its files, and dataloader_drop_last")
     max_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * (steps_per_epoch or 0))
 
-    # Transformers 5 has done this in `train`.
+    # Transformers 5 has already enabled gradient checkpointing in `train`.
     if args.gradient_checkpointing and not getattr(trainer.model, "is_gradient_checkpointing", True):
         trainer.model.gradient_checkpointing_enable(gradient_checkpointing_kwargs=args.gradient_checkpointing_kwargs)
     if trainer._created_lr_scheduler and trainer.lr_scheduler is not None:
-        # The run would warn about any other scheduler of its optimizer.
+        # Detach the old scheduler, because `Run` warns about schedulers of its optimizer that it does not save.
         trainer.lr_scheduler.optimizer = None
         trainer.lr_scheduler, trainer._created_lr_scheduler = None, False
     trainer.create_optimizer_and_scheduler(num_training_steps=max_steps)

@@ -50,7 +50,7 @@ class TrainerMixin(transformers.Trainer):
         if isinstance(arguments.get("args"), transformers.TrainingArguments):
             check_arguments(arguments["args"])
             batching = Batching.choose(arguments["args"], global_batch_size)
-            # Waiting for `train` would let a subclass load its model and tokenize its data in both launches.
+            # Relaunch now rather than in `train`, so that a subclass does not load its model and tokenize twice.
             if arguments.get("train_dataset") is not None:
                 leave_torchrun_mode(shards or batching.default_shards)
         super().__init__(*args, **kwargs)
@@ -58,7 +58,8 @@ class TrainerMixin(transformers.Trainer):
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
         """Train, as the stock trainer does. ``resume_from_checkpoint`` applies only if the job has no state yet."""
-        # The stock method would load it at once, also in a restarted rank that has found its own run's checkpoint.
+        # The stock method would load the checkpoint immediately, even on a restarted rank that already has the job's
+        # state.
         self._resume_from_checkpoint = resume_from_checkpoint
         return super().train(None, *args, **kwargs)
 

@@ -1,4 +1,4 @@
-"""The metrics that TRL's trainers collect in attributes, which would cover only one rank's micro-batches."""
+"""Handles the metrics that TRL's trainers collect in attributes, where they cover only one rank's micro-batches."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

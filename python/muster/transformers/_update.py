@@ -15,7 +15,7 @@ _EPSILON = 1e-6
 
 
 class _Divisor(torch.Tensor):
-    """A number that records whether anything was computed from it."""
+    """A scalar tensor that records whether it was used in a computation."""
 
     is_used = False
 
@@ -35,9 +35,9 @@ class _Divisor(torch.Tensor):
 def backward(trainer: Any, model: Any, run: Run, step: Step, batch: Any, batching: Batching) -> None:
     """Compute the gradient of a micro-batch, and set its weight in the step's mean.
 
-    The stock trainer adds up the batches of a step. Each may be divided by the step's number of labels, by its number
-    of batches, or by neither. The method signatures do not reveal which, so both divisors record their use for
-    :func:`stock_scale`.
+    The stock trainer sums the losses of a step's batches. Each loss may be divided by the step's number of labels, by
+    its number of batches, or by neither. The method signatures do not show which applies, so both divisors record
+    whether they were used, for :func:`stock_scale`.
     """
     (batch,), count = trainer.get_batch_samples(iter([batch]), 1, trainer.args.device)
     step.add(flos=float(trainer.floating_point_ops(batch)), input_tokens=_count_input_tokens(trainer, batch))

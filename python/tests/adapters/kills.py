@@ -39,12 +39,12 @@ _START_VARIABLES = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "PYTHONHASHS
 
 
 def seeds(default):
-    """Return the seeds in ``KILL_SEEDS``, such as ``0:50``, or else ``default`` of them."""
+    """Return the range of seeds in ``KILL_SEEDS``, such as ``0:50``, or else the first ``default`` seeds."""
     return range(*map(int, os.environ.get("KILL_SEEDS", f"0:{default}").split(":")))
 
 
 def plan(seed, last_steps, count=3):
-    """Choose kills. ``last_steps`` maps each point to the last step at which the script is sure to reach it."""
+    """Choose random kills. ``last_steps`` maps each kill point to the last step that is sure to reach it."""
     generator = random.Random(seed)
     return [
         {
@@ -138,7 +138,7 @@ class ForkServer:
 
 
 def _start(address, arguments):
-    """Ask the server to run a script with this process's streams and variables, and end as the script does."""
+    """Have the server run a script with this process's output and environment, and exit with the script's code."""
     variables = dict(os.environ)
     if "MUSTER_PROGRAM" in variables:
         # This process's parent is a supervisor (the keeper), whose parent is the rank.
@@ -160,13 +160,13 @@ def _serve(descriptor, modules):
 
     # Creating the first optimizer imports about as much as torch itself.
     torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 0.1)
-    # A collection in a child would otherwise visit, and so copy, every object of the imported modules.
+    # Otherwise, garbage collection in a child would touch, and so copy, every object of the imported modules.
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(fileno=descriptor) as listener:
         while True:
             connection, _ = listener.accept()
-            # Only idle threads of native libraries exist, such as that of Arrow's allocator.
+            # Forking is safe: the only other threads are idle ones in native libraries, such as Arrow's allocator.
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", DeprecationWarning)
                 is_child = not os.fork()

@@ -40,7 +40,7 @@ def validation_loader(count=14, **options):
 
 
 class Tagger(L.LightningModule):
-    """Uses each way of reporting results: `self.log`, torchmetrics, and lists that an epoch's end consumes."""
+    """Reports results in every supported way: `self.log`, torchmetrics, and lists that are read at an epoch's end."""
 
     def __init__(self, dropout=0.0):
         super().__init__()

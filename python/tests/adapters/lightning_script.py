@@ -1,4 +1,4 @@
-"""Trains a `Tagger` with dropout, and writes its results. The arguments name variations."""
+"""Trains a `Tagger` with dropout, and writes its results. Command-line arguments select variations of the script."""
 
 import copy
 import hashlib
@@ -52,7 +52,7 @@ class Model(Tagger):
     def lr_scheduler_step(self, scheduler, metric):
         super().lr_scheduler_step(scheduler, metric)
         if metric is not None:
-            # The rate depends on collected outputs, so that a lost or repeated one would change the weights.
+            # Make the learning rate depend on collected outputs, so that a lost or repeated output changes the weights.
             logged = self.trainer.callback_metrics
             names = ("listed_loss", "order", "auroc", "f1_epoch", "loss_epoch", "val_recall", "best_loss")
             scheduler.optimizer.param_groups[0]["lr"] *= 1 + sum(float(logged[name]) for name in names) / 1000
@@ -76,7 +76,7 @@ class Averaged(Model):
 
 
 class MovingAverages(L.Callback):
-    """Keeps averages in a list and in a model, and updates them through `.data` from references to the weights."""
+    """Keeps moving averages in a list and in a model, and updates them through `.data`."""
 
     def on_train_start(self, _, module):
         self.weights = list(module.layers.parameters())

@@ -57,7 +57,7 @@ class Ranks(unittest.TestCase):
         self.assertEqual((result, outcome.num_kills), (self.expected, 2), outcome.output)
         self.assertEqual([os.listdir(folder / name) for name in ("lightning_logs", "board")], [["version_0"]] * 2)
         self.assertEqual((folder / "prepared").read_text(), "once\n")
-        # Only the row of the step in which the first rank died may be missing.
+        # Only the row for the step in which rank 0 was killed may be missing.
         self.assertLessEqual(set(range(15)) - {5}, self.logged_steps(folder))
 
     def test_moving_averages_hyperparameters_and_dataset_settings_survive_a_restart(self):
@@ -67,7 +67,7 @@ class Ranks(unittest.TestCase):
         )
         self.assertEqual((result, outcome.num_kills), (expected, 1), outcome.output)
         self.assertNotRegex(outcome.output, r"MovingAverages\.\w+ is not saved")
-        # The run continues without the callback whose attributes it has saved.
+        # The run resumes even though the callback whose attributes it saved has been removed.
         self.assertEqual(self.train(self.folder(), "averages=module", "epochs=3", ranks=1)[0]["step"], 15)
 
     def test_resumed_run_keeps_its_folder_and_fresh_run_gets_the_next(self):

@@ -18,7 +18,7 @@ class StockTest(TransformersTest):
         stock = self.train(**{**settings, "stock": True, "args": args, "trainer": {}})
         self.assertEqual([sorted(entry) for entry in actual.history], [sorted(entry) for entry in stock.history])
         for entry, expected in zip(actual.history, stock.history, strict=True):
-            # The stock count of operations includes padding, of which smaller micro-batches have less.
+            # The stock FLOP count includes padding, and smaller micro-batches have less padding.
             for name in entry.keys() - {"total_flos", *ignore}:
                 # Transformers 4 rounds the loss to four decimals.
                 self.assertAlmostEqual(

@@ -86,7 +86,7 @@ class BadInputTest(TransformersTest):
 @unittest.skipUnless(MUSTER, "MUSTER is not set")
 class BadCallbackTest(TransformersTest):
     def assert_fails_without_damage(self, callback, message):
-        """Check that the job fails, and that it reaches the right result once the callback is removed."""
+        """Check that the job fails, and that it produces the correct result once the callback is removed."""
         folder, ranks = self.folder(), {"ranks": 2, "options": ["--shards", "2"]}
         self.assert_fails(message, folder, callbacks=[callback], **ranks)
         self.assertEqual(checkpoints(folder), [4])

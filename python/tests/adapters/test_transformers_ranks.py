@@ -1,4 +1,4 @@
-"""Runs `muster.transformers` under `muster run` and kills ranks. The first rank (rank 0) writes the files."""
+"""Runs `muster.transformers` under `muster run` and kills ranks. Rank 0 writes the files."""
 
 import json
 import re
@@ -8,7 +8,7 @@ from collections import Counter
 from kills import MUSTER, plan, seeds
 from transformers_case import TransformersTest, checkpoints
 
-# A run with dropout and everything that keeps state. It stops early, after 24 of 30 steps.
+# A run with dropout and every stateful feature. It stops early, after 24 of 30 steps.
 ALL_FEATURES = {
     "dropout": 0.1,
     "callbacks": ["Events", "EarlyStopping", "Tracker"],

@@ -306,12 +306,12 @@ trainer = Instrumented(
     **options.trainer,
 )
 if "scaler" in variations:
-    # Accelerate creates one only for GPUs. The first updates overflow at this scale.
+    # Accelerate creates a scaler only for GPUs. The first updates overflow at this scale.
     trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127, backoff_factor=2.0**-8)
 if "twice" in variations:
     trainer.train()
 if "pushes" in variations:
-    # Enabling this only now keeps the trainer from creating a repository.
+    # Enable pushing only now, so that the trainer does not create a repository.
     args.push_to_hub = True
     transformers.Trainer._push_from_checkpoint = lambda _, path: print("PUSH", path, os.path.isdir(path))
 output = trainer.train(**options.train)
