@@ -1,5 +1,5 @@
-//! Tests of `muster job abandon-state`. An operator runs it to declare that the last ranks holding
-//! a job's state will not return.
+//! Tests of `muster job abandon-state`. An operator runs it to declare that the last ranks that
+//! hold a job's state will not return.
 //!
 //! A world is a job's process group. A job's `history` is a number that increases at each rollback.
 
@@ -80,7 +80,8 @@ fn job_waits_for_last_state_holder_until_operator_abandons_it() {
     );
 
     // The operator was wrong, and the machine returns. Its old rank is terminated and a new one
-    // starts. Resume the rank first, because the daemon kills the rank as soon as it runs again.
+    // starts. Resume the rank first, because the daemon kills the rank as soon as the daemon
+    // resumes.
     cluster.sandbox.kill(last, Signal::CONT);
     cluster.sandbox.kill(daemon, Signal::CONT);
     let job = eventually(TIMEOUT, "two ranks", || {

@@ -49,8 +49,8 @@ fn assert_matches_baseline(sandbox: &Sandbox, outcome: &TrainOutcome, label: &st
     assert_eq!(outcome.steps(), (1..=STEPS).collect::<Vec<_>>(), "{label}");
 }
 
-/// Checks that only the faulty worker is flagged (in a `distrusted` event), and that the others
-/// continue without it.
+/// Checks that only the faulty worker is flagged (in a `distrusted` event), and that the other
+/// workers continue without it.
 fn assert_excluded(outcome: &TrainOutcome, num_workers: u32, label: &str) {
     let is_flag_event = |event: &Value| event["event"] == "distrusted";
     let events = &outcome.events;
@@ -147,7 +147,7 @@ fn restarted_coordinator_still_excludes_faulty_worker() {
 }
 
 #[test]
-fn faulty_rank_among_two_is_excluded_if_it_contradicts_itself() {
+fn faulty_rank_among_two_is_excluded_if_its_own_results_disagree() {
     let sandbox = Sandbox::new(BINARY);
     let outcome = faulty_job(&sandbox, 2, "once").start().finish();
     assert_matches_baseline(&sandbox, &outcome, "two workers");

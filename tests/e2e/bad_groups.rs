@@ -1,5 +1,5 @@
-//! Misconfigured coordinator groups. Each mistake produces one actionable error message and leaves
-//! the disk unchanged.
+//! Misconfigured Raft groups of coordinators. Each mistake produces one actionable error message
+//! and leaves the disk unchanged.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -207,7 +207,7 @@ fn conflicting_coordinator_settings_are_rejected() {
         ];
         assert_coordinator_rejected(&settings, &[&expected[0], &expected[1]]);
     }
-    // The check also applies if one of the two has its default value.
+    // The check also applies if one of the two settings has its default value.
     assert_coordinator_rejected(
         &["--fallback-after-ms", "1999"],
         &["--fallback-after-ms 1999", "--detect-ms 1000"],

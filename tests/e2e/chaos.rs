@@ -1,7 +1,7 @@
 //! Chaos tests: random processes of a short job are killed at random times, all derived from one
 //! seed. The results must be bitwise identical to those of a fault-free run. For even seeds the
 //! test kills processes itself, at given steps. For odd seeds it runs `muster chaos` as a user
-//! would, which picks its own times.
+//! would, and that command picks the times.
 //!
 //! ```text
 //! CHAOS_SEED=7 cargo test --workspace --test e2e chaos::one_seed -- --nocapture
@@ -56,7 +56,7 @@ impl Target {
     }
 }
 
-/// One planned kill. Kills are executed in the derived sort order.
+/// One planned kill. Kills are executed in the order of the derived `Ord`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Kill {
     /// The step event to wait for, or 0 for the job's first event.
@@ -77,7 +77,7 @@ struct Plan {
     kills: Kills,
 }
 
-/// The kills of a run, by how they are executed.
+/// The kills of a run, which either the test or `muster chaos` executes.
 #[derive(Debug)]
 enum Kills {
     /// Executed by the test itself.
@@ -322,8 +322,8 @@ fn run_seed(seed: u64) -> (Vec<String>, TrainOutcome) {
     let expected = baseline_hashes(BINARY, JOB_FILE, &[&steps_setting()]);
     assert_eq!(outcome.hashes(), expected, "{}", context());
     assert_eq!(list_processes(&sandbox), [], "no processes remain");
-    // Each rollback starts a new history. Every history must report consecutive steps, once each,
-    // and the last history must reach the final step.
+    // Each rollback increases the job's history id. Every history must report consecutive steps,
+    // once each, and the last history must reach the final step.
     let mut histories: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for event in outcome.events_of_kind("step") {
         let number = |key: &str| event[key].as_u64().unwrap();

@@ -18,7 +18,7 @@ use serde_json::Value;
 const BINARY: &str = env!("CARGO_BIN_EXE_muster");
 const STEPS: u64 = 120;
 
-/// Does not divide `STEPS`, so the final checkpoint is not a periodic one.
+/// An interval that does not divide `STEPS`, so the final checkpoint is not a periodic one.
 const CHECKPOINT_INTERVAL: u64 = 22;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -356,7 +356,7 @@ fn checkpoint_steps_on_disk(folder: &Path) -> BTreeSet<String> {
 }
 
 /// Ranks keep training without a coordinator. They skip checkpoints, because only the coordinator
-/// can retire old ones.
+/// can mark old ones for deletion.
 #[test]
 fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
     const NUM_RETAINED: usize = 2;
@@ -364,7 +364,7 @@ fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
     let long_timeout = ["--detect-ms", "10000"];
     let mut cluster = Cluster::with(BINARY, &long_timeout);
     let failpoints = Failpoints::new();
-    // Pause the job after the third checkpoint, which retires the first one.
+    // Pause the job after the third checkpoint, which makes the first one obsolete.
     let pause = failpoints.pause_at(0, 10);
     cluster.use_failpoints(&failpoints);
     cluster.start_worker("a", 2);
@@ -401,8 +401,8 @@ fn checkpoints_do_not_accumulate_while_coordinator_is_down() {
     failpoints.wait_for("a hundred steps", TIMEOUT, |point| {
         point.step > outage_step + 100
     });
-    // `NUM_RETAINED` committed checkpoints, plus at most `NUM_RETAINED + 1` that await the
-    // coordinator.
+    // `NUM_RETAINED` committed checkpoints, plus at most `NUM_RETAINED + 1` that the coordinator
+    // has yet to commit.
     let steps = checkpoint_steps_on_disk(&folder);
     assert!(steps.len() <= 2 * NUM_RETAINED + 1, "{steps:?}");
 

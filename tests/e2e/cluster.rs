@@ -249,7 +249,7 @@ fn garbage_connections_do_not_disturb_the_cluster() {
         // The coordinator may close the connection mid-write.
         let _ = stream.write_all(bytes);
     }
-    // The last one starts with the HTTP/2 preface, so the HTTP/2 server closes it instead.
+    // Only three are refused. The last sends the HTTP/2 preface, so the HTTP/2 server closes it.
     cluster.wait_for_refusals("coordinator", "refused ", 3);
     let failpoints = Failpoints::new();
     cluster.use_failpoints(&failpoints);
@@ -276,7 +276,7 @@ fn garbage_connections_do_not_disturb_the_cluster() {
         let contents = std::fs::read_to_string(address_file).ok()?;
         contents.split(' ').next().map(str::to_owned)
     });
-    // Send the same garbage, plus a well-formed hello that identifies no rank.
+    // Send the same garbage, plus a well-formed handshake message that identifies no rank.
     let anonymous_hello: &[u8] = b"\x08\0\0\0\x0a\x06\x0a\x04xxxx";
     for bytes in garbage.into_iter().chain([anonymous_hello]) {
         TcpStream::connect(&rank_address)

@@ -122,7 +122,7 @@ fn now_s() -> f64 {
 }
 
 /// Returns the time of the leader's last message from a worker, in seconds since the epoch. The
-/// result is early by at most the duration of this call.
+/// result may be too early by at most the duration of this call.
 fn last_heartbeat_s(cluster: &Cluster, worker: &str) -> f64 {
     let now_s = now_s();
     let nodes = cluster.run_ok(&["nodes", "--json"]);
@@ -246,9 +246,9 @@ fn hung_rank_is_killed_and_replaced() {
     assert_finishes_cleanly(&cluster);
 }
 
-/// A rank is paused and its peers give up on it. While the leader waits for that rank to report its
-/// state, the leader and the rank's daemon are paused too. All three then resume together. The
-/// leader must not count its own pause against the rank's response time.
+/// A rank is paused and its peers time out waiting for it. While the leader waits for that rank to
+/// report its state, the leader and the rank's daemon are paused too. All three then resume
+/// together. The leader must not count its own pause against the rank's response time.
 #[test]
 fn leader_paused_while_waiting_for_a_rank_readmits_it() {
     for machine_first in [true, false] {

@@ -1,4 +1,4 @@
-//! `--fresh` starts a job over, regardless of the state that the previous run left.
+//! `--fresh` restarts a job from scratch, regardless of the state that the previous run left.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -17,7 +17,8 @@ fn job(sandbox: &Sandbox) -> TrainCommand<'_> {
         .set("checkpoint.every_steps=10")
 }
 
-/// Starts a fresh run, and kills all its processes after the first checkpoint, like a power cut.
+/// Starts a fresh run, and kills all its processes after the first checkpoint, to simulate a power
+/// failure.
 fn start_and_crash(sandbox: &Sandbox) {
     drop(
         job(sandbox)
@@ -30,7 +31,7 @@ fn start_and_crash(sandbox: &Sandbox) {
 }
 
 #[test]
-fn crashed_run_starts_over_with_same_or_different_settings() {
+fn crashed_run_restarts_from_scratch_with_same_or_different_settings() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     for settings in [&["train.steps=60"][..], &["train.seed=9"]] {
         start_and_crash(&sandbox);

@@ -1,5 +1,5 @@
-//! A manually started group of three coordinators: leadership, membership changes, backups, and the
-//! output of waiting commands during a failover.
+//! A manually started Raft group of three coordinators: leadership, membership changes, backups,
+//! and the output of long-running commands during a failover.
 //!
 //! The ledger is a job's audit record, and its worlds are its successive process groups.
 
@@ -36,8 +36,8 @@ fn member(status: &Value, id: u64) -> Option<Value> {
     members.find(|member| member["id"] == id).cloned()
 }
 
-/// Waits until all members follow one leader and have its entire log. Returns the leader and the
-/// group status.
+/// Waits until all members follow one leader and have replicated its entire log. Returns the leader
+/// and the group status.
 fn wait_until_settled(group: &Group) -> (u64, Value) {
     eventually(TIMEOUT, "all members to follow one leader", || {
         let status = group.status()?;
@@ -325,7 +325,8 @@ fn log_followers_miss_nothing_during_failover() {
     let (mut group, failpoints) = (group(), Failpoints::new());
     group.cluster.use_failpoints(&failpoints);
     group.cluster.start_worker("a", 1);
-    // Pause the job where the leader is killed, and again near the end until the test is done.
+    // Pause the job at the step at which the leader is killed, and again near the end until the
+    // test is done.
     let [at_kill, final_pause] =
         [KILL_STEP, FINAL_PAUSE_STEP].map(|step| failpoints.pause_at(0, step));
     // Avoid checkpoints during the failover: a rank logs a line when a commit is delayed.
@@ -415,8 +416,8 @@ fn resumed_former_leader_serves_no_stale_reads() {
         group.signal(first, Signal::STOP);
         let _ = group.leader_other_than(first);
         group.signal(first, Signal::CONT);
-        // The member may still believe that it is the leader, but checks with a majority before it
-        // responds.
+        // The member may still believe that it is the leader, but confirms that with a quorum
+        // before it responds.
         let output = group.run_on_member(first, &["show", JOB, "--json"]);
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success(), "{stderr}");

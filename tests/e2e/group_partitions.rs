@@ -1,5 +1,5 @@
-//! Network partitions within a coordinator group, using network namespaces: an isolated leader, and
-//! a worker that can reach only a former leader.
+//! Network partitions within the coordinators' Raft group, using network namespaces: an isolated
+//! leader, and a worker that can reach only a former leader.
 //!
 //! A world is a job's process group, and its generation is its sequence number. A shard is a fixed
 //! slice of the global batch.
@@ -211,7 +211,7 @@ fn isolated_leader_rejects_consistent_reads_while_majority_continues() {
         .assert_rejoins_without_election(old_leader, cut, || cluster.network().reconnect(machine));
     drop(final_pause);
     assert_eq!(fixture.stale_jobs(old_leader).len(), 2);
-    // Only the leader reports why a queued job waits, so the views differ until this job is
+    // Only the leader reports why a queued job is waiting, so the views differ until this job is
     // cancelled.
     let _ = cluster.run_ok(&["cancel", "digits-mlp"]);
     fixture.finish();
@@ -253,7 +253,8 @@ fn worker_reaching_only_former_leader_keeps_its_ranks_in_the_world() {
     let cut_time = Instant::now();
     drop(paused_rank);
     let _ = fixture.group.leader_other_than(old_leader);
-    // Wait longer than the failure timeout, to show that silence alone does not evict ranks.
+    // Wait longer than the failure timeout, to show that missed heartbeats alone do not evict
+    // ranks.
     eventually(TIMEOUT, "steps while one worker is partitioned", || {
         let has_advanced =
             [1, 2].map(|process| fixture.num_applied_steps(process) >= PARTITION_STEP + 50);

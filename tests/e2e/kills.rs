@@ -160,7 +160,7 @@ fn killed_process_tree_resumes_with_identical_results() {
         }));
         let outcome = job(&sandbox, 2).start().finish();
         assert_matches_baseline(&sandbox, &outcome, &format!("the tree at step {step}"));
-        // The job resumed from the committed checkpoint instead of starting over.
+        // The job resumed from the committed checkpoint, not from step 0.
         let from_step = outcome
             .events_of_kind("generation")
             .next()

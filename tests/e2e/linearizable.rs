@@ -1,6 +1,6 @@
 //! Linearizability tests. Clients submit, cancel, scale and read jobs while coordinators are
-//! killed, paused and partitioned. The responses must be ones that a single fault-free coordinator
-//! could have given.
+//! killed, paused and partitioned. The responses must be consistent with a single fault-free
+//! coordinator.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -283,7 +283,7 @@ fn runtime() -> tokio::runtime::Runtime {
     builder.worker_threads(2).enable_all().build().unwrap()
 }
 
-/// Runs clients while `inject_faults` injects faults into the group.
+/// Runs clients while `inject_faults` injects faults into the coordinators' Raft group.
 fn run_clients(
     seed: u64,
     group: &mut Group,

@@ -1,9 +1,9 @@
 //! End-to-end tests of the `muster` binary. Each module's header describes what it covers. They
 //! form one test executable, because forty separate ones would take a minute longer to build.
 
-mod abandon;
-mod audit;
-mod bad_groups;
+mod abandon; // `muster job abandon-state`
+mod audit; // detection of silent gradient corruption
+mod bad_groups; // misconfigured Raft groups of coordinators
 mod bad_input;
 mod chaos;
 mod checkpoints;
@@ -14,37 +14,37 @@ mod determinism;
 mod devices;
 mod elastic;
 mod failure_detection;
-mod files;
-mod fresh;
+mod files; // data file formats and encodings
+mod fresh; // `--fresh`: restarting a job from scratch
 mod goodput;
-mod group;
+mod group; // the coordinators' Raft group
 mod group_partitions;
 mod hooks;
 mod kills;
-mod ledger;
+mod ledger; // `muster ledger --verify`
 mod linearizable;
-mod machine;
+mod machine; // host conditions: replaced binaries, resource limits
 mod models;
-mod moved;
+mod moved; // resuming after directories have moved
 mod not_finite;
-mod operations;
-mod orphans;
-mod partitions;
-mod phases;
-mod poison;
-mod programs;
-mod redundancy;
-mod released;
+mod operations; // day-to-day cluster administration
+mod orphans; // ranks that outlive their worker daemon
+mod partitions; // network partitions
+mod phases; // rank failures at specific points of a step
+mod poison; // samples that repeatedly crash ranks
+mod programs; // user programs under `muster run`
+mod redundancy; // sharding and replication of optimizer state
+mod released; // backward compatibility
 mod resume;
-mod settings;
+mod settings; // resuming with changed settings
 mod signals;
-mod stages;
+mod stages; // pipeline parallelism
 mod standbys;
 mod stragglers;
-mod tasks;
+mod tasks; // multi-node runs under Slurm or over SSH
 mod telemetry;
-mod top;
+mod top; // `muster top`
 mod torchrun;
 mod transports;
 mod tutorial;
-mod up;
+mod up; // `muster up` and `muster train --coordinators`

@@ -119,7 +119,8 @@ fn skipping_gives_identical_results_for_any_workers_and_kills() {
         assert_eq!(skipped_steps(&outcome), bad_steps, "{label}");
     }
 
-    // At the kill, the bad step has been computed but not yet reported to the coordinator.
+    // When the rank is killed, the non-finite step has been computed but not yet reported to the
+    // coordinator.
     for (number, rank, redundancy) in [(3, 0, "full"), (6, 1, "shadow")] {
         let (bad_step, _) = bad_steps[number];
         let label = format!("rank {rank} is killed before step {bad_step}, {redundancy}");

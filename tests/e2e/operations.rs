@@ -86,8 +86,8 @@ fn other_local_users_are_rejected() {
     }
     let run_as_other_user = |cluster: &Cluster, arguments: &[&str]| {
         let mut command = cluster.sandbox.muster();
-        // Use an unassigned user id, and directories outside the sandbox, which only its owner can
-        // access.
+        // Use an unassigned user id, and directories outside the sandbox, because only the
+        // sandbox's owner can access it.
         command.uid(54_321).gid(54_321).current_dir("/");
         command.args(arguments).env("MUSTER_STATE", "/nowhere");
         command.stdin(Stdio::null()).output()

@@ -91,7 +91,7 @@ impl Fixture {
         self.cluster.events_of_kind(JOB, kind)
     }
 
-    /// Returns the steps reported under a history, the id that increases at each rollback.
+    /// Returns the steps reported under a history id, which increases at each rollback.
     fn steps(&self, history: u64) -> Vec<u64> {
         let mut events = self.events_of_kind("step");
         events.retain(|event| event["history"] == history);
@@ -159,7 +159,8 @@ fn ranks_continue_while_partitioned_from_coordinator_and_report_later() {
     fixture.cluster.network().cut(coordinator);
     let (cut_time, step_at_cut) = (Instant::now(), fixture.num_applied_steps(1));
     drop(paused_rank);
-    // Wait longer than the failure timeout, to show that silence alone does not evict ranks.
+    // Wait longer than the failure timeout, to show that missed heartbeats alone do not evict
+    // ranks.
     eventually(TIMEOUT, "steps without a coordinator", || {
         (fixture.num_applied_steps(1) >= step_at_cut + 50
             && cut_time.elapsed() > 3 * DETECT_TIMEOUT)

@@ -228,16 +228,16 @@ fn rank_killed_while_computing_loses_nothing() {
 }
 
 /// In a four-rank all-reduce, each rank sums one chunk of the gradient. Rank 2 sends nine frames in
-/// three rounds: its shard metadata, its partial sums for the other ranks' chunks, and the total of
-/// its own chunk. Each round goes to ranks 3, 0 and 1, in that order.
+/// three rounds: its shard metadata, its partial sums for the other ranks' chunks, and the fully
+/// reduced values of its own chunk. Each round goes to ranks 3, 0 and 1, in that order.
 #[test]
 fn rank_killed_between_frames_loses_nothing() {
-    // No rank has all totals. The survivors keep the gradients of their six shards.
+    // No rank has all reduced chunks. The survivors keep the gradients of their six shards.
     for point_name in ["sent 1 ", "sent 3 ", "sent 4 ", "sent 6 "] {
         assert_eq!(kill_at(point_name, no_wait), 2, "{point_name}");
     }
-    // One survivor (two in the second case) has all totals and applies the step. It sends the
-    // reduced gradient to the ranks that are missing the last total.
+    // One survivor (two in the second case) has all reduced chunks and applies the step. It sends
+    // the reduced gradient to the ranks that are missing the last chunk.
     assert_eq!(kill_at("sent 7 ", wait_for_updates(&[3])), 0);
     assert_eq!(kill_at("sent 8 ", wait_for_updates(&[3, 0])), 0);
 }

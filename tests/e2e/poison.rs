@@ -25,7 +25,7 @@ fn repeated_crashes_at_one_step_fail_job_and_report_samples() {
     for generation in 1..=5 {
         let paused_rank = pause.wait("the second step", TIMEOUT);
         assert_eq!(paused_rank.point.generation, generation);
-        // A step's event shows that the coordinator knows that the step was applied.
+        // A `step` event shows that the coordinator has recorded the step as applied.
         let is_first = |event: &serde_json::Value| {
             event["event"] == "step" && event["generation"] == generation
         };
@@ -68,8 +68,8 @@ fn shard_that_crashes_every_rank_is_reported_with_its_samples() {
     for _ in 0..5 {
         let paused_rank = pause.wait("the rank that computes the shard", TIMEOUT);
         if victims.is_empty() {
-            // Wait until the other ranks finish their shards, because unfinished ones would also be
-            // redistributed.
+            // Wait until the other ranks finish their shards, because unfinished shards would also
+            // be redistributed.
             for rank in [0, 2] {
                 failpoints.wait_for("the other ranks", TIMEOUT, |point| {
                     (point.rank, point.step) == (rank, STEP) && point.name == "reduce"

@@ -80,7 +80,7 @@ fn ranks_get_their_environment_and_output_is_prefixed() {
 #[test]
 fn burst_of_output_before_exit_is_printed_in_full() {
     let sandbox = sandbox();
-    // More lines than a worker queues for its coordinator.
+    // Print more lines than fit in a worker's queue to its coordinator.
     let output = run(&sandbox, &[], "seq 6000").output().unwrap();
     let (lines, stderr) = assert_exited(&sandbox, &output, 0);
     assert_eq!(lines.len(), 6000, "{stderr}");

@@ -64,7 +64,8 @@ fn results_are_identical_for_any_redundancy_and_world_size() {
     }
 }
 
-/// After each interruption, the job resumes with a different partition and number of ranks.
+/// After each interruption, the job resumes with a different model partitioning and number of
+/// ranks.
 #[test]
 fn checkpoint_of_any_partition_loads_into_any_other() {
     let sandbox = Sandbox::new(BINARY);

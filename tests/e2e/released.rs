@@ -1,5 +1,6 @@
 //! Backward compatibility. This build must open data stored by released builds, and keep their
-//! commands, flags, job file keys and event fields. The recordings are in `tests/released`.
+//! commands, flags, job file keys and event fields. Fixtures recorded with those builds are in
+//! `tests/released`.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

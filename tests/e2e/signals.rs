@@ -1,5 +1,5 @@
-//! Signals to some or all processes of a run. The job checkpoints its current step and loses no
-//! steps.
+//! Tests that send signals to some or all processes of a run. The job checkpoints its current step
+//! and loses no steps.
 //!
 //! ```text
 //! STOPS=50 cargo test --workspace --test e2e signals::sigterm_to_all_processes_of_a_run_many_times -- --ignored --nocapture
@@ -66,7 +66,7 @@ fn assert_interrupted(sandbox: &Sandbox, outcome: &TrainOutcome, label: &str) ->
 /// fault-free run.
 fn terminate_all_repeatedly(num_stops: u64) {
     const MAX_EVENTS: u64 = 60;
-    // This job has slow steps, so few of them run between an event and the signal.
+    // This job has slow steps, so few steps run between an event and the signal.
     const JOB_FILE: &str = "job.toml";
     let steps = MAX_EVENTS * (num_stops + 1);
     let sandbox = Sandbox::new(BINARY);
@@ -229,7 +229,7 @@ fn terminated_worker_hands_over_its_work() {
     cluster.submit("small.toml", &[&steps, "workers.min=1", "workers.max=2"]);
     let mut paused_rank = Some(pause.wait("some steps", TIMEOUT));
     cluster.sandbox.kill(worker, Signal::TERM);
-    // A rank leaves after one second of steps. Keep the job running until then.
+    // The rank leaves after it has trained for one more second. Keep the job running until then.
     failpoints.step_until("the worker to exit", TIMEOUT, || {
         // From here on `step_until` pauses the job at each step.
         drop(paused_rank.take());
@@ -240,7 +240,7 @@ fn terminated_worker_hands_over_its_work() {
     assert!(cluster.run_ok(&["wait", "digits"]).contains("completed"));
     let (steps, worlds) = steps_and_worlds(&cluster, "digits");
     assert_eq!(steps, (1..=STEPS).collect::<Vec<_>>(), "{worlds:#?}");
-    // A rollback would start a new history.
+    // A rollback would increase the history id.
     let is_first = |world: &Value| world["history"] == worlds[0]["history"];
     assert!(worlds.iter().all(is_first), "{worlds:#?}");
     let last = worlds.last().unwrap();

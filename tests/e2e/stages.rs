@@ -28,7 +28,7 @@ fn train(sandbox: &Sandbox, job: &str, num_ranks: u32, settings: &str) -> TrainO
         .finish()
 }
 
-/// The model has tied embeddings, gradient clipping with a norm over several blocks, and dropout.
+/// The model has tied embeddings, a clipped gradient that spans several norm blocks, and dropout.
 #[test]
 fn gpt_results_are_identical_for_any_partition() {
     let sandbox = Sandbox::new(BINARY);
@@ -269,7 +269,7 @@ fn checkpoint_with_missing_segment_is_reported_and_previous_one_is_used() {
 }
 
 #[test]
-fn plan_shows_placement_or_what_would_fit() {
+fn plan_shows_placement_or_suggests_a_configuration_that_fits() {
     let sandbox = Sandbox::new(BINARY);
     let plan = |options: &str| {
         let large = LARGE_MODEL.iter().flat_map(|setting| ["--set", setting]);

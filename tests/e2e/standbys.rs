@@ -69,7 +69,7 @@ fn spare_replaces_failed_rank_in_one_new_world() {
     let job = failpoints.step_until("a standby that replicates the state", TIMEOUT, || {
         let job = job_if_standby_ready(&cluster)?;
         assert!(cluster.run_ok(&["show", JOB]).contains("follows"));
-        // The failpoint pauses the job at a step during the kill.
+        // The failpoint keeps the job paused while the rank is killed.
         let pid = job["ranks"][0]["pid"].as_u64().unwrap();
         let pid = u32::try_from(pid).unwrap();
         cluster.sandbox.kill(pid, Signal::KILL);

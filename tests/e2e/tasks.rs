@@ -1,5 +1,5 @@
 //! Multi-node runs, launched by Slurm or over SSH. Under Slurm every task runs the same command,
-//! and environment variables identify it. Local processes stand in for the machines.
+//! and environment variables identify the task. Local processes stand in for the machines.
 //!
 //! A world is a job's process group. Each new one emits a `generation` event.
 

@@ -1,5 +1,5 @@
-//! `muster run` with the command lines of torchrun. The scripts only print their environment;
-//! `python/tests/test_launcher.py` has those that use PyTorch.
+//! `muster run` with torchrun-style command lines. The scripts only print their environment;
+//! `python/tests/test_launcher.py` has the tests that use PyTorch.
 //!
 //! A world is a job's process group.
 
@@ -12,13 +12,13 @@ use std::process::{Child, Command, Stdio};
 
 use muster_tests::{Network, Sandbox, list_processes};
 
-/// A script that prints its position and its arguments.
+/// A script that prints its rank variables and its arguments.
 const SCRIPT: &str = r#"import os, sys
 names = "RANK WORLD_SIZE LOCAL_RANK GROUP_RANK".split()
 print(*[os.environ[name] for name in names], *sys.argv[1:])
 "#;
 
-/// Returns a sandbox with a script, which stands for one node's private file system.
+/// Returns a sandbox with a script. The sandbox represents one node's private file system.
 fn sandbox_with(file: &str, script: &str) -> Sandbox {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let file = sandbox.path().join(file);
@@ -62,7 +62,7 @@ fn assert_forms_one_world(network: &mut Network, line: &str, num_nodes: u32, per
         let sandbox = sandbox_with(script, SCRIPT);
         let line = line.replace("$HOST", &machines[0].ip());
         let mut command = launcher(&sandbox, &line.replace("$NODE", &node.to_string()));
-        // Explicit nodes take precedence over the tasks of a Slurm step.
+        // Explicit node options take precedence over the task count of a Slurm step.
         command.env("SLURM_STEP_NUM_TASKS", num_nodes.to_string());
         (start(&mut network.command_on(*machine, &command)), sandbox)
     });
@@ -76,7 +76,7 @@ fn assert_forms_one_world(network: &mut Network, line: &str, num_nodes: u32, per
             lines
         });
     let mut outputs: Vec<_> = outputs.collect();
-    // Under c10d, the order of the other nodes is arbitrary.
+    // With the c10d rendezvous backend, the order of the other nodes is arbitrary.
     outputs[1..].sort();
     for (node, lines) in (0..).zip(outputs) {
         let expected = (0..per_node).map(|local| {
@@ -95,26 +95,26 @@ fn multi_node_command_lines_of_tutorials_form_one_world() {
     else {
         return;
     };
-    // The README of nanoGPT.
+    // From the nanoGPT README.
     let line = "--nproc_per_node=8 --nnodes=2 --node_rank=$NODE --master_addr=$HOST --master_port=1234 train.py";
     assert_forms_one_world(&mut network, line, 2, 8);
-    // PyTorch's tutorial "Getting Started with Distributed Data Parallel".
+    // From PyTorch's tutorial "Getting Started with Distributed Data Parallel".
     let line = "--nnodes=2 --nproc_per_node=8 --rdzv_id=100 --rdzv_backend=c10d --rdzv_endpoint=$HOST:29400 elastic_ddp.py";
     assert_forms_one_world(&mut network, line, 2, 8);
-    // The Slurm script of PyTorch's DDP tutorial series, with a relative path.
+    // From the Slurm script of PyTorch's DDP tutorial series, with a relative path.
     let line = "--nnodes 4 --nproc_per_node 1 --rdzv_id 2024 --rdzv_backend c10d --rdzv_endpoint $HOST:29500 examples/multinode_torchrun.py 50 10";
     assert_forms_one_world(&mut network, line, 4, 1);
 }
 
 #[test]
 fn single_node_command_lines_of_tutorials_run() {
-    // The README of nanoGPT.
+    // From the nanoGPT README.
     let sandbox = sandbox_with("train.py", SCRIPT);
     let line = "--standalone --nproc_per_node=8 train.py config/train_gpt2.py";
     let (lines, _) = finish(start(&mut launcher(&sandbox, line)), 0);
     let expected = (0..8).map(|rank| format!("[{rank}] {rank} 8 {rank} 0 config/train_gpt2.py"));
     assert_eq!(lines, expected.collect::<Vec<_>>());
-    // The launch script of torchtitan.
+    // From torchtitan's launch script.
     let sandbox = sandbox_with("torchtitan/train.py", SCRIPT);
     let line = "--nproc_per_node=8 --rdzv_backend c10d --rdzv_endpoint=localhost:0 --local-ranks-filter 0 \
         --role rank --tee 3 -m torchtitan.train --module llama3 --config llama3_debugmodel";

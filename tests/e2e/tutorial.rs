@@ -138,7 +138,7 @@ fn tutorial_commands_print_what_the_page_shows() {
 }
 
 #[test]
-fn only_numbers_may_differ_from_the_page() {
+fn only_numbers_may_differ_from_the_tutorial_output() {
     assert!(output_matches(
         "...\nstep 7: 2 of 1-4\nend ...",
         "a\nstep 19:  2 of 1-4\nend of it"

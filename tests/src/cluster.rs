@@ -31,7 +31,8 @@ const COORDINATOR: &str = "coordinator";
 pub struct Cluster {
     /// The sandbox that the processes run in.
     pub sandbox: Sandbox,
-    /// The coordinator's address or, for a group, the comma-separated addresses of all members.
+    /// The coordinator's address or, for a Raft group, the comma-separated addresses of all
+    /// members.
     pub address: String,
     /// The started processes, in start order.
     pub children: Vec<Child>,

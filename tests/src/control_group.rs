@@ -24,8 +24,8 @@ impl ControlGroup {
             std::process::id(),
             NEXT_ID.fetch_add(1, Ordering::Relaxed)
         );
-        // With cgroup v1, nest under this process's group, so that its limit also applies. Version
-        // 2 does not allow that under a group that has processes.
+        // With cgroup v1, nest under this process's cgroup, so that the parent's limit also
+        // applies. cgroup v2 does not allow that if the parent contains processes.
         let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let parent = groups
             .lines()

@@ -19,7 +19,7 @@ pub struct Point {
     pub process: u64,
     /// The process's rank in its world (the job's current process group).
     pub rank: u64,
-    /// The number of the world, or 0 if the process is not in one.
+    /// The world's generation number, or 0 if the process is not in a world.
     pub generation: u64,
     /// The number of steps that the process has applied.
     pub step: u64,
@@ -94,7 +94,8 @@ impl Shared {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a point, and pauses the rank if an armed failpoint matches. Otherwise releases it.
+    /// Records a point, and pauses the rank if an armed failpoint matches. Otherwise lets the rank
+    /// continue.
     fn on_point_reached(&self, point: Point, release: ResumeGuard) {
         let mut inner = self.lock();
         inner.reached.push(point.clone());
@@ -228,8 +229,8 @@ impl Failpoints {
         })
     }
 
-    /// Calls `poll` until it returns `Some`. The job advances one step between calls, however long
-    /// they take, so it cannot finish before the awaited condition holds.
+    /// Calls `poll` until it returns `Some`. The job advances only one step between calls, however
+    /// long they take, so the job cannot finish before the awaited condition holds.
     ///
     /// # Panics
     /// Panics if the timeout expires. The message includes `description`.

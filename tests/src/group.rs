@@ -1,4 +1,5 @@
-//! A group of coordinator processes that a test can kill, pause, restart and query for the leader.
+//! A Raft group of coordinator processes that a test can kill, pause, restart and query for the
+//! leader.
 
 #![allow(
     clippy::missing_panics_doc,

@@ -128,7 +128,7 @@ impl Network {
         ip(&format!("link set {} nomaster", machine.port()));
     }
 
-    /// Reverts a [`cut`](Self::cut).
+    /// Restores the connectivity that [`cut`](Self::cut) removed.
     pub fn reconnect(&self, machine: Machine) {
         ip(&format!("link set {} master br0", machine.port()));
     }
@@ -139,7 +139,7 @@ impl Network {
         self.run_ip_on(second, &format!("route add blackhole {}/32", first.ip()));
     }
 
-    /// Reverts a [`cut_between`](Self::cut_between).
+    /// Restores the connectivity that [`cut_between`](Self::cut_between) removed.
     pub fn reconnect_between(&self, first: Machine, second: Machine) {
         self.run_ip_on(first, &format!("route del blackhole {}/32", second.ip()));
         self.run_ip_on(second, &format!("route del blackhole {}/32", first.ip()));

@@ -96,7 +96,7 @@ impl TrainOutcome {
     }
 }
 
-/// Returns the hashes from a `finished` event that must be equal for any two runs of a job.
+/// Returns the hashes in a `finished` event. They must be equal for any two runs of a job.
 ///
 /// # Panics
 /// Panics if a hash is missing.

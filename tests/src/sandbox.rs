@@ -82,7 +82,7 @@ impl Sandbox {
     /// Sends a signal to a process of this sandbox.
     ///
     /// # Panics
-    /// Panics if the process is not in this sandbox, so that a wrong pid never hits another
+    /// Panics if the process is not in this sandbox, so that a wrong pid never signals an unrelated
     /// process.
     #[track_caller]
     pub fn kill(&self, pid: u32, signal: Signal) {

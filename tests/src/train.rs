@@ -108,7 +108,7 @@ impl<'a> TrainCommand<'a> {
 
     /// Starts the program, and pauses `rank` once it has applied `step` steps and computed its
     /// gradients for the next step. Then calls `while_paused`. Waiting for an event would be
-    /// imprecise, because events can lag many steps.
+    /// imprecise, because events can lag many steps behind training.
     ///
     /// # Panics
     /// Panics if the program cannot be started, or the rank does not get there within a minute.

@@ -1,4 +1,4 @@
-//! Polling for conditions in other processes that no event announces.
+//! Polls for conditions in other processes when there is no event to wait for.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
 //! Checks that no import cycle among a crate's source files has more than three files, except
 //! for the listed registries.
 //!
-//! A file imports another if its non-test code names an item that the other file defines.
+//! A file imports another if its non-test code refers to an item that the other file defines.
 //! Re-exports are resolved to the defining file, and `mod` declarations do not count.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
@@ -27,7 +27,7 @@ struct Module {
     children: Vec<String>,
     /// The target of each name that a `use` item introduces.
     aliases: BTreeMap<String, Segments>,
-    /// The paths that the code names. A re-export counts only if the code uses its name.
+    /// The paths that the code refers to. A re-export counts only if the code uses its name.
     paths: Vec<Segments>,
 }
 
@@ -115,7 +115,7 @@ impl Crate {
             for child in &module.children {
                 let module_path = [&module_path[..], std::slice::from_ref(child)].concat();
                 let file = root.with_file_name(format!("{}.rs", module_path.join("/")));
-                // A module with a `#[path]` attribute is elsewhere.
+                // A module with a `#[path]` attribute is stored in another file.
                 if file.exists() {
                     pending.push((module_path, file));
                 }

@@ -143,7 +143,7 @@ fn machine_path_is_distinguished_from_part_of_a_longer_path() {
 }
 
 #[test]
-fn dist_profile_raises_every_package_that_the_release_profile_lowers() {
+fn dist_profile_fully_optimizes_every_package_that_the_release_profile_does_not() {
     let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let overrides = |profile: &str| -> Vec<(&str, bool)> {
         let header = format!("[profile.{profile}.package]");

@@ -86,7 +86,7 @@ impl Cache {
     }
 
     /// Returns the entry `name`. If it does not exist, `write_contents` writes it while other
-    /// processes that request it wait.
+    /// processes that request the entry wait.
     ///
     /// # Errors
     /// Returns the error from `write_contents`, or an IO error converted by `to_error`.
@@ -152,8 +152,8 @@ impl Cache {
     fn find(&self, name: &str) -> Option<Entry> {
         let file = File::open(self.folder.join(name)).ok()?;
         let _ = flock(&file, FlockOperation::NonBlockingLockShared);
-        // Record the time of last use. If the file system does not support this, the entry is only
-        // evicted somewhat earlier.
+        // Record the time of last use. If the file system does not support this, the entry may just
+        // be evicted earlier.
         let _ = file.set_modified(SystemTime::now());
         Entry::from_file(file).ok()
     }
@@ -238,7 +238,7 @@ impl Entry {
 )]
 fn map_file(file: &File) -> io::Result<Mmap> {
     // SAFETY: an entry is never written after it has been renamed or after the closure that created
-    // it has returned. It is only removed by unlinking, which keeps existing mappings valid.
+    // it has returned. It is removed only by unlinking, which keeps existing mappings valid.
     unsafe { Mmap::map(file) }
 }
 

@@ -1,4 +1,4 @@
-//! The settings and the resulting metadata for converting a data file to cached samples.
+//! The settings for converting a data file to cached samples, and the metadata of the result.
 
 use std::path::Path;
 

@@ -6,7 +6,7 @@ use crate::error::quoted;
 #[derive(Debug)]
 pub struct CsvQuoter {
     is_for_spreadsheet: bool,
-    /// The first text that a spreadsheet would evaluate.
+    /// The first text that a spreadsheet would evaluate as a formula.
     formula: Option<String>,
 }
 
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn other_text_is_the_same_in_both_forms() {
+    fn ordinary_text_is_unaffected_by_formula_escaping() {
         for text in ["oak", "-1", "+1.5e3", "-", "+", "<=50K", "p(=1+1)", ""] {
             for mut quoter in [false, true].map(CsvQuoter::new) {
                 assert_eq!((quoter.cell(text), quoter.warning()), (text.into(), None));

@@ -1,4 +1,4 @@
-//! Reading of data files with transparent decompression. The compression type is detected from the
+//! Reads data files with transparent decompression. The compression type is detected from the
 //! file's first bytes, not from its name.
 
 use std::fs::File;
@@ -39,7 +39,7 @@ struct ProgressReader {
 }
 
 impl ProgressReader {
-    /// The number of bytes between two reports.
+    /// The number of bytes between two progress reports.
     const REPORT_BYTES: u64 = 1 << 24;
 
     fn open(path: &Path) -> Result<Self, DataError> {
@@ -177,7 +177,8 @@ pub(crate) fn read_up_to(source: &mut dyn Read, buffer: &mut [u8]) -> io::Result
 fn open_zip_member(path: &Path, file: File) -> Result<Box<dyn Read>, DataError> {
     let io_error = |error: zip::result::ZipError| DataError::io(path, error.into());
     let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(io_error)?;
-    // Check all members, because tools write the parts of a workbook in different orders.
+    // Check all members, because tools write the parts of a spreadsheet workbook in different
+    // orders.
     for index in 0..archive.len() {
         let member = archive.by_index_raw(index).map_err(io_error)?;
         if member.name().map_err(io_error)?.starts_with("xl/") {

@@ -125,7 +125,7 @@ fn find_ambiguous_code_page(sample: &[u8], guess: &'static Encoding) -> Option<&
 /// to newlines.
 ///
 /// # Errors
-/// Returns a message that locates the problem if the text is neither UTF-8 nor UTF-16.
+/// Returns an error with the location of the problem if the text is neither UTF-8 nor UTF-16.
 pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let encoding = Encoding::for_bom(bytes).map(|(encoding, _)| encoding);
     let encoding = encoding

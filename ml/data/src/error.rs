@@ -88,7 +88,7 @@ pub(crate) type MapWriteError<'a> = &'a dyn Fn(io::Error) -> DataError;
 
 impl DataError {
     /// Whether inspection failed in a way that setting `data.label` may fix. An error from
-    /// [`crate::inspection::find`] is of this kind if its message mentions that key.
+    /// [`crate::inspection::find`] is of this kind if its message mentions `data.label`.
     #[must_use]
     pub fn concerns_label(&self) -> bool {
         matches!(self, Self::BadLabel { .. })

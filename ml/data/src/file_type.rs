@@ -1,5 +1,5 @@
-//! Detection of unsupported file types by their first bytes, so that an error can name the type.
-//! Checks that apply to only one data format are in that format's module.
+//! Detects unsupported file types by their first bytes, so that an error can name the type. Checks
+//! that apply to only one data format are in that format's module.
 
 /// The number of leading bytes used to detect the file type.
 pub(crate) const HEAD_BYTES: usize = 1 << 13;
@@ -49,8 +49,8 @@ pub(crate) fn format_message(file_type: &str, hint: &str) -> String {
     format!("this is {file_type}; {hint}")
 }
 
-/// Describes a known binary file type. Ignores magic numbers shorter than `min_length`, for formats
-/// whose files can start with arbitrary bytes.
+/// Returns an error message if the file is of a known binary type. Ignores magic numbers shorter
+/// than `min_length`, for formats whose files can start with arbitrary bytes.
 pub(crate) fn describe_binary_format(head: &[u8], min_length: usize) -> Option<String> {
     let (_, file_type, hint) = BINARY_FORMATS
         .iter()

@@ -26,15 +26,15 @@ pub struct Inspection {
     pub label_guess: Option<String>,
     /// The number of rows that `data.missing = "drop"` removes.
     pub num_dropped: u64,
-    /// The number of rows or tokens, without dropped rows.
+    /// The number of rows or tokens, excluding dropped rows.
     #[serde(rename = "number")]
     pub count: u64,
     /// The columns of a table.
     pub columns: Vec<Column>,
     /// The name and row count of each class of a table.
     pub classes: Vec<(String, u64)>,
-    /// The 0-based indices of columns that a job must exclude: names, codes, or copies of the
-    /// label.
+    /// The 0-based indices of columns that a job must exclude: identifiers, such as names, or
+    /// copies of the label.
     #[serde(rename = "unfit")]
     pub unsuitable_columns: Vec<usize>,
     /// The maximum feature value, if all features look like pixels.
@@ -55,7 +55,8 @@ pub struct Column {
     pub role: Role,
     /// The number of rows with a missing value.
     pub missing: u64,
-    /// The column's numeric range or its strings, for display. Empty if the column has no values.
+    /// The column's numeric range or its string values, for display. Empty if the column has no
+    /// values.
     pub values: String,
 }
 

@@ -56,8 +56,8 @@ pub struct Format {
 pub(crate) type KeyError = (&'static str, String);
 
 /// Marks a key as a hint, which guides the inspection of the data file. A hint is left out of the
-/// job's settings fingerprint, because the parse settings in `data.reading` already record its
-/// outcome.
+/// job's settings fingerprint, because the parse settings in `data.reading` already reflect its
+/// effect.
 pub(crate) const fn hint(key: Key) -> Key {
     key.optional().affects(Affects::Nothing)
 }

@@ -1,4 +1,4 @@
-//! Reading of a data file's first bytes, which is the first step of inspection.
+//! Reads a data file's first bytes, as the first step of inspection.
 
 use std::io;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Parsing and validation of hints: the job keys that guide the inspection of a data file. The
+//! Parses and validates hints: the job keys that guide the inspection of a data file. The
 //! inspection produces parse settings, which the job stores in `data.reading`.
 
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Selection of the rows that form the validation set.
+//! Selects the rows that form the validation set.
 
 use crate::permutation::Permutation;
 

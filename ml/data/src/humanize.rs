@@ -1,4 +1,4 @@
-//! Formatting of numbers, counts and names for messages.
+//! Formats numbers, counts and names for messages.
 
 pub(crate) use muster_cluster::text::{format_count, format_integer};
 

@@ -1,5 +1,5 @@
-//! Inspection of a data file's layout and contents, which runs once before a job is submitted. Each
-//! format implements its own detection ([`crate::formats`]). No other step uses heuristics.
+//! Inspects a data file's layout and contents, once, before a job is submitted. Each format
+//! implements its own detection ([`crate::formats`]). No other step uses heuristics.
 //!
 //! The job stores the results, so every rank reads the same samples: the parse settings in
 //! `data.reading`, and the dimensions in `data.shape` and `data.num_classes`. If a file is

@@ -1,5 +1,5 @@
 //! The order in which a job reads its training samples. Each epoch is a permutation of the samples.
-//! The endless sequence of epochs is split into one global batch per step, and each batch into a
+//! The infinite sequence of epochs is split into one global batch per step, and each batch into a
 //! fixed number of equal slices, called logical shards.
 //!
 //! ```text
@@ -19,8 +19,9 @@ use crate::philox::philox;
 /// small domain has only a few bits per half, and rounds are cheap.
 const ROUNDS: u32 = 12;
 
-/// A keyed permutation of `0..len` that needs no memory: a Feistel network over the next even
-/// number of bits, with cycle walking until the value is below `len` (Black and Rogaway 2002).
+/// A keyed permutation of `0..len` that needs no memory: a Feistel network over the smallest even
+/// number of bits that covers `len`, with cycle walking until the value is below `len` (Black and
+/// Rogaway 2002).
 #[derive(Clone, Copy, Debug)]
 pub struct Permutation {
     len: u64,

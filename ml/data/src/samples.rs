@@ -25,7 +25,7 @@ use crate::table::TableStats;
 /// The last bytes of every sample file. Change them if the layout changes.
 const MAGIC: &[u8; 8] = b"muster 1";
 
-/// A job's samples: table rows or token windows. The methods refer to both as rows.
+/// A job's samples: table rows or token windows. Method names use "row" for both.
 #[derive(Clone, Debug)]
 pub struct Samples {
     entry: Arc<Entry>,
@@ -88,7 +88,7 @@ impl Samples {
         };
         let num_features = num_features(&spec.shape);
         let num_rows = if spec.format.is_tokens() {
-            // Every token in a window needs a successor as its target.
+            // Every token in a window needs the next token as its target.
             metadata.count.saturating_sub(1) / num_features.max(1) as u64
         } else {
             metadata.count
@@ -155,7 +155,7 @@ impl Samples {
         classes.push(class.to_bits());
     }
 
-    /// Appends the tokens of a window to `inputs`, and the successor of each to `targets`.
+    /// Appends the tokens of a window to `inputs`, and their next-token targets to `targets`.
     ///
     /// # Panics
     /// Panics if the window is out of range or the samples are table rows.
@@ -210,8 +210,8 @@ fn append_window<T: Copy + Into<u32>>(
 }
 
 /// Returns the name of the cache entry for the samples. The name depends on every setting that
-/// affects the entry's contents. It ignores the shape of token data, because tokens are split into
-/// windows only when they are read.
+/// affects the entry's contents. The name ignores the shape of token data, because tokens are split
+/// into windows only when they are read.
 fn cache_entry_name(spec: &DataSpec) -> String {
     // Destructure every field, so that a new one cannot be overlooked.
     let DataSpec {

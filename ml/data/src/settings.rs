@@ -1,4 +1,4 @@
-//! Serialization of the parse settings that a job stores in `data.reading`: JSON, or an empty
+//! Serializes the parse settings that a job stores in `data.reading`, as JSON, or as an empty
 //! string for the defaults. Each format defines its own settings.
 
 use serde::Serialize;

@@ -110,7 +110,7 @@ impl<'a> RowFile<'a> {
             self.for_each_row(false, |row, features, _| {
                 if !holdout.is_held_out(row) {
                     for ((feature, mean), square) in features.iter().zip(&means).zip(&mut squares) {
-                        // Missing values become the mean, and so add nothing to the deviation.
+                        // Missing values are imputed with the mean, so they add no variance.
                         if !feature.is_nan() {
                             let difference = f64::from(*feature) - mean;
                             *square += difference * difference;

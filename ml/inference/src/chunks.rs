@@ -1,5 +1,5 @@
-//! Splitting of samples into evaluation chunks, which are computed in parallel while the next ones
-//! are read.
+//! Splits samples into evaluation chunks, and evaluates them in parallel while the next chunks are
+//! being read.
 
 use std::ops::Range;
 

@@ -1,5 +1,5 @@
-//! Evaluation of a model on labelled samples. As in training, chunks are assigned to ranks
-//! round-robin and summed in chunk order.
+//! Evaluates a model on labelled samples. As in training, chunks are assigned to ranks round-robin
+//! and summed in chunk order.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -80,7 +80,8 @@ pub struct ClassMetrics {
     pub f1: Option<f64>,
 }
 
-/// Evaluates one rank's share of the samples, and keeps the `num_worst` worst mistakes.
+/// Evaluates one rank's share of the samples, and keeps the `num_worst` misclassified rows with the
+/// highest loss.
 ///
 /// # Errors
 /// Returns an error if the file is not the job's data file, or contains invalid input for the
@@ -122,7 +123,7 @@ pub fn evaluate(
             Ok(())
         },
     )?;
-    // Every rank reads the whole table, so only one of them reports on it.
+    // Every rank reads the whole table, so only rank 0 reports its warnings.
     if let Some(table) = opened_table.filter(|_| share.rank == 0) {
         sum.warnings.extend(table.notices());
     }

@@ -121,7 +121,7 @@ impl Model {
             .iter()
             .filter_map(|entry| matched.values(entry));
         let parameters = shard_pass::parameters(model, values.enumerate());
-        // Release the files, which can be deleted from this point on.
+        // Unmap the model's files, so that they can be deleted from this point on.
         saved.tensors.clear();
         Ok(Self {
             saved,

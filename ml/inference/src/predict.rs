@@ -1,4 +1,4 @@
-//! Prediction of the class of each table row, written as CSV or JSON Lines.
+//! Predicts the class of each table row, and writes the predictions as CSV or JSON Lines.
 
 use std::io::{self, Write};
 use std::path::Path;

@@ -50,7 +50,7 @@ impl Model {
 }
 
 impl<'a> Generator<'a> {
-    /// Starts generating after a prompt. Only the end of the prompt that fits the context is used.
+    /// Starts generating after a prompt. A prompt longer than the context is truncated on the left.
     ///
     /// # Errors
     /// Returns an error if the model does not generate text, or if the prompt is empty or has a
@@ -93,7 +93,7 @@ impl<'a> Generator<'a> {
     pub fn next_token(&mut self) -> Result<(u32, f32), Error> {
         let context = self.model.samples().num_features();
         if self.window.len() > context {
-            // Cached keys and values are tied to their positions and cannot shift, so reprocess the
+            // KV cache entries are tied to their positions and cannot be shifted, so reprocess the
             // last half of the context.
             self.window.drain(..self.window.len() - context.div_ceil(2));
             (self.decoder, self.num_cached) = (self.model.decoder()?, 0);

@@ -33,7 +33,7 @@ const PYTHON_STATE_TENSOR: &str = "rest";
 const MAGIC: &[u8] = b"weights\x01";
 const ORDER_BYTES: usize = 32;
 
-/// Integers from this magnitude on may have been rounded when they were stored as f32.
+/// Integers of at least this magnitude may have been rounded when they were stored as f32.
 const EXACT_INTEGER_LIMIT: f32 = 16_777_216.0;
 
 /// The weights of a PyTorch program, by `state_dict` key.
@@ -69,7 +69,8 @@ impl ProgramWeights {
             && saved.tensors.contains_key(PYTHON_STATE_TENSOR)
     }
 
-    /// Selects the weights in a checkpoint. Returns `None` unless a program wrote it.
+    /// Extracts the weights from a checkpoint. Returns `None` unless a `muster.Run` program wrote
+    /// the checkpoint.
     ///
     /// # Errors
     /// Returns an error if the checkpoint's description of its weights is invalid.
@@ -202,7 +203,7 @@ fn is_optimizer_state(name: &str, saved: &SavedModel) -> bool {
     })
 }
 
-/// Formats the first few keys, and the number of the others.
+/// Formats the first few keys, followed by a count of the rest.
 fn format_keys(keys: &[String]) -> String {
     const MAX_LISTED: usize = 3;
     match keys.split_at(keys.len().min(MAX_LISTED)) {
@@ -295,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn description_is_optional_and_invalid_ones_are_errors() {
+    fn state_dict_info_is_optional_but_must_be_valid() {
         let parse = |json: &str, length: u32| {
             let parts = [
                 b"data",

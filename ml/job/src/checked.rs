@@ -1,4 +1,4 @@
-//! Checks a job in two stages: first its own keys, then its data and model.
+//! Checks a job in two stages: first the job file's keys, then its data and model.
 
 use std::path::Path;
 
@@ -68,17 +68,18 @@ impl CheckedJob {
     /// Sets `workers.max`, and lowers `workers.min` to it if necessary.
     ///
     /// # Errors
-    /// Returns an error if the number is not valid for these keys.
+    /// Returns an error if `max` is not a valid value for these keys.
     pub fn set_max_ranks(&mut self, max: u32) -> Result<(), Error> {
         let min = self.workers().min.min(max);
         self.file
             .set_numbers([("workers.min", min), ("workers.max", max)])
     }
 
-    /// Inspects the data file, adds the values found there, and checks that the model fits them.
+    /// Inspects the data file, fills in the settings inferred from it, and checks that the model is
+    /// compatible with them.
     ///
     /// # Errors
-    /// Returns an error if the data cannot be read, or does not fit the job.
+    /// Returns an error if the data cannot be read, or is incompatible with the job.
     pub fn prepare(self) -> Result<PreparedJob, Error> {
         let mut file = self.file;
         let Some(hints) = &self.hints else {

@@ -18,8 +18,8 @@ use crate::error::Error;
 pub(crate) struct DataInfo {
     /// BLAKE3 of the file, in hex.
     pub(crate) digest: String,
-    /// The values to add to the draft. `Override::inferred` marks each one as detected rather than set
-    /// by the user.
+    /// The values to add to the draft. `Override::inferred` marks each one as inferred rather than
+    /// set by the user.
     pub(crate) overrides: Vec<Override>,
     /// Notices for the user, one line each.
     pub(crate) notices: Vec<String>,
@@ -82,7 +82,7 @@ pub(crate) fn inspect(
         Error(format!("{location}: {reason}"))
     };
     let digest = muster_data::digest_file(source).map_err(file_error)?;
-    // An error inside the data file is reported at its line in that file, not in the job file.
+    // An error in the data is reported with a line of the data file, not of the job file.
     let mut inspection = inspect_file(source, &digest, hints)?;
     if let Some(ModelCard {
         inputs: Some(inputs),
@@ -130,9 +130,9 @@ fn overrides(
             overrides.push(Override::inferred("data.num_classes", &number));
         }
     }
-    // `data.reading` records how the file is parsed. Set it even to an empty value if the job has
-    // hints (keys that guide the inspection) or already has the key, because a resubmitted job's
-    // file may have changed format.
+    // `data.reading` records how the file is parsed. If the job has hints (keys that guide the
+    // inspection) or already has this key, set the key even if its value is empty. A resubmitted
+    // job's file may have changed format.
     let has_parse_settings = draft.value("data.reading").is_some();
     if !inspection.parse_settings.is_empty() || has_hints(draft) || has_parse_settings {
         overrides.push(Override::inferred(
@@ -169,7 +169,7 @@ fn shape(
     }
 }
 
-/// Returns the shape of the square image with one or three channels that has this many values.
+/// Returns the shape of a square one- or three-channel image with `num_features` values, if any.
 #[must_use]
 pub fn image_shape(num_features: usize) -> Option<[usize; 3]> {
     let shapes = [1, 3].map(|channels| {

@@ -71,7 +71,7 @@ mod tests {
         muster_models::check(&draft.unwrap(), Path::new("/"), "d1be57").unwrap()
     }
 
-    /// Writes a checkpoint of a job as the named cluster would.
+    /// Writes a checkpoint of a job, as if the job ran on `cluster`.
     fn write(spec: &JobSpec, cluster: &str, step: u64, stamp_ms: u64) {
         let folder = spec.checkpoint.folder.as_ref().unwrap();
         let folder = folder.join(format!("digits-{cluster}"));

@@ -17,7 +17,7 @@
 //! 1. [`JobFile`]: the parsed text with its overrides.
 //! 2. [`CheckedJob`]: all keys are valid, and the settings of a saved model are inherited. The
 //!    caller can now choose the number of ranks.
-//! 3. [`PreparedJob`]: the data file was inspected and the model fits it.
+//! 3. [`PreparedJob`]: the data file was inspected and the model is compatible with it.
 //!
 //! The crate also validates submitted jobs for coordinators ([`resolver`]), estimates a model's
 //! memory and time for planning model parallelism ([`costs`]), and reads the settings of existing

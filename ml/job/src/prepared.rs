@@ -37,7 +37,7 @@ impl PreparedJob {
     }
 
     /// Limits the job to this many processes, including spare ranks, so that it does not wait for
-    /// more.
+    /// additional workers.
     ///
     /// # Errors
     /// Returns an error if the job needs more ranks.

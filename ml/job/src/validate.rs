@@ -51,8 +51,8 @@ fn check_stages(partition: Partition, model: &Model) -> Result<(), Error> {
     }
 }
 
-/// Returns the sizes of a job's model. If `should_profile` returns true for these sizes, also
-/// profiles each section with `num_threads` local threads.
+/// Returns the memory requirements of a job's model. If `should_profile` returns true for them,
+/// also profiles each section with `num_threads` local threads.
 ///
 /// # Errors
 /// Returns an error if the data cannot be loaded or the model cannot be built.

@@ -37,7 +37,7 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Returns `None` if the job keeps only its latest parameters.
+    /// Returns `None` if best-model selection is disabled.
     pub(crate) fn from_table(table: &Table) -> Result<Option<Self>, TableError> {
         let patience = table.optional("train.patience")?;
         let uses_accuracy = match table.get("train.best") {
@@ -52,7 +52,7 @@ impl Selection {
         }))
     }
 
-    /// Returns the better score. Ties in accuracy go to the lower loss, then to the earlier step.
+    /// Returns the better score. Ties in accuracy are broken by lower loss, then by earlier step.
     pub(crate) fn better(self, earlier: Option<Score>, later: Option<Score>) -> Option<Score> {
         let sort_key = |score: Score| (self.uses_accuracy.then_some(score.accuracy), -score.loss);
         if later.map(sort_key) > earlier.map(sort_key) {

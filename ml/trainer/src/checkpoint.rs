@@ -10,7 +10,7 @@
 //!   Each holds one segment's parameters and optimizer state, because a rank has only its own
 //!   segments.
 //!
-//! All are safetensors files that PyTorch can read. A description file (`description`) next to them
+//! All are safetensors files that PyTorch can read. A JSON manifest next to them (`description`)
 //! lets another machine discover the checkpoint. The coordinator and the ranks decide which files
 //! belong to a committed checkpoint and which rank writes each file.
 //!

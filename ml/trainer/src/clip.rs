@@ -65,7 +65,7 @@ pub fn mean(sums: &[f32], divisor: f32, mean: &mut [f32]) {
     let factor = 1.0 / divisor;
     let pairs = mean.iter_mut().zip(sums);
     // Each element is rounded once. If the reciprocal is exact, multiplying gives the same result
-    // several times faster.
+    // as dividing, and is several times faster.
     if factor.is_normal() && divisor.to_bits().trailing_zeros() >= f32::MANTISSA_DIGITS - 1 {
         pairs.for_each(|(mean, sum)| *mean = sum * factor);
     } else {

@@ -13,7 +13,7 @@ use crate::learner::{Batch, Inputs};
 pub use muster_data::spec::{hint_values, is_tokens, section, validate_hints};
 pub use muster_data::{DataError, DataSpec, quoted_list};
 
-/// The samples of a job: table rows or token windows. The methods refer to both as rows.
+/// The samples of a job: table rows or token windows. Method names use "row" for both.
 #[derive(Clone, Debug)]
 pub struct Dataset {
     shape: Vec<usize>,

@@ -67,7 +67,7 @@ impl Groups {
     }
 }
 
-/// Returns the underlying Burn device. Panics for the host.
+/// Returns the underlying Burn device. Panics if `device` is the host.
 pub(crate) fn as_burn_device(device: &Device) -> &burn::tensor::Device {
     match device {
         Device::Burn(device) => device,
@@ -130,7 +130,8 @@ fn read_words(words: BurnTensor<1, Int>) -> Result<Vec<u32>, DeviceError> {
 /// Hash tree levels with at most this many nodes are computed on the host.
 const MAX_HOST_NODES: usize = 64;
 
-/// Computes the BLAKE3 hash of a vector's little-endian values. The result matches the host's.
+/// Computes the BLAKE3 hash of a vector's little-endian values. The result is the same as on the
+/// host.
 ///
 /// # Errors
 /// Returns an error if the device cannot be read.

@@ -4,7 +4,7 @@
 /// highest value applies to all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EarlyEnd {
-    /// The program requested a stop, and still runs the final evaluation.
+    /// The program requested a stop. The final evaluation still runs.
     Requested = 1,
     /// The program left its training loop, and has exited.
     LoopExited = 2,
@@ -30,7 +30,7 @@ impl EarlyEnd {
         end.map_or(0, |end| end as u8)
     }
 
-    /// Reverses [`Self::encode`].
+    /// Parses a number returned by [`Self::encode`].
     #[must_use]
     pub fn decode(code: u8) -> Option<Self> {
         [Self::Requested, Self::LoopExited]

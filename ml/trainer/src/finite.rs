@@ -1,5 +1,5 @@
-//! Detection of NaN and infinite values, and the messages that explain why a step has no update.
-//! [`crate::trainer`] decides whether the job stops or skips such a step.
+//! Detects NaN and infinite values, and builds the messages that explain why an update was not
+//! applied. [`crate::trainer`] decides whether the job stops or skips such a step.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use muster_cluster::ShardId;
 
 use crate::flat_params::Layout;
 
-/// The number of values that the search checks between early exits.
+/// The number of values per scan block. The search can exit early only between blocks.
 const SCAN_BLOCK_LEN: usize = 4096;
 
 /// The maximum number of data rows listed in a message.

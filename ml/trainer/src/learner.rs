@@ -1,5 +1,5 @@
-//! The trait that a model implements to be trained by Muster. Its parameters are passed in as one
-//! flat buffer.
+//! The trait that a model implements to be trained by Muster. The model's parameters are passed in
+//! as one flat buffer.
 
 use std::collections::BTreeMap;
 
@@ -110,7 +110,7 @@ impl From<TableError> for LearnerError {
     }
 }
 
-/// A batch of samples, in the order of the step's permutation.
+/// A batch of samples, in the step's shuffled order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Batch {
     /// The shape of one sample.

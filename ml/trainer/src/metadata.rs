@@ -1,8 +1,8 @@
 //! The metadata that ranks exchange with the gradient of each shard (a fixed slice of the global
-//! batch): the shard id, the metrics and a digest of the samples read. It comes from other ranks,
-//! so decoding treats it as untrusted.
+//! batch): the shard id, the metrics and a digest of the samples read. The decoder treats it as
+//! untrusted input, because it comes from other ranks.
 //!
-//! Other crates transport it. The wire format is:
+//! Other crates send and receive the metadata. The wire format is:
 //!
 //! ```text
 //! shard   = id: u32, digest: 32 bytes, not finite: u8 (0 none, 1 NaN, 2 inf, 3 -inf; plus 16
@@ -38,7 +38,7 @@ pub struct ShardMetadata {
     pub digest: [u8; 32],
     /// The first non-finite value in the shard's gradient.
     pub not_finite: Option<NotFinite>,
-    /// Data that a user's program passes to its copies on all ranks; empty for built-in models.
+    /// Data that a user's program shares with all ranks; empty for built-in models.
     pub payload: Vec<u8>,
 }
 

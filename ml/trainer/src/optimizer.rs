@@ -47,14 +47,15 @@ pub struct State {
 }
 
 impl State {
-    /// Returns the BLAKE3 digest of a segment, or `None` if it is not held. The digest covers each
-    /// vector's name and its values in the segment, both prefixed with their length.
+    /// Returns the BLAKE3 digest of a segment, or `None` if this rank does not hold it. The digest
+    /// covers each vector's name and its values in the segment, both prefixed with their length.
     #[must_use]
     pub fn digest(&self, segment: u32) -> Option<[u8; 32]> {
         Some(digest(self.vector_names, self.segments.get(&segment)?))
     }
 
-    /// Returns the BLAKE3 hash of the entire state in hex, or `None` if any segment is not held.
+    /// Returns the BLAKE3 hash of the entire state in hex, or `None` if this rank holds only part
+    /// of it.
     #[must_use]
     pub fn hash(&self) -> Option<String> {
         let digests: Option<Vec<_>> = segments::all()
@@ -168,7 +169,8 @@ impl Optimizer {
     /// Weight decay does not apply to biases and buffers.
     ///
     /// # Panics
-    /// Panics if the segment is not held, a slice's length differs from the segment's, or `t` is 0.
+    /// Panics if this rank does not hold the segment, a slice's length differs from the segment's,
+    /// or `t` is 0.
     pub fn step_segment(
         &mut self,
         segment: u32,

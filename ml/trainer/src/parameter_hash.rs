@@ -28,7 +28,7 @@ fn subtrees(num_elements: usize, segment: u32) -> Vec<IndexRange> {
     )
 }
 
-/// Returns the subtree hashes of one segment's `parameters`, in a parameter buffer of
+/// Returns the subtree hashes of one segment's `parameters`, in a parameter buffer of length
 /// `num_elements`.
 #[must_use]
 pub fn hash_segment(num_elements: usize, segment: u32, mut parameters: &[f32]) -> Vec<u8> {

@@ -53,7 +53,8 @@ pub struct TrainSpec {
     pub evaluate_every_steps: Option<u64>,
     /// Best-model selection, if the job keeps its best parameters.
     pub selection: Option<Selection>,
-    /// The interval in steps at which another rank recomputes one shard as a check.
+    /// The interval in steps at which a second rank recomputes one shard to detect silent
+    /// corruption.
     pub audit_every: Option<u64>,
     /// The floating-point precision of the model's computation.
     pub precision: Precision,
@@ -101,7 +102,7 @@ pub enum Recompute {
 pub enum NotFinitePolicy {
     /// The job fails.
     Stop,
-    /// The step is counted without an update, and the job continues.
+    /// The update is skipped, but the step is counted and the job continues.
     Skip,
 }
 
@@ -128,7 +129,7 @@ pub fn sections() -> [Section; 4] {
     ]
 }
 
-/// The keys of the `[train]` section. [`Affects`] states what changing a key affects.
+/// The keys of the `[train]` section. [`Affects`] gives the effect of changing each key.
 const TRAIN_KEYS: [Key; 14] = [
     Key::integer("seed", 0, MAX_SEED, "0")
         .default_to_example()
@@ -235,8 +236,8 @@ impl Recipe {
     /// Parses a job's recipe, and checks that the settings hash to the job's [`Self::identity`].
     ///
     /// # Errors
-    /// Returns an error if the table was written by a build with different keys, or does not match
-    /// the job's identity.
+    /// Returns an error if the table was written by a build with a different set of keys, or does
+    /// not match the job's identity.
     pub fn from_spec(spec: &JobSpec) -> Result<Self, TableError> {
         let recipe = Self::read(spec.table())?;
         if recipe.identity == spec.work.identity {
@@ -304,8 +305,8 @@ impl Recipe {
 
 impl TrainSpec {
     fn from_table(table: &Table) -> Result<Self, TableError> {
-        // Returns whether a key has the second of its two values. Any other value comes from a
-        // newer build.
+        // Returns whether a two-valued key is set to `second`. An unknown value is an error,
+        // because it comes from a newer build.
         let is_second = |key: &str, [first, second]: [&str; 2]| -> Result<bool, TableError> {
             match table.text(key)? {
                 text if text == first => Ok(false),

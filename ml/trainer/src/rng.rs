@@ -159,7 +159,7 @@ impl RngStream {
         (threshold, 1.0 / keep_prob)
     }
 
-    /// Returns the key and name of the stream.
+    /// Returns the stream's Philox key, followed by the fixed half of its counter.
     #[cfg(feature = "cube")]
     pub(crate) fn seed_words(&self) -> [u32; 4] {
         let PhiloxStream { key, name } = self.0;

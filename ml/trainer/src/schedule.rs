@@ -42,7 +42,7 @@ const COSINE_KEYS: [Key; 2] = [
         .about("Final learning rate, as a fraction of the base learning rate."),
 ];
 
-/// The stored value of `decay_steps` for a decay over the whole job.
+/// The stored value of `decay_steps` for a decay that spans the whole job.
 const WHOLE_JOB: &str = "all of them";
 
 /// Returns the schema of the `[schedule]` section of a job file.

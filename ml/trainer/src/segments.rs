@@ -10,14 +10,14 @@ use muster_cluster::segments::NUM_SEGMENTS;
 /// Segments start at a multiple of this many elements (4 KiB).
 const ALIGNMENT: usize = 1024;
 
-/// The split of a parameter buffer of `num_elements` into segments.
+/// The split of a parameter buffer of length `num_elements` into segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentLayout {
     num_elements: usize,
 }
 
 impl SegmentLayout {
-    /// Creates the split for a parameter buffer of `num_elements`.
+    /// Creates the split for a parameter buffer of length `num_elements`.
     #[must_use]
     pub fn new(num_elements: usize) -> Self {
         Self { num_elements }

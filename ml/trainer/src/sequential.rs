@@ -41,8 +41,8 @@ pub trait SequentialModel: Send + Sync {
     /// Writes an entry's initial values to `out`, derived from `seed` and the entry's name.
     fn first_values(&self, entry: &Entry, seed: u64, out: &mut [f32]);
 
-    /// Loads the saved model that the job starts from, if any. Not called once the job has training
-    /// state.
+    /// Loads the saved model that the job starts from, if any. Not called if the job resumes from
+    /// existing training state.
     ///
     /// # Errors
     /// Returns an error if the model cannot be read or differs from the one that was submitted.
@@ -166,7 +166,7 @@ pub trait ForwardState {
 pub struct Gradients {
     /// The gradient of the input activations; `None` for the first section.
     pub input: Option<Tensor<2>>,
-    /// The range's contributions, by layout entry index. Entries that are not listed receive none.
+    /// The range's contributions, by layout entry index. Unlisted entries get no contribution.
     pub entries: Vec<(usize, Contribution)>,
 }
 

@@ -68,7 +68,7 @@ impl BoundaryValues {
         self.values = Some(Tensor::new(values, shape, model.device()));
     }
 
-    /// Removes the values so that they can be sent to another rank. Empty before the first section.
+    /// Takes the values so that they can be sent to another rank. Empty before the first section.
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
@@ -123,8 +123,8 @@ impl<'a> ShardPass<'a> {
         self.samples.shard
     }
 
-    /// Runs the forward pass through `range`. If the range ends in the loss, also runs its backward
-    /// pass.
+    /// Runs the forward pass through `range`. If the range includes the loss, also runs its
+    /// backward pass.
     ///
     /// # Errors
     /// Returns an error if the samples do not match the model.
@@ -196,8 +196,8 @@ impl<'a> ShardPass<'a> {
     }
 }
 
-/// Merges the adjacent entries that pipeline stages wrote for the same shard. Entries with
-/// different sample digests are not merged, which causes the step to be rejected.
+/// Merges the adjacent metadata records that pipeline stages produced for the same shard. Records
+/// with different sample digests are not merged, which causes the step to be rejected.
 pub fn merge_metadata(metadata: &mut Vec<ShardMetadata>) {
     metadata.dedup_by(|later, first| {
         let is_same_shard = (later.shard, later.digest) == (first.shard, first.digest);
@@ -227,7 +227,7 @@ impl EvaluationChunk {
         }
     }
 
-    /// Runs the batch through `range`. Returns the metrics if the range ends in the loss.
+    /// Runs the batch through `range`. Returns the metrics if the range includes the loss.
     ///
     /// # Errors
     /// Returns an error if the samples do not match the model.

@@ -11,12 +11,12 @@ use std::sync::Arc;
 pub struct SharedValues(Arc<dyn AsRef<[f32]> + Send + Sync>);
 
 impl SharedValues {
-    /// Shares the values of `owner`.
+    /// Wraps the values of `owner` without copying them.
     pub fn new(owner: impl AsRef<[f32]> + Send + Sync + 'static) -> Self {
         Self(Arc::new(owner))
     }
 
-    /// Shares `range` of a copy-on-write vector.
+    /// Wraps `range` of a copy-on-write vector without copying it.
     pub(crate) fn slice(values: Arc<Vec<f32>>, range: Range<usize>) -> Self {
         struct Slice(Arc<Vec<f32>>, Range<usize>);
         impl AsRef<[f32]> for Slice {

@@ -43,8 +43,8 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Creates a snapshot of state that is stored as a single vector. With `flat_params = None`, it
-    /// records only the progress.
+    /// Creates a snapshot of state that is stored as a single vector. With `flat_params = None`,
+    /// the snapshot records only the progress.
     #[must_use]
     pub fn from_flat_params(
         progress: Progress,

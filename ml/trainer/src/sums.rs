@@ -32,7 +32,7 @@ pub struct IncomingSums {
 /// The part of a step's sum that a rank needs for its update.
 #[derive(Clone, Debug)]
 pub struct SegmentSums {
-    /// The sums for the segments held, by segment index.
+    /// The sums for this rank's segments, by segment index.
     pub(crate) segments: BTreeMap<u32, Vec<f32>>,
     /// The norm and first non-finite value of the entire sum.
     pub(crate) stats: VectorStats,

@@ -16,7 +16,7 @@ use crate::data::Dataset;
 use crate::permutation::SampleOrder;
 use crate::recipe::Recipe;
 
-/// Returns the trace before the first step.
+/// Returns the initial trace, before the first step.
 pub(crate) fn start() -> [u8; 32] {
     blake3::hash(b"muster trace 1").into()
 }

@@ -309,7 +309,7 @@ impl Trainer {
         })
     }
 
-    /// Advances one step whose gradient sum has the given `stats`. Unless the step is skipped,
+    /// Advances by one step, given the `stats` of its gradient sum. Unless the step is skipped,
     /// calls `update` with the norm and the learning rate.
     fn run_step(
         &mut self,

@@ -41,7 +41,7 @@ pub struct ProgramFingerprint {
 /// rank.
 pub trait Training: std::fmt::Debug {
     fn step(&self) -> Step;
-    /// The number of steps, or at least 2^63 if training ends when its data does.
+    /// The number of steps, or at least 2^63 if training runs until the data is exhausted.
     fn total_steps(&self) -> u64;
     fn identity(&self) -> &str;
     fn sample_hash(&self) -> String;
@@ -135,8 +135,8 @@ pub trait Training: std::fmt::Debug {
         None
     }
 
-    /// Whether the program was killed in this step and its restart, which is slow, was deferred.
-    /// Its contributions are then placeholders.
+    /// Whether the program was killed in this step and has not been restarted yet. The restart is
+    /// deferred because it is slow. Until then, the program's contributions are placeholders.
     fn is_interrupted(&self) -> bool {
         false
     }

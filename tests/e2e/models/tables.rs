@@ -5,8 +5,8 @@ use std::process::Command;
 
 use super::*;
 
-/// A job that release 2 trained for 20 steps, with its data and that release's predictions. The
-/// release read the classes `01`, `001` and `02` as `1` and `2`.
+/// A job that Muster release 2 trained for 20 steps, with its data and that release's predictions.
+/// The release read the classes `01`, `001` and `02` as `1` and `2`.
 const RELEASE_2_JOB: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/e2e/models/release-2");
 
 fn sandbox_with_table(header: &str, fields: impl Fn(usize) -> String) -> Sandbox {

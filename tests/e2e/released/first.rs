@@ -74,7 +74,7 @@ fn open_coordinator() {
     assert_eq!(job["step"], 90, "{job:#}");
 }
 
-/// Checks that a backup restores into a new group with the same jobs.
+/// Checks that a backup restores into a new Raft group with the same jobs.
 fn restore_backup() {
     let mut group = Group::without_processes(BINARY, 1);
     let restored = group.restore(1, &format!("{RECORDED_DIR}/backup"));

@@ -1,5 +1,5 @@
 //! Data stored by the second release: sharded checkpoints, model files, ledgers and a cluster.
-//! Its PyTorch program is resumed by `python/tests/test_released.py`.
+//! `python/tests/test_released.py` resumes that release's PyTorch program.
 //!
 //! A world is a job's process group. The ledger is a job's audit record of its worlds and their
 //! steps.

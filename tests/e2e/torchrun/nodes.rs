@@ -11,8 +11,8 @@ use super::{finish, launcher, sandbox_with, start};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A script that records its pid under its restart count, rank and world size. It exits with the
-/// code in the file `go`.
+/// A script that writes its pid to a file named after its restart count, rank and world size. It
+/// exits with the code in the file `go`.
 const SCRIPT: &str = "echo $$ > pid-$TORCHELASTIC_RESTART_COUNT-$RANK-of-$WORLD_SIZE
     until [ -s go ]; do sleep 0.02; done; echo node $GROUP_RANK local $LOCAL_RANK; exit $(cat go)";
 
@@ -34,7 +34,7 @@ impl Node {
         Self { sandbox, launcher }
     }
 
-    /// Waits for a program, named `RESTARTS-RANK-of-SIZE`, and returns its pid.
+    /// Waits for the process identified by `RESTARTS-RANK-of-SIZE`, and returns its pid.
     fn wait_for(&self, program: &str) -> u32 {
         let file = self.sandbox.path().join(format!("pid-{program}"));
         eventually(TIMEOUT, program, || {
@@ -111,7 +111,7 @@ fn elastic_job_resizes_with_its_nodes_and_all_get_its_exit_code() {
         "{stderr}"
     );
 
-    // A planned restart is not counted.
+    // A restart to add a node does not increase the restart count.
     let second = node(1, "a");
     second.wait_for("0-1-of-2");
     second.sandbox.kill(second.launcher.id(), Signal::TERM);
@@ -132,7 +132,7 @@ fn job_ends_if_a_lost_node_is_not_replaced() {
     let Some(mut network) = Network::enter("job_ends_if_a_lost_node_is_not_replaced") else {
         return;
     };
-    // Two launchers on one machine are two nodes.
+    // Two launchers on one machine count as two nodes.
     let machine = network.add_machine();
     let [second, first] = ["NODE_RANK=1", "RDZV_CONF=join_timeout=3"]
         .map(|variable| Node::start(&network, machine, &format!("NNODES=2 {variable}")));

@@ -23,7 +23,7 @@ use super::rank::Rank;
 use super::rng::Rng;
 use super::worker::Worker;
 
-/// Time allowed for the job to complete after the last fault. A partitioned model gets longer,
+/// Time allowed for the job to complete after the last fault. A partitioned model gets more time,
 /// because its ranks communicate many times per step.
 const COMPLETION_TIMEOUT: Time = 30 * SECOND;
 const PARTITIONED_COMPLETION_TIMEOUT: Time = 90 * SECOND;
@@ -52,7 +52,7 @@ pub(super) struct Sim {
     pub(super) completed_at: Option<Time>,
     /// The index of the last log entry after which the state was checked.
     last_observed_index: u64,
-    /// For each coordinator, the log index up to which its state was compared with the others'.
+    /// For each coordinator, the log index up to which its state was compared with its peers.
     checked_indexes: BTreeMap<u64, u64>,
     pub(super) is_submitting: bool,
     checkpoint_step: Option<u64>,
@@ -434,7 +434,7 @@ impl Sim {
         }
     }
 
-    /// Stops injecting faults, and reverts all drain and scale requests.
+    /// Stops injecting faults, and undoes all drain and scale requests.
     fn stop_faults(&mut self) {
         if self.faults_stopped_at.is_some() {
             return;

@@ -24,16 +24,18 @@ mod operator;
 /// The range of the interval between linearizable reads.
 const READ_INTERVAL: (Time, Time) = (50 * MS, 600 * MS);
 
-/// Reads are numbered above this value, and client requests below it.
+/// Read ids are above this value, and client request ids are below it.
 const READ_ID_BASE: u64 = 1 << 32;
 
-/// A group member, which is running, down with its disk intact, or down without a disk.
+/// A member of the coordinators' Raft group, which is running, down with its disk intact, or down
+/// without a disk.
 #[derive(Debug)]
 struct Member {
     slot: u32,
     process: Option<CoordinatorProcess>,
     disk: Option<Disk>,
-    /// The slots of all members when this member last moved. Passed to the member on every restart.
+    /// The slots of all members when this member last changed slots. Passed to the member on every
+    /// restart.
     relocated_slots: BTreeMap<u64, u32>,
 }
 
@@ -395,7 +397,7 @@ impl Sim {
                 .oracle
                 .add_violation(format!("member {id} exited unexpectedly: {exit_reason:?}"));
         }
-        // Its machine keeps restarting it until the operator decommissions it.
+        // The machine keeps restarting the coordinator until the operator decommissions it.
         self.kill_coordinator(id, SECOND);
     }
 

@@ -28,7 +28,7 @@ mod workers;
 pub(crate) use disk::{Disk, EventLine, Write};
 use peers::Peers;
 
-/// The reason for which a coordinator exits voluntarily.
+/// The reason why a coordinator exits voluntarily.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ExitReason {
     /// The member was removed from the group.
@@ -69,7 +69,7 @@ pub(crate) struct CoordinatorProcess {
     /// The time until which the disk is slow.
     pub(crate) slow_until: Time,
     snapshots: VecDeque<UnwrittenSnapshot>,
-    /// The sizes, by log index, of the snapshots that are about to become the start of the log.
+    /// The sizes, by log index, of the snapshots up to which the log is about to be compacted.
     snapshot_sizes: BTreeMap<u64, u64>,
     sessions: BTreeMap<Session, StreamId>,
     num_sessions: u64,

@@ -40,7 +40,7 @@ pub(crate) enum PlantedBug {
     IgnoreHistory,
     // Bugs that involve optimizer state segments.
     /// A rank releases segments as soon as its own copies finish, before the world has run a step.
-    /// At that point no rank knows that the receivers have them.
+    /// At that point no rank knows whether the receivers have the segments.
     ReleaseSegmentsEarly,
     /// Segments are freed without reporting their release.
     FreeWithoutNotice,

@@ -47,8 +47,8 @@ const FAULTS: [(Fault, u64); 14] = [
     (Fault::Stop, 2),
 ];
 
-/// The weights for jobs with sharded optimizer state. They cause frequent membership changes, and
-/// failures before a change has completed.
+/// The weights for jobs with sharded optimizer state. These weights cause frequent membership
+/// changes, and failures before a change has completed.
 const CHURN_FAULTS: [(Fault, u64); 8] = [
     (Fault::KillRank, 10),
     (Fault::KillTwoRanks, 2),
@@ -191,7 +191,7 @@ impl Sim {
         for fault in triggered {
             self.env.log(format_args!("-- {node:?} reached {point:?}"));
             self.inject(fault, Some(node));
-            // The most valuable faults are those during recovery from the previous one.
+            // A fault during recovery from the previous fault is the most likely to expose a bug.
             if self.rng.chance(40)
                 && let Some(fault) = self.rng.pick(&self.profile.faults)
             {

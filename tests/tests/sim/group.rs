@@ -20,7 +20,7 @@ use muster_collective::{
 pub(crate) struct CollectiveMode {
     /// The topology's radix. With 2, even a few ranks forward each other's frames.
     pub(crate) radix: usize,
-    /// Whether an all-reduce starts during the last shard.
+    /// Whether an all-reduce starts while the last shard is still being computed.
     pub(crate) overlaps: bool,
 }
 

@@ -30,7 +30,7 @@ const STRIDE: usize = 256;
 /// Bits per activation value. A 64-bit hash is split into integers that fit into an f32.
 const BITS_PER_VALUE: u32 = 22;
 
-/// A sequence of four sections (groups of layers). The last shares its parameters with the first.
+/// A sequence of four sections (groups of layers). The first and last have tied parameters.
 #[derive(Debug)]
 pub(crate) struct HashModel {
     layout: Layout,
@@ -84,7 +84,7 @@ impl HashModel {
         }
     }
 
-    /// Hashes the parameters of a section that have gradients.
+    /// Hashes those parameters of a section that have gradients.
     fn hash_parameters(&self, section: usize, parameters: &Parameters) -> u64 {
         let values = parameters.get(self.sections[section].entries[0]);
         let values = values.into_vec().unwrap();

@@ -7,8 +7,9 @@ use muster_cluster::command::{ResolveJob, SUBMISSION_RULES_VERSION, Submission};
 use muster_cluster::job::spec::{StopSpec, sections, top_level};
 use muster_cluster::job::{Affects, Error, JobDraft, JobSpec, Key, Schema, Section};
 
-/// Padding for the job's resolved settings. It fixes a job's size in the log and in snapshots. Log
-/// length triggers snapshots, so the regression seeds reproduce their scenarios only at this size.
+/// Padding for the job's resolved settings. It determines a job's size in the log and in snapshots.
+/// Log length triggers snapshots, so the regression seeds reproduce their scenarios only at this
+/// size.
 const PADDING_BYTES: usize = 340;
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {

@@ -4,17 +4,20 @@
 //!
 //! 1. [`cluster`] runs a seed, [`faults`] injects faults, [`oracle`] checks invariants, and
 //!    [`clients`] sends user requests.
-//! 2. [`control`] has the coordinator group, its faults and its operator.
+//! 2. [`control`] simulates the coordinators' Raft group, its faults and its operator.
 //! 3. [`coordinator`], [`worker`], [`rank`] and [`group`] simulate the IO layers.
 //! 4. [`net`] is the clock and network, [`files`] the checkpoint disk, and [`rng`] the source of
 //!    randomness. [`model`] and [`hash_model`] define what is trained, and [`job`] is the
 //!    coordinators' view of it.
 //!
 //! ```text
-//! SIM_SEED=7 cargo test -p muster-tests --test sim one_seed -- --nocapture          one seed, with
-//! its log SIM_GROUP=5 SIM_SEED=7 cargo test -p muster-tests --test sim one_seed -- --nocapture
-//! with five coordinators SIM_SEEDS=0..2000 cargo test -p muster-tests --test sim many_seeds --
-//! --ignored --nocapture ```
+//! # One seed, with its log:
+//! SIM_SEED=7 cargo test -p muster-tests --test sim one_seed -- --nocapture
+//! # The same seed with five coordinators:
+//! SIM_GROUP=5 SIM_SEED=7 cargo test -p muster-tests --test sim one_seed -- --nocapture
+//! # A range of seeds:
+//! SIM_SEEDS=0..2000 cargo test -p muster-tests --test sim many_seeds -- --ignored --nocapture
+//! ```
 //!
 //! A segment is one of 32 fixed slices of the training state.
 
@@ -83,8 +86,8 @@ fn same_seed_produces_identical_run() {
     }
 }
 
-/// Checks that the simulator detects each planted bug, since one that finds no bugs proves nothing.
-/// Each bug is paired with a substring of the expected violation.
+/// Checks that the simulator detects each planted bug, so that a passing run is meaningful. Each
+/// bug is paired with a substring of the expected violation.
 fn check_detected(bugs: &[(PlantedBug, &str)]) {
     for (bug, expected) in bugs {
         // One coordinator is enough, and faster, for bugs that involve only ranks.
@@ -130,7 +133,8 @@ fn planted_segment_bugs_are_detected() {
     ]);
 }
 
-/// Returns the number of coordinators set by `SIM_GROUP`. If it is unset, the seed decides.
+/// Returns the number of coordinators set by `SIM_GROUP`. If it is unset, the number is derived
+/// from the seed.
 fn group_size() -> Option<u64> {
     let size = std::env::var("SIM_GROUP").ok()?;
     Some(size.parse().unwrap())

@@ -21,7 +21,7 @@ pub(crate) type Time = u64;
 pub(crate) const MS: Time = 1_000;
 pub(crate) const SECOND: Time = 1_000 * MS;
 
-/// The silence after which a rank considers a peer lost.
+/// The time without a message after which a rank considers a peer lost.
 pub(crate) const SILENCE_TIMEOUT: Time = SECOND;
 
 /// A simulated process. `incarnation` distinguishes restarts.
@@ -173,7 +173,7 @@ struct Stream {
     /// The hosts of the two ends, if a partition between them affects the stream.
     hosts: Option<[u32; 2]>,
     latency: Latency,
-    /// Whether the stream connects two ranks, which detect each other's silence.
+    /// Whether the stream connects two ranks, which monitor each other for timeouts.
     is_watched: bool,
     /// For each end, the arrival time of the last message that it sent.
     last_arrival: [Time; 2],
@@ -394,8 +394,8 @@ impl Net {
         let Some(pause) = self.paused.remove(&node) else {
             return;
         };
-        // A process that was itself paused does not treat its peers as silent. A coordinator
-        // handles disk and clock events before stream messages.
+        // A process that was itself paused does not time out its peers. A coordinator handles disk
+        // and clock events before stream messages.
         let priority = |event: &Event| match event {
             Event::Timer(Timer::StoreSynced | Timer::SnapshotWritten) => 0,
             Event::Datagram(_) => 1,
@@ -445,7 +445,8 @@ impl Net {
         self.partitions.insert(link, partition);
     }
 
-    /// Returns the active partition between two hosts. Either direction blocks a stream.
+    /// Returns the active partition between two hosts. A partition in either direction blocks a
+    /// stream.
     fn active_partition(&self, [first, second]: [u32; 2]) -> Option<LinkPartition> {
         let links = [[first, second], [second, first]];
         let partitions = links
@@ -462,7 +463,7 @@ impl Net {
         self.active_partition(hosts).is_some()
     }
 
-    /// Returns the time for which `listener` has received nothing from the other end of a stream.
+    /// Returns how long `listener` has received nothing from the other end of a stream.
     pub(crate) fn silence_duration(&self, id: StreamId, listener: Node) -> Time {
         let Some(stream) = self.streams.get(&id) else {
             return 0;
@@ -479,7 +480,7 @@ impl Net {
         first.map_or(0, |first| self.now - first)
     }
 
-    /// Schedules a silence check at both ends of a stream between ranks, if the stream is blocked.
+    /// Schedules a timeout check at both ends of a stream between ranks, if the stream is blocked.
     pub(crate) fn watch_for_silence(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get(&id).filter(|stream| stream.is_watched) else {
             return;

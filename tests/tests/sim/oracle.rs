@@ -1,7 +1,7 @@
 //! Checks of the cluster's invariants. Each violation is a message, and the first one ends the run.
 //!
 //! A world is the job's process group at one time, numbered by its generation. A history is a
-//! numbered sequence of steps, and a new one starts when the job falls back to a checkpoint.
+//! numbered sequence of steps, and a new one starts when the job rolls back to a checkpoint.
 //!
 //! A segment is one of 32 fixed slices of the training state. The trace is a running hash of the
 //! samples that a job has read, and `arena_hash` is the hash of all parameters.
@@ -138,7 +138,8 @@ impl Oracle {
         }
     }
 
-    /// Checks that a state received from peers or read from a checkpoint is not a step backwards.
+    /// Checks that a state received from peers or read from a checkpoint is not older than the
+    /// process's current state.
     pub(crate) fn check_received(&mut self, pid: u32, history: u64, step: u64) {
         let last = self.applied.insert((pid, history), step);
         if last.is_some_and(|last| last > step) {

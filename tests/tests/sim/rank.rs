@@ -59,8 +59,8 @@ pub(crate) struct Rank {
     feeds: FeedConnections,
     /// The process at the other end of every connection, including closed ones.
     peers: BTreeMap<StreamId, u32>,
-    /// The number of steps applied to the state, if there is one. Once the process has been a rank
-    /// (`was_rank`), this never decreases within a history.
+    /// The number of steps applied to the training state, if the process has any. Once the process
+    /// has been a rank (`was_rank`), this never decreases within a history.
     step: Option<u64>,
     was_rank: bool,
     /// The segments (slices of the optimizer state) that the process holds. Every segment that the

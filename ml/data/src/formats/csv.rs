@@ -3,7 +3,7 @@
 //! `inspect` detects the table's dialect and column types, and records them as parse settings
 //! (`settings`). `write` converts rows to samples using only those settings. Both split rows with
 //! `records`, and parse fields with `cell`, `decimals` and `names`. A trained model stores its
-//! `preprocessing`, which `inference_rows` applies to other tables.
+//! `preprocessing`, which `inference_rows` applies to new tables at inference time.
 //!
 //! A *hint* is an optional job key that guides the inspection, such as `data.label`.
 

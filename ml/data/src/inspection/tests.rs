@@ -18,7 +18,7 @@ fn first_matching_format_is_detected() {
 }
 
 #[test]
-fn errors_concern_the_label_exactly_when_they_mention_its_key() {
+fn error_is_a_label_error_exactly_when_it_mentions_the_label_key() {
     use crate::formats::csv::{FORMAT, Label};
 
     let table = "a,b,c\n1.5,7,0\n2.5,7,1\n3.5,7,0\n4.5,7,1\n";

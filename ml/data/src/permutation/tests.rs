@@ -101,7 +101,7 @@ fn order_matches_the_recorded_values() {
 }
 
 #[test]
-fn maximum_step_number_has_samples() {
+fn maximum_step_number_yields_valid_sample_ids() {
     let ids = SampleOrder::new(1, 1, 4, 2).ids(u64::MAX, ShardId(1));
     assert_eq!(ids, [0, 0]);
 }

@@ -324,7 +324,7 @@ fn token_windows_are_contiguous_with_next_token_targets() {
     fixture.spec.shape = vec![4];
     fixture.spec.num_classes = 256;
     let samples = fixture.open().expect("bytes");
-    // A quarter of ten, rounded.
+    // The validation set is a quarter of the ten windows, rounded.
     assert_eq!(
         (samples.training().len(), samples.validation().len()),
         (7, 3)

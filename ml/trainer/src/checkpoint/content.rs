@@ -27,8 +27,8 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    /// Lists the files of a checkpoint. If `has_sharded_optimizer` is set, the optimizer state is sharded
-    /// across ranks and each segment has a separate file.
+    /// Lists a checkpoint's files. If `has_sharded_optimizer` is set, the optimizer state is
+    /// sharded across ranks and each segment has a separate file.
     #[must_use]
     pub fn all(has_sharded_optimizer: bool) -> Vec<Self> {
         let mut files = vec![FileKind::Params];

@@ -1,6 +1,6 @@
-//! The checkpoint description: a small JSON file next to the data files. It is written last, when
-//! the checkpoint is committed. Descriptions make it possible to find checkpoints that are not in
-//! the coordinator's log, for example on a new machine.
+//! The checkpoint description: a small JSON manifest next to the data files. It is written last,
+//! when the checkpoint is committed. Descriptions make it possible to find checkpoints that are not
+//! in the coordinator's log, for example on a new machine.
 //!
 //! ```text
 //! FOLDER/JOB-<cluster>/step-00000900-manifest-<hash>.json
@@ -42,7 +42,8 @@ pub struct Description {
     pub settings: Table,
     /// The checkpoint's files and hashes. The manifest's folder is not written to the file.
     pub manifest: Manifest,
-    /// The time at which the writing process group started, in milliseconds since the Unix epoch.
+    /// The start time of the process group that wrote the checkpoint, in milliseconds since the
+    /// Unix epoch.
     pub stamp_ms: u64,
 }
 
@@ -54,7 +55,7 @@ struct DescriptionJson {
     step: u64,
     /// An id that increases at each rollback or resubmission.
     history: u64,
-    /// The number of the process group that wrote the checkpoint.
+    /// The generation of the process group that wrote the checkpoint.
     generation: u64,
     stamp_ms: u64,
     /// The fingerprint of the settings that affect results. The data files also store it.

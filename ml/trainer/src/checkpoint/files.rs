@@ -1,4 +1,4 @@
-//! Durable writing, verified reading and cleanup of checkpoint files in a folder.
+//! Writes checkpoint files durably, verifies them on read, and removes obsolete ones.
 //!
 //! ```text
 //! publish:  .NAME.PID-N.tmp --write, fsync, link or rename--> NAME --fsync folder--> durable
@@ -158,8 +158,8 @@ fn sync_folder(folder: &Path) -> Result<(), CheckpointError> {
 }
 
 /// Creates a temporary file for `name`. A killed process with the same process id may have left a
-/// file with the same name. That file is skipped, not removed: in a shared folder, another machine
-/// may be writing it.
+/// file with the same name. Another name is then used, and that file is kept: in a
+/// shared folder, another machine may be writing it.
 fn create_temporary(folder: &Path, name: &str) -> Result<(PathBuf, fs::File), CheckpointError> {
     loop {
         let path = folder.join(temporary_name(name));
@@ -194,8 +194,8 @@ pub(super) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     use rustix::fs::{CWD, RenameFlags, renameat_with};
     use rustix::io::Errno;
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-        // This file system does not support the flag either. The race between the two calls is
-        // harmless: the name includes the hash, so any other writer has the same bytes.
+        // This file system does not support `RENAME_NOREPLACE` either. The race between the two
+        // calls is harmless: the name includes the hash, so any other writer has the same bytes.
         Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => match to.try_exists()? {
             true => Err(io::ErrorKind::AlreadyExists.into()),
             false => fs::rename(from, to),
@@ -210,8 +210,8 @@ pub(super) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Returns the same errors as [`read_verified`], except that a missing file is
-/// [`CheckpointError::Deleted`] if other files in `checkpoint_files` exist. In that case the file was
-/// deleted, whereas a missing folder may only be unreachable.
+/// [`CheckpointError::Deleted`] if other files in `checkpoint_files` exist. Their presence shows
+/// that the file was deleted, whereas a missing folder may just be unreachable.
 pub fn map_verified(
     folder: &Path,
     file: &FileRef,
@@ -240,7 +240,7 @@ pub fn read_verified(folder: &Path, file: &FileRef) -> Result<Vec<u8>, Checkpoin
     read_checked(folder, file, read_to_memory).map(Vec::from)
 }
 
-/// Validates a file name before it is joined to the folder, since it was received over the network.
+/// Validates a file name before it is used in a path, since the name was received over the network.
 fn check_name(file: &FileRef) -> Result<(), CheckpointError> {
     if parse_step(&file.name).is_none() {
         return Err(CheckpointError::BadName {

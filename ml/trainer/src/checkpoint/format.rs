@@ -186,7 +186,7 @@ fn split_into_tensors<'a>(
     })
 }
 
-/// The part of an entry that a file stores as one tensor.
+/// The slice of a parameter or buffer that a file stores as one tensor.
 pub(super) struct TensorSlice<'a> {
     entry: &'a Entry,
     /// The name of the optimizer state vector; `None` for parameters.

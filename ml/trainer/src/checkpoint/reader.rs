@@ -109,8 +109,8 @@ impl<'a> Reader<'a> {
         self.read_vectors(vectors, vectors, indices)
     }
 
-    /// Reads the best parameters of the segments in `indices`, which are stored with the optimizer
-    /// state `vectors`.
+    /// Reads the best model's parameters for the segments in `indices`. They are stored with the
+    /// optimizer state, whose vectors are named `vectors`.
     pub(crate) fn best(
         &self,
         vectors: &[&str],

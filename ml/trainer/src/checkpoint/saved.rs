@@ -22,7 +22,7 @@ const HASH_KEY: &str = "muster.blake3";
 /// Selects the parameters to load from a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParameterChoice {
-    /// The parameters of the best evaluation, if the job keeps them.
+    /// The parameters with the best validation score, if the job keeps them.
     Best,
     /// The parameters at the checkpoint's step.
     Newest,

@@ -340,7 +340,7 @@ fn malformed_files_are_rejected_without_panicking() {
             "{length} bytes"
         );
     }
-    // Corrupting any header byte may or may not be detected here, but must not panic.
+    // A corrupt header byte may go undetected here, but must not cause a panic.
     for index in 0..params.len().min(700) {
         for mask in [0x01, 0x20, 0x80] {
             let mut altered = params.clone();

@@ -33,7 +33,7 @@ fn rounded_mul_f64(a: f64, b: f64) -> f64 {
     fma(a, b, f64::new(-0.0))
 }
 
-/// The position that means "no non-finite value".
+/// The sentinel position for "no non-finite value".
 const NO_POSITION: u32 = u32::MAX;
 
 /// Unpacks the group of element `pos`. Each word holds sixteen two-bit codes.

@@ -38,7 +38,7 @@ const MAX_PARTS: usize = 16;
 pub struct Memory {
     tensor: CubeTensor,
     address: u64,
-    /// A guard that keeps the memory at its address.
+    /// A guard that keeps the allocation from being moved or freed.
     _guard: Box<dyn Any + Send>,
 }
 
@@ -125,7 +125,7 @@ impl fmt::Debug for Memory {
     }
 }
 
-/// Returns a buffer's address and a guard that keeps the buffer there.
+/// Returns a buffer's address and a guard that keeps that address valid.
 fn locate(client: &Client, handle: &Handle) -> Result<(u64, Box<dyn Any + Send>), ServerError> {
     #[cfg(feature = "cube-cpu")]
     {

@@ -1,5 +1,6 @@
-//! Compiles the kernels to PTX, which needs no GPU. Checks that each compiles for every NVIDIA
-//! architecture since Ampere and contains no fused multiply-add, which would change the results.
+//! Compiles the kernels to PTX, which needs no GPU. Checks that each kernel compiles for every
+//! NVIDIA architecture since Ampere and contains no fused multiply-add, which would change the
+//! results.
 
 use std::sync::Arc;
 

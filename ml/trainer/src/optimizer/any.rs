@@ -11,7 +11,7 @@ use super::DeviceOptimizer;
 use super::{Optimizer, State};
 use crate::vector::DeviceError;
 
-/// The optimizer of a job, in the same memory as the parameter buffer.
+/// The optimizer of a job, on the same device as the parameter buffer.
 #[derive(Debug)]
 pub(crate) enum AnyOptimizer {
     Host(Optimizer),
@@ -39,7 +39,7 @@ impl AnyOptimizer {
         }
     }
 
-    /// Returns the indices of the segments held, in order.
+    /// Returns the indices of this rank's segments, in order.
     pub(crate) fn segment_indices(&self) -> Vec<u32> {
         match self {
             AnyOptimizer::Host(optimizer) => optimizer.state().segments.keys().copied().collect(),
@@ -48,8 +48,8 @@ impl AnyOptimizer {
         }
     }
 
-    /// Returns a segment's values in the format of [`State::segments`], or `None` if it is not
-    /// held.
+    /// Returns a segment's values in the format of [`State::segments`], or `None` if this rank does
+    /// not hold it.
     pub(crate) fn segment(&self, segment: u32) -> Result<Option<Cow<'_, [f32]>>, DeviceError> {
         match self {
             AnyOptimizer::Host(optimizer) => {
@@ -61,7 +61,7 @@ impl AnyOptimizer {
         }
     }
 
-    /// Like [`Self::segment`], but the values can outlive later updates.
+    /// Like [`Self::segment`], but the returned values are unaffected by later updates.
     pub(crate) fn shared_segment(
         &self,
         segment: u32,
@@ -73,7 +73,7 @@ impl AnyOptimizer {
         }
     }
 
-    /// Returns the state of the segments held, in host memory.
+    /// Returns the state of this rank's segments, in host memory.
     pub(crate) fn state(&self) -> Result<Cow<'_, State>, DeviceError> {
         match self {
             AnyOptimizer::Host(optimizer) => Ok(Cow::Borrowed(optimizer.state())),

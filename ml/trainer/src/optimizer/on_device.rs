@@ -29,7 +29,7 @@ pub(crate) struct DeviceOptimizer {
     vector_names: &'static [&'static str],
     groups: Groups,
     device: Device,
-    /// The segments held, in order and grouped into spans of adjacent segments.
+    /// This rank's segments, in order and grouped into spans of adjacent segments.
     spans: Vec<SegmentSpan>,
 }
 
@@ -85,7 +85,8 @@ impl DeviceOptimizer {
             ..self.segment_layout.range(segments.end - 1).end
     }
 
-    /// Returns a segment's part of each vector, concatenated, or `None` if the segment is not held.
+    /// Returns a segment's part of each vector, concatenated, or `None` if this rank does not hold
+    /// the segment.
     pub(crate) fn segment(&self, segment: u32) -> Result<Option<Vec<f32>>, DeviceError> {
         let Some(span) = self
             .spans
@@ -106,7 +107,7 @@ impl DeviceOptimizer {
         Ok(Some(values))
     }
 
-    /// Copies the state of the segments held to the host.
+    /// Copies the state of this rank's segments to the host.
     pub(crate) fn state(&self) -> Result<State, DeviceError> {
         let mut segments = BTreeMap::new();
         for segment in self.segment_indices() {
@@ -197,7 +198,7 @@ impl DeviceOptimizer {
         self.spans = spans.collect();
     }
 
-    /// Applies update number `t` (starting at 1) to all segments held and returns the new
+    /// Applies update number `t` (starting at 1) to this rank's segments and returns the new
     /// parameters. `grad_sums` is the sum of `num_shards` gradients, one per slice of the global
     /// batch, and their mean is scaled by the clipping `factor`.
     pub(crate) fn step(

@@ -215,7 +215,8 @@ pub(super) mod tests {
         element.parameter - element.learning_rate * m_hat / (v_hat.sqrt() + epsilon)
     }
 
-    /// An epsilon large enough for the test to detect its position in the formula.
+    /// An epsilon large enough that the test fails if it is added at the wrong place in the
+    /// formula.
     pub(crate) const LARGE_EPSILON: Moments = Moments {
         beta1: 0.8,
         beta2: 0.99,

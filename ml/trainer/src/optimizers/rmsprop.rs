@@ -23,7 +23,8 @@ pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
             .default_to_example()
             .affects(Affects::Steps)
             .about("Added to the root mean square of the gradient for numerical stability."),
-        // With momentum 0 there is no momentum buffer, so a job cannot resume across that change.
+        // With momentum 0 there is no momentum buffer, so a resumed job cannot turn momentum on or
+        // off.
         Key::fraction("momentum", "0.0")
             .default_to_example()
             .affects(Affects::Steps)

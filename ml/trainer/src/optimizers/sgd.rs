@@ -14,7 +14,8 @@ pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
     name: "sgd",
     keys: &[
         weight_decay("0.0", "Weight decay, added to the gradient (L2 penalty)."),
-        // With momentum 0 there is no momentum buffer, so a job cannot resume across that change.
+        // With momentum 0 there is no momentum buffer, so a resumed job cannot turn momentum on or
+        // off.
         Key::fraction("momentum", "0.0")
             .default_to_example()
             .affects(Affects::Steps)
@@ -39,7 +40,7 @@ impl Rule for Sgd {
         if self.momentum == 0.0 {
             &[]
         } else {
-            // PyTorch calls this `momentum_buffer`, but the checkpoint format uses this name.
+            // PyTorch calls this `momentum_buffer`, but Muster's checkpoints use `momentum`.
             &["momentum"]
         }
     }

@@ -36,7 +36,8 @@ fn gradient(step: u64, element: usize) -> f64 {
 }
 
 /// Runs fifty steps with `rule` and with `formula`, and compares the results. `formula` returns an
-/// element's new parameter value. It receives two mutable state values per element, initially 0.
+/// element's new parameter value. `formula` also receives two mutable state values per element,
+/// initially 0.
 pub(super) fn assert_matches_formula(
     rule: impl Rule + 'static,
     formula: impl Fn(&mut [f64; 2], &Element) -> f64,

@@ -1,7 +1,7 @@
 //! Profiles a model's sections (indivisible groups of layers) in order to plan how the model is
-//! partitioned across ranks. The model reports their sizes. Times are measured on synthetic values,
-//! once for all sections with the same shapes. Profiling needs no training state and holds only one
-//! section in memory.
+//! partitioned across ranks. The model reports each section's size. Times are measured on synthetic
+//! values, once for all sections with the same shapes. Profiling needs no training state and holds
+//! only one section in memory.
 //!
 //! A shard is a fixed slice of the global batch, not a part of the parameters.
 
@@ -20,8 +20,8 @@ use crate::sequential::{Activations, SequentialModel};
 use crate::shard_pass::{self, EVAL_CHUNKS_PER_FETCH, ShardPass, ShardSamples};
 use crate::sums;
 
-/// The number of timed runs, of which the fastest is used. The first includes allocation and, on a
-/// GPU, kernel compilation.
+/// The number of timed runs, of which the fastest is used. The first run includes allocation and,
+/// on a GPU, kernel compilation.
 const NUM_RUNS: usize = 3;
 
 /// The maximum number of parameters used to time an update.
@@ -102,7 +102,7 @@ impl Trainer {
         })
     }
 
-    /// Times one shard in each distinct section, using the clock `now`.
+    /// Times each distinct section on one shard, using the clock `now`.
     ///
     /// # Errors
     /// Returns an error if the model cannot be partitioned or rejects the samples.

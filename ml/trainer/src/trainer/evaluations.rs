@@ -1,9 +1,9 @@
 //! Tracks the best evaluation and its parameters as part of the training state.
 //!
-//! An evaluation becomes part of the state only with the next step. Ranks at the same step
-//! therefore have the same state, even if only some have run that step's evaluation. The best
-//! parameters are stored by segment (one of 32 slices of the state) and are transferred with the
-//! optimizer state.
+//! An evaluation becomes part of the state only when the next step is applied. Ranks at the same
+//! step therefore have the same state, even if only some of them have run that step's evaluation.
+//! The best parameters are stored by segment (one of 32 slices of the state) and are transferred
+//! with the optimizer state.
 
 use std::collections::BTreeMap;
 

@@ -129,8 +129,8 @@ impl Trainer {
         }
     }
 
-    /// Adopts the progress (step and hash of the samples read) of another rank of the same job. The
-    /// caller must then also copy that rank's parameters and segments.
+    /// Sets the progress (step and hash of the samples read) to that of another rank of the same
+    /// job. The caller must then also copy that rank's parameters and segments.
     pub fn set_progress(&mut self, progress: Progress) {
         self.step = progress.step;
         self.trace = progress.trace;

@@ -21,15 +21,15 @@ impl Trainer {
         }
     }
 
-    /// Returns the elements in `range` of the state as consecutive slices, which later steps leave
-    /// unchanged. The state is viewed as the parameter buffer followed by the segments that this
+    /// Returns the elements in `range` of the state as consecutive slices. Later steps do not
+    /// modify them. The state is viewed as the parameter buffer followed by the segments that this
     /// rank holds, each as in [`Self::segment`]. Optimizer state on the host is not copied.
     ///
     /// # Errors
     /// Returns an error if the device cannot be read.
     pub fn values(&self, range: Range<usize>) -> Result<Vec<SharedValues>, DeviceError> {
         let (mut slices, mut start) = (Vec::new(), 0);
-        // Returns the requested elements of the state's next vector, if there are any.
+        // Advances to the state's next vector, and returns its overlap with `range`, if any.
         let mut next_overlap = |len: usize| {
             let local = |index: usize| index.saturating_sub(start).min(len);
             let overlap = local(range.start)..local(range.end);
@@ -58,9 +58,9 @@ impl Trainer {
         Ok(slices)
     }
 
-    /// Replaces this rank's state with one received from other ranks of the same job, which must
-    /// hold the same segments. `parts` must cover all values in order. A part that is exactly the
-    /// parameter buffer or one segment's optimizer state is adopted without a copy.
+    /// Replaces this rank's state with state received from other ranks of the same job. Those ranks
+    /// must hold the same segments. `parts` must cover all values in order. A part that is exactly
+    /// the parameter buffer or one segment's optimizer state is moved instead of copied.
     ///
     /// # Errors
     /// Returns [`Error::WrongLength`] if the total length is wrong. The state is then unchanged.
@@ -88,7 +88,7 @@ impl Trainer {
                 self.evaluations.parameters.insert(segment, parts.take(len));
             }
         }
-        // A device rebuilds its whole state on each insertion.
+        // Insert all segments at once: a device optimizer rebuilds its whole state per call.
         self.optimizer.insert_segments(segments);
         self.set_progress(progress);
         Ok(())

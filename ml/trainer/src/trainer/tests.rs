@@ -241,7 +241,7 @@ fn results_are_bitwise_identical_for_any_number_of_ranks() {
     assert!(num_different > 5, "{num_different} of 20");
 }
 
-/// A rank trains on a dedicated thread.
+/// The trainer must be `Send`, because a rank trains on a dedicated thread.
 #[test]
 fn trainer_can_move_to_another_thread() {
     let folder = tempfile::tempdir().expect("a temporary folder");

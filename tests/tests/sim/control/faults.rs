@@ -212,7 +212,8 @@ impl Sim {
                 }
             }
             GroupFault::DestroyDisk => {
-                // The group tolerates the permanent loss of one member only if all are healthy.
+                // The group tolerates the permanent loss of one member only if all members are
+                // healthy.
                 if self.is_stable() && self.control.size > 1 {
                     self.destroy_disk(victim, downtime);
                 }

@@ -27,8 +27,8 @@ pub(super) struct Replacement {
     done_at: Option<Time>,
 }
 
-/// Time for which the operator leaves a removed member running, because the entry that removed it
-/// may not be durable yet.
+/// How long the operator leaves a removed member running, because the log entry that removed the
+/// member may not be durable yet.
 const GRACE_PERIOD: Time = SECOND;
 
 /// The next step of a replacement.

@@ -25,7 +25,7 @@ pub(crate) enum Write {
         hard_state: Option<HardState>,
         restore: Option<SnapshotMeta>,
     },
-    /// Moves the start of the log to just after this snapshot.
+    /// Compacts the log, so that it starts just after this snapshot.
     LogStart(SnapshotMeta),
     /// Discards the entries up to this index.
     Discard(u64),
@@ -43,8 +43,8 @@ pub(crate) struct Disk {
     pub(crate) events: Vec<EventLine>,
     /// The number of event lines that survive any crash.
     pub(crate) num_durable: usize,
-    /// Event lines received with each snapshot, by snapshot index. The number is the count of lines
-    /// that precede them.
+    /// Event lines received with each snapshot, by snapshot index. Each batch is stored with the
+    /// number of lines that precede it.
     staged: BTreeMap<u64, (usize, Vec<EventLine>)>,
 }
 
@@ -107,7 +107,8 @@ impl Disk {
         }
     }
 
-    /// Returns the snapshot that precedes the log, or `None` if the log holds all entries.
+    /// Returns the snapshot that covers the compacted entries, or `None` if the log holds all
+    /// entries.
     pub(crate) fn snapshot(&self) -> Result<Option<Snapshot>, String> {
         let index = self.start.index;
         if index <= SnapshotMeta::genesis([]).index {

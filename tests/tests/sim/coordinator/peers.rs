@@ -15,7 +15,7 @@ use crate::env::{Env, PlantedBug};
 use crate::job::resolver;
 use crate::net::{Datagram, MS, Node, Payload, SECOND, Time, Timer};
 
-/// Time for which the sender of a snapshot waits for confirmation that it was stored.
+/// How long the sender of a snapshot waits for confirmation that the snapshot was stored.
 const SNAPSHOT_TIMEOUT: Time = 3 * SECOND;
 
 /// Returns the total size of the events that a snapshot covers.
@@ -40,7 +40,7 @@ struct ReceivedSnapshot {
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     members: Members,
-    /// The processes whose hello was accepted.
+    /// The processes whose handshake (hello message) was accepted.
     admitted: BTreeSet<Node>,
     /// For each receiver, the index of the snapshot in flight to it.
     sending: BTreeMap<ReplicaId, u64>,
@@ -297,7 +297,8 @@ impl CoordinatorProcess {
         }
     }
 
-    /// Returns the sender's id if its hello is accepted. The hello is checked once per connection.
+    /// Returns the sender's id if its handshake is accepted. The handshake is checked once per
+    /// connection.
     fn accept_hello(&mut self, from: Node, hello: &PeerHello, env: &mut Env) -> Option<ReplicaId> {
         let id = hello.from.as_ref().map_or(0, |from| from.id);
         if self.peers.admitted.contains(&from) || env.bug == PlantedBug::RejoinWithEmptyDisk {

@@ -9,7 +9,7 @@ use v1::rank_report::Report;
 use crate::env::{DelayedReport, Env, PlantedBug};
 use crate::net::{SECOND, StreamId, Time};
 
-/// The time for which a report is withheld, unless the job rolls back first.
+/// How long a report is withheld, unless the job rolls back first.
 const REPORT_DELAY: Time = SECOND;
 
 /// Returns the messages to pass to the state machine when `message` arrives.

@@ -18,7 +18,7 @@ pub(crate) fn slot_host(slot: u32) -> u32 {
 #[derive(Clone, Debug)]
 pub(crate) struct Datagram {
     pub(crate) from: Node,
-    /// The hello of the connection that would carry this message in a real cluster.
+    /// The handshake of the connection that would carry this message in a real cluster.
     pub(crate) hello: v1::PeerHello,
     pub(crate) payload: Payload,
 }
@@ -51,7 +51,7 @@ pub(crate) struct DatagramFaults {
 }
 
 impl Net {
-    /// Sends a datagram from the first slot to the process `to` at the second.
+    /// Sends a datagram from `slots[0]` to the process `to` at `slots[1]`.
     pub(crate) fn send_datagram(&mut self, slots: [u32; 2], to: Node, datagram: &Datagram) {
         let link = slots.map(slot_host);
         let DatagramFaults {

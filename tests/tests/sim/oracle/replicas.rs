@@ -1,6 +1,6 @@
-//! Checks of the coordinator group's invariants. Each term has at most one leader, and all members
-//! agree on the log, the event stream and the state after each entry. An acknowledged reply is
-//! never lost or changed, and every later read reflects it.
+//! Checks of the invariants of the coordinators' Raft group. Each term has at most one leader, and
+//! all members agree on the log, the event stream and the state after each entry. An acknowledged
+//! reply is never lost or changed, and every later read reflects it.
 
 use std::collections::BTreeMap;
 
@@ -117,7 +117,7 @@ impl Replicas {
         }
     }
 
-    /// Compares a member's state with that of the others, once every [`COMPARISON_INTERVAL`]
+    /// Compares a member's state with that of the other members, once every [`COMPARISON_INTERVAL`]
     /// entries.
     pub(crate) fn check_state(&mut self, state_machine: &Coordinator, index: u64) {
         if index.is_multiple_of(COMPARISON_INTERVAL) {
@@ -157,7 +157,7 @@ impl Replicas {
         }
     }
 
-    /// Checks all events of a member that received them from another member.
+    /// Checks all of a member's events after it has received them from another member.
     pub(crate) fn check_events<'a>(&mut self, id: u64, lines: impl Iterator<Item = &'a str>) {
         for (position, line) in lines.enumerate() {
             self.check_event(id, position, line);

@@ -58,8 +58,8 @@ impl Segments {
         }
     }
 
-    /// Records a new world. `old` is the previous world if the job fell back to a checkpoint
-    /// without being resubmitted. Returns a violation if that fallback was unnecessary.
+    /// Records a new world. `old` is the previous world if the job rolled back to a checkpoint
+    /// without being resubmitted. Returns a violation if that rollback was unnecessary.
     pub(crate) fn record_world(&mut self, old: Option<&World>, world: &World) -> Option<String> {
         let violation = old.and_then(|old| self.check_fallback(old));
         let size = world.ranks.len();
@@ -91,7 +91,7 @@ impl Segments {
         violation
     }
 
-    /// Checks that the job fell back to a checkpoint only because a segment was lost.
+    /// Checks that the job rolled back to a checkpoint only because a segment was lost.
     ///
     /// A segment is lost when all its holders have failed. The receiver of a copy counts as a
     /// holder only after all ranks have completed the world's first step.

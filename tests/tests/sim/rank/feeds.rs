@@ -153,8 +153,8 @@ impl Rank {
         }
     }
 
-    /// Handles a closed or silent connection between a rank and a follower. Returns `false` if the
-    /// stream is not such a connection.
+    /// Handles a closed or timed-out connection between a rank and a follower. Returns `false` if
+    /// the stream is not such a connection.
     pub(super) fn on_feed_closed(&mut self, stream: StreamId, env: &mut Env) -> bool {
         if self.feeds.followers.remove(&stream) {
             if let Some(mut shared) = self.shared() {

@@ -26,7 +26,7 @@ use super::links::{Connections, SimLinks};
 use super::port::{RankProcess, Request};
 use super::{PendingConnection, Rank, parse_address};
 
-/// Time for which a rank waits for its peers to connect.
+/// How long a rank waits for its peers to connect.
 const CONNECT_TIMEOUT: Time = 60 * SECOND;
 
 /// The delay before redialing a peer.

@@ -41,7 +41,7 @@ pub(super) enum Request {
     Change(u64, Change),
     /// Connect to the ranks of the mesh.
     ConnectMesh,
-    /// Watch these connections for silence.
+    /// Monitor these connections for timeouts.
     WatchSilence(Vec<StreamId>),
     /// Abort connection setup.
     AbortMesh(Mesh),

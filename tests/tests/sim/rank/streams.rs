@@ -1,5 +1,5 @@
 //! Event handling for a simulated rank: timers, messages from its worker and its peers, and streams
-//! that close or go silent.
+//! that close or time out.
 //!
 //! The generation is a number that increases whenever a job's set of ranks changes. A feed is the
 //! stream that replicates a rank's state to a joining process.
@@ -126,7 +126,7 @@ impl Rank {
         self.route(stream, |rank| Incoming::Lost { rank, reason });
     }
 
-    /// Marks a peer as lost if its connection has been silent for too long.
+    /// Marks a peer as lost if its connection has timed out.
     fn check_silence(&mut self, stream: StreamId, env: &mut Env) {
         let node = self.node();
         if env.net.silence_duration(stream, node) < SILENCE_TIMEOUT {

@@ -1,4 +1,4 @@
-//! Parsing of one table field as a number, a string or a missing value.
+//! Parses one table field as a number, a string or a missing value.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Tracking of decimal points and commas, to detect numbers that may have thousands separators.
+//! Tracks decimal points and commas, to detect numbers that may have thousands separators.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use super::cell::may_be_thousands;
 use super::settings::Separator;
 use crate::error::{DataError, quoted};
 
-/// The line number and text of the first field of some kind, if there is one.
+/// The line number and text of the first field that meets some condition, if there is one.
 pub(super) type Occurrence = Option<(u64, String)>;
 
 /// The decimal separators seen in numbers.
@@ -64,14 +64,15 @@ impl DecimalSeparators {
         Ok(true)
     }
 
-    /// Returns an error if both separators occur, and one of them could separate thousands.
+    /// Returns an error if both separators occur, and one of them could be a thousands separator.
     pub(super) fn thousands_error(&self, path: &Path) -> Option<DataError> {
         let is_unambiguous = self.has_unambiguous_point && self.has_unambiguous_comma;
         (!is_unambiguous).then(|| self.mixed_separators_error(path))?
     }
 
-    /// Returns a warning if every decimal separator could separate thousands. Points are trusted in
-    /// comma-separated files and in JSON, which are rarely written in other notations.
+    /// Returns a warning if every decimal separator could instead be a thousands separator. Points
+    /// are trusted in comma-separated files and in JSON, which are rarely written in other
+    /// notations.
     pub(super) fn thousands_warning(&self, separator: Separator) -> Option<String> {
         let trusts_points = matches!(separator, Separator::Comma | Separator::JsonLines);
         let point = self.point.as_ref().filter(|_| !trusts_points);

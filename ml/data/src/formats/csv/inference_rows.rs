@@ -1,5 +1,5 @@
-//! Streaming of table rows as inputs to a trained model. The features are bitwise identical to
-//! those that training would produce from the same rows.
+//! Streams table rows as inputs to a trained model. The features are bitwise identical to those
+//! that training would produce from the same rows.
 
 mod positions;
 
@@ -23,7 +23,7 @@ pub struct InferenceRows<'a> {
     path: &'a Path,
     preprocessing: &'a Preprocessing,
     classes: NameIndex<'a>,
-    /// The known strings of each model column.
+    /// The known categories of each of the model's input columns.
     categories: Vec<NameIndex<'a>>,
     positions: Positions,
     records: Records,

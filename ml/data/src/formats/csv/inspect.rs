@@ -83,8 +83,8 @@ pub(super) fn inspect(head: &FileHead<'_>, options: &Options<'_>) -> Result<Insp
     let mut table = profile(&|index| candidates.contains(index))?;
     let mixed_columns = table.mixed_columns();
     if !mixed_columns.is_empty() {
-        // Profile again to collect the distinct numbers of the mixed columns. The first pass skips
-        // them for most columns, because a large file has millions.
+        // Profile again to collect the distinct numbers of the mixed columns. The first pass does
+        // not collect them for most columns, because a large file may have millions.
         table = profile(&|index| candidates.contains(index) || mixed_columns.contains(&index))?;
     }
     let label = match label::should_guess_from_contents(options) {
@@ -205,13 +205,13 @@ fn recount_classes(
         parse_settings: "",
         num_features,
         num_classes: classes.count,
-        // This pass only counts, so the scale must not let a large value overflow.
+        // This pass only counts rows. The maximum divisor keeps large values from overflowing.
         scale: f64::MAX,
         holdout: 0.0,
     };
     let counts = count_classes(&conversion, settings)?;
     for (position, (name, rows)) in classes.counts.iter_mut().enumerate() {
-        // An unnamed class is its own index.
+        // Without class names, the label value is the class index.
         let index = parse_any_number(name).filter(|_| classes.names.is_empty());
         *rows = counts[index.map_or(position, |index| index as usize)];
     }
@@ -219,7 +219,7 @@ fn recount_classes(
 }
 
 /// Returns the feature columns that are unusable. A numeric column with only a few strings is not
-/// included, because those are typos for the user to fix.
+/// included, because those strings are typos for the user to fix.
 fn unsuitable_columns(
     dialect: &Dialect,
     table: &Table,

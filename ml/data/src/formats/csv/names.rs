@@ -1,4 +1,4 @@
-//! Comparison and lookup of the names of classes and categories.
+//! Compares and looks up class and category names.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

@@ -16,15 +16,14 @@ pub(super) struct Options<'a> {
 
 /// The version of the heuristics that detect a table's parse settings. A job inspects its file
 /// again whenever it resumes, so a released version must keep producing the same settings for every
-/// file that it accepts. A correction that changes settings or rejects more files needs a new
-/// version.
+/// file that it accepts. A fix that changes the settings or rejects more files needs a new version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum ParserVersion {
     /// The behaviour of Muster releases 1 and 2, for jobs that do not set `data.parser_version`.
     #[default]
     V1 = 1,
-    /// Keeps the spelling of names and the digits of large numbers, detects more headers, rejects
-    /// quantities as labels, and guesses the label from the contents of the columns.
+    /// Preserves the spelling of names and the precision of large numbers, detects more headers,
+    /// rejects continuous values as labels, and guesses the label from the contents of the columns.
     V2 = 2,
 }
 

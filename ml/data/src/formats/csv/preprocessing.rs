@@ -92,7 +92,7 @@ impl Preprocessing {
         means.map(|(mean, offset)| mean - offset).collect()
     }
 
-    /// Whether the fields are consistent. The value is loaded from a file, so this must be checked.
+    /// Whether the struct's fields are consistent. It is loaded from a file, so it must be checked.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         [0, self.num_features()].contains(&self.means.len())
@@ -132,7 +132,7 @@ impl Preprocessing {
             .filter(|(_, column)| matches!(column.role, Role::Number | Role::Text))
             .collect();
         if features.len() != self.columns.len() {
-            // Images may have a different size. The model decides whether it accepts them.
+            // Images may have a different size. The model checks whether it supports that size.
             return Ok(());
         }
         let names: HashSet<String> = self

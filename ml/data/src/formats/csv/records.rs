@@ -1,4 +1,4 @@
-//! Splitting of text into rows, and rows into fields. Empty rows are skipped.
+//! Splits text into rows, and rows into fields. Empty rows are skipped.
 
 mod objects;
 
@@ -236,7 +236,7 @@ impl Records {
 /// Removes spaces between a separator and an opening quote, which the parser would otherwise treat
 /// as literal text. Returns whether the line ends inside quotes.
 fn trim_before_quotes(line: &mut Vec<u8>, separator: u8, mut in_quotes: bool) -> bool {
-    // The start of the current field, as long as it contains only spaces.
+    // The start of the current field, if the field has contained only spaces so far.
     let mut start = (!in_quotes).then_some(0);
     let mut end = 0;
     for offset in 0..line.len() {

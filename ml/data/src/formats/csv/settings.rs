@@ -43,7 +43,7 @@ pub(super) struct ParseSettings {
     /// The distinct strings of each categorical field. Each string becomes a one-hot feature.
     #[serde(rename = "texts", skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) categories: BTreeMap<usize, Vec<String>>,
-    /// The number subtracted from each field that would otherwise lose digits as an f32.
+    /// The number subtracted from each field that would otherwise lose precision as an f32.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) offsets: BTreeMap<usize, f64>,
     /// The class names in order. Empty if the classes are 0-based indices.

@@ -86,7 +86,7 @@ fn clean_table_has_default_settings() {
     assert_eq!(inspection.warnings, [""; 0]);
 }
 
-/// Each variant of the clean table adds only the settings that it needs to `data.reading`.
+/// Each dialect variant of the clean table adds only the settings that it needs to `data.reading`.
 #[test]
 fn each_dialect_adds_only_the_settings_it_needs() {
     let clean = clean_table();

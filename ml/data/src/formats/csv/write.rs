@@ -1,4 +1,4 @@
-//! Conversion of table rows to cached samples: each row's features as f32, followed by its class.
+//! Converts table rows to cached samples: each row's features as f32, followed by its class.
 //! Statistics over all rows, such as means, are computed after the rows are written
 //! ([`crate::table`]).
 
@@ -96,8 +96,8 @@ pub(super) fn write(
     })
 }
 
-/// Adds the names from the table's header. They do not affect the samples, so [`ParseSettings`]
-/// does not store them.
+/// Adds the column names from the table's header. They do not affect the samples, so
+/// [`ParseSettings`] does not store them.
 fn with_column_names(
     mut preprocessing: Preprocessing,
     path: &Path,
@@ -119,8 +119,8 @@ fn with_column_names(
     preprocessing
 }
 
-/// Returns the number of rows of a job's table that were dropped because of missing values, given
-/// its `data.reading` and the number of its samples.
+/// Returns the number of table rows that a job dropped because of missing values, given the job's
+/// `data.reading` and sample count.
 ///
 /// # Errors
 /// Returns an error if the file cannot be read.
@@ -142,7 +142,7 @@ pub fn count_dropped_rows(
     Ok(num_rows.saturating_sub(num_samples))
 }
 
-/// Returns the number of rows of each class that are not dropped.
+/// Returns the row count of each class, excluding dropped rows.
 pub(super) fn count_classes(
     conversion: &Conversion<'_>,
     settings: &ParseSettings,
@@ -212,8 +212,8 @@ impl<'a> RowReader<'a> {
         Ok(())
     }
 
-    /// Returns the feature fields. Called only after a complete row has been read, so that no
-    /// memory is allocated for a width that the file does not have.
+    /// Returns the feature fields. Called only after a complete row has been read, so that an
+    /// incorrect column count cannot cause a large allocation.
     fn feature_fields(&self) -> Result<Vec<Field>, String> {
         if self.label >= self.width {
             let field_number = self.label.saturating_add(1);

@@ -1,4 +1,4 @@
-//! Parsing of token file headers: NumPy's `.npy` format and the llm.c format.
+//! Parses token file headers: NumPy's `.npy` format and the llm.c format.
 
 use super::settings::TokenType;
 
@@ -55,7 +55,7 @@ impl Header {
             // Column-major arrays are not supported.
             return None;
         }
-        // Structured arrays have a list here and are not supported.
+        // Structured arrays, whose `descr` is a list, are not supported.
         let (_, name) = text.split_once("'descr': '")?;
         let token_type = match name.split_once('\'')?.0 {
             "<u2" => TokenType::U16,

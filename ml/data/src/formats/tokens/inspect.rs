@@ -29,7 +29,7 @@ pub(super) fn describe_unsupported(head: &[u8]) -> Option<String> {
     describe_binary_format(head, 4).or_else(|| describe_container(head))
 }
 
-/// The count and range of a file's ids when read as one type.
+/// The count and range of a file's ids when they are read as a given integer type.
 #[derive(Clone, Copy, Debug)]
 struct IdStats {
     count: u64,
@@ -59,7 +59,7 @@ pub(super) fn inspect(
         (None, Some(explicit)) => (explicit, scan_ids(path, explicit, 0)?),
         (None, None) => infer_type(path, vocabulary)?,
     };
-    // Every rank reads the type from the header, so it does not need to be recorded.
+    // Every rank reads the type from the header, so the job does not need to record it.
     let settings = ParseSettings {
         token_type: if header.is_some() {
             TokenType::U16
@@ -118,7 +118,7 @@ fn infer_type(path: &Path, vocabulary: Option<i64>) -> Result<(TokenType, IdStat
             Ok((token_type, scan_ids(path, token_type, 0)?))
         }
         [only] => Ok(only),
-        // Wide ids are also valid as a narrower type, which reads a zero after each one.
+        // Wide ids are also valid when read as a narrower type: each id is followed by a zero.
         [.., widest] if upper_halves_are_zero(path, widest.0)? == Some(true) => Ok(widest),
         // The halves of ids above 65,535 also look like valid ids.
         [_, next, ..] if upper_halves_are_zero(path, next.0)? == Some(false) => {

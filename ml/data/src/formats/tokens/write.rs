@@ -1,4 +1,4 @@
-//! Conversion of a token file to cached samples.
+//! Converts a token file to cached samples.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
@@ -77,8 +77,8 @@ fn write_ids(
             count += 1;
             position += width as u64;
         }
-        // The buffer size is a multiple of every width, so a partial id only results from a header
-        // or from the end of the file.
+        // The buffer size is a multiple of every width, so a partial id can occur only because of a
+        // header or at the end of the file.
         chunk.copy_within(length - leftover_bytes..length, 0);
         start = 0;
         let read = read_up_to(&mut *bytes, &mut chunk[leftover_bytes..]).map_err(io_error)?;

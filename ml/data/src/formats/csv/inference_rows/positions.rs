@@ -1,5 +1,5 @@
-//! Matching of a model's input columns to the columns of a new table. Columns are matched by name
-//! if both sides have names, and otherwise by position.
+//! Matches a model's input columns to the columns of a new table. Columns are matched by name if
+//! both the model and the table have column names, and otherwise by position.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -19,7 +19,8 @@ use crate::humanize::format_count;
 /// The number of leading rows searched for a header.
 const MAX_HEADER_SEARCH_ROWS: usize = 20;
 
-/// The number of leading lines of a JSON Lines file whose keys name the columns.
+/// The number of leading lines of a JSON Lines file that are scanned for keys, which become the
+/// column names.
 const MAX_KEY_SEARCH_LINES: u64 = 1000;
 
 /// A table that is positioned at its first row.
@@ -91,7 +92,8 @@ pub(super) fn open_table(
             name_problem = positions.as_ref().err().cloned();
             Some((detected.separator, detected.first_line, positions.ok()?))
         });
-        // Dialect detection fails on a few rows or a single column, so search for the column names.
+        // Dialect detection can fail on very short or single-column tables, so search for the
+        // column names.
         let name_match = name_match.or_else(|| {
             Separator::ALL.into_iter().find_map(|separator| {
                 let (line, positions) = find_header(open(separator).ok()?, model)?;
@@ -112,7 +114,8 @@ pub(super) fn open_table(
     };
     let positions = match_by_position(width, model)
         .map_err(|problem| to_error(name_problem.clone().unwrap_or(problem)))?;
-    // Detection does not know the model, and can mistake a row for a title or a header.
+    // Dialect detection does not know the model, and can mistake a data row for a title or a
+    // header.
     let is_row = |record: &Record| {
         let num_names = count_known_names(record, &positions, model, classes);
         record.is_empty() || num_names.is_some_and(|count| count > 0 || names.is_none())
@@ -190,7 +193,7 @@ fn count_known_names(
         let text = record.field(*position);
         let is_known = NameIndex::new(names).find(text).is_some();
         match parse_cell(text, text.contains(',')) {
-            // Numbers are no evidence against a header, which may number the columns.
+            // A number does not rule out a header, because column names may be numeric.
             Cell::Number(_) => (is_known || names.is_empty()).then_some(0),
             Cell::Text(_) => is_known.then_some(1),
             Cell::Missing => Some(0),

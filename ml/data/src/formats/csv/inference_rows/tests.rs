@@ -207,7 +207,7 @@ fn row_outcomes(trained: &Samples, text: &str) -> (String, Vec<String>) {
 }
 
 #[test]
-fn every_input_row_has_one_outcome() {
+fn every_input_row_is_either_read_or_dropped() {
     let trained = build_samples(TREES, MissingValues::Mean, None).unwrap();
     for (text, expected, notice) in [
         ("3,\n3,clay\n4,sand\n", "rrr", "missing values filled in: 1"),
@@ -307,7 +307,7 @@ fn possible_thousands_separators_are_rejected_or_reported() {
 }
 
 #[test]
-fn flags_match_in_any_case() {
+fn boolean_categories_match_case_insensitively() {
     let text = "member,x,label\nTrue,1.5,a\nFalse,2.5,a\nTrue,3.5,b\nFalse,0.5,b\n";
     let trained = build_samples(text, MissingValues::Mean, None).unwrap();
     for text in ["x,member\n1.5,TRUE\n", "{\"x\": 1.5, \"member\": true}\n"] {

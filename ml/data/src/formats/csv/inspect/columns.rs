@@ -15,8 +15,8 @@ use crate::formats::csv::records::Record;
 use crate::formats::csv::settings::{ParseSettings, Separator};
 use crate::formats::csv::write;
 
-/// The maximum number of distinct strings in a feature. A column with more holds identifiers, such
-/// as names, ticket numbers or addresses.
+/// The maximum number of distinct strings in a feature. A column with more is assumed to hold
+/// identifiers, such as names, ticket numbers or addresses.
 pub(super) const MAX_DISTINCT_STRINGS: usize = 1000;
 /// A column that mixes strings and numbers is categorical if it has at most this many distinct
 /// values.
@@ -36,8 +36,8 @@ pub(super) struct ColumnProfile {
     pub(super) max: f64,
     /// Whether all numbers are integers.
     pub(super) is_integer: bool,
-    /// The distinct values: strings for every column, numbers only for label candidates. Stops
-    /// growing once there are too many for a feature or a label.
+    /// The distinct values: strings for every column, numbers only for label candidates. The map
+    /// stops growing once there are too many for a feature or a label.
     pub(super) values: HashMap<String, ValueStats>,
     /// The name of each distinct value, in order of first appearance.
     value_names: Vec<String>,
@@ -58,9 +58,9 @@ pub(super) struct ColumnProfile {
 pub(super) struct ValueStats {
     /// The value's index in order of first appearance.
     pub(super) order: usize,
-    /// The number of rows that have the value.
+    /// The number of rows with this value.
     pub(super) num_rows: u64,
-    /// The first line that has the value.
+    /// The first line with this value.
     pub(super) line: u64,
 }
 
@@ -332,15 +332,15 @@ impl ColumnProfile {
         self.num_strings > 0 && self.num_numbers == 0 && self.values.len() == 1
     }
 
-    /// Whether f32 rounds the numbers noticeably, because they are large but close together. Such a
-    /// column has at most 4,096 distinct f32 values.
+    /// Whether the numbers lose noticeable precision as f32, because they are large but close
+    /// together. Such a column has at most 4,096 distinct f32 values.
     pub(super) fn loses_precision(&self) -> bool {
         let (magnitude, range) = (self.max.abs().max(self.min.abs()), self.max - self.min);
         let is_exact = self.is_integer && magnitude <= f64::from(1 << f32::MANTISSA_DIGITS);
         self.num_strings == 0 && !is_exact && range > 0.0 && range * 4096.0 < magnitude
     }
 
-    /// Whether a label candidate has too few rows per value to hold classes.
+    /// Whether a label candidate has too few rows per distinct value to be a class label.
     pub(super) fn has_mostly_unique_values(&self) -> bool {
         let num_values = self.values.len() as u64;
         num_values > 5 && num_values * 2 > self.num_numbers + self.num_strings

@@ -39,8 +39,8 @@ pub(in crate::formats::csv) struct Dialect {
     pub(in crate::formats::csv) names: Option<Vec<String>>,
     /// Whether other lines come before the table.
     pub(in crate::formats::csv) has_title: bool,
-    /// The fields of the first row and the line of the second, if the first row is a header that
-    /// parser version 1 reads as data.
+    /// The fields of the first row and the line number of the second row, if the first row is a
+    /// header that parser version 1 reads as data.
     pub(super) likely_header: Option<(Vec<String>, u64)>,
 }
 
@@ -175,7 +175,7 @@ pub(in crate::formats::csv) fn detect(
         .rposition(|index| !is_constant(index))
         .unwrap_or(0);
     let is_empty = |index: usize| body.iter().all(|fields| fields[index].is_empty());
-    // The header's length may differ from the rows', even after dropping its trailing separators.
+    // The header and the data rows may differ in length, even without trailing separators.
     let header_above = first
         .checked_sub(1)
         .map(|previous| trim_empty_fields(&rows[previous].1))

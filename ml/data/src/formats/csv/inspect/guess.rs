@@ -1,4 +1,4 @@
-//! Guessing the label column from the names and contents of the columns, and explaining the guess.
+//! Guesses the label column from the names and contents of the columns, and explains the guess.
 
 use std::path::Path;
 
@@ -22,13 +22,13 @@ const MIN_IMAGE_COLUMNS: usize = 64;
 /// The kind of values in a column, from most to least likely to be a label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ColumnKind {
-    /// A few repeated strings.
+    /// A few distinct strings that repeat.
     ClassNames,
     /// Two integers that are close together, such as 0 and 1.
     Binary,
     /// Consecutive integers from 0 or 1.
     Indices,
-    /// A few other integers, or many repeated strings.
+    /// Any other small set of integers, or many distinct strings that repeat.
     OtherClasses,
     /// Measurements, amounts or counts.
     Quantity,
@@ -73,7 +73,7 @@ impl ColumnKind {
 /// Guesses the label column.
 ///
 /// # Errors
-/// Returns an error that lists the columns with classes if none of them is a convincing guess.
+/// Returns an error that lists the candidate columns if none of them is clearly the label.
 pub(super) fn choose(
     path: &Path,
     dialect: &Dialect,
@@ -128,7 +128,7 @@ pub(super) fn choose(
         })
 }
 
-/// Chooses between the first column and the last one, which holds no class names.
+/// Chooses between the first and last columns, given that the last holds no class names.
 fn choose_by_position(dialect: &Dialect, table: &Table, last: usize) -> Option<usize> {
     let kind_of = |index: usize| ColumnKind::from_profile(&table.columns[index], table.num_rows);
     let num_values = |index: usize| table.columns[index].values.len();
@@ -159,7 +159,7 @@ fn choose_by_position(dialect: &Dialect, table: &Table, last: usize) -> Option<u
 }
 
 /// Returns a message that says that `label` was guessed, and lists the alternatives. Returns `None`
-/// if the job or the column's name leaves no doubt.
+/// if the job or the column's name identifies the label.
 pub(super) fn describe_guess(
     dialect: &Dialect,
     table: &Table,

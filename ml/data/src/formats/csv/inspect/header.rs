@@ -1,4 +1,4 @@
-//! Recognition of a header row, and the conventional names of label columns.
+//! Detects a header row, and lists the conventional names of label columns.
 
 use std::collections::HashSet;
 
@@ -25,7 +25,7 @@ pub(super) fn is_number(field: &str) -> bool {
     parse_any_number(field).is_some()
 }
 
-/// Whether the first row is a header. Any of these indicates one:
+/// Whether the first row is a header. Any of these conditions indicates a header:
 ///
 /// - It has strings where the other rows have numbers, and shares no string with them.
 /// - It numbers the columns, as tools do when they have no column names.
@@ -101,7 +101,7 @@ pub(super) fn is_header(first: &[String], data_rows: &[&[String]]) -> bool {
         || header_numbers.len() > 3 && last_field_is_unique
         || header_numbers.len() > 7;
     match (num_strings, header_numbers.len()) {
-        // Two different strings above numeric columns are unlikely to both be typos.
+        // Two different strings above numeric columns are more likely to be names than typos.
         (2.., _) if names.len() == num_strings => true,
         (1.., _) if has_row_names => true,
         _ if value_recurs => false,
@@ -118,12 +118,13 @@ pub(super) fn is_header(first: &[String], data_rows: &[&[String]]) -> bool {
 
 /// Whether a first row that [`is_header`] rejects is a header in parser version 2. It must have a
 /// string above a column of numbers or repeated values, and none of its strings may recur in their
-/// columns. A sample with a rare class has these properties too, so one of these is also required:
+/// columns. A data row with a rare class has these properties too, so one of these is also
+/// required:
 ///
 /// - A field is a common name for the label column.
 /// - The row's numbers are ascending years or the sequence 1, 2, 3, ..., or it has no numbers.
 pub(super) fn is_likely_header(first: &[String], data_rows: &[&[String]]) -> bool {
-    // Concatenating files repeats their header.
+    // Concatenated files may repeat the header.
     let other_rows = || data_rows.iter().filter(|row| **row != first);
     let mut has_novel_string = false;
     for (index, field) in first.iter().enumerate().filter(|(_, field)| is_text(field)) {

@@ -1,4 +1,4 @@
-//! Detection of a table's label column and its classes.
+//! Detects a table's label column and its classes.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::formats::csv::settings::Separator;
 /// cannot be chosen by position.
 const WEAK_LABEL_NAMES: [&str; 5] = ["kind", "type", "category", "result", "y"];
 
-/// Names that suggest a label if the column holds classes, in parser version 2.
+/// Column names that suggest a label in parser version 2, provided that the column holds classes.
 const POSSIBLE_NAMES: [&str; 12] = [
     "y", "response", "result", "status", "churn", "default", "purchase", "choice", "category",
     "kind", "type", "quality",
@@ -107,8 +107,8 @@ impl Candidates {
     }
 }
 
-/// Whether the label is guessed from the contents of the columns. A known number of classes is
-/// stronger evidence, and [`choose`] relies on that instead.
+/// Whether the label is guessed from the contents of the columns. If the number of classes is
+/// known, [`choose`] relies on that stronger evidence instead.
 pub(super) fn should_guess_from_contents(options: &Options<'_>) -> bool {
     options.version >= ParserVersion::V2 && options.label.is_none() && options.num_classes.is_none()
 }

@@ -1,4 +1,4 @@
-//! Checks for tables that are unusable for training, with error messages that suggest a fix.
+//! Detects tables that are unusable for training, and builds error messages that suggest a fix.
 
 use super::columns::{ColumnProfile, MAX_DISTINCT_STRINGS, Table};
 use super::dialect::Dialect;
@@ -94,7 +94,7 @@ pub(super) fn feature_problem(
             too_many_values_problem(dialect, table, index, label, "more than 1,000"),
         ));
     }
-    // Strings that are unique to most rows are identifiers.
+    // A column of mostly unique strings holds identifiers.
     if column.is_free_text() {
         let count = format_integer(num_distinct as u64);
         return Some((
@@ -109,8 +109,8 @@ pub(super) fn feature_problem(
     }
     let label_column = &table.columns[label];
     let is_duplicate = column.hash == label_column.hash && table.num_rows > 2;
-    // With few rows this can be a coincidence. If both columns are numeric, the feature may be a
-    // real measurement.
+    // With few rows, a one-to-one match with the label can be a coincidence. If both columns are
+    // numeric, the feature may be a real measurement.
     let is_one_to_one = column.partition_hash == label_column.partition_hash
         && num_distinct > 0
         && column.num_strings + label_column.num_strings > 0

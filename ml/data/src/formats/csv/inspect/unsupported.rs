@@ -1,4 +1,4 @@
-//! Detection of files that are not text tables, so that an error can name the file type.
+//! Detects files that are not text tables, so that an error can name the file type.
 
 use crate::file_type::{
     TABLE_HINT, describe_binary_format, describe_container, describe_idx_file, format_message,

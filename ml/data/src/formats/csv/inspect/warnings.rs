@@ -15,7 +15,7 @@ use crate::humanize::{format_count, format_integer, format_rounded};
 /// Features whose maximum values differ by more than this factor train at very different rates.
 const MAX_SCALE_RATIO: f64 = 1000.0;
 
-/// Counts the dropped rows, and names the columns and placeholders that caused them.
+/// Reports the number of dropped rows, and the columns and placeholders that caused them.
 pub(super) fn dropped_rows(
     dialect: &Dialect,
     table: &Table,
@@ -76,7 +76,7 @@ pub(super) fn label(
     let values = column.values_in_order();
     if let Some(names) = &dialect.names {
         let (_, value) = values.iter().find(|(class, _)| *class == names[label])?;
-        // Concatenating files repeats their header.
+        // Concatenated files may repeat the header.
         return (value.num_rows * 20 < table.num_rows).then(|| {
             format!(
                 "line {} looks like a repeated header, but is read as a sample of class {name}; \
@@ -141,7 +141,7 @@ fn find_lookalikes(column: &ColumnProfile) -> Option<[&str; 2]> {
     })
 }
 
-/// Warns about a feature whose values f32 cannot tell apart.
+/// Warns about a feature whose values are indistinguishable as f32.
 pub(super) fn precision_loss(
     dialect: &Dialect,
     table: &Table,

@@ -1,4 +1,4 @@
-//! Parsing of one JSON Lines object into the fields of a row.
+//! Parses one JSON Lines object into the fields of a row.
 
 use serde_json::{Map, Value};
 

@@ -148,8 +148,8 @@ fn last_non_empty_column_is_the_label() {
         (settings(&inspection).label, inspection.num_features),
         (Some(2), 2)
     );
-    // One invalid class must not move the label to another column. Jobs with purely numeric tables
-    // rely on this.
+    // One invalid class must not cause another column to be chosen as the label. Jobs with purely
+    // numeric tables rely on this.
     let invalid_class = table.replacen(",2\n", ",3\n", 1);
     let job_hints = DataHints {
         num_features: Some(2),
@@ -161,7 +161,7 @@ fn last_non_empty_column_is_the_label() {
         "rows.csv:3: the label has 4 classes, but data.num_classes is 3; the rarest is \
          \"3\" (1 of the rows)"
     );
-    // The label must not move either if the table is an excerpt with only one class.
+    // The label column also stays the same if the table is an excerpt with only one class.
     let excerpt = rows(|row| format!("{},{}.5,2", row % 3, row * 7 % 13));
     let problem = error_text(&excerpt, &job_hints);
     assert!(
@@ -302,7 +302,7 @@ fn ambiguous_fields_are_split_as_intended() {
     assert_eq!(settings.categories[&0], ["a, 0", "a, 1"]);
     assert_eq!(settings.classes, TREES);
     assert_eq!(inspection.columns[2].name, "Kind");
-    // DOS writes this character after the last row.
+    // DOS writes this end-of-file marker after the last row.
     assert_eq!(
         inspect(&format!("{}\u{1a}", numeric_table())).parse_settings,
         ""

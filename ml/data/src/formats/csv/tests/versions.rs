@@ -185,7 +185,7 @@ fn summary_counts_only_the_rows_that_are_used() {
 }
 
 #[test]
-fn free_text_is_named_even_if_some_of_it_is_numeric() {
+fn free_text_is_reported_even_if_some_of_it_is_numeric() {
     let text = table("type,text", |row| match row {
         9 => "spam,645".to_owned(),
         _ => format!("{},call me at {row}", ["ham", "spam"][row % 2]),
